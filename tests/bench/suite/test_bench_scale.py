@@ -52,13 +52,19 @@ def test_the_worst_size_decides_the_checks_of_a_fixed_codec() -> None:
     assert failed_checks(speed_run("fixed", stage(2, 8.1), stage(16, 1.1, 8, regroupings=2))) == {}
     failed = failed_checks(speed_run("fixed", stage(2, 8.1, join_per_state=2), stage(16, 1.25, 8, regroupings=3)))
     expected = {"of_bound": 0.8, "prediction_error": 0.2, "join_per_state": 2, "regroupings": 3}
-    assert failed == pytest.approx({f"{name}@fixed": value for name, value in expected.items()})
+    assert failed == pytest.approx({f"{name}@fixed-fast-hub": value for name, value in expected.items()})
 
 
 def test_weak_hosts_are_compared_with_the_fastest_smaller_run() -> None:
     stages = stage(16, 1.0), stage(17, 1.04, "slow-host"), stage(18, 1.08, "slow-link")
     assert failed_checks(speed_run("defaults", *stages[:2])) == {}
-    assert failed_checks(speed_run("defaults", *stages)) == pytest.approx({"slowdown@defaults": 1.08})
+    assert failed_checks(speed_run("defaults", *stages)) == pytest.approx({"slowdown@defaults-fast-hub": 1.08})
+
+
+def test_runs_at_different_time_scales_are_compared_by_their_speed() -> None:
+    large = {"part": "defaults", "network": "fast-hub", "work_s": 40.0}, {"8": stage(8, 12.5)}
+    failed = failed_checks(speed_run("defaults", stage(4, 4.0)) | {"large": large})
+    assert failed["slowdown@defaults-fast-hub"] == pytest.approx(1.25)
 
 
 def test_losses_are_compared_with_one_host_and_the_victim_must_be_an_owner() -> None:
@@ -76,4 +82,4 @@ def test_a_run_that_exceeds_the_limit_is_reported_beside_the_stored_runs(tmp_pat
     result = read(tmp_path / "scale.json")
     assert ended.code == 1 and [check.name for check in result.checks if not check.holds] == ["failed_runs"]
     assert [row["step_s"] for row in result.rows] == [8.1]
-    assert result.notes[0].startswith("fixed-lan failed at 2: no join of all 2 hosts within")
+    assert result.notes[0].startswith("fixed-lan-small failed at 2: no join of all 2 hosts within")

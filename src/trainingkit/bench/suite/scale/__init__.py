@@ -26,7 +26,17 @@ from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.launcher import Hang
 from trainingkit.bench.result import Result
 from trainingkit.bench.store import PACKAGE, stdlib_digest
-from trainingkit.bench.suite.scale.job import FIXED, FIXED_CODEC, HOME_HUB, LOSS, NETWORKS, PARTS, WEAK_HOSTS, Job
+from trainingkit.bench.suite.scale.job import (
+    CONCURRENT_HOSTS,
+    FIXED,
+    FIXED_CODEC,
+    HOME_HUB,
+    LOSS,
+    NETWORKS,
+    PARTS,
+    WEAK_HOSTS,
+    Job,
+)
 from trainingkit.bench.suite.scale.summary import Measured, summarize_runs
 from trainingkit.bench.workers import TimeLimit, create_log_folder
 from trainingkit.core.status import Status
@@ -35,10 +45,10 @@ from trainingkit.netlab.preload import preloaded
 if TYPE_CHECKING:
     from trainingkit.bench.suite.scale.runs import Machines, ScaleRun
 
-CONCURRENT_HOSTS = 4
-"""Up to this size, runs hardly use the CPU and their steps are long, so all are measured at the same time."""
-WEAK_SETTLING_STEPS = 20
-"""Enough steps for a run to review its members."""
+LARGE_WORK_FACTOR = 2.5
+"""Larger sizes get a run of their own, which is slowed down by this factor so that two cores keep up."""
+AUTO_SETTLING_STEPS, WEAK_SETTLING_STEPS = 7, 20
+"""Enough steps for "auto" to check its choice, and for a run to review its members."""
 ENDLESS = 100_000
 LOSS_HOSTS, LOSS_WORK_S = 8, 2.4
 
@@ -56,14 +66,14 @@ class ScaleSettings(Settings):
     hosts: tuple[Annotated[int, Field(ge=2, le=32)], ...] = Field(default=(2, 4, 8, 16), min_length=1)
     """The sizes through which each run grows."""
     weak: bool = True
-    """With the defaults, finally add a host with a tenth of the speed, and one with a tenth of the link."""
+    """With the defaults, add a host with a tenth of the speed to the small run, and one with a tenth of the link."""
     work: float = Field(default=16.0, ge=0.5, le=120)
     """Seconds that one host computes for a step. Raise it if the CPU is busy; the links slow down to match."""
     steps: int = Field(default=40, ge=20, le=ENDLESS)
     """Length of the runs that compare the final loss."""
-    limit: float = Field(default=180.0, gt=0)
+    limit: float = Field(default=240.0, gt=0)
     """Seconds to wait for hosts to join, for steady steps or for a final loss, before a run counts as failed."""
-    minutes: float = Field(default=30.0, gt=0)
+    minutes: float = Field(default=45.0, gt=0)
     """Total time limit."""
     source: Path | None = None
     """Run the hosts with the TrainingKit in this folder, such as the src of an earlier release."""
@@ -112,43 +122,39 @@ def _begin(case: str, settings: ScaleSettings, context: Context, **work: Any) ->
 
 
 def _measure_speed(settings: ScaleSettings, context: Context, machines: Machines) -> None:
-    """Grow one run for each part and network, first all together and then one at a time."""
-    sizes = sorted(set(settings.hosts))
-    runs: dict[str, ScaleRun] = {}
+    """Grow two runs for each part and network: one through the small sizes, and one through the large sizes."""
+    small = sorted({size for size in settings.hosts if size <= CONCURRENT_HOSTS})
+    large, networks = sorted(set(settings.hosts) - set(small)), list(dict.fromkeys(settings.networks))
 
-    def grow(case: str, totals: Sequence[int]) -> dict[str, dict[str, Any]]:
-        run, stages = runs[case], {}
-        for total in totals:
+    def grow(case: str, run: ScaleRun, sizes: Sequence[int]) -> dict[str, dict[str, Any]]:
+        stages = {}
+        for total in [*sizes, *range(sizes[-1] + 1, len(run.lab.hosts) + 1)]:
             context.show(Status(case, (total - 1) / len(run.lab.hosts), text=f"{total} hosts"))
-            settling_steps = max(2, total // 4 if case.startswith(FIXED) else total)
+            settling_steps = 2 if case.startswith(FIXED) else min(total, AUTO_SETTLING_STEPS)
             try:
-                stages[str(total)] = run.grow(
-                    total, WEAK_SETTLING_STEPS if run.job.weakness(total - 1) else settling_steps
-                )
+                stages[str(total)] = run.grow(total, WEAK_SETTLING_STEPS if total > sizes[-1] else settling_steps)
             except Hang as error:
-                run.lab.close()
                 return stages | {str(total): {"hosts": total, "failure": str(error)}}
         return stages
 
-    def keep(case: str, stages: dict[str, dict[str, Any]]) -> bool:
-        for name, stage in stages.items():
-            context.store.add(case, name, stage)
-        return not any("failure" in stage for stage in stages.values())
+    def measure_together(part: str, jobs: Sequence[Job], sizes: Sequence[int]) -> None:
+        with ThreadPoolExecutor(len(jobs)) as pool, contextlib.ExitStack() as labs:
+            started = {}
+            for job in jobs:
+                case = f"{part}-{job.network}-{'small' if sizes == small else 'large'}"
+                _begin(case, settings, context, part=part, network=job.network, work_s=job.work_s)
+                run = machines.open_run(case, job, FIXED_CODEC if part == FIXED else "auto", ENDLESS)
+                started[case] = pool.submit(grow, case, labs.enter_context(run), sizes)
+            for case, future in started.items():
+                for name, stage in future.result().items():
+                    context.store.add(case, name, stage)
 
-    with ThreadPoolExecutor(len(PARTS) * len(NETWORKS)) as pool, contextlib.ExitStack() as labs:
-        for part in (part for part in PARTS if part in settings.parts and part != LOSS):
-            for network in dict.fromkeys(settings.networks):
-                job = Job(network, settings.work, sizes[-1], WEAK_HOSTS if settings.weak and part != FIXED else ())
-                case, codec = f"{part}-{network}", FIXED_CODEC if part == FIXED else "auto"
-                _begin(case, settings, context, part=part, network=network, work_s=settings.work)
-                runs[case] = labs.enter_context(machines.open_run(case, job, codec, ENDLESS))
-        small = [size for size in sizes if size <= CONCURRENT_HOSTS]
-        started = {case: pool.submit(grow, case, small) for case in runs}
-        for case in [case for case, future in started.items() if keep(case, future.result())]:
-            for total in [*sizes[len(small) :], *range(sizes[-1] + 1, len(runs[case].lab.hosts) + 1)]:
-                if not keep(case, grow(case, [total])):
-                    break
-            runs[case].lab.close()
+    for part in (part for part in PARTS if part in settings.parts and part != LOSS):
+        weak = WEAK_HOSTS if settings.weak and part != FIXED else ()
+        if small:
+            measure_together(part, [Job(network, settings.work, small[-1], weak) for network in networks], small)
+        for network in networks if large else ():
+            measure_together(part, [Job(network, LARGE_WORK_FACTOR * settings.work, large[-1])], large)
 
 
 def _measure_loss(settings: ScaleSettings, context: Context, machines: Machines) -> None:

@@ -31,6 +31,8 @@ FIXED, DEFAULTS, LOSS = PARTS = ("fixed", "defaults", "loss")
 FIXED_CODEC = "hidden|all|int4(block=64)"
 SLOW_HOST, SLOW_LINK = WEAK_HOSTS = ("slow-host", "slow-link")
 WEAKNESS = 10
+CONCURRENT_HOSTS = 4
+"""Up to this size, runs hardly use the CPU and their steps are long, so the networks are measured at the same time."""
 
 
 @dataclass(frozen=True)

@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from trainingkit.bench.launcher import HUB, PUBLIC_PORT, RECIPE, TRAININGKIT, CommandWrapper, LabLauncher
-from trainingkit.bench.suite.scale.job import FIXED_CODEC, STATE_BYTES, Job
+from trainingkit.bench.suite.scale.job import CONCURRENT_HOSTS, FIXED_CODEC, STATE_BYTES, Job
 from trainingkit.cluster.network import DEFAULT_PORT
 from trainingkit.core import toml
 from trainingkit.core.records import EvalRecord, EventRecord, Record, StartRecord, StepRecord, read_records
 from trainingkit.netlab import Lab
 from trainingkit.sync.auto.levels import Level, has_changes, read_changes
 
-TIMED_STEPS = 3
-"""The fewest steps in a timed window, which also lasts at least half as long as one host's step."""
+TIMED_STEPS, TIMED_S = 3, 12.0
+"""The fewest steps and seconds in a timed window."""
 OWNER = 1
 """The fast host that is killed."""
 
@@ -79,7 +79,10 @@ class ScaleRun(LabLauncher):
     def grow(self, total: int, settling_steps: int) -> dict[str, Any]:
         """Add hosts at once, and time the steps that follow `settling_steps` without a change of members or level."""
         began_s, first_attempts = time.time(), max(1, len(self._of_kind(StartRecord)))
-        joiners = self.add_hosts(total)
+        # An open run starts on one host, whose long steps and copies to many joiners would take minutes.
+        is_start = not self.processes and total > CONCURRENT_HOSTS
+        together = "--hosts", f"{total}:{len(self.lab.hosts) + 1}", "--set", "membership.start_s=1"
+        joiners = self.add_hosts(total, *(together if is_start else ()))
         received: dict[int, int] = {}
 
         def have_joined() -> bool:
@@ -99,7 +102,7 @@ class ScaleRun(LabLauncher):
         steps, starts = last.step.step - first.step.step, self._of_kind(StartRecord)
         return {
             "hosts": total,
-            "added": self.job.weakness(total - 1) or len(joiners),
+            "added": self.job.weakness(total - 1) or (0 if is_start else len(joiners)),
             "members": starts[-1].world_size,
             "level": dataclasses.asdict(self.level),
             "step_s": (last.step.time_s - first.step.time_s) / steps,
@@ -108,7 +111,7 @@ class ScaleRun(LabLauncher):
             "hub_connections": self._count_hub_connections(),
             "regroupings": len(starts) - first_attempts,
             "join_s": joined_s - began_s,
-            "join_per_state": max(received.values()) / STATE_BYTES,
+            "join_per_state": 0.0 if is_start else max(received.values()) / STATE_BYTES,
         }
 
     def train_to_end(self, kill_step: int | None) -> dict[str, Any]:
@@ -166,7 +169,7 @@ class ScaleRun(LabLauncher):
         changed_s = max(since_s, *(change.time_s for change in changes))
         later = [reading for reading in readings if reading.step.time_s > changed_s][settling_steps - 1 :]
         steady = [reading for reading in later if reading.step.time_s > saved_s]
-        if not steady or steady[-1].step.time_s - steady[0].step.time_s < self.job.work_s / 2:
+        if not steady or steady[-1].step.time_s - steady[0].step.time_s < TIMED_S:
             return []
         count = steady[-1].step.step - steady[0].step.step
         return steady if count >= TIMED_STEPS and count % self.level.every == 0 else []

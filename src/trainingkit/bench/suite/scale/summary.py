@@ -29,7 +29,7 @@ SIMULTANEOUS_JOINS = 8
 LOSS_GOALS = {"none": "<= 0.0001", "auto": "<= 0.01"}
 NOTES = [
     "of_bound is the speed divided by W / max(W/N, seconds on the busiest link), where one host computes W seconds.",
-    "slowdown is the step time divided by the shortest with fewer hosts, and cpu the load of this machine.",
+    "slowdown is the best speed with fewer hosts divided by this one, and cpu the load of this machine.",
     "join_per_state is the most that a joining host received until its admission, divided by the size of the state.",
 ]
 
@@ -39,6 +39,7 @@ def summarize_runs(runs: Measured) -> Result:
     checks: list[Check] = []
     rows: list[dict[str, Any]] = []
     failures: list[str] = []
+    speeds: dict[str, list[tuple[Job, dict[str, Any]]]] = {}
     for case, (work, stages) in runs.items():
         failures += [
             f"{case} failed at {name}: {each['failure']}" for name, each in stages.items() if "failure" in each
@@ -47,9 +48,13 @@ def summarize_runs(runs: Measured) -> Result:
         if work["part"] == LOSS:
             checks += _loss_checks(finished)
             rows += [{"run": f"{case}-{name}", **stage} for name, stage in finished.items()]
-        elif own := _speed_rows(case, work, finished):
-            checks += _speed_checks(case, own, is_fixed=work["part"] == FIXED)
-            rows += own
+        else:
+            for stage in finished.values():
+                job = Job(work["network"], work["work_s"], stage["hosts"])
+                speeds.setdefault(f"{work['part']}-{job.network}", []).append((job, stage))
+    for case, sizes in speeds.items():
+        rows += (own := _speed_rows(case, sizes))
+        checks += _speed_checks(case, own, is_fixed=case.startswith(FIXED))
     checks.append(_check("failed_runs", len(failures), "<= 0", "count"))
     facts = {"message_bytes": MESSAGE_BYTES, "state_bytes": STATE_BYTES, "runs": dict(runs)}
     return make_result("scale", checks=checks, rows=rows, facts=facts, notes=[*failures, *NOTES])
@@ -63,20 +68,16 @@ def predict_step_s(job: Job, level: Level) -> float:
     return Traffic(plan, size, every=level.every, overlaps=level.hidden or level.tau > 0).step_s(job.work_s / job.hosts)
 
 
-def _speed_rows(case: str, work: Mapping[str, Any], stages: Stages) -> list[dict[str, Any]]:
-    rows, best_s = [], work["work_s"]
-    for stage in sorted(stages.values(), key=lambda stage: stage["hosts"]):
-        job, level, step_s = (
-            Job(work["network"], work["work_s"], stage["hosts"]),
-            Level(**stage["level"]),
-            stage["step_s"],
-        )
-        row = {"run": case, **stage, "level": str(level), "speed": job.work_s / step_s, "slowdown": step_s / best_s}
+def _speed_rows(case: str, sizes: list[tuple[Job, dict[str, Any]]]) -> list[dict[str, Any]]:
+    rows, best = [], 1.0
+    for job, stage in sorted(sizes, key=lambda each: each[0].hosts):
+        level, speed = Level(**stage["level"]), job.work_s / stage["step_s"]
+        row = {"run": case, **stage, "level": str(level), "speed": speed, "slowdown": best / speed}
         if stage["added"] not in WEAK_HOSTS:
             row["of_bound"] = row["speed"] / job.bound(job.hosts)
             row["predicted_s"] = predict_step_s(job, level)
         rows.append(row)
-        best_s = min(best_s, step_s)
+        best = max(best, speed)
     return rows
 
 
