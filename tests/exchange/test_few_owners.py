@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -13,6 +15,7 @@ from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
 from trainingkit.core.exchange_plan import SHARDED, ExchangePlan
 from trainingkit.core.topology import Host, Topology
+from trainingkit.exchange.in_process import MemoryCommunicator
 from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.residuals import sum_pending_error
@@ -45,6 +48,14 @@ def test_every_rank_learns_whether_it_counted_and_whether_the_mean_is_finite(own
     rounds = AllRanks(FOUR, owners).exchange(inputs, INT4, weights=[2.0, 0.0, 1.0, 0.0])
     assert [(each.finite, each.counted) for each in rounds] == [(True, True), (True, False)] * 2
     assert all(each.counted for each in AllRanks(FOUR, owners).exchange(inputs, INT4, weights=[0.0] * 4))
+
+
+def test_only_the_wait_for_a_reply_is_timed_because_sends_end_in_a_buffer() -> None:
+    deliver = MemoryCommunicator.send_and_receive
+    with mock.patch.object(MemoryCommunicator, "send_and_receive", autospec=True, side_effect=deliver) as calls:
+        (job := AllRanks(FOUR, (0,))).exchange([torch.ones(ELEMENTS) for _ in range(4)], INT4)
+    timed = [(own.rank, len(received), options) for (own, _, received), options in calls.call_args_list if options]
+    assert timed == [(rank, 1, {"timed_bytes": job.ranks[rank].sent_bytes}) for rank in (1, 2, 3)]
 
 
 def with_fast_hosts(*fast: int) -> Topology:

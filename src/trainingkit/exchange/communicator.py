@@ -136,11 +136,12 @@ class Communicator:
             self._track(work, sent)
         return self._record_transfer(work, sent.numel() * (self.world_size - 1))
 
-    def send_and_receive(self, sent: Messages, received: Messages, *, is_timed: bool = True) -> Waitable:
+    def send_and_receive(self, sent: Messages, received: Messages, *, timed_bytes: int = 0) -> Waitable:
         """Send and receive host tensors point to point. Each peer must name this rank in the same call.
 
         Args:
-            is_timed: False if the duration says nothing about the link.
+            timed_bytes: The bytes that `received` answers, for the meter. A send itself is not timed, because it ends
+                once a local buffer has the data.
         """
         works = [dist.irecv(row, group=self.group, group_src=peer) for peer, row in received]
         works += [dist.isend(row, group=self.group, group_dst=peer) for peer, row in sent]
@@ -149,16 +150,19 @@ class Communicator:
         done = in_background(functools.partial(_wait_for_all, works, timeout_s), name="exchange-wait")
         work: Any = _ThreadWork(done, timeout_s)
         GROUP_SOCKETS.track(work, self.group)
-        return self._record_transfer(work, sum(row.numel() for _, row in sent), is_timed=is_timed)
+        self.sent_bytes += sum(row.numel() for _, row in sent)
+        if self._meter is not None and timed_bytes:
+            self._meter.watch(work, timed_bytes)
+        return work
 
     def _track(self, work: dist.Work | None, sent: torch.Tensor) -> None:
         if work is not None and sent.is_cpu:
             GROUP_SOCKETS.track(work, self.group)
 
-    def _record_transfer(self, work: dist.Work | None, sent_bytes: int, *, is_timed: bool = True) -> dist.Work:
+    def _record_transfer(self, work: dist.Work | None, sent_bytes: int) -> dist.Work:
         assert work is not None
         self.sent_bytes += sent_bytes
-        if self._meter is not None and is_timed:
+        if self._meter is not None:
             self._meter.watch(work, sent_bytes)
         return work
 

@@ -63,7 +63,7 @@ class MemoryCommunicator(Communicator):
         self.sent_bytes += sent.numel() * (self.world_size - 1)
         return self._start_collective(received, sent, lambda row: row)
 
-    def send_and_receive(self, sent: Messages, received: Messages, *, is_timed: bool = True) -> Waitable:
+    def send_and_receive(self, sent: Messages, received: Messages, *, timed_bytes: int = 0) -> Waitable:
         """See `Communicator.send_and_receive`."""
         call, self._calls, mail = self._calls, self._calls + 1, self._memory.mail
         self.sent_bytes += sum(row.numel() for _, row in sent)

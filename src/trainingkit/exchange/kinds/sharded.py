@@ -88,13 +88,14 @@ class ShardedRound(Round):
             return
         received[communicator.rank] = sent[self._owned]
         incoming = [(peer, received[peer]) for peer in self._peers]
-        self._sending = PendingWork(communicator.send_and_receive(self._by_owner(sent), incoming, is_timed=False))
+        self._sending = PendingWork(communicator.send_and_receive(self._by_owner(sent), incoming))
 
     def _send_to_owners(self) -> None:
         """Send this rank's shards, and ask for the replies at once, so that the meter times the whole round trip."""
         sent, self._replies = self._encode(), messages.new_messages(self.parts, len(self._owners))
         self._sending = PendingWork(self._communicators[0].send_and_receive(self._by_owner(sent), ()))
-        self._replying = PendingWork(self._communicators[1].send_and_receive((), self._by_owner(self._replies)))
+        incoming = self._by_owner(self._replies)
+        self._replying = PendingWork(self._communicators[1].send_and_receive((), incoming, timed_bytes=sent.numel()))
 
     def _wait_until_sent(self) -> None:
         assert self._sending is not None
@@ -114,7 +115,7 @@ class ShardedRound(Round):
             self._replying = PendingWork(communicator.all_gather(replies, reply))
             return
         outgoing = [(peer, reply) for peer in self._peers]
-        self._replying = PendingWork(communicator.send_and_receive(outgoing, self._by_owner(replies), is_timed=False))
+        self._replying = PendingWork(communicator.send_and_receive(outgoing, self._by_owner(replies)))
 
     def _decode_replies(self) -> None:
         assert self._replying is not None
