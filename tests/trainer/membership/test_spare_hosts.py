@@ -1,14 +1,18 @@
 """No host harms an open run: one that would not help waits as a spare, and a faulty one is excluded."""
 
 import signal
+from unittest import mock
 
 import pytest
+from torch import nn
 
 from support.elastic_runs import INT4, changes, final_weights
 from support.open_runs import STEPS, TWO_STEPS
 from trainingkit.cluster.membership.roster import Spare
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
+from trainingkit.recovery import jsonstate
 from trainingkit.trainer.membership.spares import (
     Load,
     Pace,
@@ -18,6 +22,7 @@ from trainingkit.trainer.membership.spares import (
     choose_spares,
     find_surplus,
 )
+from trainingkit.trainer.membership.standby import Standby
 
 HUB, OLD = WorkerReport("hub", must_stay=True), WorkerReport("old")
 NO_LINKS = Load(is_fixed=True, traffic=None)
@@ -182,3 +187,19 @@ def test_faulty_host_is_excluded_under_the_majority_rule(hosts):
     (hosts.run(0).root.parents[1] / "fault").write_text("nan")
     hosts.expect(1, rf"(?s)\(rank 0\) is excluded.*1 worker continues{TWO_STEPS}")
     hosts.finish(1, 0)
+
+
+def test_what_a_run_needs_of_a_link_can_be_sent_to_a_joiner() -> None:
+    loop, membership = mock.MagicMock(), mock.Mock()
+    loop.state.config, loop.state.model = load_recipe("default", ["balance=auto"]), nn.Linear(1000, 100)
+    loop.session.data_per_host, loop.session.world_size = False, 2
+    loop.timed_steps = [mock.Mock(seconds=2.0)] * 8
+    loop.runtime.traffic.return_value = mock.Mock(message_bytes=50_000, every=1)
+    membership.list_outsiders.return_value = {}, 1
+    membership.running_members.return_value = membership.roster.members = [mock.Mock(host=name) for name in "ab"]
+    standby = Standby(loop, membership)
+    need = jsonstate.loads(jsonstate.dumps(standby.describe_need(), where="hello"), where="hello")
+    standby.check_link(25_000, need)
+    assert standby.spare is None
+    standby.check_link(2_500, need)
+    assert standby.spare is not None and "its link carries" in standby.spare.reason

@@ -88,7 +88,7 @@ class Standby:
         if pace is None or traffic is None or len(host_names(self._membership.roster.members)) < 2:
             return None
         step_bytes = min(self._int4_bytes(), traffic.message_bytes / traffic.every)
-        return [step_bytes / statistics.fmean(each.seconds for each in self._timed_steps()), pace]
+        return [step_bytes / statistics.fmean(each.seconds for each in self._timed_steps()), list(pace)]
 
     def check_count(self) -> None:
         """Become a spare if the run has no sample left for this joining worker. Without spares, it idles as a member.
