@@ -117,12 +117,12 @@ def test_overlapped_exchange_balances_fractional_batch_shares_across_steps() -> 
 
 @pytest.mark.parametrize("slow_steps", [1, 100], ids=["warming-up", "slow"])
 def test_far_slower_joiner_is_relieved_after_two_steps_and_measured_again(slow_steps: int) -> None:
-    hosts = Hosts(4, lambda rank, step: 10.0 if rank == 3 and step <= slow_steps else 1.0, 64, 0.0)
+    hosts = Hosts(4, lambda rank, step: 10.0 if rank == 3 and step <= slow_steps else 1.0, 100, 0.0)
     for dealer in hosts.dealers:
         dealer.take_over(Dealer("auto", rank=0, ranks=3))
     seconds = np.diff(hosts.run(20).ends_s)
-    assert max(seconds[1:]) < 1.05 * 64 / 3, "three hosts alone would be faster"
-    assert (seconds[-1] < 1.05 * 64 / 4) == (slow_steps == 1)
+    assert max(seconds[1:]) < 1.05 * 100 / 3, "three hosts alone would be faster"
+    assert (seconds[-1] < 1.05 * 100 / 4) == (slow_steps == 1)
 
 
 def test_batch_splits_under_overlapped_exchange_are_reproduced_after_resume() -> None:
