@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from ranks import until
 from support.ports import reserve_port
 from support.wheel_commands import DEADLINE_S, finish, wait_for_invitation
 
@@ -16,6 +17,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(1500)]
 
 ROOT = Path(__file__).parents[2]
 ADAPTER = "adapter_model.safetensors"
+# A fixed number of steps could be over before the second host has joined.
+TRAIN_UNTIL_TOLD = """
+import os, transformers
+
+class Stop(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop |= os.path.exists("enough")
+
+trainer.add_callback(Stop())
+trainer.train()
+"""
 
 
 def test_dpo_on_one_host_and_grpo_on_two(start_installed, tmp_path):
@@ -34,12 +46,16 @@ def test_dpo_on_one_host_and_grpo_on_two(start_installed, tmp_path):
     assert losses[0] == pytest.approx(0.693, abs=1e-3) and losses[1] < losses[0]
     assert "script.unpad:" in output and (first / "dpo-adapter" / ADAPTER).is_file()
 
-    # Two steps would be over before the second host has joined, so the first one waits for it.
-    inviter = start(first, *grpo[:3], "--hosts", "2", "--listen", f"127.0.0.1:{reserve_port()}", *grpo[3:])
+    script = first / "grpo.py"
+    script.write_text(script.read_text().replace("trainer.train()", TRAIN_UNTIL_TOLD))
+    inviter = start(first, *grpo[:3], "--listen", f"127.0.0.1:{reserve_port()}", *grpo[3:-1], "1000")
     look[2] = join[2] = wait_for_invitation(*inviter)
     process, log = start(second, *look)
     assert process.wait(DEADLINE_S) != 0 and "--allow-code" in log.read_text() and not list(second.rglob("*.py"))
-    finish(*start(second, *join))
+    process, log = start(second, *join)
+    until(lambda: "'reward'" in log.read_text() or process.poll() is not None, deadline_s=DEADLINE_S, what="a step")
+    (first / "enough").touch()
+    finish(process, log)
     finish(*inviter)
     (received,) = second.glob(f"runs/*/work/grpo-adapter/{ADAPTER}")
     weights = load_file(first / "grpo-adapter" / ADAPTER)
