@@ -77,7 +77,7 @@ def _find_run(path: Path) -> RunFolder:
     named = [] if path.exists() else [each for each in find_runs() if each.root.name == str(path)]
     if len(named) > 1:
         folders = ", ".join(short_path(each.root) for each in named)
-        raise RunFolderError("Several runs have this name.", field="RUN", found=folders, next_step="Pass one's path.")
+        raise RunFolderError("Several runs have this name.", field="RUN", found=folders, next_step="Pass its path.")
     return named[0] if named else run_folder(path)
 
 

@@ -140,8 +140,8 @@ class Communicator:
         """Send and receive host tensors point to point. Each peer must name this rank in the same call.
 
         Args:
-            timed_bytes: The bytes that `received` answers, for the meter. A send itself is not timed, because it ends
-                once a local buffer has the data.
+            timed_bytes: The size of the request to which `received` replies, or 0 to leave the call untimed. A send
+                itself is not timed, because it ends once a local buffer has the data.
         """
         works = [dist.irecv(row, group=self.group, group_src=peer) for peer, row in received]
         works += [dist.isend(row, group=self.group, group_dst=peer) for peer, row in sent]

@@ -164,7 +164,7 @@ class Access:
             yield
 
     def announce_joins(self) -> None:
-        """Let hosts find the server of `serving_joins`, even if none can be admitted. An address needs no lookup."""
+        """Advertise the server of `serving_joins`. Hosts that join by address already know where it is."""
 
     def how_to_return(self, member_ip: str) -> str:
         """Return advice on how to rejoin a run after dropping out. `member_ip` is the address of one of its members."""

@@ -73,7 +73,7 @@ from trainingkit.trainer.session.agreement import compare_fingerprints
 
 
 class Meeting(NamedTuple):
-    """How a host's part in one meeting of the hosts has ended."""
+    """The result of one iteration of `run_host`, in which a host connects to the others and trains."""
 
     run: RunFolder
     access: Access
@@ -82,14 +82,14 @@ class Meeting(NamedTuple):
 
 
 class Host(abc.ABC):
-    """The way in which one command meets the other hosts."""
+    """A host's role, which determines how it connects to the others."""
 
     @abc.abstractmethod
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         """Connect, check the inputs and train. The connections and the folder's lock last until `stack` closes."""
 
     def prepare_return(self, meeting: Meeting) -> Host:
-        """Return the host that attends the next meeting."""
+        """Return the role in which this host reconnects."""
         return self
 
     def wait_or_raise(self, error: TrainingKitError) -> None:

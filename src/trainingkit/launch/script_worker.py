@@ -26,7 +26,7 @@ from trainingkit.core.runfolder import RunFolder
 
 STORE_TIMEOUT_S = 60.0
 FIXED_HOSTS = "fixed-hosts"
-"""The kind of a worker's report of the sentence that its script cannot survive a change of hosts."""
+"""The report in which a worker explains that its script cannot survive a change of hosts."""
 TRAIN_ADVICE = "To let hosts join and leave a Trainer or TRL script, start it with `trainingkit train SCRIPT --invite`."
 _STATUS = {exitcodes.DONE: "done", exitcodes.PREEMPTED: "preempted"}
 

@@ -244,9 +244,7 @@ class Supervisor:
         if not (results.outcomes or results.crashed):
             message = "Another host failed before training began. See its output."
             return Attempt(Verdict(exitcodes.FAILED, "failed", message)), {}
-        if (
-            self._is_open and attempt.should_restart and not attempt.lost_ranks
-        ):  # only other hosts or the link have failed
+        if self._is_open and attempt.should_restart and not attempt.lost_ranks:  # another host or the link has failed
             print_line(printable(next(iter(results.outcomes.values())).message.partition("\n")[0]))
             return Attempt(replace(attempt.verdict, status=REJOINING)), {}
         if (

@@ -1,4 +1,4 @@
-"""Run an unchanged Trainer or TRL script, which believes that it is alone. See docs/design/trainer.md.
+"""Run an unchanged Trainer or TRL script on any number of workers. See docs/design/trainer.md.
 
 worker        hides the other ranks from the script, and waits for its Trainer
 settings      refuses what cannot work, and opens a `Kit` for the rest
@@ -6,7 +6,7 @@ epochs        replaces the Trainer's loop over steps
 batches       reads the plain run's micro-batches from any position
 step          deals a step's samples, and computes this worker's part of the gradient
 splitting     slices micro-batches, and checks whether the loss allows that
-probing       makes two passes comparable
+probing       disables dropout and autocast to compare gradients
 rollouts      shares the generation of GRPO and RLOO
 evaluation    runs an evaluation on the fastest worker
 worker_group  the workers' messages and speeds

@@ -28,7 +28,7 @@ class MicroBatch(NamedTuple):
 
 @dataclass
 class Position:
-    """A place in the data, with what it takes to get there again.
+    """A position in the data, with the random states that are needed to resume there.
 
     Attributes:
         batches: The micro-batches of this epoch that were read.
@@ -105,8 +105,8 @@ def _discard(iterator: Iterator[Any], count: int) -> None:
     next(itertools.islice(iterator, count, count), None)
 
 
-def summarize(value: Any) -> tuple[int, float]:
-    """Return a checksum of the integers and texts in `value`, and a weighted sum of its floats."""
+def fingerprint(value: Any) -> tuple[int, float]:
+    """Return a checksum of the integers and strings in `value`, and a weighted sum of its floats."""
     checksum, total = 0, 0.0
     for leaf in _leaves(value):
         if isinstance(leaf, torch.Tensor) and leaf.is_floating_point():
@@ -141,4 +141,4 @@ def describe_dataset(dataset: Any) -> str:
         sample = [rows[index] for index in indices]
     else:
         return f"{len(rows)} rows"
-    return f"{len(rows)} rows, checksum {summarize(sample)[0]:08x}"
+    return f"{len(rows)} rows, checksum {fingerprint(sample)[0]:08x}"

@@ -26,7 +26,7 @@ from trainingkit.trainer.state.rng import preserved_random_state, random_state, 
 
 
 class _EndlessLoader:
-    """An endless loader for `Kit.batches`, between whose items workers join and leave."""
+    """An endless loader for `Kit.batches`, which lets workers join and leave between two items."""
 
     any_world_size = True
 
@@ -242,7 +242,7 @@ class TrainerLoop(Callback):
         rows = self._group.between_steps(partial(self._group.gather, (as_json(vars(control)), message)))
         vars(control).update(rows[0][0])
         with preserved_random_state():
-            self._outputs.follow_rank(self._trainer, self._group)
+            self._outputs.update_reporting(self._trainer, self._group)
         return [each for _, each in rows]
 
     def _log_save_evaluate(self) -> None:

@@ -81,7 +81,7 @@ class Outputs:
             with contextlib.suppress(OSError):  # Some network file systems cannot lock a folder.
                 fcntl.flock(folder, fcntl.LOCK_EX)
 
-    def follow_rank(self, trainer: Any, group: WorkerGroup) -> None:
+    def update_reporting(self, trainer: Any, group: WorkerGroup) -> None:
         """Start or stop reporting if this worker has become, or no longer is, the first one."""
         if self._reports == (group.kit.rank == 0):
             return

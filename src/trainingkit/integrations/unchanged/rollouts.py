@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from trainingkit.compat import trainer as private
-from trainingkit.integrations.unchanged.batches import MicroBatch, summarize
+from trainingkit.integrations.unchanged.batches import MicroBatch, fingerprint
 from trainingkit.integrations.unchanged.worker_group import Pace, WorkerGroup
 
 
@@ -55,8 +55,8 @@ class Rollouts:
         round_length = trainer.args.steps_per_generation * trainer.num_iterations
         if group.is_alone or trainer.args.gradient_accumulation_steps % round_length == 0:
             return self._buffer
-        is_missing, summaries = zip(*group.gather((self._buffer is None, summarize(self._buffer))), strict=True)
-        return None if all(is_missing) else group.unify(self._buffer, summaries, is_missing.index(False))[0]
+        is_missing, fingerprints = zip(*group.gather((self._buffer is None, fingerprint(self._buffer))), strict=True)
+        return None if all(is_missing) else group.unify(self._buffer, fingerprints, is_missing.index(False))[0]
 
     def _generate(self, generate: Callable[..., Any], prompts: list[Any], images: Any, fields: Any, *rest: Any) -> Any:
         """Generate this worker's share, and return all completions. Groups stay whole if each worker can have one."""

@@ -1,6 +1,6 @@
 """Keep the activations of a script's checkpointed layers for as long as memory allows.
 
-A process that exhausts a CPU's memory is killed, so nothing is tried out. Before each layer of each micro-batch, the
+A process that exhausts its host's RAM is killed, so it cannot just retry. Before each layer of each micro-batch, the
 free memory is compared with an estimate of all that the step still needs. A batch with a very long row therefore
 recomputes some or all of its layers, and the next batch is not affected.
 """

@@ -1,4 +1,4 @@
-"""Translate a Trainer's arguments into a `Kit`, and refuse by name what cannot work."""
+"""Translate a Trainer's arguments into a `Kit`, and refuse unsupported features."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ REFUSED_ARGUMENTS = {
 REFUSED_OPTIMIZERS = ("lomo", "layerwise", "galore", "apollo", "schedule_free")
 """These update the weights outside `step`, or have a state that snapshots cannot store."""
 SINGLE_WORKER_FEATURES = ("tools", "environment_factories", "environments", "rollout_func")
-SCRIPT_DECIDES = ("step.accumulate", "step.clip_norm", "step.spikes", "batch", "precision", "memory")
-SCRIPT_DECIDES += ("run.steps", "run.compile", "run.fused_kernels")
+TRAINER_OWNED_SETTINGS = ("step.accumulate", "step.clip_norm", "step.spikes", "batch", "precision", "memory")
+TRAINER_OWNED_SETTINGS += ("run.steps", "run.compile", "run.fused_kernels")
 COMPARED_ARGUMENTS = ("seed", "data_seed", "train_batch_size", "gradient_accumulation_steps", "learning_rate")
 COMPARED_ARGUMENTS += ("lr_scheduler_type", "warmup_steps", "weight_decay", "loss_type", "beta", "num_generations")
 
 
 def refusal(subject: str, advice: str, *, is_shared: bool = False) -> ConfigError:
-    """Build the error for a feature that cannot work, or only cannot with several workers."""
+    """Build the error for an unsupported feature. `is_shared` means that it works with a single worker."""
     if is_shared:
         problem, other = "cannot be shared between workers", "run the script with one worker and without --invite"
     else:
@@ -101,7 +101,7 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
     if sys.stderr.isatty() and not args.disable_tqdm:  # Two progress bars would overwrite each other.
         own["run"]["log_every"] = 0
     config = load_kit_config(toml.overlay(own, given))
-    conflicts = [key for key in flatten(given) if covered_by(key, SCRIPT_DECIDES)]
+    conflicts = [key for key in flatten(given) if covered_by(key, TRAINER_OWNED_SETTINGS)]
     if conflicts or config.run.device != args.device.type:
         raise ConfigError(
             "A Trainer script takes this setting from its TrainingArguments.",

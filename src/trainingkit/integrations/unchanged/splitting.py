@@ -26,7 +26,7 @@ from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.rng import preserved_random_state
 
 WHOLE, SUM, SAMPLES, NEXT_LABELS = "whole", "sum", "samples", "labels after the first"
-"""Rules. Each of the others is the name of the labels or the mask whose entries it counts."""
+"""The rules for weighting a part. Any other rule is the name of the labels or the mask whose entries it counts."""
 PAIRED_TRAINERS = {"DPOTrainer", "RewardTrainer"}
 """Their batches hold all chosen rows, followed by all rejected rows."""
 SPLIT_TRAINERS = {*PAIRED_TRAINERS, "SFTTrainer", "GRPOTrainer", "RLOOTrainer"}
@@ -60,11 +60,11 @@ class Samples:
         self._sliced = {
             name: each for name, each in fields.items() if isinstance(each, list) or getattr(each, "ndim", 0)
         }
-        self._fold = 2 if private.trl_names(trainer) & PAIRED_TRAINERS else 1
+        self._rows_per_sample = 2 if private.trl_names(trainer) & PAIRED_TRAINERS else 1
         lengths = set(map(len, self._sliced.values()))
-        self.size = max(lengths, default=0) // self._fold
+        self.size = max(lengths, default=0) // self._rows_per_sample
         is_nested = any(isinstance(each, Mapping | tuple) for each in fields.values())
-        if is_nested or not self.size or not lengths <= {self.size, self.size * self._fold}:
+        if is_nested or not self.size or not lengths <= {self.size, self.size * self._rows_per_sample}:
             self.size, self._sliced = 1, {}
         self._tensors = {name: each for name, each in self._sliced.items() if isinstance(each, Tensor)}
         self._marks = {name: each != 0 for name, each in self._tensors.items() if name.endswith("mask")}
@@ -169,13 +169,13 @@ class Splitter:
         step = self._trainer.state.global_step + 1
         if self._is_custom and not self._checked_step:
             self._checked_step = step
-            self._guarded(self._check_state, samples)
+            self._run_check(self._check_state, samples)
         if self.obstacle or samples.size == 1:
             return WHOLE
         varying_values = samples.varying_values() if self._is_custom else set()
         is_due = self._is_custom and (step >= 2 * self._checked_step or not varying_values <= self._varying_values)
         if is_due or not self._rules_agree(samples):
-            if not self._guarded(self._check_rules, samples):
+            if not self._run_check(self._check_rules, samples):
                 return WHOLE
             self._checked_step, self._varying_values = step, self._varying_values | varying_values
         return self._rules[0] if self._rules_agree(samples) else WHOLE
@@ -193,8 +193,8 @@ class Splitter:
             return False
         return len({tuple(samples.weight(rule, [each]) for each in range(samples.size)) for rule in self._rules}) == 1
 
-    def _guarded(self, check: Callable[[Samples], bool], samples: Samples) -> bool:
-        """Return whether a check was conclusive. It is repeated with fewer samples if it runs out of memory."""
+    def _run_check(self, check: Callable[[Samples], bool], samples: Samples) -> bool:
+        """Run a check, with fewer samples if it runs out of memory, and return whether it was conclusive."""
         models = [each for each in (self._trainer.model, getattr(self._trainer, "ref_model", None)) if each is not None]
         while True:
             try:

@@ -20,7 +20,7 @@ SHARED_FIELDS = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", 
 
 
 class TrainerSchedule:
-    """Steps a scheduler as the Trainer does, which leaves one that follows a metric to its evaluation."""
+    """Steps a scheduler after each update. The Trainer itself steps a metric-based one, after each evaluation."""
 
     def __init__(self, scheduler: Any, optimizer: Optimizer) -> None:
         self._scheduler, self._optimizer = scheduler, optimizer
@@ -55,7 +55,7 @@ class TrainerCounters:
             if hasattr(callback, "state") or not kind.__module__.startswith("transformers."):  # not bars or trackers
                 number = sum(type(each) is kind for each in self._owners.values())
                 self._owners[f"{kind.__name__}/{number}"] = callback
-        self._unchanged = {name: numbers_of(owner) for name, owner in self._owners.items()}
+        self._unchanged = {name: numeric_attributes(owner) for name, owner in self._owners.items()}
         for name in private.START_COUNTERS:
             self._unchanged["trainer"].pop(name, None)
         self._log: list[Any] = []
@@ -64,7 +64,7 @@ class TrainerCounters:
         """Return the progress as JSON values."""
         trainer, changed = self._trainer, {}
         for name, owner in self._owners.items():
-            numbers = numbers_of(owner)
+            numbers = numeric_attributes(owner)
             self._unchanged[name] = dict(self._unchanged[name].items() & numbers.items())
             changed[name] = {key: value for key, value in numbers.items() if key not in self._unchanged[name]}
         if len(self._log) != len(trainer.state.log_history):
@@ -88,7 +88,7 @@ class TrainerCounters:
         private.pending_metrics(trainer).update(as_json(progress["metrics"]))
 
 
-def numbers_of(owner: object) -> dict[str, Any]:
+def numeric_attributes(owner: object) -> dict[str, Any]:
     """Return an object's numeric attributes."""
     return {name: as_json(value) for name, value in vars(owner).items() if isinstance(value, int | float)}
 

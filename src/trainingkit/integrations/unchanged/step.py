@@ -20,7 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from trainingkit.compat import trainer as private
 from trainingkit.core.errors import OutOfMemory, is_out_of_memory
-from trainingkit.integrations.unchanged.batches import MicroBatch, summarize
+from trainingkit.integrations.unchanged.batches import MicroBatch, fingerprint
 from trainingkit.integrations.unchanged.rollouts import Rollouts, is_online
 from trainingkit.integrations.unchanged.savings import Savings
 from trainingkit.integrations.unchanged.settings import refusal
@@ -53,8 +53,8 @@ class PartResult(NamedTuple):
 
 
 @dataclass
-class _Share:
-    """Stands for both the batch and its weight in `Kit.step`, which reads them once the samples have been dealt."""
+class _DeferredBatch:
+    """A placeholder for the batch and the weight of `Kit.step`. It is filled in once the samples are dealt."""
 
     samples: int = 0
     batch_size: int = 0
@@ -82,7 +82,7 @@ class SharedStep:
 
     def run(self, batches: list[MicroBatch]) -> None:
         """Attempt the step. `Kit.step_number` shows whether it was completed."""
-        share: Any = _Share()
+        share: Any = _DeferredBatch()
         began, self.results = time.perf_counter(), []
         self._kit.step(lambda *_: self._compute(batches, share), share, weight=share)
         self._seconds = time.perf_counter() - began
@@ -104,7 +104,7 @@ class SharedStep:
         if self._savings is not None:
             self._savings.close()
 
-    def _compute(self, batches: list[MicroBatch], share: _Share) -> Tensor:
+    def _compute(self, batches: list[MicroBatch], share: _DeferredBatch) -> Tensor:
         """Leave the gradient of this worker's share in the model, and return its loss."""
         group, (runtime, loop), waited_s = self._group, self._kit.parts(), self._group.waited_s
         self._model.train()  # TRL chooses the metrics that it logs by this mode, also on an idle worker.
@@ -141,8 +141,8 @@ class SharedStep:
         if self._group.is_alone:
             return batches, [message]
         own = [[dict(inputs) if isinstance(inputs, Mapping) else inputs, *rest] for inputs, *rest in batches]
-        summaries, messages = zip(*self._group.gather((summarize(own), message)), strict=True)
-        agreed, differed = self._group.unify(own, summaries)
+        fingerprints, messages = zip(*self._group.gather((fingerprint(own), message)), strict=True)
+        agreed, differed = self._group.unify(own, fingerprints)
         if differed and warns:
             self._group.notify_once(BATCHES_DIFFER)
         return batches if agreed is own else [MicroBatch(*each) for each in agreed], messages
@@ -189,7 +189,7 @@ class SharedStep:
     def _run_until_it_fits(self, step: list[Samples], parts: list[Part], scale: float) -> None:
         """Run the parts, and start over after running out of memory or overflowing fp16."""
         while True:
-            pieces = [piece for part in parts for piece in self._fit(step[part.number], part)]
+            pieces = [piece for part in parts for piece in self._split_to_fit(step[part.number], part)]
             try:
                 self._accumulate(step, pieces, scale)
                 if not self._lower_loss_scale():
@@ -205,7 +205,7 @@ class SharedStep:
                 piece = pieces[min(len(self.results), len(pieces) - 1)]
                 self._reduce_memory(step[piece.number], piece, failure)
 
-    def _fit(self, samples: Samples, part: Part) -> list[Part]:
+    def _split_to_fit(self, samples: Samples, part: Part) -> list[Part]:
         if len(part.indices) * samples.width <= self._max_tokens:
             return [part]
         rule = self._splitter.rule(samples) if part.rule == WHOLE else part.rule
@@ -244,7 +244,7 @@ class SharedStep:
             samples, loss, metrics = step[part.number], 0.0, {}
             self._kit.session.raise_if_interrupted()
             if not part.indices:
-                self._update_statistics(samples)
+                self._update_batch_norm(samples)
             elif weight := samples.weight(part.rule, part.indices):
                 self._scale_gradients(unit / weight)
                 trainer.accelerator.sync_gradients = part.number == len(step) - 1
@@ -258,7 +258,7 @@ class SharedStep:
         scaler = trainer.accelerator.scaler
         self._scale_gradients(unit * scale / (1.0 if scaler is None else scaler.get_scale()))
 
-    def _update_statistics(self, samples: Samples) -> None:
+    def _update_batch_norm(self, samples: Samples) -> None:
         """Run only the forward pass of another worker's micro-batch."""
         trainer, batch = self._trainer, samples.select(range(samples.size))
         with torch.no_grad(), diverted_metrics(trainer), trainer.compute_loss_context_manager():

@@ -98,10 +98,10 @@ class WorkerGroup:
         received = send_value(value, group, source=source, receivers=receivers, label="")
         return received if self.kit.rank in receivers else value
 
-    def unify(self, value: Any, summaries: Sequence[Sequence[float]], source: int = 0) -> tuple[Any, bool]:
-        """Return the source's `value`, and whether it had to be sent, given each worker's `summarize(value)`."""
-        checksum, total = summaries[source]
-        equal = [each[0] == checksum and math.isclose(each[1], total, rel_tol=1e-5) for each in summaries]
+    def unify(self, value: Any, fingerprints: Sequence[Sequence[float]], source: int = 0) -> tuple[Any, bool]:
+        """Return the source's `value`, and whether it had to be sent, given each worker's `fingerprint(value)`."""
+        checksum, total = fingerprints[source]
+        equal = [each[0] == checksum and math.isclose(each[1], total, rel_tol=1e-5) for each in fingerprints]
         receivers = [rank for rank, is_equal in enumerate(equal) if not is_equal]
         value = self.send(value, source, receivers)
         return to_device(value, self.kit.device) if self.kit.rank in receivers else value, bool(receivers)

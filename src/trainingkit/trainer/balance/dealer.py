@@ -52,7 +52,7 @@ USED_SLACK, MAX_SLACK = 0.7, 0.5
 FIRST_REFRESH, MAX_REFRESH = 4, 64
 """Unequal ranks adopt the latest fit silently, at intervals that double between these numbers of steps."""
 EARLY_GAIN, EARLY_GAIN_S = 0.5, 5.0
-"""After a change of members, a single step's timings are enough to save this share of a step, and these seconds."""
+"""After a membership change, one step's timings cause a rebalance if it saves both this fraction and these seconds."""
 OTHER_LOADER = "batch.global has no effect, and batches are not balanced, because this loop has a loader of its own."
 
 
@@ -233,7 +233,7 @@ class Dealer(Balancer):
         ]
         is_due, change = tracker.record(timings), None
         if self._has_new_members and not tracker.step_s:
-            change = self._react_early(timings)
+            change = self._rebalance_early(timings)
         elif self._ranks > 1 and tracker.step_s:
             exchange_s = min(row[-1] for row in rows)  # The last rank to begin it waits for no other.
             self._spare_s.append(max(0.0, tracker.step_s - exchange_s) if exchange_s > 0 else 0.0)
@@ -282,7 +282,7 @@ class Dealer(Balancer):
         self._tracker.expect(self.speeds)
         return self._describe_speeds(f" {known.source if known else EARLIER_RUNS}") if from_known else None
 
-    def _react_early(self, timings: Sequence[StepTiming]) -> SplitChange | None:
+    def _rebalance_early(self, timings: Sequence[StepTiming]) -> SplitChange | None:
         """Relieve a far slower rank before speeds are fitted. It keeps a sample, as it may only be warming up."""
         assert self._dealt is not None
         if not all(each.samples and each.samples_s for each in timings):

@@ -26,7 +26,7 @@ import torch.distributed as dist
 
 from trainingkit.cluster.backends import required_versions
 from trainingkit.cluster.channel import printable
-from trainingkit.cluster.membership.arrivals import MAX_PATIENCE, MAX_WAIT_S
+from trainingkit.cluster.membership.arrivals import MAX_WAIT_FACTOR, MAX_WAIT_S
 from trainingkit.cluster.membership.membership import POLL_S, Membership
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import Address, connect_store
@@ -74,7 +74,7 @@ MAX_STEPS_BEHIND = 2
 """A joiner asks to be admitted once it is at most this many entries behind."""
 MAX_STALLED_REQUESTS = 6
 """It also does so after this many requests in a row that have not brought it closer than before."""
-MAX_READY_REQUESTS, FOLLOW_S = 30, MAX_PATIENCE * MAX_WAIT_S
+MAX_READY_REQUESTS, FOLLOW_S = 30, MAX_WAIT_FACTOR * MAX_WAIT_S
 """After this many further requests and seconds it stops following, because the run may have no free place."""
 MIN_PROBED_STATE_BYTES = 16 << 20
 """A smaller state is downloaded whatever the link's rate."""

@@ -14,7 +14,7 @@ from trainingkit.core.section import Section, check
 
 PLAIN, TUNED = "trl-defaults", "trl-fastest"
 GRPO_SETTINGS = {"gradient_accumulation_steps": 2, "max_completion_length": 64}
-"""By default, a step has one group, which two hosts cannot share, and takes minutes on a CPU."""
+"""By default, a step takes minutes on a CPU, and has only one group for two hosts."""
 
 
 @dataclass(frozen=True)
