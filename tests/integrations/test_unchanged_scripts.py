@@ -158,6 +158,7 @@ def test_two_workers_share_a_trl_trainer(tmp_path, name, settings):
         case("stream", None, max_steps=5, **ACCUMULATE),
         case("Focal", None, **BEST, num_train_epochs=9, patience=2),
         case("dpo", "do not add up", loss_type=["sigmoid", "sft"]),
+        case("grpo", "couples", max_steps=2, top_entropy_quantile=0.9),
         case("sft", "one row per sample", max_length=32, packing=True),
         case("grpo", None, max_steps=5, beta=0.1, scale_rewards="batch", loss_type="bnpo", num_iterations=2),
         case("rloo", None, max_steps=3),
@@ -304,7 +305,7 @@ class ScriptHosts(Hosts):
         self.folder(0, hold=1, pace=0.05)
         self.launch(RELAY, "relay", "--listen", "127.0.0.1:0")
         invitation = self.expect(RELAY, INVITATION)[1]
-        options += "--set", "membership.open_grace_s=4", "--invite", invitation
+        options += "--set", "membership.open_grace_s=20", "--invite", invitation
         self.launch(0, *TRAIN, *options, "--", name, json.dumps(settings))
         self.expect(0, "took step 2")
         return "join", invitation, "--allow-code"
@@ -425,3 +426,30 @@ def test_a_stopped_run_resumes_to_the_plain_result(hosts, tmp_path, name, settin
     assert_same_result(folder, tmp_path / "plain")
     stored = Reader(published_paths(hosts.run(0).snapshots)[-1]).specs
     assert name != "sft" or all("lora_" in each for each in stored if each.startswith("model/"))
+
+
+@slow
+@pytest.mark.parametrize("fault", ["nan", "1e6"])
+def test_a_loss_spike_is_applied_and_a_faulty_host_is_excluded(hosts, tmp_path, fault):
+    settings = {"max_steps": 64}
+    join = hosts.invite("Spiking", settings, "--set", "balance=off")
+    hosts.launch(1, *join, FAULT=fault)
+    hosts.expect(1, "The script is ready")
+    (hosts.folder(0) / "hold").unlink()
+    hosts.expect(1, "took step")
+    hosts.folder(0, pace=0)
+    hosts.finish(0, 0)
+
+    assert "took step 50" in hosts.commands[1].stdout() and "its gradients alone" in hosts.commands[0].stdout()
+    assert_same_result(hosts.folder(0), run_plain(tmp_path / "plain", "Spiking", settings), lost_step=True)
+
+
+@slow
+def test_a_host_with_another_reference_model_is_refused(hosts):
+    join = hosts.invite("full-dpo", {"max_steps": 10_000})
+    hosts.folder(1, shift=0.02)
+    hosts.launch(1, *join)
+    (hosts.folder(0) / "hold").unlink()
+    hosts.finish(2, 1)
+
+    assert "differ in ref_model" in hosts.commands[1].stderr()

@@ -13,7 +13,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.host_record import ScriptRecord
 from trainingkit.launch.invitations import InviteOptions
 from trainingkit.launch.offer import Offer
-from trainingkit.launch.script_workload import ScriptWorkload, receive_script
+from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script
 from trainingkit.launch.shared_data import fetch_data
 
 SENT = {
@@ -116,3 +116,15 @@ def test_bad_shared_path_is_refused(record, tmp_path, path, message):
 def test_hub_token_in_the_arguments_is_refused(record):
     with pytest.raises(ConfigError, match="HF_TOKEN"):
         ScriptWorkload(replace(record, command=["code/main.py", "--token=hf_" + "a" * 34])).origin()
+
+
+def test_local_folder_completes_a_partly_shared_one(tmp_path, monkeypatch, capsys):
+    run = RunFolder(tmp_path / "run")
+    for path, text in {run.work / "data/a": "shared", tmp_path / "data/a": "own", tmp_path / "data/b": "own"}.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    monkeypatch.chdir(tmp_path)
+    link_local_inputs(run, ["data.path=data"])
+
+    assert [(run.work / "data" / name).read_text() for name in "ab"] == ["shared", "own"]
+    assert "the run's own copy of a" in "".join(capsys.readouterr())

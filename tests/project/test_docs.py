@@ -86,7 +86,8 @@ def test_commands_and_options_on_pages_exist(tmp_path: Path) -> None:
             assert done.code == 0, f"{page}: trainingkit {shlex.join(words)}\n{done.stdout}{done.stderr}"
             helps[lead] = " ".join(done.stdout.split())
         assert " ".join(["trainingkit", *lead[:1]]) in helps[lead], f"{page}: trainingkit {shlex.join(words)}"
-        options = {word.partition("=")[0] for word in words if word.startswith("--")} - {"--help", "--version"}
+        own = words[: words.index("--")] if "--" in words else words  # the rest belongs to a script
+        options = {word.partition("=")[0] for word in own if word.startswith("--")} - {"--help", "--version"}
         unknown = {option for option in options if option not in helps[lead]}
         assert not unknown, f"{page}: trainingkit {shlex.join(words)}"
 

@@ -110,6 +110,10 @@ def trl_trainer(case, settings):
         model = hf.AutoModelForCausalLM.from_pretrained(base, quantization_config=nf4, dtype=torch.bfloat16)
         data = splits(lambda _: {"text": text()})
         return trl.SFTTrainer(model, args=trl.SFTConfig(**settings), peft_config=lora, **data, **common)
+    if case == "full-dpo":
+        model, reference = llama(), llama()
+        reference.lm_head.weight.data += read_control("shift", 0)
+        return trl.DPOTrainer(model, reference, args=trl.DPOConfig(**settings), **splits(preference), **common)
     if case == "dpo":
         return trl.DPOTrainer(llama(), args=trl.DPOConfig(**settings), peft_config=lora, **splits(preference), **common)
     kind, config = (trl.RLOOTrainer, trl.RLOOConfig) if case == "rloo" else (trl.GRPOTrainer, trl.GRPOConfig)
@@ -161,6 +165,15 @@ class Counting(Focal):
     def loss(self, logits, labels):
         self.calls += 1
         return super().loss(logits, labels) / self.calls
+
+
+class Spiking(Focal):
+    """One class has a huge loss for an epoch. On a host with `$FAULT`, all later losses are multiplied by that."""
+
+    def loss(self, logits, labels):
+        step, losses = self.state.global_step, F.cross_entropy(logits, labels, reduction="none")
+        spike = torch.where(labels == 1, 1000.0 if 42 <= step < 45 else 1.0, 1.0)
+        return (spike * losses).mean() * (float(os.environ.get("FAULT", "1")) if step > 55 else 1.0)
 
 
 class OwnStep(Focal):
@@ -243,7 +256,9 @@ def main(case, overrides="{}"):
     if settings.pop("seeded", True):
         hf.set_seed(0)
     trainer = (
-        trl_trainer if case in ("sft", "qlora", "dpo", "reward", "grpo", "sampled-grpo", "rloo") else plain_trainer
+        trl_trainer
+        if case in ("sft", "qlora", "dpo", "full-dpo", "reward", "grpo", "sampled-grpo", "rloo")
+        else plain_trainer
     )(case, settings)
     for callback in [Host(), Tracker(), *([hf.EarlyStoppingCallback(patience)] if patience else [])]:
         trainer.add_callback(callback)

@@ -62,6 +62,8 @@ def describe_divided_data(loader: Any, ranks: int) -> str | None:
 
 def _checksum_rows(rows: Any, checksum: int = 0, depth: int = 4) -> int:
     """Checksum some integers and texts of a dataset in memory. Floats are skipped, because CPUs round differently."""
+    if isinstance(rows, str) and rows.startswith("/"):  # Each host may keep its files in another folder.
+        rows = rows.rpartition("/")[2]
     if isinstance(rows, (str, int)):
         return zlib.crc32(ascii(rows).encode(), checksum)
     if isinstance(rows, TensorDataset):

@@ -207,11 +207,21 @@ def link_local_inputs(run: RunFolder, overrides: Sequence[str]) -> list[str]:
             script_files.require_inside([name])
             if not Path(name).exists():
                 raise ConfigError("There is nothing at this path.", found=name, next_step="Check the spelling.")
-            if not os.path.lexists(link := run.work / name):
-                with run.written():
-                    link.parent.mkdir(parents=True, exist_ok=True)
-                    link.symlink_to(Path(name).absolute())
+            with run.written():
+                _link_missing(Path(name).absolute(), run.work / name)
     return as_overrides(settings)
+
+
+def _link_missing(source: Path, link: Path) -> None:
+    """Link a path. If the run has shared a part of it, link the rest."""
+    if not os.path.lexists(link):
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(source)
+    elif source.is_dir() and link.is_dir() and not link.is_symlink():
+        for each in source.iterdir():
+            _link_missing(each, link / each.name)
+    elif not link.is_symlink():
+        print_line(f"Note: The script reads the run's own copy of {source.name}, and not {source}.")
 
 
 def _shared_settings(table: dict[str, Any]) -> dict[str, Any]:

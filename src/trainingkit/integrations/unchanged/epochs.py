@@ -17,7 +17,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.integrations.unchanged.batches import MicroBatch, Position, StepReader
 from trainingkit.integrations.unchanged.evaluation import SharedEvaluation
 from trainingkit.integrations.unchanged.outputs import Outputs
-from trainingkit.integrations.unchanged.state import TrainerCounters, as_json
+from trainingkit.integrations.unchanged.state import TrainerCounters, as_json, find_tensor_attributes
 from trainingkit.integrations.unchanged.step import PartResult, SharedStep
 from trainingkit.integrations.unchanged.worker_group import StateReplaced, WorkerGroup
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
@@ -72,7 +72,7 @@ class TrainerLoop(Callback):
         with contextlib.closing(self._step):
             if self._is_outdated:
                 self._restore_progress()
-                if kit.rank == 0:
+                if kit.rank == 0 and not self._has_ended:  # The final snapshot holds the best weights already.
                     self._outputs.accept_best_checkpoint(trainer)
             for _ in () if self._has_ended else kit.batches(_EndlessLoader()):
                 with contextlib.suppress(StateReplaced):
@@ -123,6 +123,8 @@ class TrainerLoop(Callback):
         self._counters.write(progress["counters"])
         self._random, self._has_ended = progress["random"], progress["has_ended"]
         self._batches, self._step.results = [], []
+        for name in find_tensor_attributes(self._trainer.callback_handler.callbacks):
+            self._group.notify_once(f"Warning: a join or a resume does not restore {name}, so it misses earlier steps.")
         self._checkpoint = self._trainer.state.best_model_checkpoint = None
         if self._step.rollouts is not None:
             self._step.rollouts.end_step(is_current=False)

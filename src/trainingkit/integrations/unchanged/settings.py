@@ -7,9 +7,11 @@ import os
 import sys
 from typing import Any
 
+from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.compat import trainer as private
 from trainingkit.config.local_settings import covered_by, flatten
 from trainingkit.config.recipe import KitConfig, load_kit_config
@@ -18,6 +20,7 @@ from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE
 from trainingkit.core import outcome, toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.integrations.unchanged.batches import describe_dataset
+from trainingkit.integrations.unchanged.probing import COMPARED_ELEMENTS
 from trainingkit.integrations.unchanged.rollouts import is_online
 from trainingkit.integrations.unchanged.splitting import is_library_code
 from trainingkit.integrations.unchanged.state import TrainerSchedule
@@ -131,6 +134,8 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
     inputs: dict[str, object] = {"train_dataset": describe_dataset(trainer.train_dataset)}
     inputs |= {name: str(getattr(trainer.args, name, None)) for name in COMPARED_ARGUMENTS}
     inputs["max_steps"] = trainer.state.max_steps
+    if (reference := getattr(trainer, "ref_model", None)) is not None:
+        inputs["ref_model"] = _digest_signs(reference)
     mark_pretrained(trainer.model, _constant_parameters(trainer, optimizer))
     session = dataclasses.replace(open_session(config, joins=SETTINGS_VARIABLE in os.environ), inputs=inputs)
     try:
@@ -141,6 +146,12 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
         outcome.write_failure(session.run, session.rank, 0, error)
         session.fail()
         raise
+
+
+def _digest_signs(model: nn.Module) -> str:
+    """Identify a model by the signs of some weights, which do not depend on the dtype in which a host loads it."""
+    weights = [each.detach().flatten() for each in model.parameters() if each.is_floating_point() and not each.is_meta]
+    return combined_digest(tensor_digest(each[:: len(each) // COMPARED_ELEMENTS | 1].signbit()) for each in weights)
 
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:

@@ -159,7 +159,11 @@ class Splitter:
             return "BatchNorm couples their samples"
         if routes or getattr(trainer, "aux_loss_enabled", False):
             return "the router's loss couples their samples"
-        if "aot" in str(getattr(trainer.args, "loss_type", "")) or getattr(trainer.args, "entropy_coef", 0):
+        losses = getattr(trainer.args, "loss_type", "")
+        if isinstance(losses, list) and len(losses) > 1 and "sft" in losses:
+            return "the parts of a mean over pairs and a mean over tokens do not add up"
+        uses_entropy = getattr(trainer.args, "entropy_coef", 0) or getattr(trainer.args, "top_entropy_quantile", 1) < 1
+        if "aot" in str(losses) or uses_entropy:
             return "the loss couples their samples"
         unknown = private.trl_names(trainer) - SPLIT_TRAINERS
         return f"the loss of {min(unknown)} may couple their samples" if unknown else ""

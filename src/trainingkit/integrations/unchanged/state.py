@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from trainingkit.compat import trainer as private
@@ -91,6 +92,15 @@ class TrainerCounters:
 def numeric_attributes(owner: object) -> dict[str, Any]:
     """Return an object's numeric attributes."""
     return {name: as_json(value) for name, value in vars(owner).items() if isinstance(value, int | float)}
+
+
+def find_tensor_attributes(callbacks: Sequence[object]) -> Iterator[str]:
+    """Name the attributes in which callbacks keep tensors or modules, such as a moving average of the weights."""
+    for callback in (each for each in callbacks if not type(each).__module__.startswith("transformers.")):
+        for name, value in vars(callback).items():
+            items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
+            if name != "ref_model" and any(isinstance(each, Tensor | nn.Module) for each in items):
+                yield f"{type(callback).__name__}.{name}"
 
 
 def as_json(value: Any) -> Any:

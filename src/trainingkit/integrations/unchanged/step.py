@@ -78,6 +78,8 @@ class SharedStep:
         self._max_tokens = math.inf
         self._reached: set[torch.nn.Parameter] = set()
         self._seconds = 0.0
+        self._dealt_attempt: object = None
+        self._shares: list[list[int]] = []
         self.results: list[PartResult] = []
 
     def run(self, batches: list[MicroBatch]) -> None:
@@ -180,11 +182,19 @@ class SharedStep:
         ]
         costs = [sum(step[number].costs[index] for index in indices) for number, indices in units]
         own: dict[int, list[int]] = {}
-        for unit in group.deal(costs, [pace for pace, _ in messages])[rank]:
+        for unit in self._deal_or_rotate(costs, [pace for pace, _ in messages])[rank]:
             own.setdefault(units[unit][0], []).extend(units[unit][1])
         if splitter.has_batch_norm and rank == 0:  # Its running statistics must see every micro-batch, in order.
             own = {number: own.get(number, []) for number in range(len(step))}
         return step, [Part(number, indices, rules[number]) for number, indices in own.items()]
+
+    def _deal_or_rotate(self, costs: Sequence[float], paces: Sequence[float]) -> list[list[int]]:
+        """Return each worker's share. If the same workers repeat a suspect step, each takes its neighbor's share."""
+        membership = self._kit.session.membership
+        attempt = membership and membership.roster, self._kit.step_number, len(costs)
+        is_repeated, self._dealt_attempt = attempt == self._dealt_attempt, attempt
+        self._shares = self._shares[1:] + self._shares[:1] if is_repeated else self._group.deal(costs, paces)
+        return self._shares
 
     def _run_until_it_fits(self, step: list[Samples], parts: list[Part], scale: float) -> None:
         """Run the parts, and start over after running out of memory or overflowing fp16."""

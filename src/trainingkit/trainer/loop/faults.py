@@ -12,7 +12,8 @@ In a local or hidden step no rank waits for another, so a rank withholds a gradi
 An audit's suspect may only have had a bad batch. The suspect and a clean rank of another host (the "witness") therefore
 repeat its samples on the same weights. If the witness gets a large gradient too, the step continues as it would on one
 host. If only the suspect does, its host is excluded. A script's batches and `data.per_host` samples cannot be sent, so
-there the fault must follow the host over several batches. This finds broken hardware, and not a dishonest member.
+there the fault must follow the host over several batches. A Trainer script instead repeats the step, with each share on
+another worker. This finds broken hardware, and not a dishonest member.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from trainingkit.sync.contract import NULL_CONTEXT, Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.batch import to_device
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
-from trainingkit.trainer.loop.guards import Commit, OutOfMemoryCatcher, Skip, StepGuard, Verdict
+from trainingkit.trainer.loop.guards import Commit, OutOfMemoryCatcher, Retry, Skip, StepGuard, Verdict
 from trainingkit.trainer.loss import call_model, find_loss
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
@@ -181,6 +182,8 @@ class FaultGuard(StepGuard):
         is_distrusted = self._is_flagged or self._session.rank in distrusted
         if own.weight and own.norm < math.inf and not is_distrusted:
             self._state.recent_norms.append((own.norm, own.weight))
+        if distrusted and self._session.has_trainer:
+            return Retry(OUTLIER)
         if isinstance(verdict, Commit) and (is_distrusted if attempt.is_local else distrusted):
             return Skip(OUTLIER)
         if isinstance(verdict, Commit) and not attempt.is_local:
@@ -220,6 +223,9 @@ class FaultGuard(StepGuard):
         unverified, self._unverified = self._unverified, {}
         if not self.repeats_samples:  # A host's own data may explain a norm that has not jumped.
             suspects = {rank: limit for rank, limit in suspects.items() if _has_jumped(reports[rank])}
+        if self._session.has_trainer and unverified:  # A gradient that has moved to another host came with its samples.
+            hosts = {reports[rank].host_id for rank in unverified}
+            suspects = {rank: limit for rank, limit in suspects.items() if reports[rank].host_id in hosts}
         for rank, limit in suspects.items():
             report, repeated = reports[rank], self._cross_check(attempt, rank, reports, suspects)
             what = "were NaN or Inf" if report.norm == math.inf else "were far larger than those of the other hosts"

@@ -290,6 +290,9 @@ class StepEngine:
         return loss
 
     def _backward(self, loss: torch.Tensor) -> None:
+        if self._own_norm is not None and self._session.has_trainer:  # its loss function has computed the gradients
+            for parameter in self._state.model.parameters():
+                self._own_norm.add(parameter)
         if not (loss.requires_grad or isinstance(self._sync.module, StepDDP)):
             if not self._kind.is_local:
                 raise detached_loss_error("this rank")
