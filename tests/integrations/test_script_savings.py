@@ -107,7 +107,7 @@ def trl_trainer(kind, folder, lora=LORA, **options):
     parts = {"args": config, "train_dataset": rows, "peft_config": lora and LoraConfig(**lora)}
     trainer = prepare(getattr(trl, f"{kind}Trainer")(str(tiny_chat_model(folder)), **parts))
     samples = list(trainer.train_dataset)
-    return trainer, trainer.data_collator(samples[:2]), trainer.data_collator(samples[2:])
+    return trainer, trainer.data_collator(samples[: 1 + (kind == "SFT")]), trainer.data_collator(samples[2:])
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Speed up the model of an unchanged Trainer script, as far as that leaves its loss and gradient the same.
 
 The savings are wrappers and hooks, so parameters, checkpoints and saved models are those of the plain run. All are
-checked together on the first batch, which takes two passes over two samples. If that fails, they are added one by one.
+checked together on the first batch, which takes two passes over two rows. If that fails, they are added one by one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from trainingkit.compat.modules import is_compile_wrapper, is_compiled_in_place
 from trainingkit.config.sections import ScriptSection
 from trainingkit.core.errors import is_out_of_memory
 from trainingkit.core.logging import LOG
-from trainingkit.integrations.unchanged.savings_check import SAMPLES, GradientCheck, Probe
+from trainingkit.integrations.unchanged.savings_check import GradientCheck, Probe
 from trainingkit.integrations.unchanged.savings_memory import ActivationKeeper, checkpointed_layers
 from trainingkit.integrations.unchanged.savings_padding import (
     PREFIXES,
@@ -55,11 +55,16 @@ class Savings:
         self._unused: dict[str, str] = {}
         self._removers: list[ScriptPaddingRemover] = []
         self._error = 0.0
+        self._samples = 1 if "Preference" in type(trainer.data_collator).__name__ else 2  # A pair has two rows.
 
-    def verify(self, probe: Probe) -> None:
-        """Install the savings that reproduce the script's result. Checkpointing must already be set up."""
+    def verify(self, probe: Callable[[int], Any]) -> None:
+        """Install the savings that reproduce the script's result. Checkpointing must already be set up.
+
+        Args:
+            probe: Runs forward and backward on at most that many samples of the first batch, and returns the loss.
+        """
         self._unused = {name: reason for name in self._wanted if (reason := self._obstacle(name))}
-        if not self._candidates() or (check := self._record_reference(probe)) is None:
+        if not self._candidates() or (check := self._record_reference(partial(probe, self._samples))) is None:
             return
         if check.reads_padding and UNPAD in self._candidates():
             self._unused[UNPAD] = "the loss depends on the padding"
@@ -205,7 +210,9 @@ class Savings:
             undo.callback(unwrap_forward, layer, Slot.FROZEN_MATMUL)
             wrap_forward(layer, Slot.FROZEN_MATMUL, matmul)
         passes = {(layer, direction) for layer in matmuls for direction in (FORWARD, BACKWARD)}
-        terms = SAMPLES if hasattr(self._trainer, "ref_model") else check.labels  # Such losses score whole samples.
+        terms = (
+            self._samples if hasattr(self._trainer, "ref_model") else check.labels
+        )  # Such losses score whole samples.
         chosen = accurate_passes(calibrate(matmuls, passes, check.run, terms))
         for layer, direction in passes - chosen:
             matmuls[layer].disable(direction)

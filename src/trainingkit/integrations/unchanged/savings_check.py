@@ -18,10 +18,9 @@ from trainingkit.integrations.unchanged.probing import rounding_tolerance, sampl
 from trainingkit.models.fused import random_tensor
 from trainingkit.models.masking import IGNORED
 
-Probe = Callable[[int], Any]
-"""Runs the script's forward and backward on at most that many samples of the first batch, and returns the loss."""
+Probe = Callable[[], Any]
+"""Runs the script's forward and backward on a few samples of the first batch, and returns the loss."""
 
-SAMPLES = 2
 ADAPTER_SCALE = 0.003
 
 
@@ -60,7 +59,7 @@ class GradientCheck:
         model.zero_grad()
         try:
             with self._comparable():
-                loss = torch.as_tensor(self._probe(SAMPLES)).detach().cpu().double().sum()
+                loss = torch.as_tensor(self._probe()).detach().cpu().double().sum()
             return loss, torch.cat([sample_gradient(each) for each in model.parameters() if each.requires_grad])
         finally:
             model.zero_grad()
