@@ -200,7 +200,10 @@ class Night:
     def cause(self, kind: str, host: int) -> None:
         """Inject a fault on `host`, repair it once the others have resumed, and wait for the host to rejoin."""
         run, name, fault_s = self._run, self._run.lab.name(host), time.time()
-        others, repairs = run.alive - {host}, self._inject_fault(kind, host)
+        recent = self.step - USUAL_STEPS  # The time that a spare has been waiting is no pause of the run.
+        spares = {each for each, log in self._logs.items() if all(step.number < recent for step in log.read()[-1:])}
+        others = run.alive - {host} - spares or run.alive - {host}
+        repairs = self._inject_fault(kind, host)
         if repairs:
             run.alive.discard(host)
         self._add_pause(f"{kind} of {name}", fault_s, self.wait_for_steps(time.time()), others, is_join=False)
