@@ -68,6 +68,8 @@ def attach(
     settings, notices = with_launcher_settings(load_kit_config(config))
     if settings.script.model_dump(exclude_defaults=True):
         notices.append("Note: the settings in [script] have no effect, because they apply only to a Trainer.")
+    if "start_s" in settings.membership.model_dump(exclude_defaults=True):
+        notices.append("Note: membership.start_s has no effect in a script. Pass --start-wait to `trainingkit launch`.")
     session = open_session(settings, optimizer=optimizer, joins=SETTINGS_VARIABLE in os.environ)
     try:
         missing = describe_missing_parameters(model, optimizer)

@@ -12,6 +12,8 @@ from trainingkit.core import toml
 
 SETTINGS_VARIABLE = "TRAININGKIT_SCRIPT_SETTINGS"
 """The environment variable that holds them as a JSON mapping, nested or with dotted keys."""
+COPIED_RESULT_VARIABLE = "TRAININGKIT_COPIED_RESULT"
+"""Set for a script that runs only to write the outputs of a run that other hosts have finished."""
 BEFORE_ATTACH: list[Callable[[], None]] = []
 """Called by `attach`, so that a worker stops waiting for a Trainer."""
 

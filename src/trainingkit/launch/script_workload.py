@@ -20,7 +20,7 @@ from typing import Any
 from trainingkit.cluster.channel import printable
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.config.recipe import KitConfig
-from trainingkit.config.script_settings import SETTINGS_VARIABLE
+from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE, SETTINGS_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import short_path
@@ -41,8 +41,6 @@ from trainingkit.trainer.session.agreement import settings_fingerprint
 
 TRAIN_WORKER = "trainingkit.integrations.unchanged.worker"
 LAUNCH_WORKER = "trainingkit.launch.script_worker"
-COPIED_RESULT_VARIABLE = "TRAININGKIT_COPIED_RESULT"
-"""Set for a script that runs only to write the outputs of a run that other hosts have finished."""
 GRACE_S = 600.0
 """Time that a script gets to end after a signal, or after the other ranks have ended."""
 _NEVER_SHARED = ("workers", "trackers", "run.folder", "extends")

@@ -23,7 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from trainingkit.cluster.membership.membership import ELASTIC_VARIABLE, Elastic
 from trainingkit.cluster.rank import find_place
 from trainingkit.compat.trainer import RUN_EPOCH, replaced
-from trainingkit.config.script_settings import BEFORE_ATTACH, launcher_settings
+from trainingkit.config.script_settings import BEFORE_ATTACH, COPIED_RESULT_VARIABLE, launcher_settings
 from trainingkit.core.errors import ConfigError
 from trainingkit.integrations.unchanged.epochs import TrainerLoop
 from trainingkit.integrations.unchanged.outputs import Outputs
@@ -33,7 +33,6 @@ from trainingkit.trainer.session.session import OWN_GPU_VARIABLE
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", ELASTIC_VARIABLE)
-COPIED_RESULT_VARIABLE = "TRAININGKIT_COPIED_RESULT"
 _USES_ATTACH = re.compile(rb"^[^#\n]*(\b(tk|trainingkit)\.attach\(|from trainingkit\S* import .*\battach\b)", re.M)
 
 
