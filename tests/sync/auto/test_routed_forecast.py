@@ -38,3 +38,10 @@ def test_a_synchronous_step_waits_for_the_ring_of_ddp_however_small_its_messages
     load = network.route(Level(START_CODEC), ExchangeLoad((1.0,), 2, 0.0))
     assert load.wire_s(network.link) == pytest.approx(2 * 0.02, rel=1e-3)
     assert forecast(ComputeWindow(1.0, 0.5, 1.0), network.link, load).exposed_s == pytest.approx(2 * (RANKS - 1) * 0.04)
+
+
+@pytest.mark.parametrize(("late", "others", "expected"), [(1e4, 0.9, 1.0), (1e4, 3.0, 3.0), (0.5, 0.2, 0.5)])
+def test_buffered_low_rank_messages_of_one_rank_do_not_raise_the_rate(late, others, expected) -> None:
+    network, rates = homes(), [late * RATE] + [others * RATE] * (RANKS - 1)
+    load = ExchangeLoad((MESSAGE,), 1, 0.0)
+    assert network.combine_rates(LOW_RANK, load, rates, network.link) == pytest.approx(expected * RATE)

@@ -337,7 +337,7 @@ class AutoPolicy(Policy):
         level = self._schedule.latest
         if not self._checked and combined.code_s > 0 and self._costs.code_s(level) > 0:
             self._code_scales.append(combined.code_s / self._costs.code_s(level))
-        cause = self._detect_change(combined)
+        cause = self._detect_change(combined, [each.rate for each in ranks])
         is_check = not self._checked and self._history.steps >= CHECK_STEPS
         if is_check:
             self._checked, self._code_scale = True, statistics.median_low(self._code_scales or [self._code_scale])
@@ -345,11 +345,11 @@ class AutoPolicy(Policy):
         if cause or is_check:
             self._decide(step, cause)
 
-    def _detect_change(self, combined: Measurement) -> str:
-        """Return what has changed since the last decision, or ""."""
+    def _detect_change(self, combined: Measurement, rates: Sequence[float]) -> str:
+        """Return what has changed since the last decision, or "". `rates` has each rank's measured rate."""
         level, before = self._schedule.latest, self.link
         load = self._load(replace(level, hidden=False))
-        stretched = replace(combined, rate=self._network.link_rate(load, combined.rate))
+        stretched = replace(combined, rate=self._network.combine_rates(level, load, rates, before))
         if self._monitor.observe(stretched, load.stretch * load.sent_bytes, at_once=level.hidden or level.local_steps):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
         plain = self._load(self.levels[0])

@@ -10,6 +10,7 @@ stands for the link, and each level's traffic is stretched to the time that its 
 from __future__ import annotations
 
 import zlib
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -77,6 +78,17 @@ class Network:
             seconds = load.sent_bytes / measured  # a whole round trip, from which no latency could be fitted
             measured = load.sent_bytes / max(seconds - 2 * load.trips * self.plan.topology.latency_s, seconds / 4)
         return load.stretch * measured
+
+    def combine_rates(self, level: Level, load: ExchangeLoad, rates: Sequence[float], known: Link) -> float:
+        """Return the link's rate from the ranks' measurements. The highest counts, because the others waited for peers.
+
+        A hub forwards low-rank messages before they are asked for, so a late rank finds them in its buffer. There, the
+        link counts as faster than `known` only as far as every rank confirms it.
+        """
+        highest = self.link_rate(load, max(rates))
+        if self.plan is None or not level.low_rank or highest <= known.bytes_per_s:
+            return highest
+        return max(known.bytes_per_s, self.link_rate(load, min(rates)))
 
 
 def probe_network(
