@@ -20,6 +20,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "recipe-keys": recipe_keys.render,
     "older-defaults": recipe_keys.older_defaults,
     "optimizer-advice": results.optimizer_advice,
+    "script-speedups": results.script_speedups,
     "scaling-calculated": scaling.calculated,
     "scaling-measured": scaling.measured,
 }
