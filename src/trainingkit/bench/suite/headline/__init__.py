@@ -9,7 +9,7 @@ fastest settings, one host, and two invited hosts at 10 Mbit/s, with and without
 
 The script cases time an unchanged TRL script under `trainingkit train`. script-sft and script-dpo compare one host with
 `python SCRIPT`, at TRL's default and fastest settings. script-dpo-hosts and script-grpo-hosts compare the steps of two
-hosts at 10 Mbit/s with those of one. Together they take about 25 minutes.
+hosts at 10 Mbit/s with those of one. Together they take about 35 minutes.
 
 The cases scratch, full and lora measure the time from launch to a target loss, with hand-picked codecs. They take about
 an hour, and cache their measurements.

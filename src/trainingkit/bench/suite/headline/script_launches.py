@@ -31,7 +31,6 @@ from trainingkit.bench.suite.headline.chats import OURS, OURS_ALONE, SMOL_LM
 from trainingkit.bench.suite.headline.scripts import SCRIPT_CASES, TUNED, ScriptLaunch
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.status import Status
 from trainingkit.netlab import Lab
 from trainingkit.netlab.spec import DEVICE
@@ -124,16 +123,10 @@ def _launch(
                 if None not in codes:
                     del running[case, name]
                     free += wraps
-                    first = _first_step(launcher, hosts[1], wanted) if hosts[1:] else 1
+                    # The run is open, so a second host misses the first steps.
+                    first = wanted + 1 - launcher.output(hosts[-1]).count(trl_script.STEP_MARK)
                     yield case, _timed_launch(name, number, now_s - launched_s, steps, first)
             context.show(Status(f"round {number}: {'; '.join(progress)}"))
-
-
-def _first_step(launcher: LabLauncher, host: int, default: int) -> int:
-    """Return the step in which a host joined. The run is open, so the first host does not wait for it."""
-    files = launcher.run_folder(host).metrics(0).parent.glob("rank-*.jsonl")
-    records = (record for path in files for record in read_records(path)[0])
-    return min((record.step for record in records if isinstance(record, StepRecord)), default=default)
 
 
 def _timed_launch(name: str, number: int, total_s: float, steps: list[list[float]], first: int) -> ScriptLaunch:
