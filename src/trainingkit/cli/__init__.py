@@ -94,6 +94,12 @@ def _exit_unless_linux() -> None:
         sys.exit(error.exit_code)
 
 
+def _advise_on_script_arguments(words: Sequence[str]) -> None:
+    """After a usage error of `train SCRIPT`, say where the script's own arguments belong."""
+    if "train" in words[:1] and "--" not in words and any(word.endswith(".py") for word in words):
+        sys.stderr.write("Put the script's own arguments after `--`, as in: trainingkit train dpo.py -- --lr 1e-5\n")
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command, and turn a `TrainingKitError` into a message and an exit code.
 
@@ -138,6 +144,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 sys.stderr.write(full_message(error) if prints_full_message(error) else one_line(error))
             sys.exit(error.exit_code)
         if type(error).__module__.startswith("cyclopts"):
+            _advise_on_script_arguments(sys.argv[1:] if arguments is None else arguments)
             sys.exit(BAD_INPUT)
         if prints_full_message(error):
             raise

@@ -211,3 +211,9 @@ def test_launch_says_when_a_script_cannot_admit_hosts(open_run, span):
         open_run.start(2, *join)
     open_run.hosts.finish(2, refused)
     assert "trainingkit train SCRIPT" in open_run.hosts.commands[refused].stderr()
+
+
+def test_script_arguments_without_a_separator_get_advice(tmp_path):
+    done = run_cli(["train", "script.py", "--epochz", "2"], cwd=tmp_path)
+
+    assert done.code == 2 and "arguments after `--`" in done.stderr

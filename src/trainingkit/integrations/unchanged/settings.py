@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import sys
 from typing import Any
 
 from torch import nn
@@ -101,7 +100,7 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
         "sync": {"max_every": 1, "timeout_s": args.ddp_timeout},
         "snapshot": {"every": "5min"},
     }
-    if sys.stderr.isatty() and not args.disable_tqdm:  # Two progress bars would overwrite each other.
+    if not args.disable_tqdm:  # The Trainer's progress bar would run into ours.
         own["run"]["log_every"] = 0
     config = load_kit_config(toml.overlay(own, given))
     conflicts = [key for key in flatten(given) if covered_by(key, TRAINER_OWNED_SETTINGS)]

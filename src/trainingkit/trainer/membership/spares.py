@@ -141,7 +141,7 @@ def choose_spares(reports: Sequence[WorkerReport], load: Load, now: Pace, before
         return SpareChoice(ranks, Spare(reason, staying, recall_s)) if staying else None
 
     if idle := [rank for ranks in free if all(reports[n].idle_share >= IDLE_SHARE for n in ranks) for rank in ranks]:
-        return choose(idle, "it is so slow that even one sample would delay a step", IDLE_RECALL * now.sample_s)
+        return choose(idle, "no share of the batch for it would shorten a step", IDLE_RECALL * now.sample_s)
     for ranks in free:
         if (delay := _link_delay(ranks, reports, load)) > MAX_SLOWDOWN:
             reason = f"the run would take about {delay - 1:.0%} longer with its slow link, or need more compression"
