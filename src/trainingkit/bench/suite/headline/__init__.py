@@ -155,7 +155,8 @@ def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatR
                 context.show(Status("preparing the model and the rows"))
                 from trainingkit.bench.suite.headline import script_launches
 
-                script_launches.measure(settings, context)
+                given = settings.model_dump(include={"model", "steps", "repeats", "again"}, exclude_unset=True)
+                script_launches.measure(context, settings.cases, settings.data, **given)
         return context.store, limit
     if settings.is_chat:
         results = ChatResults(context.store)

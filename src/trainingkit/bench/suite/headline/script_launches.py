@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from trainingkit.bench.benchmark import Context
 from trainingkit.bench.launcher import DIRECT, HUB, TRAININGKIT, CommandWrapper, LabLauncher, cpu_share, lab_spec
@@ -34,9 +34,6 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Status
 from trainingkit.netlab import Lab
 from trainingkit.netlab.spec import DEVICE
-
-if TYPE_CHECKING:
-    from trainingkit.bench.suite.headline import HeadlineSettings
 
 CHATS, SCRIPT = 256, "script.py"
 Run = tuple[str, str]
@@ -64,22 +61,31 @@ def read_rows(path: str) -> dict[str, list[dict[str, Any]]]:
     }
 
 
-def measure(settings: HeadlineSettings, context: Context) -> None:
-    """Run the launches that the store lacks, and add each as it ends."""
+def measure(
+    context: Context,
+    cases: Sequence[str],
+    data: str | None,
+    *,
+    model: str | None = None,
+    steps: int | None = None,
+    repeats: int | None = None,
+    again: bool = False,
+) -> None:
+    """Run the launches that the store lacks, and add each as it ends. The keywords replace each case's defaults."""
     require_trl()
-    store, given, model, jobs, rounds = context.store, settings.model_fields_set, settings.model or SMOL_LM, {}, {}
-    with workload.open_chats(settings.data) as path:
+    store, model, jobs, rounds = context.store, model or SMOL_LM, {}, {}
+    with workload.open_chats(data) as path:
         rows, prepared = read_rows(path), workload.prepare_case("lora", model, path, steps=1)
     environment = workload.measure_machine(prepared.recipe, 1, on_gpu=False).environment
     environment |= {"CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": DEVICE}
-    for name in settings.cases:
+    for name in cases:
         case = SCRIPT_CASES[name]
-        own = case.settings | {"max_steps": settings.steps if "steps" in given else case.steps}
+        own = case.settings | {"max_steps": steps or case.steps}
         work = {"trainer": case.trainer, "model": model, "settings": own, "rows": hash_settings(rows[case.trainer])}
         store.begin(name, work | {"fastest": fastest_settings()}, work["rows"], packages=TRL_PACKAGES, same_code=True)
-        store.discard(name, *(store.cases[name] if settings.again else ()))
+        store.discard(name, *(store.cases[name] if again else ()))
         jobs[name] = work | {"model": str(prepared.model_folder.absolute()), "rows": rows[case.trainer]}
-        rounds[name] = settings.repeats if "repeats" in given else case.rounds
+        rounds[name] = repeats or case.rounds
     for number in range(1, max(rounds.values()) + 1):
         runs = [(name, each) for name in jobs if number <= rounds[name] for each in SCRIPT_CASES[name].contenders]
         runs = [(name, each) for name, each in runs if f"{each}#{number}" not in store.cases[name]]
