@@ -100,6 +100,7 @@ def witness_recipe(folder: Path, *, workers: int, steps: int, codec: str = "none
         else line
         for line in path.read_text().splitlines()
     ]
+    lines.append('precision = { compute = "fp32" }')  # The model would log the trial passes of a CPU that has bf16.
     path.write_text("\n".join(lines) + "\n")
     return path
 

@@ -123,7 +123,7 @@ def test_the_quick_start_ends_with_a_sample_the_savings_and_a_next_command(tmp_p
 
 @pytest.mark.long
 def test_readme_fine_tuning_commands_work(machines):
-    typed = {words[1]: words for words in read_commands("README.md") if words[0] == "trainingkit"}
+    typed = {words[1]: words for words in reversed(read_commands("README.md")) if words[0] == "trainingkit"}
     write_chats(machines[0] / "chats.jsonl", 9)
     folder = train_together_and_stop(typed["train"], typed["join"], machines)
     assert re.search(rf"(?m)^{folder} +stopped ", run(typed["status"], machines[1]))
