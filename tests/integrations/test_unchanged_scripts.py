@@ -116,7 +116,7 @@ def test_one_worker_matches_the_plain_run(tmp_path, name, settings):
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
-        case("dpo", mark=()),
+        case("dpo", mark=(), disable_tqdm=False),
         case("grpo", mark=long, max_steps=4, gradient_accumulation_steps=2),
         case("sft"),
         case("reward"),
@@ -128,6 +128,7 @@ def test_two_workers_share_a_trl_trainer(tmp_path, name, settings):
     plain = run_plain(tmp_path / "plain", name, settings)
     assert_same_result(tmp_path, plain)
     assert "stay whole" not in output and "different batches" not in output
+    assert "script.unpad" in output and "tokens/s" not in output
     assert [worker[0][0] for worker in passes(tmp_path)] == [0, 0]
     assert checkpoints(tmp_path) == checkpoints(plain)
     assert (tmp_path / "tracked").read_text() == (plain / "tracked").read_text()

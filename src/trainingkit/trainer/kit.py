@@ -87,7 +87,9 @@ class Kit:
     ) -> None:
         self._on_close = on_close
         self._stop = stop or StopRequest()
-        self._progress = Progress(lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync)
+        self._progress = Progress(
+            lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync, has_trainer=session.has_trainer
+        )
         self._events = Dispatcher(self, session.run, attempt=session.attempt, show=self._progress.message)
         for event, text in (*session.notes, *notes):
             is_summarized = data is not None and event in REPLACED_EVENTS and not text.startswith("Note:")

@@ -100,8 +100,6 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
         "sync": {"max_every": 1, "timeout_s": args.ddp_timeout},
         "snapshot": {"every": "5min"},
     }
-    if not args.disable_tqdm:  # The Trainer's progress bar would run into ours.
-        own["run"]["log_every"] = 0
     config = load_kit_config(toml.overlay(own, given))
     conflicts = [key for key in flatten(given) if covered_by(key, TRAINER_OWNED_SETTINGS)]
     if conflicts or config.run.device != args.device.type:
