@@ -68,6 +68,8 @@ REPORTED = {
     "batch.packing": "sums may be rounded differently",
     "model.attn_implementation": "sums may be rounded differently",
     "run.device": "sums may be rounded differently",
+    "script": "sums may be rounded differently",
+    "script.int8": "later steps use a different precision",
     "precision": "later steps use a different precision",
     "step.accumulate": "the global batch size changes",
     "step.clip_norm": "gradients are clipped differently from here on",
