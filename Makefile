@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 EVERYDAY := train finetune check test format docs gpu
-.PHONY: $(EVERYDAY) help venv dev lint style clean acceptance
+.PHONY: $(EVERYDAY) help venv dev lint style clean acceptance acceptance-scripts
 .PHONY: test-long test-cover test-gpu test-slow test-pretrained test-large test-versions
 
 help:
@@ -75,6 +75,8 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	@echo "== pytest";       files=$$($(BIN)/python tests/affected.py); \
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
+# These tests often wait for other hosts and for timeouts, so a third worker keeps two cores busy.
+test-long: JOBS = 3
 test-long: $(VENV)/.dev ## run the long end-to-end tests
 	@$(PYTEST) -m "long and not (slow or gpu or cover)" $(ARGS)
 
@@ -109,8 +111,12 @@ test-versions: ## run the quick life-cycle tests on the oldest and the newest de
 	    || { echo "== FAILED on the $$versions versions"; code=1; }; \
 	done; exit $$code
 
+SCRIPT_ACCEPTANCE := tests/acceptance/test_unchanged_tutorial.py
 acceptance: $(VENV)/.dev ## install the wheel and fine-tune on two hosts at 10 Mbit/s; needs the Hub and root
-	@$(BIN)/python -m pytest -m hub -s tests/acceptance $(ARGS)
+	@$(BIN)/python -m pytest -m hub -s tests/acceptance --ignore $(SCRIPT_ACCEPTANCE) $(ARGS)
+
+acceptance-scripts: $(VENV)/.dev ## install the wheel and TRL, and follow the DPO and GRPO tutorial; needs the Hub
+	@$(BIN)/python -m pytest -m hub -s $(SCRIPT_ACCEPTANCE) $(ARGS)
 
 docs: $(VENV)/.dev ## build the manual in site/; a broken link is an error
 	@$(BIN)/mkdocs build --strict

@@ -33,10 +33,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The empty target is the usual run. Weekly and manual runs add the other two.
+        # The empty target is the usual run. Weekly and manual runs add the others.
         target: >-
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
-          && '["", "test-slow", "test-versions"]' || '[""]') }}
+          && '["", "test-slow", "test-versions", "acceptance-scripts"]' || '[""]') }}
     container:
       image: python:3.11-bookworm
       # The tests create network namespaces and mounts, and kill processes whose children must then be reaped.

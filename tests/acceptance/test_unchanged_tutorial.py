@@ -1,4 +1,4 @@
-"""The installed wheel follows docs/tutorials/trl.md. This file runs last, because it adds TRL to the environment."""
+"""The installed wheel follows docs/tutorials/trl.md. It adds TRL to the environment, so it has its own target."""
 
 import re
 import shlex
