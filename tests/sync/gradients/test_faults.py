@@ -109,6 +109,7 @@ def test_local_exchange_error_is_persistent_and_not_reported_as_a_lost_peer(pool
         assert told[0].startswith("RuntimeError: ") and "The gradient exchange failed on rank " in told[0]
         assert f"(host {socket.gethostname()}): StepError: A message is damaged.\n" in told[0]
         assert len(told) == 2
+    pool.close()  # These workers hold a group with an abandoned collective, which a later test must not inherit.
 
 
 def train_after_close(context: Context) -> str:
