@@ -17,7 +17,7 @@ from rich.console import Console
 
 import trainingkit
 from trainingkit.cli import make_app
-from trainingkit.config.compatibility_page import render_pairs
+from trainingkit.config.compatibility_page import render_compatibility_matrix
 
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
@@ -40,7 +40,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         "design/README.md": _index("Design", design),
         **tables,
         "results/README.md": _index("Full results", stored),
-        "pairs.md": render_pairs(),
+        "pairs.md": render_compatibility_matrix(),
         "api.md": "# Python API\n\n" + "\n".join(f"::: trainingkit.{name}\n" for name in public),
         "cli.md": "# Command line\n\n" + "\n".join(_help_sections(make_app())),
     }

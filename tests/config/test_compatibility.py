@@ -17,7 +17,7 @@ from parallel.tiny_models import llama
 from ranks import Context
 from ranks.cli import run_cli
 from trainingkit.config.compatibility import check_compatibility, restart_hosts, restart_world_size
-from trainingkit.config.compatibility_page import render, render_pairs
+from trainingkit.config.compatibility_page import render, render_compatibility_matrix
 from trainingkit.config.recipe import load_recipe
 from trainingkit.config.rules import RULES, Feature, Rule, Status, check_features
 from trainingkit.core.errors import ConfigError
@@ -32,7 +32,7 @@ def test_the_documentation_is_current() -> None:
 
 
 def test_the_mesh_table_allows_qlora_only_in_pipelines() -> None:
-    row = next(line for line in render_pairs().splitlines() if line.startswith("| `model.quantization`"))
+    row = next(line for line in render_compatibility_matrix().splitlines() if line.startswith("| `model.quantization`"))
     assert [cell.split()[0] for cell in row.split("|")[2:-1]] == ["refused", "refused", "supported", "refused"]
 
 
@@ -77,7 +77,7 @@ def test_degraded_settings_get_one_notice(settings: str, effect: str) -> None:
 
 
 def test_compatibility_page_covers_every_feature_pair() -> None:
-    lines = render_pairs().replace("`", "").partition("## Every pair")[2].splitlines()
+    lines = render_compatibility_matrix().replace("`", "").partition("## Every pair")[2].splitlines()
     rows = {cells[0]: cells[1:] for cells in (line[2:-2].split(" | ") for line in lines)}
     assert all(len(rows[feature.value]) == 4 and all(rows[feature.value]) for feature in Feature)
     for rule in RULES:

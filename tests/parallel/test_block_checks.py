@@ -12,7 +12,7 @@ from torch import nn
 from parallel import combinations, tiny_models
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
-from trainingkit.parallel.blocks import check_chain, check_side_paths, model_blocks, outline_model
+from trainingkit.parallel.blocks import check_pipeline_cuts, check_side_paths, model_blocks, outline_model
 
 
 class TupleOutputBlock(nn.Module):
@@ -47,7 +47,7 @@ def check_block_chain(how: str) -> None:
     model, inputs = BlockModel(how), torch.randn(2, 4)
     found = outline_model(model)
     assert found is not None
-    check_chain(model, found, [2], lambda: model(inputs))
+    check_pipeline_cuts(model, found, [2], lambda: model(inputs))
 
 
 def test_sequential_blocks_can_be_pipelined() -> None:

@@ -111,7 +111,7 @@ def test_bins_cover_every_row_once_and_keep_the_mean(values, most):
 
 @settings(deadline=None, max_examples=60)
 @given(VALUES, st.integers(1, 30))
-def test_the_trend_stays_between_the_extremes_of_its_window(values, window):
+def test_smooth_is_bounded_by_window_min_and_max(values, window):
     trend = steptable.smooth(values, window)
     for row, value in enumerate(trend):
         near = values[max(0, row - window // 2) : row + window // 2 + 1]

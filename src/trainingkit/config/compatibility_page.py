@@ -64,7 +64,7 @@ def render() -> str:
     return "\n".join(sections)
 
 
-def render_pairs() -> str:
+def render_compatibility_matrix() -> str:
     """Return the site's page of features by mesh axis and by pair, as Markdown."""
     matrix = [[_label(row), *(_status_cell({row, *IMPLIED.get(row, ()), axis}) for axis in MESH)] for row in ROWS]
     sections = [

@@ -115,7 +115,7 @@ def add_adapters(model: nn.Module, section: LoraSection) -> None:
             inject_adapter_in_model(config, model)
     except (ValueError, TypeError, IndexError) as error:
         if saved is not None:
-            raise saved.mismatch(str(error)) from error
+            raise saved.mismatch_error(str(error)) from error
         raise ModelError(
             f"peft cannot add LoRA adapters to this model: {error}",
             field="lora.targets",

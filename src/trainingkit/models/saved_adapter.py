@@ -104,7 +104,7 @@ class SavedAdapter:
             target = state.get(name)
             if target is None or target.shape != tensor.shape:
                 shape = "missing" if target is None else list(target.shape)
-                raise self.mismatch(f"{name} is {list(tensor.shape)} in the adapter and {shape} in the model")
+                raise self.mismatch_error(f"{name} is {list(tensor.shape)} in the adapter and {shape} in the model")
             is_trained = any(f".{each}." in f".{name}" for each in self.settings.get("modules_to_save") or ())
             if is_trained and id(target) not in tied:
                 trained.add(name.rpartition(".")[0])
@@ -131,13 +131,13 @@ class SavedAdapter:
                 tensors |= {name.removesuffix(".default"): p.detach().clone() for name, p in rows.items()}
             result = set_peft_model_state_dict(model, tensors)
         except (RuntimeError, KeyError) as error:
-            raise self.mismatch(" ".join(str(error).split())[:300]) from error
+            raise self.mismatch_error(" ".join(str(error).split())[:300]) from error
         if names := result.unexpected_keys:
-            raise self.mismatch(f"the model has no place for {len(names)} tensors, such as {names[0]}")
+            raise self.mismatch_error(f"the model has no place for {len(names)} tensors, such as {names[0]}")
         if names := [name for name in result.missing_keys if ".lora_" in name]:
-            raise self.mismatch(f"the adapter lacks {len(names)} tensors, such as {names[0]}")
+            raise self.mismatch_error(f"the adapter lacks {len(names)} tensors, such as {names[0]}")
 
-    def mismatch(self, found: str) -> ModelError:
+    def mismatch_error(self, found: str) -> ModelError:
         """Return the error for an adapter that was trained on another model."""
         return ModelError(
             "The adapter does not fit this model.",
@@ -146,6 +146,8 @@ class SavedAdapter:
             expected=f"the adapter's base model, {self.settings.get('base_model_name_or_path')}",
             next_step="Use that model, with the labels and added tokens that the adapter was trained with.",
         )
+
+    mismatch = mismatch_error  # The released name.
 
     def _read_tensors(self, *, adapters: bool) -> dict[str, Tensor]:
         """Return the LoRA and trainable-token tensors if `adapters` is True, and all other tensors if it is False."""

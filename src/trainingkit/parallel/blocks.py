@@ -1,8 +1,8 @@
 """Find a model's repeated blocks, which are the units of sharding, checkpointing and pipeline stages.
 
 Most models consist of an embedding or stem, a list of blocks that run in sequence, and a head. The module list with the
-most parameters is taken as the blocks, and modules are assumed to run in the order of their registration. `check_chain`
-verifies this on one sample.
+most parameters is taken as the blocks, and modules are assumed to run in the order of their registration.
+`check_pipeline_cuts` verifies this on one sample.
 
 `check_side_paths` finds values that reach a later pipeline stage without passing through the blocks, such as an
 auxiliary loss. A pipeline would drop their gradients. The loss alone does not reveal them: they may be tiny, exist only
@@ -79,7 +79,7 @@ def has_tied_embedding(model: nn.Module, outline: ModelOutline) -> bool:
     return any(id(p) in first for name in outline.after for p in model.get_submodule(name).parameters())
 
 
-def check_chain(
+def check_pipeline_cuts(
     model: nn.Module, outline: ModelOutline, starts: Iterable[int], run: Callable[[], torch.Tensor]
 ) -> None:
     """Check that each block passes one tensor to the next, and that later stages need nothing else.

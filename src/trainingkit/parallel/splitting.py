@@ -17,7 +17,7 @@ from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.optim.matrix_layout import hidden_matrices
 from trainingkit.parallel.blocks import (
     ModelOutline,
-    check_chain,
+    check_pipeline_cuts,
     check_side_paths,
     count_parameters,
     model_blocks,
@@ -186,7 +186,7 @@ def check_cuts(
     is_deferred = any(isinstance(each, DeferredTensor) for each in model.parameters())
     inputs = _without_router_loss(model, outline, _excerpt(sample) if is_deferred else sample)
     with stand_in_weights(model):
-        check_chain(model, outline, starts, lambda: loss(model(**inputs)))
+        check_pipeline_cuts(model, outline, starts, lambda: loss(model(**inputs)))
         return check_side_paths(model, outline, starts, lambda: loss(model(**inputs)))
 
 

@@ -157,7 +157,7 @@ class LocatedSnapshot:
                 link_or_copy(source, partial / name)
                 present[name] = record
             live = FrozenTensors.from_tensors(frozen)
-            for file in plan_files({0: list_shards(live.streams(), live.digests)}):
+            for file in plan_files({0: list_shards(live.chunked_tensors(), live.digests)}):
                 if file.name in needed and file.name not in present:
                     present[file.name] = live.write(partial / file.name, file.tensors)
 

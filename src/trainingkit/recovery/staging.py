@@ -113,9 +113,11 @@ class FrozenTensors:
         """Compute the digests of `tensors`."""
         return FrozenTensors(tensors, {name: tensor_digest(local_shard(tensor)) for name, tensor in tensors.items()})
 
-    def streams(self) -> dict[str, TensorStream]:
-        """Return a stream for each tensor, without copying it."""
+    def chunked_tensors(self) -> dict[str, TensorStream]:
+        """Return each tensor as a stream of chunks, without copying it."""
         return {name: TensorStream.from_tensor(tensor) for name, tensor in self.tensors.items()}
+
+    streams = chunked_tensors  # The released name.
 
     def write(self, path: Path, names: Iterable[str]) -> FileRecord:
         """Write the tensors with the given names to one file.
@@ -124,7 +126,7 @@ class FrozenTensors:
             NotWritten: If one of them has changed since its digest was computed.
         """
         tensors = {name: self.tensors[name] for name in names}
-        record = store.write(path, FrozenTensors(tensors).streams())
+        record = store.write(path, FrozenTensors(tensors).chunked_tensors())
         for name, digest in FrozenTensors.from_tensors(tensors).digests.items():
             if digest != self.digests[name]:
                 raise NotWritten("A frozen parameter changed while the snapshot was being written.", found=name)

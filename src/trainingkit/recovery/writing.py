@@ -205,7 +205,7 @@ def assign_files(target: SnapshotTarget, content: SnapshotContent, folder: Path)
         folder: Holds the earlier snapshots, whose frozen files can be linked and therefore need no space.
     """
     disks, doing = target.disks, f"saving the snapshot of step {content.step}"
-    shards = list_shards({**content.tensors, **content.frozen.streams()}, content.frozen.digests)
+    shards = list_shards({**content.tensors, **content.frozen.chunked_tensors()}, content.frozen.digests)
     common = [shard for shard in shards if owner_of(shard.name) is None]
     own_files = plan_files({target.rank: [shard for shard in shards if owner_of(shard.name) is not None]})
     time_s, representatives = _compare_contents(target, content, common, doing)

@@ -56,7 +56,7 @@ def test_result_round_trips_through_json_and_renders(tmp_path: Path) -> None:
     assert "the link went from 100 to 10 Mbit/s" in render_bench(result)
 
 
-def test_a_rate_that_cannot_be_read_is_refused_before_anything_starts() -> None:
+def test_invalid_rate_raises_config_error() -> None:
     with pytest.raises(ConfigError) as caught:
         BENCHMARK.run(ChangesSettings(rates=("fast",)))
     assert caught.value.field == "--rates"

@@ -29,7 +29,7 @@ def test_dropping_a_host_requires_a_stable_tunnel_hub_connection() -> None:
     assert may_continue([A, B, C], [A, B], STEADY) and not may_continue([A, B, C], [C], STEADY)
 
 
-def test_host_without_peer_heartbeats_yet_is_waited_for() -> None:
+def test_regroup_waits_until_hub_link_is_stable() -> None:
     own, peer = (Status(each, Phase.REGROUPING, 1, Roster(1, (A, B))) for each in (A, B))
     assert not consult_hub(own, {"b": peer}, (), replace(STEADY, steady_s=0.1), 0).may_continue
     assert consult_hub(own, {"b": peer}, (), STEADY, 0).may_continue

@@ -93,7 +93,7 @@ def test_impossible_degrees_get_the_nearest_valid_suggestion(fix: str, words: st
     assert words in str(caught.value)
 
 
-def test_neighboring_layouts_are_explained_and_not_clearly_faster() -> None:
+def test_no_neighbor_beats_best_plan_by_5_percent() -> None:
     answer = plan("llama3-70b", "h100:8x8")
     found = answer.neighbours()
     assert len(found) >= 6

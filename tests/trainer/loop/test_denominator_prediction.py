@@ -39,7 +39,7 @@ LOSSES: dict[str, Callable[[Batch], torch.Tensor]] = {
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_padding_that_appears_late_is_counted(name: str) -> None:
+def test_loss_weight_is_correct_when_padding_starts_midrun(name: str) -> None:
     predictor = DenominatorPredictor(pytest.fail)
     for padding in (0, 0, 0, 0, 0, 3, 1, 0, 6, 2):
         batch = make_batch(padding)

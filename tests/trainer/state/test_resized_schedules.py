@@ -140,10 +140,14 @@ def test_resized_run_holds_the_final_lr_after_the_schedule_ends_and_warns(kind: 
     assert len([text for text in script.notices if "past the end" in text and "stays at" in text]) == 1
 
 
-def test_after_the_schedule_ends_cosine_matches_pytorch_and_one_cycle_holds_the_final_lr() -> None:
-    cosine, cycle = Script(ENDING["cosine"], 4, 2), Script(ENDING["one cycle"], 8, 2)
+def test_cosine_matches_pytorch_after_end() -> None:
+    cosine = Script(ENDING["cosine"], 4, 2)
     assert cosine.train(2, 12) == plain_rates(ENDING["cosine"], 4, 12)
     assert len(cosine.notices) == 1 and "rises again" in cosine.notices[0]
+
+
+def test_one_cycle_holds_final_lr() -> None:
+    cycle = Script(ENDING["one cycle"], 8, 2)
     planned = plain_rates(ENDING["one cycle"], 8, 8)
     assert cycle.train(2, 12) == planned + planned[-1:] * 4
 

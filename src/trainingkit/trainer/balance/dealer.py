@@ -318,7 +318,7 @@ class Dealer(Balancer):
 
     def _update_speeds(self, tracker: SpeedTracker, left: int | None) -> SplitChange | None:
         """Adopt the measured speeds if that clearly shortens the step or a refresh is due. Equalize similar speeds."""
-        if (speeds := self._fitted_speeds(tracker)) is None:
+        if (speeds := self._estimate_speeds(tracker)) is None:
             return None
         equal = (Speed(1.0),) * self._ranks
         fewest = max(MIN_STEPS, min(each.steps for each in tracker.estimates))  # A few steps may agree by chance.
@@ -343,7 +343,7 @@ class Dealer(Balancer):
         self._store_after = STORED_AFTER
         return self._describe_speeds(f", and the step gets about {gain:.0%} shorter")
 
-    def _fitted_speeds(self, tracker: SpeedTracker) -> tuple[Speed, ...] | None:
+    def _estimate_speeds(self, tracker: SpeedTracker) -> tuple[Speed, ...] | None:
         """Return every rank's measured speed. A rank with too few timings keeps its speed relative to the others."""
         window = window_length(tracker.step_s)
         fitted = {rank: speed for rank, each in enumerate(tracker.estimates) if (speed := each.speed(window))}

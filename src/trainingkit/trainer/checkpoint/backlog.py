@@ -80,7 +80,7 @@ class Backlog:
         if (rounds := sync.round_messages) is not None:
             self._listen_to_rounds(rounds)
         elif (gradients := sync.gradient_messages) is not None:
-            shared: Any = _SharedTap(gradients)
+            shared: Any = _MessageTee(gradients)
             self._gradients = GradientCollector(shared, state.model, range(ranks), state.clip_norm)
             self._switching = sync if isinstance(sync, SwitchingSync) else None
         return self._gradients is not None
@@ -200,7 +200,7 @@ def global_cursor(parameters: Mapping[str, torch.Tensor]) -> Cursor:
     return GLOBAL_MODEL_STEP, zlib.crc32(torch.cat(samples).cpu().numpy().tobytes())
 
 
-class _SharedTap:
+class _MessageTee:
     """Passes a synchronizer's gradient messages to a second listener, in addition to the journal."""
 
     def __init__(self, messages: GradientMessages) -> None:

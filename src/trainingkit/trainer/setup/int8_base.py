@@ -97,7 +97,7 @@ class Int8Base:
 
     def install(self) -> str | None:
         """Calibrate, enable int8 for the matmuls that are accurate enough, and return a message for the user."""
-        stage_loss = self._stage_loss()
+        stage_loss = self._make_stage_loss_fn()
         chosen, reason = self._calibrate(stage_loss) if self._wanted else (set(), self._reason)
         if not reason:
             return None
@@ -113,8 +113,8 @@ class Int8Base:
             "To train with those too, set precision.frozen=exact."
         )
 
-    def _stage_loss(self) -> Callable[[], Tensor] | None:
-        """Pass the calibration sample through the pipeline if any stage needs it; see `Pipeline.local_loss`."""
+    def _make_stage_loss_fn(self) -> Callable[[], Tensor] | None:
+        """Return this stage's calibration loss function, or None if no stage needs one; see `Pipeline.local_loss`."""
         session, pipeline = self._session, self._pipeline
         if pipeline is None or session.mesh is None or not session.mesh.sum_number(len(self._wanted), "pipeline"):
             return None

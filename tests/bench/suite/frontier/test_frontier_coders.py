@@ -19,7 +19,7 @@ from trainingkit.bench.suite.frontier.forms import (
     Fp8,
     Fp32,
     Integers,
-    Key,
+    MessageSeed,
     PackageForm,
     RandomK,
     Rotated,
@@ -58,7 +58,7 @@ CODERS = {
 SHAPES = st.sampled_from([(1,), (7,), (3, 5), (16, 24), (65, 64), (8, 4, 3, 3), (1, 4097)])
 MAGNITUDES = st.sampled_from([1e-12, 1e-3, 1.0, 1e6])
 WORKERS, EXCHANGES = 3, 5
-KEY = Key("weight", 0, "workers")
+KEY = MessageSeed("weight", 0, "workers")
 
 
 def make_random_gradient(shape: tuple[int, ...], seed: int, magnitude: float) -> torch.Tensor:

@@ -19,7 +19,7 @@ from trainingkit.bench.suite.frontier.forms import (
     FewLevels,
     Fp32,
     Integers,
-    Key,
+    MessageSeed,
     PackageForm,
     RandomK,
     TopK,
@@ -31,7 +31,7 @@ from trainingkit.bench.suite.frontier.forms import (
 )
 from trainingkit.codec import message_bytes
 
-KEY = Key("weight", 0, "workers")
+KEY = MessageSeed("weight", 0, "workers")
 
 
 def seeded_randn(*shape: int, seed: int = 0) -> torch.Tensor:
@@ -121,8 +121,8 @@ def test_group_topk_sends_the_groups_with_most_energy():
 def test_random_indices_are_shared_by_workers_and_vary_by_step():
     y = seeded_randn(3, 1000)
     form = RandomK(0.1, Fp32())
-    said, owner = form.decoded(y, KEY), form.decoded(y, Key("weight", 0, "owner"))
-    later = form.decoded(y, Key("weight", 1, "workers"))
+    said, owner = form.decoded(y, KEY), form.decoded(y, MessageSeed("weight", 0, "owner"))
+    later = form.decoded(y, MessageSeed("weight", 1, "workers"))
     assert ((said != 0).sum(1) == 100).all()
     assert torch.equal(said, owner)
     assert torch.equal(said[0] != 0, said[2] != 0)

@@ -332,7 +332,7 @@ class Waterfall:
 
     def _cost(self, trial: Trial) -> Cost:
         steps, reached = zip(*(self._steps_to_target(trial, seed) for seed in range(self.seeds)), strict=True)
-        step_s, hosts = self._step_s(trial), 1 if trial.method == "one-host" else len(SPEEDS)
+        step_s, hosts = self._estimate_step_time(trial), 1 if trial.method == "one-host" else len(SPEEDS)
         save_s, restart_s = max(self.free.save_s[:hosts]), max(self.free.restart_s[:hosts])
         slowdown = restart_slowdown(step_s.value, save_s, restart_s, self.mtbf_s * len(SPEEDS) / hosts)
         return Cost(trial, list(steps), all(reached), step_s, slowdown)
@@ -355,7 +355,7 @@ class Waterfall:
         # A delayed round is applied one step after it starts, but the curve shows it only a period later.
         return period * math.ceil(crossing / period) - (period - 1) * ("tau=1" in trial.codec), True
 
-    def _step_s(self, trial: Trial) -> Interval:
+    def _estimate_step_time(self, trial: Trial) -> Interval:
         """Return the step time. For fp32 or bf16 exchange on a slow link, extrapolate it from `half_link`."""
         if trial.method == "one-host":
             return mean_interval(self.measure(trial).step_s)

@@ -13,7 +13,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from trainingkit.bench.suite.frontier.forms import FP32_BITS, Bf16, Form, Fp32, Key
+from trainingkit.bench.suite.frontier.forms import FP32_BITS, Bf16, Form, Fp32, MessageSeed
 
 DIVISOR_FLOOR = 0.05
 """The smallest divisor of `Normalised`, as a fraction of the tensor's mean divisor."""
@@ -98,19 +98,19 @@ class TwoSided:
 
     def exchange(self, ys: list[Tensor], name: str, step: int) -> Exchanged:
         """See `Coder.exchange`."""
-        decoded = self._decoded(torch.stack([y.flatten() for y in ys]), Key(name, step, "workers"))
+        decoded = self._decoded(torch.stack([y.flatten() for y in ys]), MessageSeed(name, step, "workers"))
         mean = self._quantize_reply(mean_of(list(decoded)), name, step)
         shape = ys[0].shape
         return Exchanged(mean.view(shape), [one.view(shape) for one in decoded])
 
-    def _decoded(self, y: Tensor, key: Key) -> Tensor:
+    def _decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Quantize messages of shape [m, n]."""
         return self.form.decoded(y, key)
 
     def _quantize_reply(self, mean: Tensor, name: str, step: int) -> Tensor:
         """Quantize the mean with error feedback, and return it as the workers receive it."""
         corrected = mean + self.owed[name] if name in self.owed else mean
-        reply = self._decoded(corrected.unsqueeze(0), Key(name, step, "owner")).squeeze(0)
+        reply = self._decoded(corrected.unsqueeze(0), MessageSeed(name, step, "owner")).squeeze(0)
         self.owed[name] = self.decay * (corrected - reply)
         return reply
 
@@ -146,7 +146,7 @@ class Normalised(TwoSided):
         self.moment[name] = self.moment[name].lerp(square, 1 - self.beta) if name in self.moment else square
         return exchanged
 
-    def _decoded(self, y: Tensor, key: Key) -> Tensor:
+    def _decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         divisor = self._divisor(y.shape[1], key.name)
         return self.form.decoded(y / divisor, key) * divisor
 
@@ -208,13 +208,13 @@ class PowerSGD:
         return Exchanged(product, [product] * len(matrices))
 
     def _initial_factor(self, columns: int, name: str) -> Tensor:
-        return torch.randn(columns, self.rank, generator=Key(name, 0, "all").shared("first factor"))
+        return torch.randn(columns, self.rank, generator=MessageSeed(name, 0, "all").shared_generator("first factor"))
 
     def _mean(self, factors: list[Tensor], name: str, step: int) -> Tensor:
         """Quantize each worker's factor in column-major order, average the results, and quantize the mean."""
         rows = torch.stack([factor.T.flatten() for factor in factors])
-        mean = mean_of(list(self.form.decoded(rows, Key(name, step, "workers"))))
-        answer = self.form.decoded(mean.unsqueeze(0), Key(name, step, "owner"))
+        mean = mean_of(list(self.form.decoded(rows, MessageSeed(name, step, "workers"))))
+        answer = self.form.decoded(mean.unsqueeze(0), MessageSeed(name, step, "owner"))
         return answer.view(self.rank, -1).T
 
 

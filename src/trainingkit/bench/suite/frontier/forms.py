@@ -36,7 +36,7 @@ Statistic = Callable[[Tensor], Tensor]
 
 
 @dataclass(frozen=True)
-class Key:
+class MessageSeed:
     """Identifies a message and seeds its random numbers.
 
     Attributes:
@@ -49,13 +49,15 @@ class Key:
     step: int
     sender: str
 
-    def own(self, purpose: str) -> torch.Generator:
+    def sender_generator(self, purpose: str) -> torch.Generator:
         """Return a generator that is specific to this sender."""
         return _seeded_generator(f"{self.name}|{self.step}|{self.sender}|{purpose}")
 
-    def shared(self, purpose: str) -> torch.Generator:
+    def shared_generator(self, purpose: str) -> torch.Generator:
         """Return a generator that all senders share, so that its numbers need not be sent."""
         return _seeded_generator(f"{self.name}|{self.step}|{purpose}")
+
+    own, shared = sender_generator, shared_generator  # The released names.
 
 
 class Form(Protocol):
@@ -65,7 +67,7 @@ class Form(Protocol):
         """Return the size in bits of a message of `n` values."""
         ...
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Return the values after encoding and decoding each row of `y` ([m, n] fp32), without modifying `y`."""
         ...
 
@@ -77,7 +79,7 @@ class Fp32:
         """Return 32 bits per value."""
         return float(FP32_BITS * n)
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Return the input."""
         return y
 
@@ -130,7 +132,7 @@ class Bf16:
         """Return 16 bits per value."""
         return 16.0 * n
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Round to the nearest bfloat16."""
         return as_bf16(y)
 
@@ -153,7 +155,7 @@ class Fp8:
         """Return 8 bits per value plus 16 per block."""
         return row_bits(n, self.block, lambda length: SCALE_BITS + 8.0 * length)
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Round to nearest, with saturation."""
         return by_rows(y, self.block, self._round)
 
@@ -184,9 +186,9 @@ class Integers:
         """Return `width` bits per value plus 16 per block."""
         return row_bits(n, self.block, lambda length: SCALE_BITS + float(self.width) * length)
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Return the quantized values."""
-        generator = key.own("rounding") if self.stochastic else None
+        generator = key.sender_generator("rounding") if self.stochastic else None
         return by_rows(y, self.block, lambda rows: self._round(rows, generator))
 
     def _round(self, rows: Tensor, generator: torch.Generator | None) -> Tensor:
@@ -260,7 +262,7 @@ class FewLevels:
         """Return the size of the packed values plus 16 bits per block."""
         return row_bits(n, self.block, lambda length: SCALE_BITS + 8.0 * math.ceil(length / self.levels.per_byte))
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Round each value to its level."""
         return by_rows(y, self.block, self._round)
 
@@ -295,7 +297,7 @@ class Centroids:
         """Return `width` bits per value, plus the table of means."""
         return float(self.width * n + FP32_BITS * 2**self.width)
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Replace each value with the mean of its bin."""
         bins = 2**self.width
         mean, spread = y.mean(1, keepdim=True), y.std(1, correction=0, keepdim=True)
@@ -326,10 +328,10 @@ class Rotated:
         """Return the wrapped form's message size."""
         return self.form.bits(n)
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Rotate, quantize and rotate back."""
         whole = y.shape[1] - y.shape[1] % self.block
-        signs = torch.randint(0, 2, (whole,), generator=key.shared("signs")).float().mul_(2).sub_(1)
+        signs = torch.randint(0, 2, (whole,), generator=key.shared_generator("signs")).float().mul_(2).sub_(1)
         rotated = y.clone()
         rotated[:, :whole] = _hadamard(y[:, :whole] * signs, self.block)
         rounded = self.form.decoded(rotated, key).clone()
@@ -416,7 +418,7 @@ class TopK:
         sent = row_bits(n, self.chunk, self._sent_count)
         return self.form.bits(int(sent)) + row_bits(n, self.chunk, self._index_bits)
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Quantize the selected values and zero the others."""
         indices = by_rows(y, self.chunk, self._selection_mask).flatten().nonzero().squeeze(1)
         values = self.form.decoded(y.flatten()[indices].view(len(y), -1), key)
@@ -457,10 +459,11 @@ class RandomK:
         """Return the bits of the selected values."""
         return self.form.bits(selected_count(self.density, n))
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Quantize the selected values and zero the others."""
         n = y.shape[1]
-        indices = torch.randperm(n, generator=key.shared("places"))[: selected_count(self.density, n)].sort().values
+        order = torch.randperm(n, generator=key.shared_generator("places"))
+        indices = order[: selected_count(self.density, n)].sort().values
         decoded = torch.zeros_like(y)
         decoded[:, indices] = self.form.decoded(y[:, indices], key)
         return decoded
@@ -480,7 +483,7 @@ class PackageForm:
         """Return the real message size. Raise ConfigError if the codec string is invalid."""
         return 8.0 * _codec(self.spec).message_bytes(n)
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Encode and decode each message. A message that contains NaN or Inf decodes to NaN."""
         codec = _codec(self.spec)
         message = torch.empty(codec.message_bytes(y.shape[1]), dtype=torch.uint8)
@@ -516,7 +519,7 @@ class AdaptiveForm:
         """Return the size of `n` values in the most recently used codec."""
         return PackageForm(self._last).bits(n)
 
-    def decoded(self, y: Tensor, key: Key) -> Tensor:
+    def decoded(self, y: Tensor, key: MessageSeed) -> Tensor:
         """Encode and decode with the codec chosen for this tensor."""
         if key.step != self._step:
             self._values.step_done(key.step, self._rung, self._rung, self._costs, committed=True)
