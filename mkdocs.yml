@@ -33,7 +33,7 @@ plugins:
 nav:
   - Home: README.md
   - Tutorials:
-      - A home machine and a rented GPU: tutorials/two-machines.md
+      - Fine-tune on several machines: tutorials/two-machines.md
       - DPO and GRPO with an unchanged script: tutorials/trl.md
       - Compress your own script: tutorials/script.md
       - Attach to your loop: tutorials/attach.md
@@ -62,7 +62,7 @@ nav:
       - Memory: guides/memory.md
       - Tuning and torch.compile: guides/tuning.md
       - Load balancing: guides/balance.md
-      - Fault tolerance: guides/recovery.md
+      - Save, resume and roll back: guides/recovery.md
       - Reports, trackers and callbacks: guides/reports.md
       - Verifying a recipe: guides/verify.md
       - Simulating a network: guides/netlab.md
@@ -72,6 +72,10 @@ nav:
       - Python API: api.md
       - Command line: cli.md
       - Recipe keys: reference/recipes.md
+      - reference/hosts.md
+      - reference/snapshots.md
+      - reference/models.md
+      - reference/loops.md
       - Compatibility: reference/compatibility.md
       - Every pair of features: pairs.md
       - Wire format: reference/wire-format.md

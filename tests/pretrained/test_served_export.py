@@ -1,6 +1,9 @@
 """A real fine-tune gives the same tokens and the same greedy answer in transformers 5, transformers 4 and llama.cpp.
 
-docs/guides/export.md says how to install the other two. Run with `-rP` to see the answers.
+Put llama.cpp's programs on the PATH, and run these commands. Add `-rP` to see the answers.
+
+    pip install --target build/transformers-4 --no-deps 'transformers<5' 'huggingface_hub<1' 'tokenizers<0.23'
+    TRANSFORMERS_4=build/transformers-4 LLAMA_CPP=llama.cpp pytest -m hub tests/pretrained/test_served_export.py
 """
 
 import json

@@ -21,8 +21,7 @@ One table, `config/rules.py`, decides this for `train`, `resume`, `attach`, the 
 - **Refused:** the command exits with code 2 before it starts workers. Rules about the model itself apply as soon as the
   model is built, before the first step.
 
-With `attach`, the script builds the model and the optimizer, so its own settings may not contain `[parallel]`,
-`[optimizer]`, `[lora]` or `[batch]`. Those of a recipe that it extends do not apply. `compress` takes no recipe.
+`attach` accepts [only some settings](recipes.md#settings-for-attach), and `compress` takes no recipe.
 
 "Model parallelism" is any of `parallel.shard`, `tensor`, `pipeline` and `expert`. The site that `make docs` builds also
 lists every pair of features.

@@ -460,14 +460,6 @@ RULES: tuple[Rule, ...] = (
         "Accumulation divides a step into smaller micro-batches, and does not add samples to it.",
         "For a larger batch, raise batch.global, or replace it with batch.size.",
     ),
-    Rule(
-        Status.DEGRADED,
-        F.GLOBAL_BATCH,
-        (F.ATTACH,),
-        "The script's own loader determines the batches.",
-        "Set the batch size in that loader.",
-        at_run_time=True,
-    ),
 )
 
 
