@@ -8,8 +8,8 @@ from pathlib import Path
 
 from ranks.faults import Fault
 
-STACKS = signal.SIGUSR1
-"""The signal that makes a worker write the stacks of all its threads."""
+STACKS = signal.SIGRTMIN
+"""The signal that makes a worker write the stacks of all its threads. A Kit handles SIGUSR1 and SIGUSR2 itself."""
 
 
 @dataclass(frozen=True)

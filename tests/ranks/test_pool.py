@@ -76,6 +76,8 @@ def outlive_a_peer(context: Context) -> str:
 
 def hang_on_rank_0(context: Context) -> None:
     if context.rank == 0:
+        for number in (signal.SIGUSR1, signal.SIGUSR2):  # as a Kit does
+            signal.signal(number, lambda *_: None)
         signal.pause()
 
 
