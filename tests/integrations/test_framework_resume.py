@@ -218,4 +218,7 @@ def train_without_use_cpu(context: Context) -> str:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="the Trainer connects ranks that have GPUs")
 def test_cpu_ranks_without_use_cpu_are_refused_by_name(pool: Pool) -> None:
-    assert all("use_cpu=True" in text for text in pool.run(train_without_use_cpu, 2))
+    try:
+        assert all("use_cpu=True" in text for text in pool.run(train_without_use_cpu, 2))
+    finally:
+        pool.close()  # the frameworks keep global state

@@ -116,7 +116,7 @@ def test_host_beyond_the_batch_size_waits_and_replaces_a_lost_member(open_run):
 @pytest.mark.long
 def test_surplus_worker_idles_under_a_precision_policy_without_load_balancing(open_run):
     policy = ("precision.compute=auto", "precision.emulate=true")
-    open_run.invite("batch.global=2", "workers=3", "run.steps=6", *policy)
+    open_run.invite("batch.global=2", "workers=3", "run.steps=6", *policy, grace_s=60)
     open_run.expect(0, "Only 2 of the 3 workers get a sample")
     open_run.hosts.finish(0, 0)
     assert final_weights(open_run.hosts.run(0))[0] == 6
