@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from trainingkit.cluster.network import Address
     from trainingkit.core.outcome import Verdict
     from trainingkit.core.runfolder import RunFolder
+    from trainingkit.launch.host_record import HostOptions
     from trainingkit.launch.supervisor import Conclude
 
 Detach = Annotated[
@@ -166,20 +167,12 @@ def train(
     """
     if new and resume:
         raise ConfigError("`--new` cannot be combined with `--resume`.", field="--new", next_step="Remove one of them.")
+    inputs: dict[str, Any] = {"model": model, "data": data, "validation_data": validation_data, "task": task}
+    inputs |= {"size": size, "tokens": tokens, "tokenizer": tokenizer, "plan": plan}
+    run_options: dict[str, Any] = {"workers": workers, "grace": grace, "tune": tune, "settings": set_}
     if is_script := recipe.endswith(".py"):
         _refuse_recipe_options(
-            model=model,
-            data=data,
-            validation_data=validation_data,
-            task=task,
-            size=size,
-            tokens=tokens,
-            tokenizer=tokenizer,
-            hosts=str(hosts) != "1",
-            share_data=share_data,
-            share_model=share_model,
-            plan=plan,
-            dry_run=dry_run,
+            **inputs, hosts=str(hosts) != "1", share_data=share_data, share_model=share_model, dry_run=dry_run
         )
         prepare_multi_host("train SCRIPT")
         if (share or listen) and not (invite or invite_file):
@@ -204,14 +197,20 @@ def train(
     )
     if not dry_run:
         console.outlive_terminal("train", detach=detach)
-    if is_script:
-        announce_loading()
-        from trainingkit.launch.host_record import ScriptRecord
-        from trainingkit.launch.script import start_script
+    if not is_script:
+        return _train_recipe(recipe, inputs | run_options, multi_host, resume=resume, dry_run=dry_run)
+    announce_loading()
+    from trainingkit.launch.host_record import ScriptRecord
+    from trainingkit.launch.script import start_script
 
-        overrides = run_overrides(workers=workers, grace=grace, tune=tune, settings=set_)
-        record = ScriptRecord([recipe, *arguments], str(Path.cwd()), share or [], overrides)
-        return run_launcher(partial(start_script, record, multi_host, resume=resume))
+    record = ScriptRecord([recipe, *arguments], str(Path.cwd()), share or [], run_overrides(**run_options))
+    return run_launcher(partial(start_script, record, multi_host, resume=resume))
+
+
+def _train_recipe(
+    recipe: str, options: dict[str, Any], multi_host: HostOptions | None, *, resume: bool, dry_run: bool
+) -> int:
+    """Start, resume or preview a recipe's run. `options` are the arguments of `recipe_overrides`."""
     with contextlib.ExitStack() as stack:
         if multi_host and multi_host.invite and not (multi_host.is_open or dry_run or resume):
             from trainingkit.launch.invitations import invite_early
@@ -222,22 +221,7 @@ def train(
         announce_loading()
         from trainingkit.launch.start import load_for_host, start_or_resume, start_run
 
-        overrides = recipe_overrides(
-            recipe,
-            model=model,
-            data=data,
-            validation_data=validation_data,
-            task=task,
-            size=size,
-            tokens=tokens,
-            tokenizer=tokenizer,
-            plan=plan,
-            hosts=count,
-            workers=workers,
-            grace=grace,
-            tune=tune,
-            settings=set_,
-        )
+        overrides = recipe_overrides(recipe, hosts=count, **options)
         if resume and not dry_run:
             return run_launcher(partial(start_or_resume, recipe, overrides, multi_host))
         loaded = load_for_host(recipe, overrides, multi_host)
