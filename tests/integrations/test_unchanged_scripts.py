@@ -13,11 +13,13 @@ from pathlib import Path
 import pytest
 import torch
 
+from ranks import until
 from ranks.cli import start_cli
 from support.elastic_runs import DEADLINE_S, Hosts
 from support.open_runs import INVITATION
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.store import Reader
+from trainingkit.report.status import read_status
 
 SCRIPT = Path(__file__).parents[1] / "support/trainer_script.py"
 TRAIN = ("train", SCRIPT.name, "--set", "run.folder=runs/job", "--set", "sync.codec=none")
@@ -387,6 +389,26 @@ def test_a_very_slow_host_gets_no_samples_but_the_result(hosts, tmp_path):
     assert "is a spare" in hosts.commands[0].stdout()
     assert len({step for step, _ in passes(hosts.folder(1))[0]}) <= 3
     assert_same_result(hosts.folder(1), run_plain(tmp_path / "plain", "mlm", settings))
+
+
+@slow
+def test_status_shows_shares_and_a_spare_whose_finally_clause_saves_no_model(hosts):
+    saving = "try: trainer.train()\n        finally: trainer.save_model(); trainer.model.save_pretrained('out')"
+    (hosts.folder(0) / SCRIPT.name).write_text(SCRIPT.read_text().replace("trainer.train(resume)", saving))
+    join = hosts.invite("mlm", {"max_steps": 10_000, "save_strategy": "no"})
+    hosts.folder(1, pace=1)
+    hosts.launch(1, *join)
+    (hosts.folder(0) / "hold").unlink()
+    hosts.expect(1, "is a spare")
+    until(lambda: "is a spare" in read_status(hosts.run(1)).message, deadline_s=DEADLINE_S, what="the spare's status")
+    status = read_status(hosts.run(1))
+    assert status.state == "waiting" and [each.share for each in status.host_shares[:2]] == [1.0, 0.0]
+
+    for host in (1, 0):
+        hosts.commands[host].process.send_signal(signal.SIGTERM)
+        hosts.finish(75, host)
+        assert "model is not saved" in hosts.commands[host].stdout()
+        assert not list(hosts.folder(host).rglob("out/model.safetensors"))
 
 
 @slow

@@ -6,6 +6,7 @@ The expected gains are calculated by hand. A hub that sums for N - 1 others rece
 from __future__ import annotations
 
 import re
+import time
 
 import pytest
 from report_runs import event, make_run, start, step
@@ -128,3 +129,21 @@ def test_fixed_shares_come_from_the_step_records_once_all_have_arrived(tmp_path,
 def test_a_damaged_summary_is_left_out(tmp_path):
     run = make_run(tmp_path / "run", {0: [start(0, 3), step(5), hosts_event([[1]], traffic={})]})
     assert read_status(run).host_shares == ()
+
+
+def test_a_scripts_latest_shares_are_shown_without_the_other_hosts_records(tmp_path):
+    old, new = (event(n, "hosts", detail={"shares": each}) for n, each in ((4, [1, 0, 0]), (8, [0.5, 0.125, 0.375])))
+    run = make_run(tmp_path / "run", {0: [start(0, 3), old, hosts_event([], samples=0), step(8), new]})
+    assert [host.share for host in read_status(run).host_shares] == [0.5, 0.125, 0.375]
+
+
+@pytest.mark.parametrize(
+    ("has_left", "delay_s", "state"),
+    [(True, 1, "waiting"), (False, 1, "training"), (True, -1, "training")],
+    ids=["this host", "another host", "recalled"],
+)
+def test_a_host_is_waiting_as_soon_as_it_becomes_a_spare(tmp_path, monkeypatch, has_left, delay_s, state):
+    monkeypatch.setattr("trainingkit.core.run_index.is_active", lambda _: True)
+    last = step(5, time_s=time.time(), step_s=3600.0)
+    spare = event(5, "spare", "h1 is a spare.", time_s=last.time_s + delay_s, detail={"has_left": has_left})
+    assert read_status(make_run(tmp_path / "run", {0: [start(), last, spare]})).state == state

@@ -48,11 +48,12 @@ def describe_hosts(run: RunData) -> tuple[list[HostShare], Diagnosis | None]:
     start, outsiders = run.last_start, _outsiders(run)
     if start is None:
         return [], None
-    for event in reversed(run.events):
-        if event.event == HOSTS_EVENT and event.attempt == start.attempt:
-            with contextlib.suppress(LookupError, TypeError, ValueError, ArithmeticError):  # a damaged record
-                members, diagnosis = _describe_members(run, event.detail)
-                return [*members, *outsiders], diagnosis
+    details = [each.detail for each in run.events[::-1] if (each.event, each.attempt) == (HOSTS_EVENT, start.attempt)]
+    script_shares = next((each for each in details if "shares" in each), {})  # A Trainer script deals its own samples.
+    for detail in (each for each in details if "traffic" in each):
+        with contextlib.suppress(LookupError, TypeError, ValueError, ArithmeticError):  # a damaged record
+            members, diagnosis = _describe_members(run, detail | script_shares)
+            return [*members, *outsiders], diagnosis
     alone = [HostShare(str(start.host), "member", 1.0)] if outsiders and start.world_size == 1 else []
     return [*alone, *outsiders], None
 
@@ -67,7 +68,8 @@ def explain_hosts(hosts: Sequence[HostShare], diagnosis: Diagnosis | None) -> li
 def _describe_members(run: RunData, detail: dict[str, Any]) -> tuple[list[HostShare], Diagnosis | None]:
     traffic, is_balanced = Traffic.from_table(detail["traffic"]), bool(detail["work"])
     topology = traffic.plan.topology
-    work = [RankWork(*each) for each in detail["work"]] or _recorded_work(run, topology.ranks)
+    rows = [(share, 0.0) for share in detail.get("shares", ())] or detail["work"]
+    work = [RankWork(*each) for each in rows] or _recorded_work(run, topology.ranks)
     total, hosts = sum(each.samples for each in work), []
     for index, host in enumerate(topology.hosts):
         roles = ["hub"] * (index == topology.hub) + ["owner"] * bool(set(host.ranks) & set(traffic.plan.owners))

@@ -84,9 +84,11 @@ def read_status(run: RunFolder) -> RunStatus:
             state, message = "failed", last.removeprefix("error: ")  # Only the launcher knows why a worker has died.
     elif stepped_s <= launched_s:
         message = last_message(run.output)
-        state = "waiting" if "waiting" in message.lower() else "starting"
+        state = "waiting" if "waiting" in message.lower() or "This host is a spare" in message else "starting"
     elif total and step >= total:
         state = "finishing"
+    elif spare := next((each for each in data.events if each.detail.get("has_left") and each.time_s > stepped_s), None):
+        state, message = "waiting", spare.text
     elif time.time() - stepped_s > OVERDUE_S + 2 * recent.max():
         state, message = "waiting", last_message(run.output)
     else:

@@ -204,6 +204,7 @@ class TrainerLoop(Callback):
             strict=True,
         )
         self._step.record([PartResult(*each) for worker in results for each in worker])
+        group.record_shares([sum(PartResult(*each).fraction for each in worker) for worker in results])
         if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
             group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
         self._log_save_evaluate()

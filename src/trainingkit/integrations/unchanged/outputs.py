@@ -15,6 +15,7 @@ import torch
 
 from trainingkit.cluster.disks import find_disks
 from trainingkit.compat import trainer as private
+from trainingkit.core.logging import print_line
 from trainingkit.integrations.unchanged.worker_group import WorkerGroup
 
 WEIGHT_FILES = ("model*", "adapter_*", "pytorch_model*", "config.json")
@@ -137,6 +138,15 @@ class Outputs:
             content.numpy().tofile(_best_folder(trainer) / Path(name).name)
         group.gather(None)  # No worker reads the files before they are complete.
         self.accept_best_checkpoint(trainer)
+
+
+def disable_saving(trainer: Any) -> None:
+    """Keep a script's `finally` clause from saving or pushing a partly trained model as its result."""
+    trainer.save_model = trainer.push_to_hub = trainer.model.save_pretrained = trainer.model.push_to_hub = _skip_saving
+
+
+def _skip_saving(*_: object, **__: object) -> None:
+    print_line("Note: The script's model is not saved, because training has not finished on this host.")
 
 
 def _best_folder(trainer: Any) -> Path:

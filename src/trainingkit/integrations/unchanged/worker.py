@@ -24,9 +24,9 @@ from trainingkit.cluster.membership.membership import ELASTIC_VARIABLE, Elastic
 from trainingkit.cluster.rank import find_place
 from trainingkit.compat.trainer import RUN_EPOCH, replaced
 from trainingkit.config.script_settings import BEFORE_ATTACH, COPIED_RESULT_VARIABLE, launcher_settings
-from trainingkit.core.errors import ConfigError
+from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.integrations.unchanged.epochs import TrainerLoop
-from trainingkit.integrations.unchanged.outputs import Outputs
+from trainingkit.integrations.unchanged.outputs import Outputs, disable_saving
 from trainingkit.integrations.unchanged.settings import check_arguments, check_trainer, kit_config, open_kit, refusal
 from trainingkit.launch import script_worker
 from trainingkit.trainer.session.session import OWN_GPU_VARIABLE
@@ -111,7 +111,12 @@ class Worker:
         check_trainer(trainer, is_shared=self._is_shared)
         self.has_trained, self._calls = True, self._calls + 1
         with self._outputs.during_training(trainer), replaced(trainer, RUN_EPOCH, partial(self._run_epochs, trainer)):
-            result = train()
+            try:
+                result = train()
+            except TrainingKitError:
+                if self._has_hosts:  # A spare, or a host that is refused, excluded or cut off, ends this way.
+                    disable_saving(trainer)
+                raise
         if self._local_rank:  # The first worker of each host runs the rest of the script.
             raise SystemExit(0)
         return result
@@ -133,7 +138,7 @@ class Worker:
             TrainerLoop(trainer, call, kit, self._outputs).run()
         self._local_rank = kit.session.place.local_rank  # The first worker may have died.
         if kit.stopped:
-            trainer.save_model = trainer.push_to_hub = lambda *_, **__: None  # in case a `finally` clause calls them
+            disable_saving(trainer)
             raise SystemExit(kit.exit_code)
 
 

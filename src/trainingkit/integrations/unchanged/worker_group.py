@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.sections import AUTO_BALANCE
+from trainingkit.core.records import HOSTS_EVENT
 from trainingkit.device.streams import synchronize
 from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.balance.deal import deal
@@ -24,6 +25,7 @@ DECAY = 0.7
 """The weight that earlier timings keep at each new one."""
 IDLE_DECAY = 0.98
 """An idle worker is assumed to get faster by this factor per step, so that it is eventually measured again."""
+SHARES_EVERY = 64
 
 
 class StateReplaced(BaseException):
@@ -116,6 +118,14 @@ class WorkerGroup:
         usual = statistics.median([pace for pace in paces if pace] or [1.0])
         unmeasured = [rank for rank, pace in enumerate(paces) if not pace]
         return deal(costs, [Speed(pace or usual) for pace in paces], required=unmeasured)
+
+    def record_shares(self, shares: Sequence[float]) -> None:
+        """Record each worker's fraction of the latest step for `status`, at growing intervals after each regrouping."""
+        loop = self.kit.loop
+        steps = loop.state.step - loop.state.start_step
+        if loop.runtime.host_summary is not None and (steps.bit_count() == 1 or steps % SHARES_EVERY == 0):
+            text = "The shares of the workers were recorded."
+            loop.events.event(loop.state.step, HOSTS_EVENT, text, show=False, detail={"shares": shares})
 
     @contextlib.contextmanager
     def working(self, pace: Pace, work: float, seed: tuple[int, ...]) -> Iterator[None]:

@@ -160,6 +160,7 @@ class Standby:
         is_part = any(each.host_id in staying for each in members)
         text = f"{'Part of ' * is_part}{describe_members(members, roster)} is a spare, because {reason}. {SEQUEL}"
         detail = {"hosts": host_names(members), "reason": reason, "is_partial": is_part}
+        detail["has_left"] = self._membership.member in members and not is_part
         self._loop.events.event(self._loop.state.step, "spare", text, detail=detail)
 
     def _timed_steps(self) -> list[TimedStep]:
