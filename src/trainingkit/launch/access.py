@@ -57,6 +57,8 @@ GOODBYE_S = 5.0
 """How long after its workers a hub's agent may end."""
 RECONNECT_S = 20.0
 """The time that the hosts of a running job get to find a hub that has returned, before it may start without them."""
+FINISHED_LAUNCH = "finished"
+"""The hub of a finished open run claims the training lock with this ID. The other agents remember it after its exit."""
 OPEN_PORT_WARNING = (
     "Warning: Anyone who can reach port {port} of this machine can join and read the recipe and the model, and "
     "nothing is encrypted. Outside a trusted network, start the run with --invite."
@@ -214,6 +216,7 @@ class InvitedAccess(Access):
         self._options, self._is_hub, self._hub_is_gone = options, is_hub, False
         self._is_reused = bool(options.invitation or earlier)
         self._lost_hub = threading.Event()
+        self._has_finished = False
         self._join_port = self._announced_port = 0
         self._reminded_at = -math.inf
         self._saved: Path | None = None
@@ -296,6 +299,19 @@ class InvitedAccess(Access):
             with contextlib.suppress(KeyboardInterrupt):
                 while self.reachable_hosts():
                     time.sleep(FORWARDING_POLL_S)
+
+    def announce_finish(self) -> None:
+        """On the hub, tell all hosts that the run has finished, including those that are still loading."""
+        if self._is_hub:
+            self._tunnel.claim(FINISHED_LAUNCH)
+
+    def raise_if_run_has_ended(self) -> None:
+        """Raise `ClusterError` if the hub has finished the run and is gone, so that waiting for it cannot help."""
+        with contextlib.suppress(ClusterError):  # the agent has ended
+            self._has_finished = self._tunnel.state().launch == FINISHED_LAUNCH
+        if self._has_finished and self.has_lost_hub() and self._hub_is_gone:
+            advice = "Copy the result from the inviting host."
+            raise ClusterError("The run finished before this host could join it.", next_step=advice)
 
     def finds_run(self, timeout_s: float) -> bool:
         """Return whether some host accepts joins, waiting up to `timeout_s` for one."""

@@ -63,7 +63,7 @@ from trainingkit.launch.offer import (
     summarize_recipe,
 )
 from trainingkit.launch.open_run import SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
-from trainingkit.launch.retry import JoinRetry
+from trainingkit.launch.retry import JoinRetry, is_network_failure
 from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script
 from trainingkit.launch.supervisor import DISCONNECTED, LOST_STAGE, REJOINING, Conclude, interruptible
 from trainingkit.launch.worker_count import with_host_workers
@@ -275,6 +275,8 @@ class _JoiningHost(Host):
                 printable(f"No other host answers. Continuing the unfinished run {short_path(earlier.root)} alone.")
             )
             return join_open_run(self._stored_workload(earlier), earlier, access, None, stack)
+        if isinstance(access, InvitedAccess) and not earlier:  # This runs before the tunnel closes for a retry.
+            stack.push(lambda _, error, __: access.raise_if_run_has_ended() if is_network_failure(error) else None)
         lobby = stack.enter_context(contextlib.closing(access.connect()))
         offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
         print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")

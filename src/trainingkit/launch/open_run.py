@@ -151,6 +151,8 @@ class OpenRun:
             choice = choose_action(own, others, may_start=may_train_alone and waited_s >= search_s)
             if choice.action != Action.CONTINUE:
                 return choice
+            if lacks_state and not others:
+                self._access.raise_if_run_has_ended()
             if waited_s > wait_s:
                 if may_train_alone:
                     return Choice(Action.START)
@@ -264,6 +266,7 @@ class OpenRun:
             time.sleep(POLL_S)
 
     def _publish_result(self) -> HostStatus:
+        self._access.announce_finish()
         self._peers.serve_result(self._run)
         self._peers.status = replace(self._stored_status(State.FINISHED), members=self._peers.status.members)
         return self._peers.status

@@ -52,7 +52,7 @@ class JoinRetry:
         Raises:
             TrainingKitError: `error` itself if it is not a network failure, and a `ClusterError` if the time is up.
         """
-        if not _is_network_failure(error):
+        if not is_network_failure(error):
             raise error
         now = time.monotonic()
         was_long = now - self._attempt_began_s > LONG_ATTEMPT_S
@@ -72,7 +72,7 @@ class JoinRetry:
         self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
 
 
-def _is_network_failure(error: BaseException | None) -> bool:
+def is_network_failure(error: BaseException | None) -> bool:
     """Return whether the error or one of its causes is a network failure. Model and data loaders wrap such errors."""
     while error is not None and not isinstance(error, (LobbyClosed, DownloadInterrupted, HubUnreachable)):
         error = error.__cause__

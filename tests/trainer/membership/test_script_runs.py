@@ -1,12 +1,17 @@
 """Scripts under `train SCRIPT`, `join` and `launch`, on hosts that are real processes."""
 
+import contextlib
 import json
 import shlex
+import signal
 
 import pytest
 
 from ranks.cli import run_cli
 from support.open_runs import INVITATION
+from trainingkit.cluster.network import Address
+from trainingkit.cluster.tunnel.tunnel import Tunnel
+from trainingkit.launch.access import FINISHED_LAUNCH
 
 STEPS = 400
 LOOP = """
@@ -177,6 +182,35 @@ def test_joiner_without_the_state_never_trains_alone(open_run):
     assert "STEP" not in open_run.hosts.commands[1].stdout()
     open_run.start(0)
     open_run.expect(1, "ranks 2")
+
+
+@pytest.mark.slow
+def test_joiner_that_misses_the_end_does_not_wait_for_the_finished_host(open_run):
+    hold = hold_joiner(open_run, *invite(open_run))
+    launcher = open_run.hosts.commands[1].process
+    launcher.send_signal(signal.SIGSTOP)
+    open_run.pace(0, 0)
+    open_run.expect(0, "to copy the result")
+    open_run.hosts.commands[0].signal(signal.SIGTERM)
+    finish(open_run, {0: "."})
+    launcher.send_signal(signal.SIGCONT)
+    hold.unlink()
+    open_run.hosts.finish(1, 1)
+    assert "finished before this host could join" in open_run.hosts.commands[1].stderr()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_finished", [True, False])
+def test_joiner_without_an_offer_retries_unless_the_hub_has_finished(open_run, has_finished):
+    with contextlib.closing(Tunnel.host(Address("127.0.0.1", 0))) as hub:
+        hub.claim(FINISHED_LAUNCH if has_finished else "")
+        open_run.start(1, "join", hub.invitation.reveal())
+        open_run.expect(1, "Waiting for the first host")
+    if has_finished:
+        open_run.hosts.finish(1, 1)
+        assert "finished before this host could join" in open_run.hosts.commands[1].stderr()
+    else:
+        open_run.expect(1, "Retrying in")
 
 
 @pytest.mark.slow
