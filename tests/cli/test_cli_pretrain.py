@@ -12,11 +12,13 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from trainingkit import Trainer
-from trainingkit.config.recipe import load_recipe
+from trainingkit.config.recipe import load_recipe, load_run_recipe
+from trainingkit.config.saved import resolved_text
 from trainingkit.core.errors import ConfigError, DataError
+from trainingkit.core.runfolder import RunFolder
 
 TRAIN = ("train", "pretrain", "--data", "corpus.txt")
 
@@ -76,6 +78,51 @@ def test_model_config_file_works_with_a_tokenizer_file_or_token_folder(command):
         table, _ = dry_run(command, *words, "--model", "tiny.json")
         assert json.loads(table["model"]["config"]).items() >= (config | {"vocab_size": entries}).items()
         assert table["data"]["seq_len"] == 32
+
+
+def write_moe_config(model_type="qwen3_moe", **changes):
+    config = {"model_type": model_type, "vocab_size": 270, "hidden_size": 16, "num_hidden_layers": 2, "head_dim": 8}
+    config |= {"num_attention_heads": 2, "num_key_value_heads": 2, "intermediate_size": 16, "moe_intermediate_size": 16}
+    config |= {"num_local_experts": 4, "num_experts_per_tok": 2, "router_aux_loss_coef": 0.5}
+    Path("moe.json").write_text(json.dumps(config | changes))
+    return ["model.path=moe.json", "data.path=corpus.txt", "data.seq_len=16"]
+
+
+@pytest.mark.parametrize("is_on", [False, True])
+def test_load_balancing_loss_applies_only_to_the_training_of_new_runs(is_on):
+    recipe = load_recipe("pretrain", write_moe_config(output_router_logits=is_on))
+    info, ids = recipe.data_section().open().info, torch.randint(270, (2, 16))
+    model, plain = recipe.build_model(info), AutoModelForCausalLM.from_config(AutoConfig.from_pretrained("moe.json"))
+    plain.load_state_dict(model.state_dict())
+    for is_training in (True, False):
+        expected = plain(ids, labels=ids, output_router_logits=is_training).loss
+        torch.testing.assert_close(model.train(is_training)(ids, labels=ids).loss, expected)
+    options = {"min_new_tokens": 2, "max_new_tokens": 2, "use_cache": True, "pad_token_id": 0}
+    assert model.generate(ids, attention_mask=torch.ones_like(ids).triu(), **options).shape == (2, 18)
+    assert not recipe.model_section().training_warnings(info)
+
+    (stored := RunFolder(Path("run"))).create()
+    stored.recipe.write_text(resolved_text(recipe).replace("balance_experts = true", ""))
+    assert load_run_recipe(stored).build_model(info).config.output_router_logits == is_on
+
+
+@pytest.mark.parametrize("changes", [{"model_type": "llama4_text"}, {"router_aux_loss_coef": 0.0}], ids=str)
+@pytest.mark.long_variants
+def test_experts_that_cannot_be_balanced_get_a_warning(command, changes):
+    _, output = dry_run(command, "train", "pretrain", *make_set_options(*write_moe_config(**changes)))
+    assert "The experts are not balanced" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", [["memory.chunked_loss=on"], ["workers=2", "parallel.pipeline=2"]], ids=str)
+def test_balanced_run_reports_the_plain_validation_loss_and_exports_the_given_config(command, layout):
+    settings = *write_moe_config(router_aux_loss_coef=5.0), *layout, "run.folder=run", "run.steps=3", "batch.global=4"
+    ended = command("train", "pretrain", "--no-tune", *make_set_options(*settings))
+    assert ended.code == 0, ended.stderr
+    (status,) = json.loads(command("status", "run", "--json").stdout)
+    assert status["validation_loss"] < 6 and status["loss"] > 12  # ln(270) = 5.6, and even routing adds 5 * 2.
+    assert command("export", "run", "model").code == 0
+    assert not AutoConfig.from_pretrained("model").output_router_logits
 
 
 @pytest.mark.parametrize(

@@ -172,7 +172,8 @@ def _check_inputs(recipe: Recipe, run: RunFolder, *, hosts: int, may_split: bool
     if find_place().alone:
         notes = check_memory(recipe, info, parameters, hosts=hosts, show=overview.append, may_split=may_split)
     overview += _check_download(recipe, hosts=hosts)
-    return dataclasses.replace(info, overview=tuple(overview), warnings=(*info.warnings, *model.notes(), *notes))
+    warnings = (*info.warnings, *model.training_warnings(info), *notes)
+    return dataclasses.replace(info, overview=tuple(overview), warnings=warnings)
 
 
 def _check_download(recipe: Recipe, *, hosts: int) -> list[str]:

@@ -65,6 +65,10 @@ class ModelSection(Section):
         """Return notices about the model to show before training."""
         return ()
 
+    def training_warnings(self, info: DataInfo) -> tuple[str, ...]:
+        """Return `notes`, and any warnings about the model that is built for this data."""
+        return self.notes()
+
     def without_weights(self) -> ModelSection:
         """Return settings that build the same architecture without loading pretrained weights."""
         return self

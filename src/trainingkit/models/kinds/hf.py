@@ -23,6 +23,7 @@ from trainingkit.core.errors import ModelError
 from trainingkit.core.files import user_path
 from trainingkit.core.logging import LOG
 from trainingkit.models.attention import PORTABLE_ATTENTION
+from trainingkit.models.expert_balance import balance_experts
 from trainingkit.models.freezing import mark_stored_dtypes
 from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.masking import MaskInputs
@@ -54,7 +55,7 @@ DEQUANTIZED_METHODS = ("mxfp4", "fp8")
 class HfSection(ModelSection):
     """Settings of a transformers model."""
 
-    OLDER_DEFAULTS: ClassVar = {"whole_checkpoint": False}
+    OLDER_DEFAULTS: ClassVar = {"whole_checkpoint": False, "balance_experts": False}
 
     path: Path = Field(strict=False, description="folder with config.json, or a Hub name (OWNER/NAME)")
     config: str | None = Field(default=None, description="the text of a config.json, in place of `path`")
@@ -73,6 +74,7 @@ class HfSection(ModelSection):
         default=True,
         description="for text data, load a vision-language model with its own class and train only its language model",
     )
+    balance_experts: bool = Field(default=True, description="with `from_scratch`: add the experts' load-balancing loss")
     _omits_weights: bool = PrivateAttr(default=False)
 
     @model_validator(mode="before")
@@ -135,6 +137,8 @@ class HfSection(ModelSection):
             _freeze_other_modalities(model)
         if loaded or self._omits_weights:
             _record_stored_dtypes(model, declared=declared, has_weights=loaded)
+        elif self.from_scratch and self.balance_experts:
+            balance_experts(model)
         if type(model).__name__.endswith("ForMaskedLM") and info.objective != "masked_lm":
             by_bytes = info.bytes_per_token == 1.0
             mask_id = mask_token(self.pretrained_folder(), config, info.vocab_size, bytes_are_tokens=by_bytes)
@@ -159,6 +163,16 @@ class HfSection(ModelSection):
         if self.from_scratch or self._on_hub() or self._uses_pretrained_weights():
             return ()
         return (f"{self.path} has no weights: the model is randomly initialized.",)
+
+    def training_warnings(self, info: DataInfo) -> tuple[str, ...]:
+        """Also warn if a new mixture of experts cannot be balanced."""
+        import torch
+
+        if not (self.from_scratch and self.balance_experts and "expert" in str(config := self._build_config(info))):
+            return self.notes()
+        with torch.device("meta"), self._translate_build_errors():
+            warning = balance_experts(_from_config(self._model_class(info, config), config))
+        return (warning,) if warning else ()
 
     def without_weights(self) -> HfSection:
         """Return settings that build the same architecture with random weights."""
