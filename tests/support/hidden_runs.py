@@ -96,3 +96,38 @@ def follow_rule(
             take_step(shared, optimizer, mean, step, True)
         history.append(flat_weights(shared))
     return history
+
+
+def follow_periods(
+    optimizer_name: str, period: int, *, corrected: bool = False, nans: Collection[tuple[int, int]] = ()
+) -> torch.Tensor:
+    """Simulate `hidden(period)` on two ranks, and return the final weights."""
+
+    def clipped(gradient: torch.Tensor) -> torch.Tensor:
+        return gradient * min(1.0, CLIP / float(gradient.norm()))
+
+    def take_step(weights: torch.Tensor, optimizer: Any, gradient: torch.Tensor, steps: range) -> torch.Tensor:
+        weights.grad = gradient
+        optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * lr_factor(steps[-1]) * len(steps) ** 0.3
+        optimizer.step()
+        return weights.clone()
+
+    model = make_model()
+    shared = flat_weights(model)
+    optimizer = OPTIMIZERS[optimizer_name]([shared])
+    history, ahead = [shared.clone()], [shared.clone()] * 2
+    for first in range(0, STEPS, period):
+        steps = range(first, min(first + period, STEPS))
+        sums, tokens = torch.zeros(2, len(shared)), torch.zeros(2)
+        for step, rank in sorted({(step, rank) for step in steps for rank in (0, 1)} - set(nans)):
+            nn.utils.vector_to_parameters(ahead[rank], model.parameters())
+            batch = make_batch(step, rank)
+            own = nn.utils.parameters_to_vector(torch.autograd.grad(loss_fn(model, batch), list(model.parameters())))
+            sums[rank] += len(batch[1]) * (clipped(own) if period > 1 else own)
+            tokens[rank] += len(batch[1])
+        means = sums / tokens[:, None]
+        ahead = [take_step(*copy.deepcopy((shared, optimizer)), clipped(own), steps) for own in means]
+        history.append(take_step(shared, optimizer, clipped(sums.sum(0) / tokens.sum()), steps))
+        if corrected:  # The second period has no update to repeat, so it waits for the first.
+            ahead = [2 * history[-2] - history[-3] if first else history[-1]] * 2
+    return history[-1]

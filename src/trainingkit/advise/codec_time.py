@@ -202,7 +202,7 @@ def read_recipe_codec(section: SyncSection) -> RecipeCodec | None:
     if section.codec == AUTO_CODEC:
         return None
     if not takes_local_steps(section.codec):
-        level = Level(section.message_codec, section.normalise and section.codec != NO_CODEC, hidden=section.hidden)
+        level = Level.from_codec(section.codec, normalise=section.normalise and section.codec != NO_CODEC)
         return RecipeCodec(section.codec, level, embeddings=section.compresses_embeddings)
     spec = parse_every(section.codec)
     every, codec = spec.every, DENSE_CODEC if spec.codec is None else str(spec.codec)

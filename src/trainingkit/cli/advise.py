@@ -6,7 +6,7 @@ import json
 import shlex
 import sys
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -310,7 +310,9 @@ def script_line(level: Level, sync: SyncSection) -> str:
     normalise = ", normalise=True" if level.normalise and not level.local_steps else ""
     optimizer = ", optimizer=optimizer" if level.local_steps or level.hidden else ""
     embeddings = ", embeddings=True" if _compresses_embeddings(level, sync) else ""
-    return f'In a script: trainingkit.compress(model, "{level.setting}"{normalise}{embeddings}{optimizer})'
+    codec = replace(level.synchronous, hidden=level.hidden).setting
+    batch = f", with {level.accumulate} times the batch" if level.accumulate > 1 else ""
+    return f'In a script{batch}: trainingkit.compress(model, "{codec}"{normalise}{embeddings}{optimizer})'
 
 
 def train_options_line(level: Level, sync: SyncSection) -> str:
@@ -368,6 +370,7 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
 def _level_json(level: Level) -> dict[str, Any]:
     """Convert a compression level to a dict for `--json`. Key names are kept for backward compatibility."""
     rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
+    rounds |= {"accumulate": level.accumulate} if level.accumulate > 1 else {}
     return {"rung": level.codec, "normalise": level.normalise, **rounds, **({"hidden": True} if level.hidden else {})}
 
 

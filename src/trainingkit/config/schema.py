@@ -34,6 +34,7 @@ from trainingkit.parallel import Degrees
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.precision.section import PrecisionSection
 from trainingkit.sync.auto.extra_steps import Pretraining
+from trainingkit.sync.auto.levels import MAX_EVERY
 from trainingkit.sync.section import SyncSection
 from trainingkit.trackers import TRACKERS
 
@@ -261,7 +262,8 @@ class Recipe(KitConfig):
         """Return the pretraining facts that the "auto" codec uses, or None for a pretrained or custom Python model."""
         if self.model["kind"] == "python" or self.model_section().is_pretrained():
             return None
-        return Pretraining(replicas, uses_muon=self.optimizer["kind"] == "muon")
+        uses_muon = self.optimizer["kind"] == "muon"
+        return Pretraining(replicas, uses_muon, self.run.steps, self.sync.max_every or MAX_EVERY)
 
     def model_section(self) -> ModelSection:
         """Return the validated `[model]` table."""

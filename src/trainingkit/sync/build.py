@@ -49,7 +49,7 @@ from trainingkit.sync.auto.policy import (
 )
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import RowExchange, detect_lost_peers
-from trainingkit.sync.every import split_hidden
+from trainingkit.sync.every import Hidden, parse_hidden, split_hidden
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, check_hiding, has_room_to_hide, has_stateful_buffers
@@ -139,6 +139,14 @@ def build_sync(
             expected="torch.nn.parallel.DistributedDataParallel",
             next_step=_wrapping_advice(model),
         )
+    prefix = parse_hidden(codec)
+    if prefix != Hidden() and not isinstance(model, StepDDP):
+        raise ConfigError(
+            "The prefix 'hidden' takes settings only in a recipe or with trainingkit.attach.",
+            field="codec",
+            found=repr(codec),
+            next_step="Use 'hidden|' alone. For a larger batch, accumulate gradients under DDP's no_sync.",
+        )
     codec, hidden = split_hidden(codec)
     if hidden:
         check_hiding(model.module, optimizer, adaptive=adaptive)
@@ -161,7 +169,7 @@ def build_sync(
     if hidden or (codec == AUTO_CODEC and can_hide(model, optimizer)):
         group = new_group(dist.get_process_group_ranks(ddp_process_group(model)), timeout_s)
         kind = HiddenSync if isinstance(model, StepDDP) else ScriptHiddenSync
-        make = partial(kind, optimizer=optimizer, group=group, always=hidden)
+        make = partial(kind, optimizer=optimizer, group=group, always=hidden, prefix=prefix)
     elif auto.for_script:
         make = partial(CompressedSync, resumed=ResumedBuckets(ddp_process_group(model)))
     set_up = partial(
@@ -270,7 +278,8 @@ class _CompressionBuilder:
         """Return whether "auto" may overlap the exchange with the next step, given this rank's buffers and memory."""
         if optimizer is None or not self.auto.may_hide or has_stateful_buffers(self.ddp.module):
             return False
-        return has_room_to_hide(self.ddp.module, optimizer, self.auto.local_workers)
+        accumulates = self.auto.pretraining is not None
+        return has_room_to_hide(self.ddp.module, optimizer, self.auto.local_workers, accumulates=accumulates)
 
     def _add_codecs(self, levels: Sequence[Level]) -> None:
         self._codecs |= {name: Codec(name) for name in self._codec_names(levels) if name not in self._codecs}

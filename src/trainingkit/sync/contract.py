@@ -60,6 +60,10 @@ AHEAD = "ahead"
 """One rank's trial weights. The state is complete without them."""
 UNFINISHED, UNSENT = "unfinished", "unsent"
 """A step whose exchange a lost rank has interrupted, and one rank's gradients in that step."""
+PERIOD, ACCUMULATED = "period", "accumulated"
+"""The steps since the last exchange of `hidden(K)`, and one rank's summed gradients in them."""
+EXTRAPOLATED = "extrapolated"
+"""The weights that replace `AHEAD` at the next exchange, under the corrected late update."""
 
 
 class Checkpoints(Protocol):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NoReturn, Self
+from typing import NoReturn, Self, TypeVar
 
 from pydantic import Field, model_validator
 
@@ -26,10 +26,12 @@ from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section, check
 from trainingkit.exchange import EXCHANGES
 
-__all__ = ["Every", "EverySpec", "parse_every", "split_hidden", "takes_local_steps"]
+__all__ = ["Every", "EverySpec", "Hidden", "parse_every", "parse_hidden", "split_hidden", "takes_local_steps"]
 
 PRESETS: Registry[Callable[[], str]] = Registry("preset", "trainingkit.sync.every")
 """Maps a preset's name to a function that returns its codec string."""
+
+PrefixT = TypeVar("PrefixT", bound=Section)
 
 NAME = "every"
 HIDDEN = "hidden"
@@ -119,6 +121,41 @@ class EverySpec:
         return f"{NAME}({', '.join(settings)})|{self.codec if self.codec is not None else DENSE}"
 
 
+class Hidden(Section):
+    """The settings of the prefix `hidden|`.
+
+    Args:
+        steps: K, the number of steps whose gradients form one exchange and one update.
+        corrected: Look ahead by repeating the latest update, instead of by a trial step.
+    """
+
+    steps: int = Field(default=1, ge=1, le=1024)
+    corrected: bool = False
+
+    def __str__(self) -> str:
+        if self.corrected:
+            return f"{HIDDEN}({self.steps}, corrected=true)"
+        return HIDDEN if self.steps == 1 else f"{HIDDEN}({self.steps})"
+
+
+def parse_hidden(text: str, *, field: str = "codec") -> Hidden:
+    """Return the settings of a codec string's prefix `hidden|`, or the defaults if it has none.
+
+    >>> parse_hidden("hidden(4)|all|int4").steps
+    4
+    """
+    if not split_hidden(text, field=field)[1]:
+        return Hidden()
+    return _parse_prefix(Hidden, text.partition("|")[0], field)
+
+
+def _parse_prefix(kind: type[PrefixT], text: str, field: str) -> PrefixT:
+    name, arguments = split_part(text, field=field)
+    values = bind_arguments(kind, arguments, field=f"{field}.{name}")
+    values |= {key: BOOLEANS.get(value.lower(), value) for key, value in values.items() if isinstance(value, str)}
+    return check(kind, values, field=f"{field}.{name}")
+
+
 def split_hidden(text: str, *, field: str = "codec") -> tuple[str, bool]:
     """Return a codec string without the prefix `hidden|`, and whether it had that prefix.
 
@@ -126,15 +163,15 @@ def split_hidden(text: str, *, field: str = "codec") -> tuple[str, bool]:
     (('all|int8', True), ('all|int4', True), ('all|fp32', True), ('none', False))
 
     Raises:
-        ConfigError: If the prefix has settings, or is not followed by a codec that is sent at every step.
+        ConfigError: If the prefix is not followed by a codec that is sent at every step.
     """
     head, _, rest = (part.strip() for part in text.partition("|"))
     if head.partition("(")[0].strip() != HIDDEN:
         return text, False
     name = rest.partition("|")[0].partition("(")[0].strip()
-    if head != HIDDEN or name in (HIDDEN, NAME, "auto", *PRESETS.names()):
+    if name in (HIDDEN, NAME, "auto", *PRESETS.names()):
         raise ConfigError(
-            "The prefix 'hidden' takes no settings, and must be followed by a codec that is sent at every step.",
+            "The prefix 'hidden' must be followed by a codec that is sent at every step.",
             field=field,
             found=repr(text),
             expected="for example 'hidden|all|int4' or 'hidden|lowrank(32)|int4'",
@@ -186,11 +223,7 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
     if text.strip() in PRESETS.names():
         text = PRESETS.get(text.strip())()
     head, _, rest = text.partition("|")
-    name, arguments = split_part(head, field=field)
-    assert name == NAME, "callers ask `takes_local_steps` first"
-    values = bind_arguments(Every, arguments, field=f"{field}.{NAME}")
-    values |= {key: BOOLEANS.get(value.lower(), value) for key, value in values.items() if isinstance(value, str)}
-    every = check(Every, values, field=f"{field}.{NAME}")
+    every = _parse_prefix(Every, head, field)
     if every.exchange != AUTO_EXCHANGE:
         EXCHANGES.get(every.exchange, field=f"{field}.{NAME}.exchange")
     rest = rest.strip() or DEFAULT_CODEC

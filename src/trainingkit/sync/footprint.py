@@ -13,7 +13,7 @@ from trainingkit.codec import Spec
 from trainingkit.codec.size import is_low_rank, message_bytes
 from trainingkit.core.exchange_plan import GATHER, SHARDED, plan_flat_exchange
 from trainingkit.sync.auto.levels import PLAIN
-from trainingkit.sync.every import Every, EverySpec, parse_every, split_hidden, takes_local_steps
+from trainingkit.sync.every import Every, EverySpec, parse_every, parse_hidden, split_hidden, takes_local_steps
 
 MIN_BUCKET_MB = 2.0
 MAX_BUCKET_MB = 25.0
@@ -135,6 +135,7 @@ def sync_footprint(
         staged: Whether gradients have a loss scale, or are on another device than the residuals.
         owned_share: The fraction of the gradients that this rank sums. By default all ranks own equal shards.
     """
+    prefix = parse_hidden(codec)
     codec, hidden = split_hidden(codec)
     elements, local_steps = parameters.elements, takes_local_steps(codec)
     cap = round(bucket_size_mb(elements, bucket_mb) * 2**20) // (4 if local_steps else parameters.element_bytes)
@@ -149,12 +150,13 @@ def sync_footprint(
     normalized = parameters.compressed if normalise else 0
     staging = 4 * two_buckets if staged or parameters.element_bytes != 4 else 0
     weights = parameters.element_bytes * elements if hidden else 0  # the trial weights, and the gradients in flight
+    optional = weights * ((prefix.steps > 1) + prefix.corrected)  # summed gradients, and extrapolated weights
     return replace(
         exchange,
         state=exchange.state + RESIDUAL_BYTES * elements + MOMENT_BYTES * normalized,
-        beside_model=2 * weights,
+        beside_model=2 * weights + optional,
         working=exchange.working + staging,
-        saved=exchange.saved + 4 * normalized + weights,
+        saved=exchange.saved + 4 * normalized + weights + optional,
     )
 
 

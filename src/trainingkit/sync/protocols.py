@@ -26,6 +26,7 @@ from trainingkit.sync.script.steps import ScriptModel
 
 if TYPE_CHECKING:
     from trainingkit.sync.auto.policy import Policy
+    from trainingkit.sync.every import Hidden
 
 
 class HiddenExchange(Protocol):
@@ -34,6 +35,21 @@ class HiddenExchange(Protocol):
     @property
     def hides(self) -> bool:
         """Whether the next step's gradient exchange overlaps with the step after it."""
+        ...
+
+    @property
+    def ends_period(self) -> bool:
+        """Whether this step starts an exchange, and so must wait for the previous one."""
+        ...
+
+    @property
+    def update_age(self) -> int:
+        """The number of steps that have finished since the step whose update is pending or being applied."""
+        ...
+
+    @property
+    def prefix(self) -> Hidden:
+        """The settings of the current or latest step."""
         ...
 
     def set_update(self, update: Callable[[], object], trial_step: Callable[[], object] | None = None) -> None:

@@ -14,7 +14,7 @@ from trainingkit.core.choices import match_choice
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
-from trainingkit.sync.every import HIDDEN, parse_every, split_hidden, takes_local_steps
+from trainingkit.sync.every import parse_every, parse_hidden, split_hidden, takes_local_steps
 
 DEFAULT_CODEC = "all|int4(block=64)"
 
@@ -86,8 +86,8 @@ class SyncSection(Section):
     max_every: int | None = Field(
         default=None,
         ge=1,
-        description="with 'auto': maximum number of local steps between exchanges, up to the default of 32; 1 "
-        "disables them; if this is set, they need only a quarter of the usual gain",
+        description="with 'auto': maximum number of steps between exchanges, up to the default of 32; 1 disables local "
+        "steps and larger batches; if this is set, local steps need only a quarter of the usual gain",
     )
     replay: str | None = Field(
         default=None, description="with 'auto': the decisions.jsonl of a run whose compression levels are replayed"
@@ -152,8 +152,9 @@ class SyncSection(Section):
         try:
             if takes_local_steps(codec, field="sync.codec"):
                 return str(parse_every(codec, field="sync.codec"))
+            prefix = parse_hidden(codec, field="sync.codec")
             codec, hidden = split_hidden(codec, field="sync.codec")
-            return (f"{HIDDEN}|" if hidden else "") + str(parse(codec, field="sync.codec"))
+            return (f"{prefix}|" if hidden else "") + str(parse(codec, field="sync.codec"))
         except ConfigError as error:
             raise ValueError(f"a codec: {error}") from error
 

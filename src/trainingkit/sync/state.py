@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from trainingkit.sync.auto.levels import FORMATS_KEY
-from trainingkit.sync.contract import AHEAD, UNSENT
+from trainingkit.sync.contract import ACCUMULATED, AHEAD, EXTRAPOLATED, UNSENT
 from trainingkit.sync.gradients.residuals import extract_residuals, mean_residuals
 
 AGREED = "agreed"
@@ -38,6 +38,8 @@ ENTRIES: Mapping[str, Scope] = {
     # The hidden exchange
     AHEAD: Scope.RANK | Scope.PARAMETERS,
     UNSENT: Scope.RANK | Scope.PARAMETERS,
+    ACCUMULATED: Scope.RANK | Scope.PARAMETERS,
+    EXTRAPOLATED: Scope.RANK | Scope.PARAMETERS,
     "pending": Scope.PARAMETERS,
     # Local steps
     AGREED: Scope.PARAMETERS,

@@ -216,7 +216,7 @@ def initial_codec(section: SyncSection, *, on_gpu: bool) -> Level:
         return Level(PLAIN)
     if section.codec == AUTO_CODEC:
         return initial_level(max_ratio=section.max_ratio, min_density=section.min_density)
-    return Level(section.message_codec, section.normalise, hidden=section.hidden)
+    return Level.from_codec(section.codec, normalise=section.normalise)
 
 
 class ParameterBytes:

@@ -45,7 +45,8 @@ def survive_relay_restart(context, port: int) -> tuple[list[str], int]:
         stack.callback(membership.close)
         store.set(f"member/{context.rank}", json.dumps(asdict(membership.member)))
         membership.begin([Member(**json.loads(store.get(f"member/{rank}"))) for rank in range(2)])
-        membership.running_members()
+        # A peer's first heartbeat may precede its `begin`, so wait for one that names these members.
+        membership.all_gather(membership.roster, "", timeout_s=DEADLINE_S)
         torch.distributed.barrier()
         if context.rank == 0:
             os.kill(relays[0].pid, signal.SIGKILL)

@@ -102,7 +102,7 @@ class Job:
 
     def load(self, level: Level) -> ExchangeLoad:
         """Return the bytes sent and the codec time of one exchange at `level`."""
-        return load_of(replace(level, hidden=False), self.shapes, self.ranks)
+        return load_of(level.synchronous, self.shapes, self.ranks)
 
     def wire_s(self, level: Level) -> float:
         """Return the seconds that the link needs to transmit one exchange at `level`."""

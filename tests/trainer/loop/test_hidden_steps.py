@@ -113,6 +113,8 @@ CASES = {
     "int4": (2, {"codec": f"hidden|{INT4}", "nans": {(3, 1)}}),
     "low rank, Muon": (3, {"codec": "hidden|lowrank(8)|int4", "optimizer": "muon"}),
     "normalized, 8-bit states": (3, {"codec": f"hidden|{INT4}+normalise", "optimizer": "8bit"}),
+    "within a period": (2, {"codec": "hidden(3)", "nans": {(3, 1)}}),
+    "corrected, Muon": (2, {"codec": "hidden(corrected=true)", "optimizer": "muon"}),
     "islands": (4, {"codec": f"hidden|{INT4}", "sync": {"islands": [[0, 1], [2, 3]]}}),
     "bf16 weights": (2, {"codec": "hidden", "dtype": torch.bfloat16, "settings": {"precision": {"weights": "bf16"}}}),
     "adaptive clipping": (2, {"codec": "hidden", "settings": {"step": {"clip": "adaptive", "accumulate": 2}}}),
@@ -179,7 +181,7 @@ def test_hidden_codec_strings_are_parsed_and_validated():
     assert SyncSection(codec="Hidden").codec == SyncSection(codec="hidden | all|int4").codec == f"hidden|{INT4}"
     section = SyncSection(codec="hidden|lowrank(32)|int4+embeddings")
     assert section.hidden and section.embeddings and section.message_codec == "lowrank(rank=32)|int4(block=64)"
-    for codec in ("hidden|auto", "hidden|every(4)", "hidden|diloco", "hidden(2)|all|int4", "hidden|hidden"):
+    for codec in ("hidden|auto", "hidden|every(4)", "hidden|diloco", "hidden(2)|auto", "hidden|hidden"):
         with pytest.raises(ValueError, match="sent at every step"):
             SyncSection(codec=codec)
     with pytest.raises(ValueError, match="Did you mean 'hidden'"):
@@ -284,3 +286,63 @@ def test_snapshot_missing_the_last_update_warns_on_save_and_resume(tmp_path):
     assert "lacks that step's update" in notices[-1]
     Kit(open_alone(tmp_path), model, optimizer, config()).close()
     assert any("samples of step 1 are skipped" in text for _, _, text in events(tmp_path, 0))
+
+
+@pytest.mark.parametrize(
+    ("period", "corrected", "optimizer", "nans"),
+    [
+        (2, False, "adamw", set()),
+        (3, False, "sgd", {(0, 1), (2, 0), (4, 0), (4, 1)}),
+        (2, True, "adamw", {(3, 0)}),
+        (1, True, "sgd", set()),
+    ],
+)
+def test_accumulated_and_corrected_updates_match_the_reference(pool, tmp_path, period, corrected, optimizer, nans):
+    codec = f"hidden({period}, corrected={corrected})|none"
+    result = run(pool, 2, tmp_path, codec=codec, optimizer=optimizer, nans=nans, evaluate=(3, 4))
+    assert distance(result["weights"], runs.follow_periods(optimizer, period, corrected=corrected, nans=nans)) < 1e-3
+    other_rule = runs.follow_periods(optimizer, period, corrected=not corrected, nans=nans)
+    assert distance(result["weights"], other_rule) > 3e-3
+
+
+def test_incomplete_period_is_applied_when_the_loop_ends(pool, tmp_path):
+    weights = pool.run(one_pass_in_periods, 2, tmp_path)[0]
+    assert distance(weights, runs.follow_periods("sgd", 4)) < 1e-3
+
+
+def one_pass_in_periods(context: Context, folder: Path) -> torch.Tensor:
+    return one_pass(context, folder, sync={"codec": "hidden(4)|none"})
+
+
+@pytest.mark.long
+def test_level_may_change_within_a_period(pool, tmp_path):
+    three, two = (Level(INT4, hidden=True, accumulate=steps) for steps in (3, 2))
+    levels = {0: three, 2: Level("none"), 3: two, 4: Level(INT4, every=2), 6: three}
+    options = replay(tmp_path / "decisions.jsonl", levels)
+    straight = run(pool, 2, tmp_path / "straight", **options)
+    saving = run(pool, 2, tmp_path / "saving", **options, settings={"snapshot": {"every": 1}})
+    assert torch.equal(straight["weights"], saving["weights"])
+
+
+@pytest.mark.gpu(2)
+def test_resume_within_a_period_matches_the_reference_on_gpus(pool, tmp_path):
+    options = {"codec": "hidden(2, corrected=true)|none", "device": "cuda"}
+    run(pool, 2, tmp_path, **options, stop_in=4)
+    result = run(pool, 2, tmp_path, **options)
+    assert distance(result["weights"], runs.follow_periods("adamw", 2, corrected=True)) < 1e-3
+
+
+def saved_bytes_within_a_period(context: Context, folder: Path, codec: str) -> int:
+    model = runs.make_model()
+    settings = config(sync={"codec": codec, "embeddings": True}, run={"steps": 6}, balance="off")
+    with Kit(open_rank(context, folder), model, OPTIMIZERS["sgd"](model.parameters()), settings) as kit:
+        sizes = []
+        for batch in kit.batches([runs.make_batch(0, 0)]):
+            kit.step(runs.loss_fn, batch)
+            sizes.append(tensor_bytes(kit.parts()[0].sync.state_views()))
+        return max(sizes)
+
+
+def test_memory_estimate_counts_accumulated_gradients_and_extrapolated_weights(pool, tmp_path):
+    codec, sizes = "hidden(2, corrected=true)", SyncedParameters(2 * runs.WIDTH**2, 0, runs.WIDTH**2)
+    assert pool.run(saved_bytes_within_a_period, 2, tmp_path, codec)[0] == sync_footprint(codec, sizes, 2).saved

@@ -36,3 +36,18 @@ def test_last_surviving_host_applies_the_pending_local_gradient(hosts, strike):
     hosts.train("1:2", f"sync.codec=hidden|{INT4}", "run.log_every=100", strikes={1: strike})
     hosts.finish(0, 0)
     assert check_no_step_is_lost([hosts.run(0)]) == 12
+
+
+@pytest.mark.long
+def test_replicas_agree_when_a_host_dies_and_rejoins_within_a_period(hosts):
+    overrides = f"sync.codec=hidden(3, corrected=true)|{INT4}+embeddings", "optimizer.momentum=0.5"
+    hosts.train("1:3", *ENDLESS, *overrides, strikes={2: "forward:8:SIGKILL"})
+    hosts.finish(1, 2)
+    hosts.join(2, via=0)
+    hosts.expect(2, r"(?s)has joined\. (?!.*has joined).*(\nstep \d+/.*){7}")
+    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.finish(75, 0, 1, 2)
+    steps, weights = check_replicas([hosts.run(host) for host in range(3)])
+    expected = -LR * round(3**0.3, 3) * sum(2 * (1 - 0.5**update) for update in range(1, steps // 3 + 1))
+    torch.testing.assert_close(float(weights["seen"].sum()), expected, rtol=0, atol=LR / 2)
+    check_catch_up(hosts, 2)

@@ -167,7 +167,7 @@ def advise(
         local_steps_margin=local_steps_worth,
         pretraining=pretraining,
     ).level
-    synchronous = replace(level, hidden=False)
+    synchronous = level.synchronous
     best = profile.levels.index(synchronous)
     if level.hidden:
         best += 1
@@ -188,11 +188,14 @@ def _forecast_level(
     allowed: bool,
 ) -> LevelForecast:
     window, link = profile.window, profile.link
-    predicted = forecast_hidden(window, link, load, profile.rest_s) if level.hidden else forecast(window, link, load)
-    step_s = predicted.step_s + profile.rest_s
+    if level.hidden:
+        predicted = forecast_hidden(window, link, load, profile.rest_s, level.accumulate)
+    else:
+        predicted = forecast(window, link, load)
+    step_s = predicted.step_s + profile.rest_s / level.accumulate
     return LevelForecast(
         level=level,
-        sent_bytes=load.step_bytes,
+        sent_bytes=load.step_bytes / level.accumulate,
         step_s=step_s,
         exposed_s=predicted.exposed_s,
         code_s=load.code_s,

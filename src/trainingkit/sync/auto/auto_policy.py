@@ -131,6 +131,11 @@ class AutoPolicy(Policy):
         return not self._checked
 
     @property
+    def level(self) -> Level:
+        """The compression level of the latest decision."""
+        return self._schedule.latest
+
+    @property
     def link(self) -> Link:
         """The current estimate of the link's bandwidth and latency."""
         return self._monitor.link
@@ -195,6 +200,9 @@ class AutoPolicy(Policy):
             allowed = [level for level in allowed if level.local_steps] or [current]
         margin = LOCAL_STEPS_MARGIN if self._settings.max_every is None else REQUESTED_LOCAL_STEPS_MARGIN
         options = {level: self._load_with_codec_time(level) for level in allowed}
+        pretraining = None if self._costs.finetuning else self._settings.pretraining
+        if pretraining is not None and not self._may_grow_batch:
+            pretraining = replace(pretraining, max_period=1)
         return choose_level(
             options,
             link,
@@ -203,13 +211,13 @@ class AutoPolicy(Policy):
             local_steps_margin=margin,
             current=current,
             finetuning=self._costs.finetuning,
-            pretraining=None if self._costs.finetuning else self._settings.pretraining,
+            pretraining=pretraining,
         )
 
     def step_s(self, link: Link) -> float:
         """Forecast the seconds per step of the current level on `link`."""
-        level = replace(self._schedule.latest, hidden=False)
-        choices = list_choices({level: self._load_with_codec_time(level)}, link, self._window, self._costs.trial_s)
+        loads = {self.level.synchronous: self._load_with_codec_time(self.level.synchronous)}
+        choices = list_choices(loads, link, self._window, self._costs.trial_s, self.level.accumulate)
         return next(each.step_s for each in choices if each.level == self._schedule.latest)
 
     def settled(self, step: int) -> bool:
@@ -238,6 +246,7 @@ class AutoPolicy(Policy):
             "steady": self._stable_steps,
             "lifted": self._limits_lifted,
             "together": self._no_local_steps,
+            "may_grow_batch": self._may_grow_batch,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -263,6 +272,7 @@ class AutoPolicy(Policy):
         self._awaits_first_step = self.slow_link
         self._checked = self._network.link is None
         self._from_first_release = self._limits_lifted = self._no_local_steps = False
+        self._may_grow_batch = True
         self._stable_steps = 0
         self._decided_bytes = self._network.plain_bytes
         self._gain: float | None = None
@@ -276,12 +286,13 @@ class AutoPolicy(Policy):
         version = state.get("version", 1)
         saved = state if version >= STATE_VERSION else state.get("controller", {})
         self._from_first_release = saved.get("first_release", version == 1)
+        self._may_grow_batch = saved.get("may_grow_batch", False)  # A run of an earlier release keeps its batch.
         self._stable_steps = saved.get("steady", 0)
         self._limits_lifted, self._no_local_steps = saved.get("lifted", False), saved.get("together", False)
         self._unrecorded = saved.get("unrecorded", "")
         self._schedule.load(state.get("course", []), self._find_level(saved.get("rung", PLAIN)))
         level = self._schedule.latest
-        self._find_level(str(replace(level, hidden=False)))
+        self._find_level(str(level.synchronous))
         if version < STATE_VERSION:
             self._awaits_first_step = self._checked = False
             cause = "the link is slow" if level.codec == PLAIN and self.slow_link else ""
@@ -289,6 +300,8 @@ class AutoPolicy(Policy):
             cause = self._restore_conditions(state)
         if level.hidden and not self._costs.can_hide:
             cause = cause or "this run cannot hide its exchange"
+        elif level.accumulate > (self._settings.max_every or MAX_EVERY):
+            cause = cause or "the level exceeded sync.max_every"
         elif not (level.local_steps or self._limits_lifted or within_limits(level, **self._limits())):
             cause = cause or "the level exceeded the new compression limits"
         # Local steps neither start nor end here, because a journal may still be replayed on top of this state.
@@ -326,7 +339,7 @@ class AutoPolicy(Policy):
     def _observe(self, step: int, ranks: Sequence[Measurement]) -> None:
         """Record one step's measurements, and choose the compression level again if necessary."""
         combined = combine_measurements(ranks)
-        self._stable_steps = self._stable_steps + 1 if combined.committed else 0
+        self._stable_steps = self._stable_steps + self.level.accumulate if combined.committed else 0
         if not self._history.add(ranks):
             return
         if self._history.steps == 1:
@@ -348,7 +361,7 @@ class AutoPolicy(Policy):
     def _detect_change(self, combined: Measurement, rates: Sequence[float]) -> str:
         """Return what has changed since the last decision, or "". `rates` has each rank's measured rate."""
         level, before = self._schedule.latest, self.link
-        load = self._load(replace(level, hidden=False))
+        load = self._load(level.synchronous)
         stretched = replace(combined, rate=self._network.combine_rates(level, load, rates, before))
         if self._monitor.observe(stretched, load.stretch * load.sent_bytes, at_once=level.hidden or level.local_steps):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
@@ -392,7 +405,7 @@ class AutoPolicy(Policy):
             return None
         update_s = self._costs.trial_s
         alone_s = share * self._history.alone_s(self._network.hosts) + update_s
-        return alone_s / ((choice.step_s + update_s) * (1.0 + choice.extra_steps))
+        return alone_s / ((choice.step_s + update_s / choice.level.accumulate) * (1.0 + choice.extra_steps))
 
     def _explain(self, choice: Choice, cause: str) -> str:
         link, level = self.link, choice.level
@@ -401,6 +414,8 @@ class AutoPolicy(Policy):
         if level.codec != PLAIN:
             text += f" (uncompressed: {format_seconds(self._decided_bytes / link.bytes_per_s)})"
         text += f" and a step computes for {format_seconds(self._window.compute_s)}"
+        if level.accumulate > 1:
+            text += f". Each update combines the batches of {level.accumulate} steps"
         if choice.extra_steps >= 0.01:
             text += f". From scratch, this level needs about {choice.extra_steps:.0%} more steps to the same loss"
         if self._gain is not None:

@@ -7,29 +7,45 @@ Only sums and products are used, so that all ranks get the same bits.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from trainingkit.sync.auto.forecast import ExchangeLoad
-from trainingkit.sync.auto.levels import START_CODEC, Level
+from trainingkit.sync.auto.levels import MAX_EVERY, START_CODEC, Level
 
-HIDING = 0.09
-LOCAL_STEPS, PER_LOCAL_STEP = 0.05, 0.02
-"""The cost of hiding, and of local steps with their period, on two ranks with Muon. It doubles on eight ranks."""
-HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 3.0, 2.0
-PER_COMPRESSION = 0.1
+HIDING = 0.07
+LOCAL_STEPS, PER_LOCAL_STEP = 0.1, 0.04
+"""The cost of hiding, and of local steps with their period, on two ranks with Muon."""
+PER_DOUBLING = 0.5
+"""Each doubling of the ranks adds this fraction of those costs. More than eight ranks have not been measured."""
+HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 6.0, 2.0
+PER_COMPRESSION = 0.2
 """A message that is n times smaller than in int4 costs n - 1 times this."""
-WORKLOAD_FACTOR = 2.0
-"""The constants above fit the smaller of two measured workloads. The larger one needs three times the extra steps."""
-MAX_RANKS = 8
-"""More ranks have not been measured, and count as this many."""
+PER_BATCH, MIN_UPDATES = 0.06, 35
+"""Each further batch in an update costs the larger of `PER_BATCH` and `MIN_UPDATES` divided by the run's steps.
+
+The cost is linear in the batch, as in McCandlish et al., "An Empirical Model of Large-Batch Training", 2018.
+"""
+PERIODS = (2, 3, 4, 6, 8, 12, 16)
 
 
 @dataclass(frozen=True)
 class Pretraining:
-    """Predicts how many extra steps lossy synchronization costs a run that trains from scratch."""
+    """Predicts how many extra steps lossy synchronization costs a run that trains from scratch.
+
+    Args:
+        steps: The length of the run. If it is unknown, the batch does not grow.
+        max_period: The most steps that may share an update.
+    """
 
     ranks: int
     uses_muon: bool
+    steps: int | None = None
+    max_period: int = MAX_EVERY
+
+    @property
+    def periods(self) -> list[int]:
+        """The numbers of steps above one that may share a hidden exchange. They leave the run enough updates."""
+        return [period for period in PERIODS if period <= min(self.max_period, (self.steps or 0) // MIN_UPDATES)]
 
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
@@ -39,12 +55,19 @@ class Pretraining:
         elif level.local_steps:
             staleness = LOCAL_STEPS + PER_LOCAL_STEP * level.every
             staleness *= 1.0 if self.uses_muon else LOCAL_STEPS_WITHOUT_MUON
-        staleness *= (min(self.ranks, MAX_RANKS) + 4) / 6
-        return WORKLOAD_FACTOR * (staleness + PER_COMPRESSION * max(0.0, self._compression(level, loads) - 1.0))
+        staleness *= 1.0 + PER_DOUBLING * _log2(max(1.0, self.ranks / 2))
+        batch = (level.accumulate - 1) * max(PER_BATCH, MIN_UPDATES / self.steps if self.steps else 0.0)
+        return staleness + batch + PER_COMPRESSION * max(0.0, self._compression(level, loads) - 1.0)
 
     def _compression(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return a level's compression ratio relative to int4. For low-rank codecs, it depends on the model."""
-        int4, own = Level(START_CODEC), loads.get(replace(level, hidden=False))
+        int4, own = Level(START_CODEC), loads.get(level.synchronous)
         if not (level.low_rank and int4 in loads and own and own.sent_bytes):
             return level.ratio / int4.ratio
         return loads[int4].sent_bytes / own.sent_bytes * self.ranks / 2  # Factors are gathered instead of reduced.
+
+
+def _log2(value: float) -> float:
+    """Return the binary logarithm of a value of at least 1, interpolated linearly between powers of two."""
+    whole = int(value).bit_length() - 1
+    return whole + value / (1 << whole) - 1.0

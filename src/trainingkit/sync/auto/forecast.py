@@ -7,12 +7,12 @@ Buckets become ready during backward and are sent one at a time:
     exposed   = max(0, free_last + trips x latency + tail - hide)    the wait after the last gradient
     step      = window + stolen + exposed
 
-A hidden exchange has the whole next step, which includes a trial step:
+A hidden exchange has the next K steps, which include a trial step:
 
-    busy      = compute + shared x (code + byte x sent) + trial
+    busy      = K x compute + shared x (code + byte x sent) + trial
     wire      = trips x latency + stretch x sent / rate
     exposed   = max(0, wire - FIT_SHARE x busy) + DRAINED_SHARE x min(wire, busy)
-    step      = busy + exposed
+    step      = (busy + exposed) / K
 
 With local steps, a round overlaps with `lag` steps, and its cost is spread over H steps:
 
@@ -134,12 +134,12 @@ def forecast(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
     return _forecast_local_steps(window, link, load) if load.every > 1 else _forecast_every_step(window, link, load)
 
 
-def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial_s: float) -> Forecast:
-    """Predict the step time if the exchange overlaps with the next step, at an extra optimizer cost of `trial_s`."""
-    busy_s = window.compute_s + window.shared * (load.code_s + window.byte_s * load.sent_bytes) + trial_s
+def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial_s: float, steps: int = 1) -> Forecast:
+    """Predict the step time if the exchange overlaps with the next `steps`, at an extra optimizer cost of `trial_s`."""
+    busy_s = steps * window.compute_s + window.shared * (load.code_s + window.byte_s * load.sent_bytes) + trial_s
     wire_s = load.wire_s(link)
     exposed_s = max(0.0, wire_s - FIT_SHARE * busy_s) + DRAINED_SHARE * min(wire_s, busy_s)
-    return Forecast(busy_s + exposed_s, exposed_s)
+    return Forecast((busy_s + exposed_s) / steps, exposed_s / steps)
 
 
 def _forecast_every_step(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:

@@ -10,7 +10,7 @@ torch, so that planning can use it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from trainingkit.codec import parse
 from trainingkit.codec.size import is_low_rank, matrix_bytes
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
+from trainingkit.sync.every import Hidden, parse_hidden, split_hidden
 
 PLAIN = "none"
 """The codec string for DDP's uncompressed all-reduce."""
@@ -48,6 +49,7 @@ class Level:
         every: Steps between sync rounds, or 1 to exchange gradients at every step.
         tau: Steps between starting and applying a round.
         hidden: Exchange the gradients during the next step.
+        accumulate, corrected: The settings of a hidden exchange (`sync.every.Hidden`).
     """
 
     codec: str
@@ -55,6 +57,15 @@ class Level:
     every: int = 1
     tau: int = 0
     hidden: bool = False
+    accumulate: int = 1
+    corrected: bool = False
+
+    @staticmethod
+    def from_codec(text: str, *, normalise: bool = False) -> Level:
+        """Return the level of a gradient codec, which may have the prefix `hidden|`."""
+        codec, hidden = split_hidden(text)
+        prefix = parse_hidden(text)
+        return Level(codec, normalise, hidden=hidden, accumulate=prefix.steps, corrected=prefix.corrected)
 
     def __str__(self) -> str:
         if self.local_steps:
@@ -72,7 +83,22 @@ class Level:
         """The value of `sync.codec` that selects this compression level. Normalization is set with `sync.normalise`."""
         if self.local_steps:
             return str(self)
-        return f"hidden|{self.codec}" if self.hidden else self.codec
+        return f"{self.prefix}|{self.codec}" if self.hidden else self.codec
+
+    @cached_property
+    def prefix(self) -> Hidden:
+        """The settings of the hidden exchange."""
+        return Hidden(steps=self.accumulate, corrected=self.corrected)
+
+    @property
+    def period(self) -> int:
+        """The number of steps per exchange."""
+        return self.every * self.accumulate
+
+    @property
+    def synchronous(self) -> Level:
+        """The level that sends the same messages without hiding them."""
+        return replace(self, hidden=False, accumulate=1, corrected=False)
 
     @property
     def description(self) -> str:
@@ -244,7 +270,7 @@ def write_change(path: Path, change: LevelChange) -> None:
     level = change.level
     local_steps = {"every": level.every, "tau": level.tau} if level.local_steps else {}
     flags = {name: True for name in ("embeddings", "slow_link") if getattr(change, name)}
-    hidden = {"hidden": True} if level.hidden else {}
+    hidden = {"hidden": True, **level.prefix.model_dump(exclude_defaults=True)} if level.hidden else {}
     value = {"codec": level.codec, "normalise": level.normalise, **local_steps, **hidden, **flags}
     decisions.record(path, step=change.step, choice=LEVEL_KEY, value=value, reason=change.reason)
 
@@ -292,6 +318,7 @@ def _parse_change(row: dict[str, Any], path: Path) -> LevelChange:
         value = row["value"]
         every, tau = int(value.get("every", 1)), int(value.get("tau", 0))
         level = Level(str(value["codec"]), bool(value["normalise"]), every, tau, hidden=bool(value.get("hidden")))
+        level = replace(level, accumulate=int(value.get("steps", 1)), corrected=bool(value.get("corrected")))
         embeddings, slow_link = bool(value.get("embeddings")), bool(value.get("slow_link"))
         return LevelChange(int(row["step"]), level, str(row.get("reason", "")), embeddings, slow_link)
     except (KeyError, TypeError, ValueError) as error:
@@ -319,7 +346,7 @@ class LevelSchedule:
         index = self._change_index_at(step)
         level = self._changes[index][1]
         if level.normalise and step < self._moment_ready_step(index):
-            return Level(START_CODEC, normalise=True, hidden=level.hidden)
+            return replace(level, codec=START_CODEC)
         return level
 
     @property
@@ -332,6 +359,7 @@ class LevelSchedule:
         begin = max((i for i, (_, level) in enumerate(self._changes) if not level.normalise), default=0)
         return [
             [step, level.codec, level.normalise, level.every, level.tau, level.hidden]
+            + ([level.accumulate, level.corrected] if level.prefix != Hidden() else [])
             for step, level in self._changes[begin:]
         ]
 
@@ -346,10 +374,11 @@ class LevelSchedule:
         """Return the step at which the second moment is ready. Consecutive normalized compression levels share it."""
         while index and self._changes[index - 1][1].normalise:
             index -= 1
-        return self._changes[index][0] + MOMENT_WARMUP_STEPS
+        return self._changes[index][0] + MOMENT_WARMUP_STEPS * self._changes[index][1].accumulate
 
 
 def _parse_level(row: Sequence[Any]) -> Level:
     """Parse a row from `LevelSchedule.state`. Older rows lack the fields for local steps and overlapped exchange."""
     every, tau = row[3:5] or (1, 0)
-    return Level(str(row[1]), bool(row[2]), int(every), int(tau), hidden=any(row[5:6]))
+    accumulate, corrected = row[6:8] or (1, False)
+    return Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), int(accumulate), bool(corrected))

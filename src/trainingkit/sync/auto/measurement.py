@@ -163,8 +163,10 @@ class _StepMarks:
         on_device: The start mark, end mark and sent bytes of each collective that ran on the GPU.
         on_host: The other collectives.
         code_s, stolen_s: The delay by the codec in total, and before the last gradient.
+        steps: The number of steps that share the exchange. Only the last one is timed.
     """
 
+    steps: int = field(default=1, kw_only=True)
     began: Any = None
     ready: list[Any] = field(default_factory=list)
     done: list[Any] = field(default_factory=list)
@@ -203,6 +205,12 @@ class StepTimer:
         self._marks = _StepMarks(self._next_began)
         self._next_began = None
         self._meter.take()
+
+    def skip_step(self) -> None:
+        """Forget the timings of a step that only accumulated its gradient, but keep those of the exchange in flight."""
+        marks = self._marks
+        marks.began, marks.ready, self._next_began = None, [], None
+        marks.steps += 1
 
     def discard_unread(self) -> None:
         """Drop the timings of earlier steps, which do not apply after a change of the compression level."""
@@ -262,7 +270,7 @@ class StepTimer:
         ends = iter(read([mark for begin, end, _ in marks.on_device for mark in (begin, end)]))
         link = fit_link([*marks.on_host, *(Transfer(next(ends), next(ends), sent) for _, _, sent in marks.on_device)])
         return Measurement(
-            window_s=max(ready_s - began_s - marks.stolen_s, (ready_s - began_s) / 2),
+            window_s=max(ready_s - began_s - marks.stolen_s / marks.steps, (ready_s - began_s) / 2),
             hide_s=ready_s - first_s if len(marks.ready) > 1 else UNKNOWN,
             exposed_s=max([ready_s, *done_s]) - ready_s,
             code_s=marks.code_s,

@@ -7,7 +7,8 @@
    the bytes has to save a fixed fraction of the time.
 
 From scratch, hiding and low rank cost steps too. The rule then takes the mildest level whose time to a loss is nearly
-the shortest, which is its step time multiplied by the steps that it needs (`extra_steps`).
+the shortest, which is its step time multiplied by the steps that it needs (`extra_steps`). Its options include
+larger batches, in which several steps share one hidden exchange and one update.
 
 `choose_level` is pure, and uses only sums, products and comparisons, so all ranks decide identically.
 """
@@ -39,6 +40,8 @@ MIN_ACCURATE_RANK = 48
 """The lowest rank that kept 99% of the loss improvement in docs/benchmarks/quality.md."""
 MIN_WIRE_SHARE = 0.2
 """From scratch, local steps compete with a level that fits only if sending int4 takes this fraction of a step."""
+MAX_EXTRA_STEPS, EXCESS_FACTOR = 0.3, 1.5
+"""A level that needs more extra steps must reach a loss this many times as soon, because a run's length is fixed."""
 HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on compressed messages, which pass through the host and Gloo."""
 
@@ -103,6 +106,9 @@ def choose_level(
         int4_s = int4.sent_bytes * int4.stretch / link.bytes_per_s if int4 is not None else 0.0
         if best is not None and best.forecast.fits and int4_s < MIN_WIRE_SHARE * window.compute_s:
             options = [each for each in options if not is_last_resort(each.level)]
+        elif trial_s is not None and int4 is not None:
+            for period in pretraining.periods:
+                options += _list_larger_batches(loads, link, window, trial_s, period)
         options = [replace(each, extra_steps=pretraining.extra_steps(each.level, loads)) for each in options]
         return _choose_by_time_to_loss(options, trial_s or 0.0, local_steps_margin / LOCAL_STEPS_MARGIN, current)
     if best is None or not best.forecast.fits:
@@ -121,19 +127,35 @@ def choose_level(
 
 
 def list_choices(
-    loads: Mapping[Level, ExchangeLoad], link: Link, window: ComputeWindow, trial_s: float | None
+    loads: Mapping[Level, ExchangeLoad], link: Link, window: ComputeWindow, trial_s: float | None, period: int = 1
 ) -> list[Choice]:
-    """Forecast each level and, if `trial_s` is given, its overlapped variant. The least lossy come first."""
+    """Forecast each level and, if `trial_s` is given, its overlapped variant. The least lossy come first.
+
+    Args:
+        period: The steps per exchange of the overlapped variants.
+    """
     via_host = replace(link, bytes_per_s=min(link.bytes_per_s, HOST_RATE))
     choices: list[Choice] = []
     for level, load in loads.items():
         path = link if level.codec == PLAIN else via_host
         choices.append(Choice(level, forecast(window, path, load), load.wire_s(path)))
         if trial_s is not None and level.codec != PLAIN and not level.local_steps:
-            hidden = forecast_hidden(window, path, load, trial_s)
-            choices.append(Choice(replace(level, hidden=True), hidden, load.wire_s(path)))
+            hidden = forecast_hidden(window, path, load, trial_s, period)
+            choices.append(Choice(replace(level, hidden=True, accumulate=period), hidden, load.wire_s(path)))
     # Formats of 4 bits and more lose less than hiding does, so all of them come before their hidden forms.
     return sorted(choices, key=lambda each: each.level.hidden or not _is_accurate_format(each.level))
+
+
+def _list_larger_batches(
+    loads: Mapping[Level, ExchangeLoad], link: Link, window: ComputeWindow, trial_s: float, period: int
+) -> list[Choice]:
+    """Forecast the dense formats of at most 4 bits, with `period` steps per hidden exchange."""
+    dense = {
+        level: load
+        for level, load in loads.items()
+        if level.ratio >= _INT4_RATIO and not (level.low_rank or is_last_resort(level))
+    }
+    return [each for each in list_choices(dense, link, window, trial_s, period) if each.level.hidden]
 
 
 def is_accurate(level: Level) -> bool:
@@ -165,7 +187,9 @@ def _choose_by_time_to_loss(
 
     def cost_s(choice: Choice) -> float:
         weight = local_steps_weight if choice.level.local_steps else 1.0
-        return (choice.step_s + update_s) * (1.0 + weight * choice.extra_steps)
+        extra_steps = weight * choice.extra_steps
+        penalty = EXCESS_FACTOR if extra_steps > MAX_EXTRA_STEPS else 1.0
+        return penalty * (choice.step_s + update_s / choice.level.accumulate) * (1.0 + extra_steps)
 
     limit_s = min(map(cost_s, options)) * (1.0 + SLACK)
     best = min((each for each in options if cost_s(each) <= limit_s), key=lambda each: each.extra_steps)

@@ -15,6 +15,9 @@ docs/design/compression.md.
 
 One exchange is in flight at a time, and it does not involve DDP's hook. The cost is two copies of the trainable
 weights: y, and the buffers that hold this rank's gradients until the mean overwrites them.
+
+With `hidden(K)`, g is the mean over a period of K steps (`accumulation`). With `corrected=true`, y = S + (S - the
+previous S) replaces the trial step. That is the error-feedback correction of Zmushko et al., arXiv:2606.30634.
 """
 
 from __future__ import annotations
@@ -48,10 +51,11 @@ from trainingkit.optim.trial_step import (
     wraps_another_optimizer,
 )
 from trainingkit.sync.auto.levels import Level
-from trainingkit.sync.contract import AHEAD, UNFINISHED, UNSENT, SyncStats
+from trainingkit.sync.contract import AHEAD, EXTRAPOLATED, UNFINISHED, UNSENT, SyncStats
 from trainingkit.sync.control import ControlSum, detect_lost_peers
-from trainingkit.sync.every import FP32_CODEC, HIDDEN
+from trainingkit.sync.every import FP32_CODEC, Hidden
 from trainingkit.sync.footprint import RESIDUAL_BYTES
+from trainingkit.sync.gradients.accumulation import Accumulation
 from trainingkit.sync.gradients.buckets import BucketShape, Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.step_ddp import StepDDP
@@ -86,7 +90,9 @@ def has_stateful_buffers(model: nn.Module) -> bool:
     return bool(names) and not names.isdisjoint(model.state_dict())
 
 
-def has_room_to_hide(model: nn.Module, optimizer: Optimizer, local_workers: int = 1) -> bool:
+def has_room_to_hide(
+    model: nn.Module, optimizer: Optimizer, local_workers: int = 1, *, accumulates: bool = False
+) -> bool:
     """Return whether the buffers of an overlapped exchange leave enough of this rank's memory for activations.
 
     It depends on the total memory and not on what is free, so that a resumed run decides alike.
@@ -94,7 +100,8 @@ def has_room_to_hide(model: nn.Module, optimizer: Optimizer, local_workers: int 
     device, weights = model_device(model), sum(parameter.nbytes for parameter in model.parameters())
     capacity = total_bytes(device) if is_gpu(device) else total_memory() / local_workers
     per_element = UPDATE_BYTES + 2 * RESIDUAL_BYTES
-    training = sum(2 * each.nbytes + per_element * each.numel() for each in trainable_parameters(model))
+    copies = 3 if accumulates else 2
+    training = sum(copies * each.nbytes + per_element * each.numel() for each in trainable_parameters(model))
     return weights + training + copied_state_bytes(optimizer) <= MAX_MEMORY_SHARE * capacity
 
 
@@ -136,6 +143,7 @@ class PendingUpdate:
         present: The parameters for which this rank has a gradient.
         weight: This rank's weight in the mean.
         means: The mean gradients of the parameters that any rank used, or None until they have arrived.
+        is_corrected: Whether the next gradients are computed as if this update had been applied twice.
     """
 
     settings: Settings
@@ -143,6 +151,7 @@ class PendingUpdate:
     weight: float = 0.0
     futures: list[Future[Tensor]] = field(default_factory=list)
     means: dict[Tensor, Tensor] | None = None
+    is_corrected: bool = False
 
 
 class GradientBuffers:
@@ -177,6 +186,7 @@ class HiddenSync(CompressedSync):
     Args:
         group: A dedicated Gloo group, on which ranks say which parameters they have used.
         always: Hide every step, not only those at a hidden compression level.
+        prefix: The settings that apply with `always`.
     """
 
     def __init__(
@@ -187,6 +197,7 @@ class HiddenSync(CompressedSync):
         optimizer: Optimizer,
         group: dist.ProcessGroup,
         always: bool,
+        prefix: Hidden | None = None,
         **settings: Any,
     ) -> None:
         self._is_lossless = always and FP32_CODEC in codecs.matrices
@@ -196,6 +207,10 @@ class HiddenSync(CompressedSync):
         self._optimizer = optimizer
         self._group = group
         self._always = always
+        self.prefix = prefix or Hidden()
+        self.update_age = 0
+        self._accumulation = Accumulation()
+        self._extrapolated: dict[Tensor, Tensor] = {}
         self._update: Callable[[], object] = optimizer.step
         self._trial = TrialWeights(optimizer)
         self._buffers: GradientBuffers | None = None
@@ -219,6 +234,15 @@ class HiddenSync(CompressedSync):
         return not self.detached and (self._always or self.policy.at(self.steps).hidden)
 
     @property
+    def ends_period(self) -> bool:
+        """Whether this step starts an exchange, and so must wait for the previous one."""
+        return self._accumulation.steps + 1 >= self.prefix.steps
+
+    @property
+    def _shares_exchange(self) -> bool:
+        return self.prefix.steps > 1 or self._accumulation.steps > 0
+
+    @property
     def gradient_messages(self) -> GradientMessages | None:
         """This object, or None if vectors are sent in fp32, which a replay could not decode."""
         return None if self._is_lossless else super().gradient_messages
@@ -228,6 +252,8 @@ class HiddenSync(CompressedSync):
     def begin(self) -> None:
         """Start a step. First apply the pending update, unless this step overlaps it by using `TrialWeights`."""
         self._in_hidden_step = self.hides
+        if self._in_hidden_step and not self._always:
+            self.prefix = self.policy.at(self.steps).prefix
         if not self._in_hidden_step:
             self.stop_hiding()
         elif not self._trial.weights:
@@ -265,24 +291,34 @@ class HiddenSync(CompressedSync):
 
     def end_backward(self) -> None:
         """Apply the previous step's update, and copy this rank's gradients for sending before they are clipped."""
+        if self._shares_exchange:  # The schedule advances before `commit`.
+            self._accumulation.settings = read_settings(self._optimizer)
+        if not self.ends_period:
+            return
         self.finish_update()
         if self._buffers is not None:  # the previous step was hidden too, and all ranks have now applied it
             self._exchange_check.count_hidden_step()
-        self._stage(self._own_gradients(), self._read_scale())
+        if not self._shares_exchange:
+            self._stage(self._own_gradients(), self._read_scale())
 
     def commit(self) -> SyncStats:
         """Finish a step. If its exchange is overlapped, start it and compute `TrialWeights` for the next step."""
         if not self._in_hidden_step:
             return super().commit()
+        if self._shares_exchange:
+            return self._accumulate(self.weight)
         stats = self._send(self.weight)
-        self._take_trial_step(self._own_gradients() if self.weight else {})
+        self._look_ahead(self._own_gradients() if self.weight else {})
         return stats
 
     def abort(self) -> SyncStats:
         """Finish a skipped step. With an overlapped exchange, only this rank skips it, and the others continue."""
         if not self._in_hidden_step:
             return super().abort()
+        if self._shares_exchange:
+            return replace(self._accumulate(0.0), alone=True)
         self._trial.discard()
+        self._extrapolated = {}
         return self._send(None)
 
     def finish_update(self) -> bool:
@@ -291,23 +327,28 @@ class HiddenSync(CompressedSync):
         pending, self._pending = self._pending, None
         if pending is None:
             return False
+        before = {p: p.detach().clone() for p in pending.means or ()} if pending.is_corrected else {}
         with (
             using_gradients(self._optimizer, pending.means or {}, list(self._names)),
             using_settings(self._optimizer, pending.settings),
             self.step_tracker.paused(),
         ):
             self._update()
+        self.update_age = 0
+        self._extrapolated |= {p: weights.lerp_(p.detach(), 2.0) for p, weights in before.items()}
         return True
 
     def stop_hiding(self) -> None:
         """Apply the pending update, and free the buffers used to overlap the exchange with the next step."""
         self.finish_update()
+        self._finish_period()
         self._trial.discard(free=True)
-        self._buffers = None
+        self._buffers, self._extrapolated = None, {}
 
     def settle(self) -> bool:
-        """Apply the last step's delayed update, and return whether it was still pending."""
-        return self.finish_update()
+        """Apply all gradients that are still pending, and return whether there were any. All ranks must call this."""
+        was_pending = self.finish_update()
+        return self._finish_period() or was_pending
 
     def rest(self) -> None:
         """Wait for the pending exchange and apply its update."""
@@ -329,7 +370,7 @@ class HiddenSync(CompressedSync):
     def describe(self) -> dict[str, Any]:
         """Return the details of `CompressedSync.describe`, adding the prefix `hidden|` to a fixed codec's name."""
         facts = super().describe()
-        return {**facts, "name": f"{HIDDEN}|{facts['name']}", "hidden": True} if self._always else facts
+        return {**facts, "name": f"{self.prefix}|{facts['name']}", "hidden": True} if self._always else facts
 
     def stats(self) -> dict[str, Any]:
         """Return the totals of `CompressedSync.stats`, in which an exchange in flight counts as sent."""
@@ -343,9 +384,11 @@ class HiddenSync(CompressedSync):
     def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a saved state. All ranks must call this, because a state from `salvage` may restart an exchange."""
         self.wait()
-        self._pending = None
+        self._pending, self.update_age = None, 0
         self._trial.discard()
         super()._restore(state_dict)
+        self._accumulation = Accumulation.from_state(state_dict, self._names)
+        self._extrapolated = {p: torch.empty_like(p).copy_(y) for p, y in self._by_parameter(state_dict, EXTRAPOLATED)}
         self._trial.weights = {p: self._trial.buffer(p).copy_(y) for p, y in self._by_parameter(state_dict, AHEAD)}
         if UNFINISHED in state_dict:
             self._resend(state_dict[UNFINISHED], state_dict.get(UNSENT) or {})
@@ -370,12 +413,17 @@ class HiddenSync(CompressedSync):
                 "landed": -1,
             }
             self._pending = None
+        accumulated = self._accumulation.state(self._names)
+        self._accumulation = Accumulation()  # The next synchronizer finishes the period.
         self.stop_hiding()
-        return super().salvage() | unfinished
+        return super().salvage() | unfinished | accumulated
 
     def _state_with_trial_weights(self) -> dict[str, Any]:
-        ahead = {self._names[p]: self._trial.weights[p] for p in self._names if p in self._trial.weights}
-        return super().state_views() | ({AHEAD: ahead} if ahead else {})
+        state = super().state_views() | self._accumulation.state(self._names)
+        for key, weights in ((AHEAD, self._trial.weights), (EXTRAPOLATED, self._extrapolated)):
+            if weights:
+                state[key] = {name: weights[p] for p, name in self._names.items() if p in weights}
+        return state
 
     def _by_parameter(self, state: Mapping[str, Any], key: str) -> Sequence[tuple[Tensor, Tensor]]:
         stored = state.get(key, {})
@@ -385,6 +433,52 @@ class HiddenSync(CompressedSync):
 
     def _own_gradients(self) -> dict[Tensor, Tensor]:
         return {parameter: parameter.grad for parameter in self._names if parameter.grad is not None}
+
+    def _accumulate(self, weight: float) -> SyncStats:
+        """Add this step's clipped gradients to the period's, and start their exchange if the period ends."""
+        ends_period, period = self.ends_period, self._accumulation
+        period.add(self._own_gradients(), weight)
+        if ends_period:
+            means = self._stage_period()
+            stats = self._send(period.weight)
+            self._look_ahead(means)
+            return stats
+        self.steps += 1
+        self._timer.skip_step()
+        if self._pending is None:  # The loop records every step when it applies an update.
+            self._pending = PendingUpdate(period.settings, set(), means={})
+        else:
+            self.update_age += 1
+        return SyncStats()
+
+    def _stage_period(self) -> dict[Tensor, Tensor]:
+        """End the period, copy this rank's mean gradients in it into the buffers, and return them."""
+        period, self._accumulation = self._accumulation, Accumulation()
+        means = period.take_means()
+        self._stage(means).settings = period.update_settings()
+        return means
+
+    def _finish_period(self) -> bool:
+        """Exchange and apply an incomplete period, and return whether there was one. No update may be pending."""
+        if not self._accumulation.steps:
+            return False
+        weight, level = self._accumulation.weight, self.policy.at(self.steps)
+        self._stage_period()
+        self._make_pending(self._sendable_level(level.codec, normalise=level.normalise), weight)
+        self._start_exchange()
+        self.finish_update()
+        self._counted_bytes = self._total_sent_bytes()
+        self._trial.discard()
+        return True
+
+    def _look_ahead(self, gradients: Mapping[Tensor, Tensor]) -> None:
+        """Predict the weights after the update that is being exchanged. The next gradients are computed there."""
+        extrapolated, self._extrapolated = self._extrapolated, {}
+        if self.prefix.corrected:
+            self._trial.discard(free=True)
+            self._trial.weights = extrapolated
+        else:
+            self._take_trial_step(gradients)
 
     def _take_trial_step(self, gradients: Mapping[Tensor, Tensor]) -> None:
         """Compute `TrialWeights` from local gradients, with the hyperparameters of the step being exchanged."""
@@ -433,16 +527,21 @@ class HiddenSync(CompressedSync):
     def _resend(self, unfinished: Mapping[str, Any], unsent: Mapping[str, Any]) -> None:
         """Repeat an interrupted exchange among the current ranks. Those without that step's gradient send zeros."""
         self._stage(dict(self._by_parameter(unsent, "gradients"))).settings = unfinished["settings"]
-        codecs = self._codecs.matrices
-        codec = unfinished["codec"] if unfinished["codec"] in codecs else next(iter(codecs))
-        self._make_pending(Level(codec, unfinished["normalise"]), unsent.get("weight", 0.0))
+        level = self._sendable_level(unfinished["codec"], normalise=unfinished["normalise"])
+        self._make_pending(level, unsent.get("weight", 0.0))
         self._start_exchange()
+
+    def _sendable_level(self, codec: str, *, normalise: bool) -> Level:
+        """Return a level with `codec`, or with the first available one if the buffers cannot be sent with it."""
+        codecs = self._codecs.matrices
+        return Level(codec if codec in codecs else next(iter(codecs)), normalise)
 
     def _make_pending(self, level: Level, weight: float) -> None:
         check_weight(weight)
         assert self._staged is not None and self._buffers is not None and self._pending is None
         self._pending, self._staged, self.level = self._staged, None, level
         self._pending.weight = self._sent_weight = weight
+        self._pending.is_corrected = self.prefix.corrected
         self._policy_feed.shapes = [shape for shape, _ in self._buffers.buckets]
         if not weight:
             self._pending.present = set()

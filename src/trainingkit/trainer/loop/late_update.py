@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from trainingkit.cluster.default_device import script_default_device
@@ -88,7 +89,17 @@ class LateUpdate:
         if self._backlog is not None:
             factors = state.clipper.factors
             result = StepResult(math.nan, 0, norm, committed, None, NOTHING_SENT, lrs, *before, Control(), factors)
-            self._backlog.add(state.step, result)
+            self._add_to_backlog(self._backlog, result)
+
+    def _add_to_backlog(self, backlog: Backlog, result: StepResult) -> None:
+        """Record an update under the step that sent it, and the steps that have only accumulated since as empty."""
+        step = self._state.step
+        sent = step - (0 if self._sync.hidden is None else self._sync.hidden.update_age)
+        backlog.add(sent, result)
+        if sent < step:
+            empty = replace(result, committed=False, probe=probe(self._state.optimizer))
+            for later in range(sent + 1, step + 1):
+                backlog.add(later, empty)
 
     def _take_rounded_trial_step(self) -> None:
         """Step with stochastic rounding, without advancing the counter that seeds it."""

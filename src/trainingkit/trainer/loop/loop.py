@@ -459,7 +459,7 @@ class Loop:
         state = self.state
         if state.balance.adapts:
             ran_out, speeds = attempt.out_of_memory and attempt.is_local, result.control.speeds
-            if result.is_hidden:
+            if result.is_hidden and (hidden := self.runtime.sync.hidden) is not None and hidden.prefix.steps == 1:
                 state.balance.record_hidden_exchange(result.stats.intervals)
             change = state.balance.record_step(
                 state.step, metrics.phases, speeds, left=state.steps_left, ran_out=ran_out

@@ -48,6 +48,8 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
     if not loop.is_closed and loop.runtime.sync.hidden is not None:  # the code after the loop may use the weights
         with cpu_default_device(), loop.session.watched():
             loop.runtime.sync.finish_update()
+            if state.data is None and state.stopped is None and loop.runtime.sync.hidden.prefix.steps > 1:
+                loop.settle()
 
 
 def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:

@@ -84,11 +84,12 @@ class HiddenStep(SynchronousStep):
         return self._exchange.hides
 
     def end_backward(self) -> Any:
-        """Wait for the previous step's exchange, and apply its mean."""
+        """Wait for the previous exchange and apply its mean, unless this step only accumulates its gradient."""
         exchange, clock = self._exchange, self._state.clock
         exchange.mark_computed()
-        with clock.phase("stall"):
-            exchange.wait()
+        if exchange.ends_period:
+            with clock.phase("stall"):
+                exchange.wait()
         began = clock.mark()
         exchange.end_backward()
         return began

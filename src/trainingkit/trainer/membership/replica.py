@@ -40,7 +40,7 @@ from trainingkit.recovery.journal import Step, cover, scan, slots
 from trainingkit.recovery.pretrained import PRETRAINED
 from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
-from trainingkit.sync.contract import UNFINISHED, UNSENT, is_local_steps
+from trainingkit.sync.contract import ACCUMULATED, PERIOD, UNFINISHED, UNSENT, is_local_steps
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
 from trainingkit.sync.replay import GradientDecoder, apply_round
 from trainingkit.sync.state import AGREED, GRADIENTS_KEY, SyncState
@@ -174,6 +174,7 @@ class Replica:
         self._residuals = extract_residuals(sync_state.get(GRADIENTS_KEY, sync_state))
         self._update = extract_residuals(sync_state.get("update", {}))
         self._unsent = sync_state.get(UNSENT)
+        self._accumulated = sync_state.get(ACCUMULATED)
         self._local: dict[str, Tensor] = local
         self._tokens: list[float] = [each["tokens"] for each in sync_state.get("fragments", ())]
         self._abandoned: dict[int, dict[str, Any]] = {
@@ -215,6 +216,7 @@ class Replica:
         """Discard this worker's residuals and unsynchronized local steps, because the others trained on without it."""
         self._residuals = self._update = ResidualState(own={}, answer={})
         self._local, self._tokens, self._abandoned, self._unsent = {}, [], {}, None
+        self._accumulated = None
 
     def replay(self, entries: Iterable[Entry | Step]) -> None:
         """Apply entries of a backlog, or steps of the journal."""
@@ -272,6 +274,7 @@ class Replica:
         shared = self._shared
         gradients = {**shared.get(GRADIENTS_KEY, shared), **_fold_residuals(self._residuals, ranks)}
         if not self.takes_local_steps:
+            gradients |= {ACCUMULATED: self._accumulated} if PERIOD in shared else {}
             return gradients | ({UNSENT: self._unsent} if UNFINISHED in shared else {})
         update = _fold_residuals(self._update, ranks)
         agreed: dict[str, torch.Tensor] = shared[AGREED]["parameters"]

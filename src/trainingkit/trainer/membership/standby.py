@@ -174,8 +174,8 @@ class Standby:
     def _load(self) -> Load:
         """Describe a step. Under "auto", links are judged in int4, so that it cannot hide a slow one."""
         traffic, int4_bytes = self._loop.runtime.traffic(), self._int4_bytes()
-        if traffic is not None and isinstance(self._loop.runtime.sync.policy, AutoPolicy):
-            traffic = replace(traffic, message_bytes=int4_bytes, every=1, overlaps=True)
+        if traffic is not None and isinstance(policy := self._loop.runtime.sync.policy, AutoPolicy):
+            traffic = replace(traffic, message_bytes=int4_bytes, every=policy.level.accumulate, overlaps=True)
         return Load(self._max_workers is not None, traffic)
 
     def _pace(self) -> Pace | None:

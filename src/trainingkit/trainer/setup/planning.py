@@ -37,7 +37,7 @@ from trainingkit.planner.search import Space
 from trainingkit.planner.search.space import trainer_space
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level, read_changes
 from trainingkit.sync.auto.policy import WARMUP_CODEC
-from trainingkit.sync.every import parse_every, split_hidden, takes_local_steps
+from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.section import AUTO_CODEC, NO_ISLANDS
 from trainingkit.trainer.memory_model import ParameterBytes
@@ -114,8 +114,7 @@ def trainer_stack(recipe: Recipe, stack: Stack | None) -> Stack:
 def fixed_level(codec: str) -> Level:
     """Split a value of `sync.codec` other than "auto" into its codec and local steps."""
     if codec == PLAIN or not takes_local_steps(codec):
-        codec, hidden = split_hidden(codec)
-        return Level(codec, hidden=hidden)
+        return Level.from_codec(codec)
     spec = parse_every(codec)
     return Level(str(spec.codec or PLAIN), every=spec.every.steps, tau=spec.every.lag)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from trainingkit.bench.launcher import HUB, PUBLIC_PORT, RECIPE, TRAININGKIT, CommandWrapper, LabLauncher
-from trainingkit.bench.suite.scale.job import CONCURRENT_HOSTS, FIXED_CODEC, STATE_BYTES, Job
+from trainingkit.bench.suite.scale.job import CONCURRENT_HOSTS, STATE_BYTES, Job
 from trainingkit.cluster.network import DEFAULT_PORT
 from trainingkit.core import toml
 from trainingkit.core.records import EvalRecord, EventRecord, Record, StartRecord, StepRecord, read_records
@@ -134,7 +134,7 @@ class ScaleRun(LabLauncher):
     def level(self) -> Level:
         """The current compression level."""
         if self._codec != "auto":
-            return Level(self._codec.removeprefix("hidden|"), hidden=self._codec == FIXED_CODEC)
+            return Level.from_codec(self._codec)
         decisions = self.run_folder(0).decisions
         return read_changes(decisions)[-1].level if has_changes(decisions) else Level("none")
 
