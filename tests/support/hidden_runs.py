@@ -99,7 +99,7 @@ def follow_rule(
 
 
 def follow_periods(
-    optimizer_name: str, period: int, *, corrected: bool = False, nans: Collection[tuple[int, int]] = ()
+    optimizer_name: str, period: int, lookahead: str = "trial", *, nans: Collection[tuple[int, int]] = ()
 ) -> torch.Tensor:
     """Simulate `hidden(period)` on two ranks, and return the final weights."""
 
@@ -128,6 +128,8 @@ def follow_periods(
         means = sums / tokens[:, None]
         ahead = [take_step(*copy.deepcopy((shared, optimizer)), clipped(own), steps) for own in means]
         history.append(take_step(shared, optimizer, clipped(sums.sum(0) / tokens.sum()), steps))
-        if corrected:  # The second period has no update to repeat, so it waits for the first.
-            ahead = [2 * history[-2] - history[-3] if first else history[-1]] * 2
+        if lookahead == "corrected" and first:  # The second period has no update to repeat, so it waits.
+            ahead = [2 * history[-2] - history[-3]] * 2
+        elif lookahead != "trial":
+            ahead = [history[-1]] * 2
     return history[-1]

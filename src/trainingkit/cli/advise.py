@@ -310,7 +310,7 @@ def script_line(level: Level, sync: SyncSection) -> str:
     normalise = ", normalise=True" if level.normalise and not level.local_steps else ""
     optimizer = ", optimizer=optimizer" if level.local_steps or level.hidden else ""
     embeddings = ", embeddings=True" if _compresses_embeddings(level, sync) else ""
-    codec = replace(level.synchronous, hidden=level.hidden).setting
+    codec = replace(level.synchronous, hidden=level.is_stale).setting
     batch = f", with {level.accumulate} times the batch" if level.accumulate > 1 else ""
     return f'In a script{batch}: trainingkit.compress(model, "{codec}"{normalise}{embeddings}{optimizer})'
 
@@ -370,7 +370,7 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
 def _level_json(level: Level) -> dict[str, Any]:
     """Convert a compression level to a dict for `--json`. Key names are kept for backward compatibility."""
     rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
-    rounds |= {"accumulate": level.accumulate} if level.accumulate > 1 else {}
+    rounds |= {"accumulate": level.accumulate, "lookahead": level.lookahead} if level.accumulate > 1 else {}
     return {"rung": level.codec, "normalise": level.normalise, **rounds, **({"hidden": True} if level.hidden else {})}
 
 

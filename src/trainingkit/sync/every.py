@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NoReturn, Self, TypeVar
+from typing import Literal, NoReturn, Self, TypeVar
 
 from pydantic import Field, model_validator
 
@@ -31,6 +31,7 @@ __all__ = ["Every", "EverySpec", "Hidden", "parse_every", "parse_hidden", "split
 PRESETS: Registry[Callable[[], str]] = Registry("preset", "trainingkit.sync.every")
 """Maps a preset's name to a function that returns its codec string."""
 
+Lookahead = Literal["trial", "corrected", "none"]
 PrefixT = TypeVar("PrefixT", bound=Section)
 
 NAME = "every"
@@ -126,15 +127,16 @@ class Hidden(Section):
 
     Args:
         steps: K, the number of steps whose gradients form one exchange and one update.
-        corrected: Look ahead by repeating the latest update, instead of by a trial step.
+        lookahead: How a rank predicts the weights during an exchange: by a trial step with its own gradient, or by
+            repeating the latest update ("corrected"). With "none", the next step waits for the exchange.
     """
 
     steps: int = Field(default=1, ge=1, le=1024)
-    corrected: bool = False
+    lookahead: Lookahead = "trial"
 
     def __str__(self) -> str:
-        if self.corrected:
-            return f"{HIDDEN}({self.steps}, corrected=true)"
+        if self.lookahead != "trial":
+            return f"{HIDDEN}({self.steps}, lookahead={self.lookahead})"
         return HIDDEN if self.steps == 1 else f"{HIDDEN}({self.steps})"
 
 

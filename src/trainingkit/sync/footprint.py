@@ -149,14 +149,14 @@ def sync_footprint(
     exchange = _exchange(codec, parameters, ranks, bucket, algorithm, owned_share)
     normalized = parameters.compressed if normalise else 0
     staging = 4 * two_buckets if staged or parameters.element_bytes != 4 else 0
-    weights = parameters.element_bytes * elements if hidden else 0  # the trial weights, and the gradients in flight
-    optional = weights * ((prefix.steps > 1) + prefix.corrected)  # summed gradients, and extrapolated weights
+    weights = parameters.element_bytes * elements if hidden else 0  # the gradients in flight, and each further copy
+    copies = {"none": 0, "trial": 1, "corrected": 2}[prefix.lookahead] + (prefix.steps > 1)
     return replace(
         exchange,
         state=exchange.state + RESIDUAL_BYTES * elements + MOMENT_BYTES * normalized,
-        beside_model=2 * weights + optional,
+        beside_model=(1 + copies) * weights,
         working=exchange.working + staging,
-        saved=exchange.saved + 4 * normalized + weights + optional,
+        saved=exchange.saved + 4 * normalized + copies * weights,
     )
 
 

@@ -114,7 +114,7 @@ CASES = {
     "low rank, Muon": (3, {"codec": "hidden|lowrank(8)|int4", "optimizer": "muon"}),
     "normalized, 8-bit states": (3, {"codec": f"hidden|{INT4}+normalise", "optimizer": "8bit"}),
     "within a period": (2, {"codec": "hidden(3)", "nans": {(3, 1)}}),
-    "corrected, Muon": (2, {"codec": "hidden(corrected=true)", "optimizer": "muon"}),
+    "corrected, Muon": (2, {"codec": "hidden(lookahead=corrected)", "optimizer": "muon"}),
     "islands": (4, {"codec": f"hidden|{INT4}", "sync": {"islands": [[0, 1], [2, 3]]}}),
     "bf16 weights": (2, {"codec": "hidden", "dtype": torch.bfloat16, "settings": {"precision": {"weights": "bf16"}}}),
     "adaptive clipping": (2, {"codec": "hidden", "settings": {"step": {"clip": "adaptive", "accumulate": 2}}}),
@@ -289,19 +289,20 @@ def test_snapshot_missing_the_last_update_warns_on_save_and_resume(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("period", "corrected", "optimizer", "nans"),
+    ("period", "lookahead", "optimizer", "nans"),
     [
-        (2, False, "adamw", set()),
-        (3, False, "sgd", {(0, 1), (2, 0), (4, 0), (4, 1)}),
-        (2, True, "adamw", {(3, 0)}),
-        (1, True, "sgd", set()),
+        (2, "trial", "adamw", set()),
+        (3, "none", "adamw", set()),
+        (3, "trial", "sgd", {(0, 1), (2, 0), (4, 0), (4, 1)}),
+        (2, "corrected", "adamw", {(3, 0)}),
+        (1, "corrected", "sgd", set()),
     ],
 )
-def test_accumulated_and_corrected_updates_match_the_reference(pool, tmp_path, period, corrected, optimizer, nans):
-    codec = f"hidden({period}, corrected={corrected})|none"
+def test_accumulated_and_corrected_updates_match_the_reference(pool, tmp_path, period, lookahead, optimizer, nans):
+    codec = f"hidden({period}, lookahead={lookahead})|none"
     result = run(pool, 2, tmp_path, codec=codec, optimizer=optimizer, nans=nans, evaluate=(3, 4))
-    assert distance(result["weights"], runs.follow_periods(optimizer, period, corrected=corrected, nans=nans)) < 1e-3
-    other_rule = runs.follow_periods(optimizer, period, corrected=not corrected, nans=nans)
+    assert distance(result["weights"], runs.follow_periods(optimizer, period, lookahead, nans=nans)) < 1e-3
+    other_rule = runs.follow_periods(optimizer, period, "none" if lookahead == "trial" else "trial", nans=nans)
     assert distance(result["weights"], other_rule) > 3e-3
 
 
@@ -326,10 +327,10 @@ def test_level_may_change_within_a_period(pool, tmp_path):
 
 @pytest.mark.gpu(2)
 def test_resume_within_a_period_matches_the_reference_on_gpus(pool, tmp_path):
-    options = {"codec": "hidden(2, corrected=true)|none", "device": "cuda"}
+    options = {"codec": "hidden(2, lookahead=corrected)|none", "device": "cuda"}
     run(pool, 2, tmp_path, **options, stop_in=4)
     result = run(pool, 2, tmp_path, **options)
-    assert distance(result["weights"], runs.follow_periods("adamw", 2, corrected=True)) < 1e-3
+    assert distance(result["weights"], runs.follow_periods("adamw", 2, "corrected")) < 1e-3
 
 
 def saved_bytes_within_a_period(context: Context, folder: Path, codec: str) -> int:
@@ -344,5 +345,5 @@ def saved_bytes_within_a_period(context: Context, folder: Path, codec: str) -> i
 
 
 def test_memory_estimate_counts_accumulated_gradients_and_extrapolated_weights(pool, tmp_path):
-    codec, sizes = "hidden(2, corrected=true)", SyncedParameters(2 * runs.WIDTH**2, 0, runs.WIDTH**2)
+    codec, sizes = "hidden(2, lookahead=corrected)", SyncedParameters(2 * runs.WIDTH**2, 0, runs.WIDTH**2)
     assert pool.run(saved_bytes_within_a_period, 2, tmp_path, codec)[0] == sync_footprint(codec, sizes, 2).saved

@@ -40,7 +40,7 @@ def test_last_surviving_host_applies_the_pending_local_gradient(hosts, strike):
 
 @pytest.mark.long
 def test_replicas_agree_when_a_host_dies_and_rejoins_within_a_period(hosts):
-    overrides = f"sync.codec=hidden(3, corrected=true)|{INT4}+embeddings", "optimizer.momentum=0.5"
+    overrides = f"sync.codec=hidden(3, lookahead=corrected)|{INT4}+embeddings", "optimizer.momentum=0.5"
     hosts.train("1:3", *ENDLESS, *overrides, strikes={2: "forward:8:SIGKILL"})
     hosts.finish(1, 2)
     hosts.join(2, via=0)

@@ -16,7 +16,7 @@ from functools import partial
 
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.sync.auto.extra_steps import Pretraining
-from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_hidden
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_level
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level, within_limits
 from trainingkit.sync.auto.rule import LOCAL_STEPS_MARGIN, choose_level, required_gain
 
@@ -188,10 +188,7 @@ def _forecast_level(
     allowed: bool,
 ) -> LevelForecast:
     window, link = profile.window, profile.link
-    if level.hidden:
-        predicted = forecast_hidden(window, link, load, profile.rest_s, level.accumulate)
-    else:
-        predicted = forecast(window, link, load)
+    predicted = forecast_level(level, window, link, load, profile.rest_s)
     step_s = predicted.step_s + profile.rest_s / level.accumulate
     return LevelForecast(
         level=level,

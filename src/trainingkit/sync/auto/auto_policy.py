@@ -44,7 +44,7 @@ from trainingkit.sync.auto.rule import (
     SLACK,
     Choice,
     choose_level,
-    list_choices,
+    forecast_choice,
 )
 from trainingkit.sync.control import RowExchange
 
@@ -216,9 +216,8 @@ class AutoPolicy(Policy):
 
     def step_s(self, link: Link) -> float:
         """Forecast the seconds per step of the current level on `link`."""
-        loads = {self.level.synchronous: self._load_with_codec_time(self.level.synchronous)}
-        choices = list_choices(loads, link, self._window, self._costs.trial_s, self.level.accumulate)
-        return next(each.step_s for each in choices if each.level == self._schedule.latest)
+        load = self._load_with_codec_time(self.level.synchronous)
+        return forecast_choice(self.level, load, link, self._window, self._costs.trial_s).step_s
 
     def settled(self, step: int) -> bool:
         """Return whether the initial compression level has been checked against measured steps."""

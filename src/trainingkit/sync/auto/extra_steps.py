@@ -12,15 +12,15 @@ from dataclasses import dataclass
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import MAX_EVERY, START_CODEC, Level
 
-HIDING = 0.07
-LOCAL_STEPS, PER_LOCAL_STEP = 0.1, 0.04
+HIDING = 0.12
+LOCAL_STEPS, PER_LOCAL_STEP = 0.17, 0.04
 """The cost of hiding, and of local steps with their period, on two ranks with Muon."""
 PER_DOUBLING = 0.5
 """Each doubling of the ranks adds this fraction of those costs. More than eight ranks have not been measured."""
-HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 6.0, 2.0
+HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 4.5, 2.0
 PER_COMPRESSION = 0.2
 """A message that is n times smaller than in int4 costs n - 1 times this."""
-PER_BATCH, MIN_UPDATES = 0.06, 35
+PER_BATCH, MIN_UPDATES = 0.07, 42
 """Each further batch in an update costs the larger of `PER_BATCH` and `MIN_UPDATES` divided by the run's steps.
 
 The cost is linear in the batch, as in McCandlish et al., "An Empirical Model of Large-Batch Training", 2018.
@@ -44,19 +44,20 @@ class Pretraining:
 
     @property
     def periods(self) -> list[int]:
-        """The numbers of steps above one that may share a hidden exchange. They leave the run enough updates."""
+        """The numbers of steps above one that may share an exchange. They leave the run enough updates."""
         return [period for period in PERIODS if period <= min(self.max_period, (self.steps or 0) // MIN_UPDATES)]
 
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
         staleness = 0.0
-        if level.hidden:
+        if level.is_stale:
             staleness = HIDING * (1.0 if self.uses_muon else HIDING_WITHOUT_MUON)
         elif level.local_steps:
             staleness = LOCAL_STEPS + PER_LOCAL_STEP * level.every
             staleness *= 1.0 if self.uses_muon else LOCAL_STEPS_WITHOUT_MUON
         staleness *= 1.0 + PER_DOUBLING * _log2(max(1.0, self.ranks / 2))
         batch = (level.accumulate - 1) * max(PER_BATCH, MIN_UPDATES / self.steps if self.steps else 0.0)
+        staleness *= (1.0 + batch) * (1.0 + batch)  # It applies to the batch's extra steps, and to larger updates.
         return staleness + batch + PER_COMPRESSION * max(0.0, self._compression(level, loads) - 1.0)
 
     def _compression(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:

@@ -142,6 +142,16 @@ def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial
     return Forecast((busy_s + exposed_s) / steps, exposed_s / steps)
 
 
+def forecast_level(level: Level, window: ComputeWindow, link: Link, load: ExchangeLoad, trial_s: float) -> Forecast:
+    """Predict the step time of any compression level. `load` is that of its synchronous form."""
+    if level.is_stale:
+        return forecast_hidden(window, link, load, trial_s if level.lookahead == "trial" else 0.0, level.accumulate)
+    if level.hidden:
+        exposed_s = (load.wire_s(link) + load.code_s) / level.accumulate
+        return Forecast(window.compute_s + exposed_s, exposed_s)
+    return forecast(window, link, load)
+
+
 def _forecast_every_step(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
     last = len(load.bucket_bytes) - 1
     rate = link.bytes_per_s / load.stretch

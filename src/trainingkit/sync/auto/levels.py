@@ -19,7 +19,7 @@ from trainingkit.codec import parse
 from trainingkit.codec.size import is_low_rank, matrix_bytes
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.every import Hidden, parse_hidden, split_hidden
+from trainingkit.sync.every import Hidden, Lookahead, parse_hidden, split_hidden
 
 PLAIN = "none"
 """The codec string for DDP's uncompressed all-reduce."""
@@ -49,7 +49,7 @@ class Level:
         every: Steps between sync rounds, or 1 to exchange gradients at every step.
         tau: Steps between starting and applying a round.
         hidden: Exchange the gradients during the next step.
-        accumulate, corrected: The settings of a hidden exchange (`sync.every.Hidden`).
+        accumulate, lookahead: The settings of a hidden exchange (`sync.every.Hidden`).
     """
 
     codec: str
@@ -58,14 +58,14 @@ class Level:
     tau: int = 0
     hidden: bool = False
     accumulate: int = 1
-    corrected: bool = False
+    lookahead: Lookahead = "trial"
 
     @staticmethod
     def from_codec(text: str, *, normalise: bool = False) -> Level:
         """Return the level of a gradient codec, which may have the prefix `hidden|`."""
         codec, hidden = split_hidden(text)
         prefix = parse_hidden(text)
-        return Level(codec, normalise, hidden=hidden, accumulate=prefix.steps, corrected=prefix.corrected)
+        return Level(codec, normalise, hidden=hidden, accumulate=prefix.steps, lookahead=prefix.lookahead)
 
     def __str__(self) -> str:
         if self.local_steps:
@@ -88,7 +88,12 @@ class Level:
     @cached_property
     def prefix(self) -> Hidden:
         """The settings of the hidden exchange."""
-        return Hidden(steps=self.accumulate, corrected=self.corrected)
+        return Hidden(steps=self.accumulate, lookahead=self.lookahead)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether gradients are computed before the previous mean gradient has arrived."""
+        return self.hidden and self.lookahead != "none"
 
     @property
     def period(self) -> int:
@@ -98,7 +103,7 @@ class Level:
     @property
     def synchronous(self) -> Level:
         """The level that sends the same messages without hiding them."""
-        return replace(self, hidden=False, accumulate=1, corrected=False)
+        return replace(self, hidden=False, accumulate=1, lookahead="trial")
 
     @property
     def description(self) -> str:
@@ -318,7 +323,8 @@ def _parse_change(row: dict[str, Any], path: Path) -> LevelChange:
         value = row["value"]
         every, tau = int(value.get("every", 1)), int(value.get("tau", 0))
         level = Level(str(value["codec"]), bool(value["normalise"]), every, tau, hidden=bool(value.get("hidden")))
-        level = replace(level, accumulate=int(value.get("steps", 1)), corrected=bool(value.get("corrected")))
+        prefix = Hidden(**{key: value[key] for key in Hidden.model_fields if key in value})
+        level = replace(level, accumulate=prefix.steps, lookahead=prefix.lookahead)
         embeddings, slow_link = bool(value.get("embeddings")), bool(value.get("slow_link"))
         return LevelChange(int(row["step"]), level, str(row.get("reason", "")), embeddings, slow_link)
     except (KeyError, TypeError, ValueError) as error:
@@ -359,7 +365,7 @@ class LevelSchedule:
         begin = max((i for i, (_, level) in enumerate(self._changes) if not level.normalise), default=0)
         return [
             [step, level.codec, level.normalise, level.every, level.tau, level.hidden]
-            + ([level.accumulate, level.corrected] if level.prefix != Hidden() else [])
+            + ([level.accumulate, level.lookahead] if level.prefix != Hidden() else [])
             for step, level in self._changes[begin:]
         ]
 
@@ -380,5 +386,4 @@ class LevelSchedule:
 def _parse_level(row: Sequence[Any]) -> Level:
     """Parse a row from `LevelSchedule.state`. Older rows lack the fields for local steps and overlapped exchange."""
     every, tau = row[3:5] or (1, 0)
-    accumulate, corrected = row[6:8] or (1, False)
-    return Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), int(accumulate), bool(corrected))
+    return Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), *row[6:8])

@@ -166,7 +166,6 @@ class _StepMarks:
         steps: The number of steps that share the exchange. Only the last one is timed.
     """
 
-    steps: int = field(default=1, kw_only=True)
     began: Any = None
     ready: list[Any] = field(default_factory=list)
     done: list[Any] = field(default_factory=list)
@@ -175,6 +174,8 @@ class _StepMarks:
     code_s: float = 0.0
     stolen_s: float = 0.0
     tokens: float = UNKNOWN
+    steps: int = 1
+    waited_s: float = 0.0
 
 
 class StepTimer:
@@ -205,6 +206,10 @@ class StepTimer:
         self._marks = _StepMarks(self._next_began)
         self._next_began = None
         self._meter.take()
+
+    def add_wait(self, seconds: float) -> None:
+        """Record that the step waited for the previous exchange before its forward pass."""
+        self._marks.waited_s += seconds
 
     def skip_step(self) -> None:
         """Forget the timings of a step that only accumulated its gradient, but keep those of the exchange in flight."""
@@ -272,7 +277,7 @@ class StepTimer:
         return Measurement(
             window_s=max(ready_s - began_s - marks.stolen_s / marks.steps, (ready_s - began_s) / 2),
             hide_s=ready_s - first_s if len(marks.ready) > 1 else UNKNOWN,
-            exposed_s=max([ready_s, *done_s]) - ready_s,
+            exposed_s=max([ready_s, *done_s]) - ready_s + marks.waited_s,
             code_s=marks.code_s,
             rate=link.bytes_per_s if link else UNKNOWN,
             latency_s=link.latency_s if link else UNKNOWN,

@@ -8,20 +8,20 @@
 
 From scratch, hiding and low rank cost steps too. The rule then takes the mildest level whose time to a loss is nearly
 the shortest, which is its step time multiplied by the steps that it needs (`extra_steps`). Its options include
-larger batches, in which several steps share one hidden exchange and one update.
+larger batches, in which several steps share one exchange and one update.
 
 `choose_level` is pure, and uses only sums, products and comparisons, so all ranks decide identically.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby
+from itertools import groupby, product
 
 from trainingkit.sync.auto.extra_steps import Pretraining
-from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Forecast, Link, forecast, forecast_hidden
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Forecast, Link, forecast_level
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
 
 SLACK = 0.03
@@ -106,9 +106,9 @@ def choose_level(
         int4_s = int4.sent_bytes * int4.stretch / link.bytes_per_s if int4 is not None else 0.0
         if best is not None and best.forecast.fits and int4_s < MIN_WIRE_SHARE * window.compute_s:
             options = [each for each in options if not is_last_resort(each.level)]
-        elif trial_s is not None and int4 is not None:
-            for period in pretraining.periods:
-                options += _list_larger_batches(loads, link, window, trial_s, period)
+        elif trial_s is not None:
+            larger = _with_larger_batches(loads, pretraining.periods)
+            options += [forecast_choice(level, loads[level.synchronous], link, window, trial_s) for level in larger]
         options = [replace(each, extra_steps=pretraining.extra_steps(each.level, loads)) for each in options]
         return _choose_by_time_to_loss(options, trial_s or 0.0, local_steps_margin / LOCAL_STEPS_MARGIN, current)
     if best is None or not best.forecast.fits:
@@ -126,36 +126,31 @@ def choose_level(
     return best
 
 
-def list_choices(
-    loads: Mapping[Level, ExchangeLoad], link: Link, window: ComputeWindow, trial_s: float | None, period: int = 1
-) -> list[Choice]:
-    """Forecast each level and, if `trial_s` is given, its overlapped variant. The least lossy come first.
+def forecast_choice(level: Level, load: ExchangeLoad, link: Link, window: ComputeWindow, trial_s: float) -> Choice:
+    """Forecast one level. `load` is that of its synchronous form."""
+    path = link if level.codec == PLAIN else replace(link, bytes_per_s=min(link.bytes_per_s, HOST_RATE))
+    return Choice(level, forecast_level(level, window, path, load, trial_s), load.wire_s(path))
 
-    Args:
-        period: The steps per exchange of the overlapped variants.
-    """
-    via_host = replace(link, bytes_per_s=min(link.bytes_per_s, HOST_RATE))
+
+def list_choices(
+    loads: Mapping[Level, ExchangeLoad], link: Link, window: ComputeWindow, trial_s: float | None
+) -> list[Choice]:
+    """Forecast each level and, if `trial_s` is given, its overlapped variant. The least lossy come first."""
     choices: list[Choice] = []
     for level, load in loads.items():
-        path = link if level.codec == PLAIN else via_host
-        choices.append(Choice(level, forecast(window, path, load), load.wire_s(path)))
+        choices.append(forecast_choice(level, load, link, window, 0.0))
         if trial_s is not None and level.codec != PLAIN and not level.local_steps:
-            hidden = forecast_hidden(window, path, load, trial_s, period)
-            choices.append(Choice(replace(level, hidden=True, accumulate=period), hidden, load.wire_s(path)))
+            choices.append(forecast_choice(replace(level, hidden=True), load, link, window, trial_s))
     # Formats of 4 bits and more lose less than hiding does, so all of them come before their hidden forms.
     return sorted(choices, key=lambda each: each.level.hidden or not _is_accurate_format(each.level))
 
 
-def _list_larger_batches(
-    loads: Mapping[Level, ExchangeLoad], link: Link, window: ComputeWindow, trial_s: float, period: int
-) -> list[Choice]:
-    """Forecast the dense formats of at most 4 bits, with `period` steps per hidden exchange."""
-    dense = {
-        level: load
-        for level, load in loads.items()
-        if level.ratio >= _INT4_RATIO and not (level.low_rank or is_last_resort(level))
-    }
-    return [each for each in list_choices(dense, link, window, trial_s, period) if each.level.hidden]
+def _with_larger_batches(levels: Iterable[Level], periods: Sequence[int]) -> Iterator[Level]:
+    """Yield the dense formats of at most 4 bits with each period, both waiting for their exchange and hiding it."""
+    for level, period in product(levels, periods):
+        if level.ratio >= _INT4_RATIO and not (level.low_rank or is_last_resort(level)):
+            yield replace(level, hidden=True, accumulate=period, lookahead="none")
+            yield replace(level, hidden=True, accumulate=period)
 
 
 def is_accurate(level: Level) -> bool:

@@ -16,13 +16,14 @@ docs/design/compression.md.
 One exchange is in flight at a time, and it does not involve DDP's hook. The cost is two copies of the trainable
 weights: y, and the buffers that hold this rank's gradients until the mean overwrites them.
 
-With `hidden(K)`, g is the mean over a period of K steps (`accumulation`). With `corrected=true`, y = S + (S - the
-previous S) replaces the trial step. That is the error-feedback correction of Zmushko et al., arXiv:2606.30634.
+With `hidden(K)`, g is the mean over a period of K steps (`accumulation`). With `lookahead=corrected`, the trial step is
+replaced by y = 2 S - the previous S, which is the error-feedback correction of Zmushko et al., arXiv:2606.30634.
 """
 
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -257,6 +258,9 @@ class HiddenSync(CompressedSync):
         if not self._in_hidden_step:
             self.stop_hiding()
         elif not self._trial.weights:
+            began_s = time.perf_counter()
+            self.wait()
+            self._timer.add_wait(time.perf_counter() - began_s)
             self.finish_update()
         super().begin()
 
@@ -474,11 +478,11 @@ class HiddenSync(CompressedSync):
     def _look_ahead(self, gradients: Mapping[Tensor, Tensor]) -> None:
         """Predict the weights after the update that is being exchanged. The next gradients are computed there."""
         extrapolated, self._extrapolated = self._extrapolated, {}
-        if self.prefix.corrected:
-            self._trial.discard(free=True)
-            self._trial.weights = extrapolated
-        else:
+        if self.prefix.lookahead == "trial":
             self._take_trial_step(gradients)
+        else:
+            self._trial.discard(free=True)
+            self._trial.weights = extrapolated  # Without any, `begin` waits for the update.
 
     def _take_trial_step(self, gradients: Mapping[Tensor, Tensor]) -> None:
         """Compute `TrialWeights` from local gradients, with the hyperparameters of the step being exchanged."""
@@ -541,7 +545,7 @@ class HiddenSync(CompressedSync):
         assert self._staged is not None and self._buffers is not None and self._pending is None
         self._pending, self._staged, self.level = self._staged, None, level
         self._pending.weight = self._sent_weight = weight
-        self._pending.is_corrected = self.prefix.corrected
+        self._pending.is_corrected = self.prefix.lookahead == "corrected"
         self._policy_feed.shapes = [shape for shape, _ in self._buffers.buckets]
         if not weight:
             self._pending.present = set()

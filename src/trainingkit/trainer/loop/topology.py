@@ -87,7 +87,7 @@ def describe_traffic(state: TrainState, sync: Sync, topology: Topology) -> Traff
         _message_bytes(state, level, embeddings=embeddings),
         buckets=max(1, round(4 * elements / 2**20 / bucket_size_mb(elements, section.bucket_mb))),
         every=level.period,
-        overlaps=level.hidden or level.tau > 0,
+        overlaps=level.is_stale or level.tau > 0,
         choose_owners=may_choose_owners(state.config),
     )
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from trainingkit.bench.benchmark import Benchmark, Context, Settings, option_name
+from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, option_name
 from trainingkit.bench.result import INTERVAL, Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.workers import run_records, train_arguments
@@ -87,6 +87,8 @@ class QualitySettings(Settings):
     ranks: int | None = Field(default=None, ge=1, le=64)
     """Number of processes. Without --task, 1 trains only the baselines of a recipe that sets batch.global. Default with
     --task: 2."""
+    extra_steps: Flag = False
+    """With --ranks and --steps: estimate the extra steps that each codec needs, from a shorter run of one worker."""
     cache: Path | None = None
     """With --task or --ranks: where finished runs are kept. Default: ~/.cache/trainingkit/quality."""
 
@@ -99,6 +101,8 @@ class QualitySettings(Settings):
         else:
             unused = dict.fromkeys(("model", "steps", "cache"), "needs --task or --ranks")
             unused |= {"text": "needs --task", "data": "needs --ranks"}
+        if self.task or not (self.ranks and self.steps):
+            unused["extra_steps"] = "needs --ranks and --steps, without --task"
         for name, reason in unused.items():
             if getattr(self, name) != type(self).model_fields[name].default:
                 option = option_name(name)
@@ -125,7 +129,12 @@ def measure(settings: QualitySettings, context: Context) -> Rows:
         overrides = source_overrides(settings.recipe, model=settings.model, data=settings.data)
         overrides += [*([f"run.steps={settings.steps}"] if settings.steps is not None else []), *(settings.set_ or ())]
         codecs = settings.codec or [DEFAULT_CODEC]
-        return one_host.measure(settings.recipe, overrides, codecs, settings.ranks, settings.seeds, cache, context)
+        runs = settings.ranks, settings.seeds, cache, context
+        rows = one_host.measure(settings.recipe, overrides, codecs, *runs)
+        if settings.extra_steps and settings.steps:
+            shorter = [*overrides, f"run.steps={max(1, settings.steps // 2)}"]
+            return one_host.with_extra_steps(rows, one_host.measure(settings.recipe, shorter, (), *runs))
+        return rows
     if settings.task is None:
         return _measure_recipe(settings, context.show)
     from trainingkit.bench.suite.quality import trials

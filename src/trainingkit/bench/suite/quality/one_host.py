@@ -5,6 +5,8 @@ The runs are not timed, so other work may run meanwhile. Each is cached under a 
 
 from __future__ import annotations
 
+import math
+import statistics
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -60,6 +62,26 @@ def measure(
         measure_run = partial(curves.train_on_loopback, train, (name, own), workers, watch)
         runs[label, seed] = context.store.get(path, Run, measure_run, info.sha256)
     return [_comparison_row(label, seed, run, runs[ONE_HOST, seed]) for (label, seed), run in runs.items()]
+
+
+def with_extra_steps(rows: Sequence[dict[str, Any]], shorter: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Add the fraction of extra steps with which each run would reach one host's loss.
+
+    The loss is taken to be a power of the steps. Its exponent comes from one host's `shorter` runs.
+
+    Raises:
+        StepError: If those did not end at a higher loss.
+    """
+    alone = [row for row in rows if row["codec"] == ONE_HOST]
+    gap = statistics.fmean(math.log(short["loss"] / full["loss"]) for short, full in zip(shorter, alone, strict=True))
+    if gap <= 0:
+        raise StepError(
+            "More steps did not lower one host's loss, so extra steps cannot be estimated.",
+            field="--extra-steps",
+            next_step="Change --steps or the learning rate, or remove --extra-steps.",
+        )
+    exponent = math.log(alone[0]["steps"] / shorter[0]["steps"]) / gap
+    return [row | {"extra_steps": row["loss_vs_one_host"] ** exponent - 1} for row in rows]
 
 
 def train(job: tuple[str, list[str]], worker: Worker) -> Run | None:
