@@ -263,7 +263,9 @@ class Recipe(KitConfig):
         if self.model["kind"] == "python" or self.model_section().is_pretrained():
             return None
         uses_muon = self.optimizer["kind"] == "muon"
-        return Pretraining(replicas, uses_muon, self.run.steps, self.sync.max_every or MAX_EVERY)
+        # A snapshot applies an update early, which would move adaptive clipping's limits in the middle of a period.
+        max_period = 1 if self.step.clip == "adaptive" else self.sync.max_every or MAX_EVERY
+        return Pretraining(replicas, uses_muon, self.run.steps, max_period)
 
     def model_section(self) -> ModelSection:
         """Return the validated `[model]` table."""

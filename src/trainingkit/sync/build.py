@@ -278,7 +278,7 @@ class _CompressionBuilder:
         """Return whether "auto" may overlap the exchange with the next step, given this rank's buffers and memory."""
         if optimizer is None or not self.auto.may_hide or has_stateful_buffers(self.ddp.module):
             return False
-        accumulates = self.auto.pretraining is not None
+        accumulates = bool(self.auto.pretraining and self.auto.pretraining.periods)
         return has_room_to_hide(self.ddp.module, optimizer, self.auto.local_workers, accumulates=accumulates)
 
     def _add_codecs(self, levels: Sequence[Level]) -> None:

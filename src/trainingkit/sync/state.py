@@ -13,6 +13,7 @@ from typing import Any
 
 from trainingkit.sync.auto.levels import FORMATS_KEY
 from trainingkit.sync.contract import ACCUMULATED, AHEAD, EXTRAPOLATED, UNSENT
+from trainingkit.sync.gradients.accumulation import mean_accumulated
 from trainingkit.sync.gradients.residuals import extract_residuals, mean_residuals
 
 AGREED = "agreed"
@@ -76,5 +77,6 @@ class SyncState:
     def resize(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Return the gradient exchange's state for every rank of a new world size, given those of all old ranks."""
         residuals = [extract_residuals(each) for each in states]
+        shared = SyncState(states[0]).shared
         has_residuals = any(each["own"] for each in residuals)
-        return {**SyncState(states[0]).shared, **(mean_residuals(residuals) if has_residuals else {})}
+        return shared | mean_accumulated(states) | dict(mean_residuals(residuals) if has_residuals else {})

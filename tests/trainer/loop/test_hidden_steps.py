@@ -29,6 +29,7 @@ from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, has_room_to_
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.script import loop_checks
 from trainingkit.sync.section import SyncSection
+from trainingkit.sync.state import SyncState
 from trainingkit.trainer.checkpoint.backlog import tensor_bytes
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.membership.lost_hub import save_alone
@@ -347,3 +348,21 @@ def saved_bytes_within_a_period(context: Context, folder: Path, codec: str) -> i
 def test_memory_estimate_counts_accumulated_gradients_and_extrapolated_weights(pool, tmp_path):
     codec, sizes = "hidden(2, lookahead=corrected)", SyncedParameters(2 * runs.WIDTH**2, 0, runs.WIDTH**2)
     assert pool.run(saved_bytes_within_a_period, 2, tmp_path, codec)[0] == sync_footprint(codec, sizes, 2).saved
+
+
+def test_resume_on_more_ranks_keeps_the_mean_of_the_accumulated_gradients():
+    def state(weight, **sums):
+        return {"period": {"steps": 2}, "accumulated": {"weight": weight, "sums": sums}}
+
+    one = torch.ones(2)
+    resized = SyncState.resize([state(1.0, a=one), state(3.0, a=7 * one, b=one)])["accumulated"]
+    means = {name: (total / resized["weight"]).tolist() for name, total in resized["sums"].items()}
+    assert means == {"a": [2.0, 2.0], "b": [0.25, 0.25]}
+
+
+@pytest.mark.long
+def test_resume_without_the_hidden_exchange_reports_the_unapplied_steps(pool, tmp_path):
+    assert run(pool, 2, tmp_path, codec="hidden(7)", stop_in=3)["step"] == 4
+    assert run(pool, 3, tmp_path, codec="hidden(7)", stop_in=5)["step"] == 6
+    run(pool, 1, tmp_path, codec="hidden(7)")
+    assert any("samples after step 0 are skipped" in text for _, _, text in events(tmp_path, 0))

@@ -51,3 +51,11 @@ def test_replicas_agree_when_a_host_dies_and_rejoins_within_a_period(hosts):
     expected = -LR * round(3**0.3, 3) * sum(2 * (1 - 0.5**update) for update in range(1, steps // 3 + 1))
     torch.testing.assert_close(float(weights["seen"].sum()), expected, rtol=0, atol=LR / 2)
     check_catch_up(hosts, 2)
+
+
+@pytest.mark.slow
+def test_last_surviving_host_applies_its_accumulated_gradients(hosts):
+    hosts.train("1:2", f"sync.codec=hidden(12)|{INT4}", "run.log_every=100", strikes={1: "forward:7:SIGKILL"})
+    hosts.finish(0, 0)
+    updates = -float(check_replicas([hosts.run(0)])[1]["seen"].sum()) / LR
+    assert any(updates == pytest.approx(shared**0.3 + 12 - shared, abs=0.01) for shared in range(4, 9))

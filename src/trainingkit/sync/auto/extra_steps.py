@@ -26,6 +26,7 @@ PER_BATCH, MIN_UPDATES = 0.07, 42
 The cost is linear in the batch, as in McCandlish et al., "An Empirical Model of Large-Batch Training", 2018.
 """
 PERIODS = (2, 3, 4, 6, 8, 12, 16)
+"""The numbers of steps per update that "auto" considers."""
 
 
 @dataclass(frozen=True)

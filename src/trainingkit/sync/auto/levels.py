@@ -386,4 +386,5 @@ class LevelSchedule:
 def _parse_level(row: Sequence[Any]) -> Level:
     """Parse a row from `LevelSchedule.state`. Older rows lack the fields for local steps and overlapped exchange."""
     every, tau = row[3:5] or (1, 0)
-    return Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), *row[6:8])
+    accumulate, lookahead = row[6:8] or (1, "trial")
+    return Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), accumulate, lookahead)

@@ -164,6 +164,7 @@ class _StepMarks:
         on_host: The other collectives.
         code_s, stolen_s: The delay by the codec in total, and before the last gradient.
         steps: The number of steps that share the exchange. Only the last one is timed.
+        waited_s: The wait for the previous exchange before a forward pass.
     """
 
     began: Any = None

@@ -6,14 +6,15 @@ so the schedule counts tokens, and K may change whenever hosts or links do. The 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
-from trainingkit.optim.trial_step import Settings
+from trainingkit.optim.trial_step import Settings, read_settings
 from trainingkit.sync.contract import ACCUMULATED, PERIOD
 
 LR_EXPONENT = 0.3
@@ -33,6 +34,10 @@ class Accumulation:
     settings: Settings = field(default_factory=list)
     weight: float = 0.0
     sums: dict[Tensor, Tensor] = field(default_factory=dict)
+
+    def record_settings(self, optimizer: Optimizer) -> None:
+        """Keep the current step's hyperparameters, for an update that ends with this step."""
+        self.settings = read_settings(optimizer)
 
     @torch.no_grad()
     def add(self, gradients: Mapping[Tensor, Tensor], weight: float) -> None:
@@ -80,3 +85,15 @@ class Accumulation:
             if name in stored and parameter.requires_grad
         }
         return Accumulation(state[PERIOD]["steps"], state[PERIOD]["settings"], own["weight"], sums)
+
+
+def mean_accumulated(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the state entry with which any number of ranks continue the period that `states` were saved in."""
+    parts = [state[ACCUMULATED] for state in states if state.get(ACCUMULATED)]
+    if not parts:
+        return {}
+    sums: dict[str, Tensor] = {}
+    for part in parts:
+        for name, total in part.get("sums", {}).items():
+            sums[name] = total / len(parts) + sums.get(name, 0.0)
+    return {ACCUMULATED: {"weight": sum(part["weight"] for part in parts) / len(parts), "sums": sums}}

@@ -73,7 +73,7 @@ class CompressedSync(Sync):
         weight: This rank's weight in the mean. Equal weights give DDP's mean. A residual is sent with the next step's
             weight, and is held back if that is zero.
         scaler: A GradScaler. Gradients are unscaled before the residual is added, and rescaled afterwards.
-        steps: Number of exchanges so far.
+        steps: Number of finished steps.
         level: The compression level of the latest exchange, which is the same on all ranks.
         detached: Whether `detach` has switched compression off.
         step_tracker: Reports the loop's forward passes and optimizer steps.
@@ -184,7 +184,7 @@ class CompressedSync(Sync):
 
     @property
     def exchanges(self) -> int:
-        """The number of exchanges so far, one per step."""
+        """The policy's step counter. Steps that share an exchange each count as one."""
         return self.steps
 
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:

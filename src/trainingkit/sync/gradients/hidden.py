@@ -97,6 +97,9 @@ def has_room_to_hide(
     """Return whether the buffers of an overlapped exchange leave enough of this rank's memory for activations.
 
     It depends on the total memory and not on what is free, so that a resumed run decides alike.
+
+    Args:
+        accumulates: Whether several steps may share an exchange, which takes another copy of the gradients.
     """
     device, weights = model_device(model), sum(parameter.nbytes for parameter in model.parameters())
     capacity = total_bytes(device) if is_gpu(device) else total_memory() / local_workers
@@ -294,15 +297,14 @@ class HiddenSync(CompressedSync):
         self._timer.bucket_ready()
 
     def end_backward(self) -> None:
-        """Apply the previous step's update, and copy this rank's gradients for sending before they are clipped."""
-        if self._shares_exchange:  # The schedule advances before `commit`.
-            self._accumulation.settings = read_settings(self._optimizer)
-        if not self.ends_period:
-            return
-        self.finish_update()
-        if self._buffers is not None:  # the previous step was hidden too, and all ranks have now applied it
-            self._exchange_check.count_hidden_step()
-        if not self._shares_exchange:
+        """Apply the previous update if it is due. With an exchange per step, copy the gradients before clipping."""
+        if self.ends_period:
+            self.finish_update()
+            if self._buffers is not None:  # the previous exchange was hidden too, and all ranks have now applied it
+                self._exchange_check.count_hidden_step()
+        if self._shares_exchange:
+            self._accumulation.record_settings(self._optimizer)  # The schedule advances before `commit`.
+        else:
             self._stage(self._own_gradients(), self._read_scale())
 
     def commit(self) -> SyncStats:
@@ -412,7 +414,7 @@ class HiddenSync(CompressedSync):
             gradients = {self._names[p]: self._buffers.views[p] for p in self._names if p in pending.present}
             level = {"codec": self.level.codec, "normalise": self.level.normalise}
             unfinished = {
-                UNFINISHED: {"settings": pending.settings, **level},
+                UNFINISHED: {"settings": pending.settings, "age": self.update_age, **level},
                 UNSENT: {"gradients": gradients, "weight": pending.weight},
                 "landed": -1,
             }
@@ -449,7 +451,8 @@ class HiddenSync(CompressedSync):
             return stats
         self.steps += 1
         self._timer.skip_step()
-        if self._pending is None:  # The loop records every step when it applies an update.
+        if self._pending is None:
+            # An update without gradients changes nothing, but lets the loop add this step to its backlog.
             self._pending = PendingUpdate(period.settings, set(), means={})
         else:
             self.update_age += 1

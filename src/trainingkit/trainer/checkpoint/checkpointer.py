@@ -49,7 +49,7 @@ from trainingkit.recovery.reading import IMPROVEMENTS, VALIDATION, materialize
 from trainingkit.recovery.snapshots import between_failures_s
 from trainingkit.recovery.training_state import model_tensors, unwrap_model
 from trainingkit.recovery.writing import explained_write_errors
-from trainingkit.sync.contract import Sync, is_local_steps
+from trainingkit.sync.contract import PERIOD, Sync, is_local_steps
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY
 from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint import rank_state
@@ -336,6 +336,9 @@ class Checkpointer:
         self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
         if self._rate is not None and state["rate"] is not None:
             self._rate.load_state_dict(state["rate"])
+        if PERIOD in restored.sync and self._sync.hidden is None:
+            updated = snapshot.step - restored.sync[PERIOD]["steps"]
+            self._notify("resume", f"The snapshot's samples after step {updated} are skipped: their update is missing.")
         self._sync.load_state_dict(_with_gradient_state_loaded(restored.sync))
         if isinstance(self._sync, MeshSync):
             self._sync.restore_reference_weight(state[REFERENCE_WEIGHT])

@@ -12,9 +12,10 @@ from typing import Any
 
 from trainingkit.cluster.default_device import script_default_device
 from trainingkit.compat.modules import mark_stepped
-from trainingkit.optim.trial_step import using_gradients, using_settings
+from trainingkit.optim.trial_step import Settings, using_gradients, using_settings
 from trainingkit.precision.updates import StochasticRoundingUpdates
-from trainingkit.sync.contract import NOTHING_SENT, UNFINISHED, UNSENT, Sync
+from trainingkit.sync.contract import NOTHING_SENT, PERIOD, UNFINISHED, UNSENT, Sync
+from trainingkit.sync.gradients.accumulation import Accumulation
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
@@ -55,20 +56,23 @@ class LateUpdate:
                 self._state.rate.step()
 
     def finish_alone(self, sync_state: Mapping[str, Any]) -> None:
-        """Apply this rank's local gradient if its exchange was interrupted and no other worker remains."""
-        if UNFINISHED not in sync_state or self._sync.hidden is not None:
+        """Apply this rank's local gradients if their exchange was not finished and no other worker remains."""
+        if sync_state.keys().isdisjoint((UNFINISHED, PERIOD)) or self._sync.hidden is not None:
             return
         if self._sync.ranks > 1:  # their own gradients differ, and this synchronizer cannot exchange them
             self._notify(f"The update of step {self._state.step} was skipped, because its exchange was interrupted.")
             return
-        state, unsent = self._state, (sync_state.get(UNSENT) or {}).get("gradients", {})
-        names = parameter_names(state.model)
-        gradients: Any = {p: unsent[name].to(p.device) for p, name in names.items() if name in unsent}
-        with (
-            using_gradients(state.optimizer, gradients, list(names)),
-            using_settings(state.optimizer, sync_state[UNFINISHED]["settings"]),
-        ):
-            self._apply()
+        optimizer, names = self._state.optimizer, parameter_names(self._state.model)
+        updates: list[tuple[Any, Settings]] = []
+        if UNFINISHED in sync_state:
+            unsent = (sync_state.get(UNSENT) or {}).get("gradients", {})
+            gradients = {p: unsent[name].to(p.device) for p, name in names.items() if name in unsent}
+            updates.append((gradients, sync_state[UNFINISHED]["settings"]))
+        if (period := Accumulation.from_state(sync_state, names)).steps:
+            updates.append((period.take_means(), period.update_settings()))
+        for gradients, settings in updates:
+            with using_gradients(optimizer, gradients, list(names)), using_settings(optimizer, settings):
+                self._apply()
 
     def _apply(self) -> None:
         """Clip and apply `.grad`, unless no rank has contributed to it or it is not finite."""

@@ -189,8 +189,8 @@ class Replica:
 
     @property
     def lacks_last_update(self) -> bool:
-        """Whether the last step's update is missing, because its overlapped gradient exchange was interrupted."""
-        return UNFINISHED in self._shared
+        """Whether the last step's update is missing, because its exchange was interrupted or is not due yet."""
+        return UNFINISHED in self._shared or PERIOD in self._shared
 
     def shared(self) -> SharedState:
         """Return views of the training state that can be sent to other workers."""
@@ -204,7 +204,8 @@ class Replica:
         """Return the position of this replica's state in the backlog of recent messages, for `Backlog.since`."""
         if self.takes_local_steps:
             return global_cursor(self._shared[AGREED]["parameters"])
-        return self.state.step - self.lacks_last_update, probe(self.state.optimizer).get(PARAMETERS)
+        behind = 1 + self._shared[UNFINISHED].get("age", 0) if UNFINISHED in self._shared else 0
+        return self.state.step - behind, probe(self.state.optimizer).get(PARAMETERS)
 
     def use_global_weights(self) -> None:
         """Under local steps, load the global weights into the model, so that it is equal on all members."""

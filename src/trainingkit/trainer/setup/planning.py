@@ -289,10 +289,10 @@ def _steady_steps(run: RunFolder, recipe: Recipe, start: StartRecord, recorded: 
     end, longest = max(recorded, default=0), 0
     for begin, level in reversed(levels):
         numbers = sorted(n for n in recorded if max(begin, start.start_step) + WARMUP_STEPS + level.tau < n <= end)
-        if len(numbers) >= max(MIN_STEPS, 2 * level.every):
-            return level, numbers[-max(MAX_STEPS, 2 * level.every) :]
+        if len(numbers) >= max(MIN_STEPS, 2 * level.period):
+            return level, numbers[-max(MAX_STEPS, 2 * level.period) :]
         end, longest = begin, max(longest, len(numbers))
-    raise _short_run_error(run, longest, max(MIN_STEPS, 2 * levels[-1][1].every))
+    raise _short_run_error(run, longest, max(MIN_STEPS, 2 * levels[-1][1].period))
 
 
 def _short_run_error(run: RunFolder, found: int, needed: int) -> RunFolderError:
@@ -317,8 +317,8 @@ def _layout_from_recipe(recipe: Recipe, world_size: int, level: Level) -> Layout
         shard=3 if degrees.shard > 1 else 0,
         shard_group=degrees.shard if degrees.shard > 1 else 0,
         codec=level.codec,
-        every=level.every,
-        tau=level.tau,
+        every=level.period,
+        tau=level.accumulate if level.is_stale and level.accumulate > 1 else level.tau,
     )
     for name in SCHEDULES.names() if degrees.pipeline > 1 else ():
         trained = SCHEDULES.get(name).trained

@@ -172,7 +172,7 @@ class ScaleRun(LabLauncher):
         if not steady or steady[-1].step.time_s - steady[0].step.time_s < TIMED_S:
             return []
         count = steady[-1].step.step - steady[0].step.step
-        return steady if count >= TIMED_STEPS and count % self.level.every == 0 else []
+        return steady if count >= TIMED_STEPS and count % self.level.period == 0 else []
 
     def _count_hub_connections(self) -> int:
         command = ["ss", "-Htn", "state", "established", f"sport = :{DEFAULT_PORT}"]

@@ -65,7 +65,9 @@ def predict_step_s(job: Job, level: Level) -> float:
     is_compressed = level.codec != PLAIN
     size = sum(matrix_bytes(parse(level.codec), *shape) for shape in SHAPES) if is_compressed else 4 * PARAMETERS
     plan = plan_exchange(job.topology(), compressed=is_compressed, low_rank=level.low_rank)
-    return Traffic(plan, size, every=level.every, overlaps=level.hidden or level.tau > 0).step_s(job.work_s / job.hosts)
+    return Traffic(plan, size, every=level.period, overlaps=level.is_stale or level.tau > 0).step_s(
+        job.work_s / job.hosts
+    )
 
 
 def _speed_rows(case: str, sizes: list[tuple[Job, dict[str, Any]]]) -> list[dict[str, Any]]:
