@@ -7,6 +7,7 @@ import pytest
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.bench.suite.quality import BENCHMARK, QualitySettings, trials
+from trainingkit.bench.suite.quality.one_host import ONE_HOST, with_extra_steps
 from trainingkit.bench.suite.quality.trials import Outcome
 from trainingkit.core.errors import ConfigError
 
@@ -85,3 +86,12 @@ def test_uncompressed_ranks_match_the_cached_single_host_baseline(tmp_path):
     alone, together = json.loads((tmp_path / "result.json").read_text())["rows"]
     assert (alone["steps"], alone["sent_bytes"]) == (6, 0) and together["sent_bytes"] > 0
     assert together["kept"] == pytest.approx(1, abs=0.01)
+
+
+def test_extra_steps_follow_from_one_hosts_power_law():
+    def row(codec, steps, useful_steps):
+        loss = useful_steps**-0.2
+        return {"codec": codec, "steps": steps, "loss": loss, "loss_vs_one_host": loss / steps**-0.2}
+
+    rows = with_extra_steps([row(ONE_HOST, 100, 100), row("lossy", 100, 80)], [row(ONE_HOST, 50, 50)])
+    assert [each["extra_steps"] for each in rows] == pytest.approx([0, 0.25])

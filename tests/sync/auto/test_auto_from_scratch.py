@@ -60,9 +60,45 @@ def test_exchange_overlap_with_a_small_gain_is_used_only_for_finetuning() -> Non
     assert simulate_ten_steps(10_000, scratch).used[-1] == Level(PLAIN)
 
 
-def test_pretraining_on_a_slow_link_selects_local_steps_and_reports_the_extra_steps() -> None:
-    job = simulate_ten_steps(0.5, AutoSettings(pretraining=MUON))
-    assert job.used[-1].local_steps and "% more steps to the same loss" in job.policy.changes[-1].reason
+LONG_RUN = AutoSettings(pretraining=replace(MUON, steps=1000))
+
+
+def test_pretraining_on_a_slow_link_enlarges_the_batch_and_reports_the_extra_steps() -> None:
+    job = simulate_ten_steps(0.8, LONG_RUN)
+    level, reason = job.used[-1], job.policy.changes[-1].reason
+    assert level.accumulate > 1 and f"batches of {level.accumulate} steps" in reason and "% more steps" in reason
+    assert job.resume().run(1).used[-1] == level == Level.from_codec(level.setting, normalise=level.normalise)
+
+
+def test_pretraining_takes_local_steps_if_it_cannot_hide_its_exchange() -> None:
+    job = Job(0.5, SHAPES, compute_s=1.0, estimate_s=1.0, settings=LONG_RUN, can_hide=False)
+    assert job.run(10).used[-1].local_steps
+
+
+def test_batch_grows_when_hosts_arrive() -> None:
+    two = simulate_ten_steps(4, LONG_RUN)
+    more = AutoSettings(pretraining=Pretraining(8, uses_muon=True, steps=1000))
+    eight = two.resume(ranks=8, compute_s=0.25, settings=more).run(10)
+    assert eight.used[-1].accumulate > two.used[-1].accumulate
+
+
+@pytest.mark.parametrize("setting", ["sync.max_every=1", "run.steps=40", "step.clip=adaptive"])
+def test_batch_stays_if_the_settings_rule_out_a_larger_one(setting: str) -> None:
+    pretraining = load_recipe("quickstart", [setting]).describe_pretraining(2)
+    assert {level.accumulate for level in simulate_ten_steps(0.5, AutoSettings(pretraining=pretraining)).used} == {1}
+
+
+def test_run_of_an_earlier_release_keeps_its_batch() -> None:
+    state = simulate_ten_steps(1000, LONG_RUN).policy.state_dict()
+    del state["may_grow_batch"]
+    job = Job(0.8, SHAPES, compute_s=1.0, estimate_s=1.0, settings=LONG_RUN)
+    job.policy.load_state_dict(state)
+    assert {level.accumulate for level in job.run(20).used} == {1}
+
+
+def test_extra_steps_keep_growing_beyond_eight_ranks() -> None:
+    costs = [Pretraining(ranks, True).extra_steps(Level(START_CODEC, hidden=True), {}) for ranks in (2, 8, 9, 64)]
+    assert costs == sorted(set(costs))
 
 
 def test_resumed_pretraining_keeps_the_overlapped_exchange() -> None:
@@ -76,6 +112,13 @@ def test_resumed_pretraining_keeps_the_overlapped_exchange() -> None:
 
 def test_only_recipes_with_known_random_weights_count_as_pretraining() -> None:
     recipe = load_recipe("quickstart")
-    assert recipe.describe_pretraining(2) == MUON
+    assert recipe.describe_pretraining(2) == replace(MUON, steps=recipe.run.steps)
     for model in ({"kind": "python", "ref": "own:model"}, {"kind": "hf", "path": "owner/model"}):
         assert recipe.model_copy(update={"model": model}).describe_pretraining(2) is None
+
+
+def test_long_delays_do_not_force_a_lossy_level() -> None:
+    loads = {each: replace(load_of(each, SHAPES, 8), ddp_trips=14) for each in all_levels()}
+    link, run = replace(link_of(8), latency_s=0.1), Pretraining(8, uses_muon=False, steps=40)
+    choice = choose_level(loads, link, ComputeWindow(0.4, 0.05, 1.0), trial_s=0.0, pretraining=run)
+    assert choice.level.lookahead == "none" and choice.extra_steps == 0

@@ -366,3 +366,8 @@ def test_resume_without_the_hidden_exchange_reports_the_unapplied_steps(pool, tm
     assert run(pool, 3, tmp_path, codec="hidden(7)", stop_in=5)["step"] == 6
     run(pool, 1, tmp_path, codec="hidden(7)")
     assert any("samples after step 0 are skipped" in text for _, _, text in events(tmp_path, 0))
+
+
+def test_waiting_after_each_step_matches_synchronous_training(pool, tmp_path):
+    result = run(pool, 2, tmp_path, codec="hidden(lookahead=none)|none")
+    assert distance(result["weights"], follow_rule("adamw", 2, hides=lambda step: False)[-1]) < 1e-4

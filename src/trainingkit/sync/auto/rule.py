@@ -146,11 +146,15 @@ def list_choices(
 
 
 def _with_larger_batches(levels: Iterable[Level], periods: Sequence[int]) -> Iterator[Level]:
-    """Yield the dense formats of at most 4 bits with each period, both waiting for their exchange and hiding it."""
-    for level, period in product(levels, periods):
+    """Yield the dense formats of at most 4 bits with each period, both waiting for their exchange and hiding it.
+
+    Waiting after a single step gives DDP's update, without the many round trips in which it finds unused parameters.
+    """
+    for level, period in product(levels, (1, *periods)):
         if level.ratio >= _INT4_RATIO and not (level.low_rank or is_last_resort(level)):
             yield replace(level, hidden=True, accumulate=period, lookahead="none")
-            yield replace(level, hidden=True, accumulate=period)
+            if period > 1:
+                yield replace(level, hidden=True, accumulate=period)
 
 
 def is_accurate(level: Level) -> bool:

@@ -336,9 +336,6 @@ class Checkpointer:
         self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
         if self._rate is not None and state["rate"] is not None:
             self._rate.load_state_dict(state["rate"])
-        if PERIOD in restored.sync and self._sync.hidden is None:
-            updated = snapshot.step - restored.sync[PERIOD]["steps"]
-            self._notify("resume", f"The snapshot's samples after step {updated} are skipped: their update is missing.")
         self._sync.load_state_dict(_with_gradient_state_loaded(restored.sync))
         if isinstance(self._sync, MeshSync):
             self._sync.restore_reference_weight(state[REFERENCE_WEIGHT])
@@ -400,6 +397,9 @@ class Checkpointer:
     ) -> rank_state.RestoredState:
         """Convert the restored state if the number of ranks or the sync method has changed."""
         rank, ranks = self._session.rank, self._session.world_size
+        if PERIOD in restored.sync and self._sync.hidden is None:
+            updated = snapshot.step - restored.sync[PERIOD]["steps"]
+            self._notify("resume", f"The snapshot's samples after step {updated} are skipped: their update is missing.")
         if is_local_steps(restored.sync):
             if old_world_size == ranks and self._sync.continues(restored.sync):
                 return restored
