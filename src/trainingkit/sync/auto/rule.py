@@ -15,10 +15,10 @@ larger batches, in which several steps share one exchange and one update.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby, product
+from itertools import groupby
 
 from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Forecast, Link, forecast_level
@@ -106,9 +106,9 @@ def choose_level(
         int4_s = int4.sent_bytes * int4.stretch / link.bytes_per_s if int4 is not None else 0.0
         if best is not None and best.forecast.fits and int4_s < MIN_WIRE_SHARE * window.compute_s:
             options = [each for each in options if not is_last_resort(each.level)]
-        elif trial_s is not None:
-            larger = _with_larger_batches(loads, pretraining.periods)
-            options += [forecast_choice(level, loads[level.synchronous], link, window, trial_s) for level in larger]
+        elif trial_s is not None and int4 is not None:
+            levels = _list_period_levels(pretraining.periods)
+            options += [forecast_choice(level, int4, link, window, trial_s) for level in levels]
         options = [replace(each, extra_steps=pretraining.extra_steps(each.level, loads)) for each in options]
         return _choose_by_time_to_loss(options, trial_s or 0.0, local_steps_margin / LOCAL_STEPS_MARGIN, current)
     if best is None or not best.forecast.fits:
@@ -145,16 +145,13 @@ def list_choices(
     return sorted(choices, key=lambda each: each.level.hidden or not _is_accurate_format(each.level))
 
 
-def _with_larger_batches(levels: Iterable[Level], periods: Sequence[int]) -> Iterator[Level]:
-    """Yield the dense formats of at most 4 bits with each period, both waiting for their exchange and hiding it.
+def _list_period_levels(periods: Sequence[int]) -> list[Level]:
+    """Return int4 with each period, both waiting for its exchange and hiding it.
 
-    Waiting after a single step gives DDP's update, without the many round trips in which it finds unused parameters.
+    Waiting after a single step gives DDP's update, without the many round trips in which DDP finds unused parameters.
     """
-    for level, period in product(levels, (1, *periods)):
-        if level.ratio >= _INT4_RATIO and not (level.low_rank or is_last_resort(level)):
-            yield replace(level, hidden=True, accumulate=period, lookahead="none")
-            if period > 1:
-                yield replace(level, hidden=True, accumulate=period)
+    waiting = [Level(START_CODEC, hidden=True, accumulate=period, lookahead="none") for period in (1, *periods)]
+    return waiting + [Level(START_CODEC, hidden=True, accumulate=period) for period in periods]
 
 
 def is_accurate(level: Level) -> bool:
