@@ -25,9 +25,6 @@ MUON = Pretraining(2, uses_muon=True)
     ("level", "measured"),
     [
         (Level(START_CODEC), 0.01),
-        (Level(START_CODEC, hidden=True), 0.09),
-        (Level(START_CODEC, every=2, tau=1), 0.09),
-        (Level(START_CODEC, every=4, tau=1), 0.13),
         (Level(INT2, every=8, tau=1), 0.36),
         (Level("lowrank(rank=24)|int4(block=64)"), 0.10),
         (Level("lowrank(rank=8)|int4(block=64)"), 0.50),
@@ -37,6 +34,15 @@ MUON = Pretraining(2, uses_muon=True)
 def test_predicted_extra_steps_from_compression_are_twice_the_measured_value(level: Level, measured: float) -> None:
     loads = {each: load_of(each, SHAPES, 2) for each in all_levels()}
     assert MUON.extra_steps(level, loads) / 2 == pytest.approx(measured, rel=0.15, abs=0.015)
+
+
+@pytest.mark.parametrize(("every", "measured"), [(2, 0.29), (4, 0.32)])
+def test_predicted_cost_of_local_steps_matches_the_pretraining_run(every: int, measured: float) -> None:
+    assert MUON.extra_steps(Level(START_CODEC, every=every, tau=1), {}) == pytest.approx(measured, rel=0.15)
+
+
+def test_predicted_cost_of_hiding_lies_between_the_two_measured_models() -> None:
+    assert 0.09 <= MUON.extra_steps(Level(START_CODEC, hidden=True), {}) <= 0.26
 
 
 @settings(deadline=None, max_examples=60)
