@@ -87,7 +87,11 @@ def measured() -> str:
         return "No result is stored. Run the command below."
     result, speeds = load("scale"), dict[str, dict[str, str]]()
     for row in (row for row in result.rows if "speed" in row):
-        column = f"and a {row['added'].replace('-', ' ')}" if isinstance(row["added"], str) else f"{row['hosts']} hosts"
+        column = (
+            f"4 hosts, then a {row['added'].replace('-', ' ')}"
+            if isinstance(row["added"], str)
+            else f"{row['hosts']} hosts"
+        )
         speeds.setdefault(row["run"], {})[column] = f"{row['speed']:.1f}"
     columns = list(dict.fromkeys(column for own in speeds.values() for column in own))
     rows = [(f"`{run}`", *(own.get(column, "-") for column in columns)) for run, own in speeds.items()]

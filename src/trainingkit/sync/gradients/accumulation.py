@@ -77,14 +77,14 @@ class Accumulation:
         """Restore the result of `state`. A rank that has only the shared entry contributes nothing to those steps."""
         if PERIOD not in state:
             return Accumulation()
-        own = state.get(ACCUMULATED) or {"weight": 0.0}
+        own = state.get(ACCUMULATED) or {}
         stored = own.get("sums", {})
         sums: dict[Tensor, Tensor] = {
             parameter: torch.empty_like(parameter).copy_(stored[name])
             for parameter, name in names.items()
             if name in stored and parameter.requires_grad
         }
-        return Accumulation(state[PERIOD]["steps"], state[PERIOD]["settings"], own["weight"], sums)
+        return Accumulation(state[PERIOD]["steps"], state[PERIOD]["settings"], own.get("weight", 0.0), sums)
 
 
 def mean_accumulated(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

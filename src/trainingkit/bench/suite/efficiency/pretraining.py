@@ -32,7 +32,7 @@ TITLES = {
     POWERSGD: "PowerSGD",
     LOCAL_SGD: "Local SGD",
 }
-PARTS = ("tune-gpt", "tune-rivals", ONE_HOST, TWO_HOSTS, "rivals", LOCAL_SGD)
+PARTS = ("tune-gpt", "tune-rivals", ONE_HOST, TWO_HOSTS, "rivals")
 SEEDS, TUNING_SEED = 3, 0
 WAIT_SHARE = 0.9
 """The share of its step for which fp32 DDP waits on the slow link."""
@@ -135,8 +135,6 @@ class Comparison:
         methods = [each for each in (ONE_HOST, TWO_HOSTS) if each in parts]
         if "rivals" in parts:
             methods += [POWERSGD, LOCAL_SGD]
-        elif LOCAL_SGD in parts:
-            methods.append(LOCAL_SGD)
         for seed, method in itertools.product(range(1, self.seeds + 1), methods):
             self.to_target(method, seed)
 

@@ -94,6 +94,7 @@ class QualitySettings(Settings):
 
     @model_validator(mode="after")
     def _refuse_options_without_effect(self) -> Self:
+        unused: dict[str, str]
         if self.task:
             unused = dict.fromkeys(("recipe", "set_", "folder", "data"), "has no effect with --task")
         elif self.ranks:
