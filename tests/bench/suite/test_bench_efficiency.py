@@ -139,7 +139,9 @@ def test_local_step_count_is_rounded_up_to_whole_sync_rounds() -> None:
     assert rows["Overlap"]["note"] == "every(8, tau=1)|all|int4"
 
 
-@pytest.mark.parametrize("codec", ["hidden|all|int2(block=256)+normalise", "every(8, tau=1)|all|int4"])
+@pytest.mark.parametrize(
+    "codec", ["hidden|all|int2(block=256)+normalise", "hidden(1, lookahead=none)|all|int4", "every(8, tau=1)|all|int4"]
+)
 def test_every_trial_is_a_valid_recipe(codec: str) -> None:
     sources = {"model": WORKLOADS["scratch"].model, "data": {"kind": "stdlib"}}
     for key in simulate_benchmark((HALF,), codec=codec)[0]:

@@ -41,8 +41,8 @@ def test_predicted_cost_of_local_steps_matches_the_pretraining_run(every: int, m
     assert MUON.extra_steps(Level(START_CODEC, every=every, tau=1), {}) == pytest.approx(measured, rel=0.15)
 
 
-def test_predicted_cost_of_hiding_lies_between_the_two_measured_models() -> None:
-    assert 0.09 <= MUON.extra_steps(Level(START_CODEC, hidden=True), {}) <= 0.26
+def test_predicted_cost_of_hiding_is_the_documented_estimate() -> None:
+    assert MUON.extra_steps(Level(START_CODEC, hidden=True), {}) == pytest.approx(0.12)
 
 
 @settings(deadline=None, max_examples=60)

@@ -26,6 +26,7 @@ DECAY = 0.7
 IDLE_DECAY = 0.98
 """An idle worker is assumed to get faster by this factor per step, so that it is eventually measured again."""
 SHARES_EVERY = 64
+"""The longest interval, in steps, between two records of the workers' shares."""
 
 
 class StateReplaced(BaseException):

@@ -74,7 +74,7 @@ class Accumulation:
 
     @staticmethod
     def from_state(state: Mapping[str, Any], names: Mapping[nn.Parameter, str]) -> Accumulation:
-        """Restore the result of `state`. A rank that has only the shared entry contributes nothing to those steps."""
+        """Restore the result of `state`. A rank without saved gradients starts with a weight of zero."""
         if PERIOD not in state:
             return Accumulation()
         own = state.get(ACCUMULATED) or {}

@@ -96,7 +96,7 @@ class LateUpdate:
             self._add_to_backlog(self._backlog, result)
 
     def _add_to_backlog(self, backlog: Backlog, result: StepResult) -> None:
-        """Record an update under the step that sent it, and the steps that have only accumulated since as empty."""
+        """Add an update under the step that started its exchange, and an empty entry for each later step."""
         step = self._state.step
         sent = step - (0 if self._sync.hidden is None else self._sync.hidden.update_age)
         backlog.add(sent, result)
