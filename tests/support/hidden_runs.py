@@ -120,7 +120,8 @@ def follow_periods(
         steps = range(first, min(first + period, STEPS))
         sums, tokens = torch.zeros(2, len(shared)), torch.zeros(2)
         for step, rank in sorted({(step, rank) for step in steps for rank in (0, 1)} - set(nans)):
-            nn.utils.vector_to_parameters(ahead[rank], model.parameters())
+            has_arrived = lookahead == "half" and step - first >= period / 2
+            nn.utils.vector_to_parameters(history[-1] if has_arrived else ahead[rank], model.parameters())
             batch = make_batch(step, rank)
             own = nn.utils.parameters_to_vector(torch.autograd.grad(loss_fn(model, batch), list(model.parameters())))
             sums[rank] += len(batch[1]) * (clipped(own) if period > 1 else own)
@@ -130,6 +131,6 @@ def follow_periods(
         history.append(take_step(shared, optimizer, clipped(sums.sum(0) / tokens.sum()), steps))
         if lookahead == "corrected" and first:  # The second period has no update to repeat, so it waits.
             ahead = [2 * history[-2] - history[-3]] * 2
-        elif lookahead != "trial":
+        elif lookahead not in ("trial", "half"):
             ahead = [history[-1]] * 2
     return history[-1]

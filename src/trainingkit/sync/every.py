@@ -31,7 +31,7 @@ __all__ = ["Every", "EverySpec", "Hidden", "parse_every", "parse_hidden", "split
 PRESETS: Registry[Callable[[], str]] = Registry("preset", "trainingkit.sync.every")
 """Maps a preset's name to a function that returns its codec string."""
 
-Lookahead = Literal["trial", "corrected", "none"]
+Lookahead = Literal["trial", "half", "corrected", "none"]
 PrefixT = TypeVar("PrefixT", bound=Section)
 
 NAME = "every"
@@ -128,7 +128,8 @@ class Hidden(Section):
     Args:
         steps: K, the number of steps whose gradients form one exchange and one update.
         lookahead: How a rank predicts the weights during an exchange: by a trial step with its own gradient, or by
-            repeating the latest update ("corrected"). With "none", the next step waits for the exchange.
+            repeating the latest update ("corrected"). "half" uses the trial step for the first half of the K steps, and
+            then waits for the exchange. With "none", the next step waits for it.
     """
 
     steps: int = Field(default=1, ge=1, le=1024)

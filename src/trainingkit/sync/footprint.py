@@ -150,7 +150,7 @@ def sync_footprint(
     normalized = parameters.compressed if normalise else 0
     staging = 4 * two_buckets if staged or parameters.element_bytes != 4 else 0
     weights = parameters.element_bytes * elements if hidden else 0  # the gradients in flight, and each further copy
-    copies = {"none": 0, "trial": 1, "corrected": 2}[prefix.lookahead] + (prefix.steps > 1)
+    copies = {"none": 0, "trial": 1, "half": 1, "corrected": 2}[prefix.lookahead] + (prefix.steps > 1)
     return replace(
         exchange,
         state=exchange.state + RESIDUAL_BYTES * elements + MOMENT_BYTES * normalized,

@@ -41,8 +41,18 @@ def test_predicted_cost_of_local_steps_matches_the_pretraining_run(every: int, m
     assert MUON.extra_steps(Level(START_CODEC, every=every, tau=1), {}) == pytest.approx(measured, rel=0.15)
 
 
-def test_predicted_cost_of_hiding_is_the_documented_estimate() -> None:
-    assert MUON.extra_steps(Level(START_CODEC, hidden=True), {}) == pytest.approx(0.12)
+@pytest.mark.parametrize(("prefix", "measured"), [("hidden", 0.26), ("hidden(2, lookahead=half)", 0.19)])
+def test_predicted_cost_of_hiding_matches_the_pretraining_run(prefix: str, measured: float) -> None:
+    level = Level.from_codec(f"{prefix}|{START_CODEC}")
+    assert replace(MUON, steps=700).extra_steps(level, {}) == pytest.approx(measured, rel=0.15)
+
+
+def test_exchange_as_long_as_a_step_overlaps_with_half_of_a_period() -> None:
+    loads, link = {Level(START_CODEC): load_of(Level(START_CODEC), SHAPES, 2)}, link_of(1)
+    step_s = loads[Level(START_CODEC)].wire_s(link)
+    window, run = ComputeWindow(step_s, step_s / 4, 1.0), replace(MUON, steps=700)
+    choice = choose_level(loads, link, window, trial_s=step_s / 8, pretraining=run)
+    assert str(choice.level.prefix) == "hidden(2, lookahead=half)"
 
 
 @settings(deadline=None, max_examples=60)

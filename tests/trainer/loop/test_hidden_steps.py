@@ -115,6 +115,7 @@ CASES = {
     "low rank, Muon": (3, {"codec": "hidden|lowrank(8)|int4", "optimizer": "muon"}),
     "normalized, 8-bit states": (3, {"codec": f"hidden|{INT4}+normalise", "optimizer": "8bit"}),
     "within a period": (2, {"codec": "hidden(3)", "nans": {(3, 1)}}),
+    "half of a period": (2, {"codec": "hidden(3, lookahead=half)"}),
     "corrected, Muon": (2, {"codec": "hidden(lookahead=corrected)", "optimizer": "muon"}),
     "islands": (4, {"codec": f"hidden|{INT4}", "sync": {"islands": [[0, 1], [2, 3]]}}),
     "bf16 weights": (2, {"codec": "hidden", "dtype": torch.bfloat16, "settings": {"precision": {"weights": "bf16"}}}),
@@ -293,6 +294,8 @@ def test_snapshot_missing_the_last_update_warns_on_save_and_resume(tmp_path):
     ("period", "lookahead", "optimizer", "nans"),
     [
         (2, "trial", "adamw", set()),
+        (2, "half", "adamw", {(2, 1)}),
+        (3, "half", "sgd", set()),
         (3, "none", "adamw", set()),
         (3, "trial", "sgd", {(0, 1), (2, 0), (4, 0), (4, 1)}),
         (2, "corrected", "adamw", {(3, 0)}),

@@ -39,8 +39,9 @@ def test_last_surviving_host_applies_the_pending_local_gradient(hosts, strike):
 
 
 @pytest.mark.long
-def test_replicas_agree_when_a_host_dies_and_rejoins_within_a_period(hosts):
-    overrides = f"sync.codec=hidden(3, lookahead=corrected)|{INT4}+embeddings", "optimizer.momentum=0.5"
+@pytest.mark.parametrize("lookahead", ["half", pytest.param("corrected", marks=pytest.mark.slow)])
+def test_replicas_agree_when_a_host_dies_and_rejoins_within_a_period(hosts, lookahead):
+    overrides = f"sync.codec=hidden(3, lookahead={lookahead})|{INT4}+embeddings", "optimizer.momentum=0.5"
     hosts.train("1:3", *ENDLESS, *overrides, strikes={2: "forward:8:SIGKILL"})
     hosts.finish(1, 2)
     hosts.join(2, via=0)

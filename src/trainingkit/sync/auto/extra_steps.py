@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import MAX_EVERY, START_CODEC, Level
 
-HIDING = 0.12
+HIDING = 0.25
 LOCAL_STEPS, PER_LOCAL_STEP = 0.17, 0.04
 """The cost of hiding, and of local steps with their period, on two ranks with Muon."""
 PER_DOUBLING = 0.5
 """Each doubling of the ranks adds this fraction of those costs. More than eight ranks have not been measured."""
-HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 4.5, 2.0
+HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 2.2, 2.0
 PER_COMPRESSION = 0.2
 """A message that is n times smaller than in int4 costs n - 1 times this."""
 PER_BATCH, MIN_UPDATES = 0.07, 42
@@ -52,7 +52,7 @@ class Pretraining:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
         staleness = 0.0
         if level.is_stale:
-            staleness = HIDING * (1.0 if self.uses_muon else HIDING_WITHOUT_MUON)
+            staleness = HIDING * (1.0 if self.uses_muon else HIDING_WITHOUT_MUON) * level.stale_steps / level.accumulate
         elif level.local_steps:
             staleness = LOCAL_STEPS + PER_LOCAL_STEP * level.every
             staleness *= 1.0 if self.uses_muon else LOCAL_STEPS_WITHOUT_MUON

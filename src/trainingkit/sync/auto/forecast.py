@@ -145,7 +145,10 @@ def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial
 def forecast_level(level: Level, window: ComputeWindow, link: Link, load: ExchangeLoad, trial_s: float) -> Forecast:
     """Predict the step time of any compression level. `load` is that of its synchronous form."""
     if level.is_stale:
-        return forecast_hidden(window, link, load, trial_s if level.lookahead == "trial" else 0.0, level.accumulate)
+        trial_s = 0.0 if level.lookahead == "corrected" else trial_s
+        stale = forecast_hidden(window, link, load, trial_s, level.stale_steps)
+        share = level.stale_steps / level.accumulate
+        return Forecast(share * stale.step_s + (1.0 - share) * window.compute_s, share * stale.exposed_s)
     if level.hidden:
         exposed_s = (load.wire_s(link) + load.code_s) / level.accumulate
         return Forecast(window.compute_s + exposed_s, exposed_s)

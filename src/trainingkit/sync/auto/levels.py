@@ -96,6 +96,13 @@ class Level:
         return self.hidden and self.lookahead != "none"
 
     @property
+    def stale_steps(self) -> int:
+        """The number of steps of each period that overlap with the previous hidden exchange."""
+        if not self.is_stale:
+            return 0
+        return (self.accumulate + 1) // 2 if self.lookahead == "half" else self.accumulate
+
+    @property
     def period(self) -> int:
         """The number of steps per exchange."""
         return self.every * self.accumulate

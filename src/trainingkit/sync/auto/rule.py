@@ -146,12 +146,13 @@ def list_choices(
 
 
 def _list_period_levels(periods: Sequence[int]) -> list[Level]:
-    """Return int4 with each period, both waiting for its exchange and hiding it.
+    """Return int4 with each period, whose exchange overlaps with none, half or all of the next period.
 
     Waiting after a single step gives DDP's update, without the many round trips in which DDP finds unused parameters.
     """
     waiting = [Level(START_CODEC, hidden=True, accumulate=period, lookahead="none") for period in (1, *periods)]
-    return waiting + [Level(START_CODEC, hidden=True, accumulate=period) for period in periods]
+    hidden = [Level(START_CODEC, hidden=True, accumulate=period) for period in periods]
+    return [*waiting, *(replace(level, lookahead="half") for level in hidden), *hidden]
 
 
 def is_accurate(level: Level) -> bool:

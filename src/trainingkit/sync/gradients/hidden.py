@@ -18,6 +18,7 @@ weights: y, and the buffers that hold this rank's gradients until the mean overw
 
 With `hidden(K)`, g is the mean over a period of K steps (`accumulation`). With `lookahead=corrected`, the trial step is
 replaced by y = 2 S - the previous S, which is the error-feedback correction of Zmushko et al., arXiv:2606.30634.
+With `lookahead=half`, the mean is applied in the middle of the period, whose remaining gradients are computed at S.
 """
 
 from __future__ import annotations
@@ -456,6 +457,8 @@ class HiddenSync(CompressedSync):
             self._pending = PendingUpdate(period.settings, set(), means={})
         else:
             self.update_age += 1
+        if self.prefix.lookahead == "half" and 2 * period.steps >= self.prefix.steps:
+            self._trial.discard()  # `begin` then waits for the update.
         return SyncStats()
 
     def _stage_period(self) -> dict[Tensor, Tensor]:
@@ -481,7 +484,7 @@ class HiddenSync(CompressedSync):
     def _look_ahead(self, gradients: Mapping[Tensor, Tensor]) -> None:
         """Predict the weights after the update that is being exchanged. The next gradients are computed there."""
         extrapolated, self._extrapolated = self._extrapolated, {}
-        if self.prefix.lookahead == "trial":
+        if self.prefix.lookahead in ("trial", "half"):
             self._take_trial_step(gradients)
         else:
             self._trial.discard(free=True)

@@ -318,7 +318,7 @@ def _layout_from_recipe(recipe: Recipe, world_size: int, level: Level) -> Layout
         shard_group=degrees.shard if degrees.shard > 1 else 0,
         codec=level.codec,
         every=level.period,
-        tau=level.accumulate if level.is_stale and level.accumulate > 1 else level.tau,
+        tau=level.stale_steps if level.accumulate > 1 else level.tau,
     )
     for name in SCHEDULES.names() if degrees.pipeline > 1 else ():
         trained = SCHEDULES.get(name).trained
