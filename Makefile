@@ -147,7 +147,7 @@ bench-finetune bench-headline bench-headline-job bench-headline-scripts: $(VENV)
 bench-headline: BENCH = headline --cases chat-lora,chat-full,chat-lora-4
 bench-headline: JSON = --json $(RESULTS)/headline-chats.json
 bench-efficiency-pretrain: BENCH = efficiency --cases pretrain
-bench-headline-job: BENCH = headline --cases whole-job
+bench-headline-job: BENCH = headline --cases whole-job --cold
 bench-headline-scripts: BENCH = headline --cases script-sft,script-dpo,script-dpo-hosts,script-grpo-hosts
 bench-headline-targets: BENCH = headline
 bench-headline-targets: JSON = --json $(RESULTS)/headline.json

@@ -35,6 +35,10 @@ ELASTIC_STAGING_BYTES = 256 << 20
 """The same in an elastic run, which takes a snapshot after each change of its members."""
 AVAILABLE_FRACTION = 0.5
 """The part of a host's available memory that its ranks together may use by default."""
+MATMUL_FLAGS = ("bf16", "avx2", "avx_vnni", "avx512f", "avx512_vnni", "avx512_bf16", "amx_bf16")
+ONEDNN_LEVELS = {"AVX2": "avx2", "AVX2_VNNI": "avx_vnni", "AVX512_CORE": "avx512f", "AVX512_CORE_VNNI": "avx512_vnni"}
+ONEDNN_LEVELS |= {"AVX512_CORE_BF16": "avx512_bf16"}
+"""The last of `MATMUL_FLAGS` that each value of `ONEDNN_MAX_CPU_ISA` allows."""
 
 
 def describe_machine() -> dict[str, Any]:
@@ -66,10 +70,16 @@ def cpu_name() -> str:
     return (platform.processor() or platform.machine()) if name is None else name
 
 
+def matmul_instructions() -> list[str]:
+    """Return the CPU's extensions that matter for matmuls, oldest first, as far as `ONEDNN_MAX_CPU_ISA` allows them."""
+    flags = (_cpuinfo("flags", "Features") or "").split()
+    limit = ONEDNN_LEVELS.get(os.environ.get("ONEDNN_MAX_CPU_ISA", "").upper(), MATMUL_FLAGS[-1])
+    return [flag for flag in MATMUL_FLAGS[: MATMUL_FLAGS.index(limit) + 1] if flag in flags]
+
+
 def has_fast_bf16() -> bool:
     """Return whether the CPU has native bf16 matmuls (AVX-512 BF16, AMX or Arm BF16)."""
-    flags = _cpuinfo("flags", "Features") or ""
-    return bool(set(flags.split()) & {"avx512_bf16", "amx_bf16", "bf16"})
+    return any(flag.endswith("bf16") for flag in matmul_instructions())
 
 
 def cpu_quota(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> float | None:

@@ -80,6 +80,12 @@ def test_benchmark_rounds_alternate_launch_order_and_resume_skips_finished_launc
     assert simulate(results) == [] and simulate(results, repeats=2, again=True) == turns
 
 
+def test_selected_contenders_run_without_trials(results):
+    (turn,) = simulate(results, repeats=1, tune_trl=False, contenders=(OURS_ALONE, TRL_ALONE))
+    assert turn.names == [TRL_ALONE, OURS_ALONE, f"{OURS_ALONE}+exact"]
+    assert "2.50" in render_markdown("", [whole_job.extend(summarize(results), results)])
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_whole_job_benchmark_gives_the_same_loss_for_all_trainers(tmp_path, can_lab):

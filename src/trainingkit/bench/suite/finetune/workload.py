@@ -120,11 +120,14 @@ class Batches:
         """The number of tokens in each step that contribute to the loss."""
         return [sum(label != IGNORED for sample in step for label in sample["labels"][1:]) for step in self.steps]
 
-    def useful_flops(self, model_folder: Path, *, lora: bool) -> list[float]:
+    def useful_flops(self, model_folder: Path, *, lora: bool, int8_speedup: float = 1.0) -> list[float]:
         """Count each step's matmul FLOPs without padding, recomputation, unlabeled logits or the small adapters.
 
         A weight costs 2 FLOPs per token in the forward pass, 2 for the input's gradient and 2 for its own. Causal
         attention costs 6 * layers * hidden * length^2 per sample. For MoE models, this is an overestimate.
+
+        Args:
+            int8_speedup: Divides the FLOPs that LoRA can run in int8, which excludes the head's backward pass.
         """
         from transformers import AutoConfig, AutoModelForCausalLM
 
@@ -138,6 +141,7 @@ class Batches:
         attention = 6 * text.num_hidden_layers * text.hidden_size
         return [
             per_weight * (weights * tokens + head.numel() * labeled)
+            - (1 - 1 / int8_speedup) * (4 * weights * tokens + 2 * head.numel() * labeled)
             + attention * sum(len(sample["input_ids"]) ** 2 for sample in step)
             for step, tokens, labeled in zip(self.steps, self.tokens, self.labeled, strict=True)
         ]

@@ -17,7 +17,7 @@ an hour, and cache their measurements.
 All kinds download models, and need an idle machine and the right to create network namespaces.
 
 Examples:
-  trainingkit bench headline --cases whole-job --json job.json
+  trainingkit bench headline --cases whole-job --cold --json job.json
   trainingkit bench headline --cases script-sft,script-dpo --data chats.jsonl --json scripts.json
   trainingkit bench headline --cases chat-lora,chat-full,chat-lora-4 --json chats.json
   trainingkit bench headline --cases chat-lora --data chats.jsonl --links 2.5mbit --json chats.json
@@ -61,6 +61,7 @@ GOALS = {"vs_best_stock": ">= 3", "vs_one_host": ">= 1.5", "of_free_network": ">
 CASE_GOALS = {"vs_best_stock@lora": ">= 1"}
 BOUNDS = "range over repeats"
 CHAT_OPTIONS = ("model", "data", "steps", "contenders", "again", "side_by_side")
+JOB_OPTIONS = ("cold", "tune_trl")
 TARGET_OPTIONS = ("part", "repeats", "cache")
 
 
@@ -83,11 +84,16 @@ class HeadlineSettings(Settings):
     two of them. whole-job defaults to 8."""
     contenders: tuple[Annotated[str, one_of(CONTENDERS)], ...] | None = Field(default=None, min_length=1)
     """Chat cases: what to launch, separated by commas: trainingkit-one-host, trl-one-host, trainingkit, local-sgd,
-    powersgd, ddp. Default: all. A rival is skipped if its lower bound shows that it cannot be the fastest."""
+    powersgd, ddp. Default: all. A rival is skipped if its lower bound shows that it cannot be the fastest. whole-job
+    has only the first three."""
     again: Flag = False
     """Chat cases: repeat the launches that the --json file already holds."""
     side_by_side: bool = True
     """Chat cases: run two one-host contenders at once, on neighboring hosts."""
+    cold: Flag = False
+    """whole-job: start without cached tokens or kernels, and send the data to the second host with --share-data."""
+    tune_trl: bool = True
+    """whole-job: choose TRL's settings in short trials. Otherwise it trains in fp32, on one chat at a time."""
     part: tuple[Annotated[str, one_of(PARTS)], ...] = PARTS[1:]
     """Parts, separated by commas: curves (loss curves), times (the rivals' step times), clock (whole runs of
     trainingkit train and the best rival), free (the former on an unshaped link), auto (the former with
@@ -114,10 +120,13 @@ class HeadlineSettings(Settings):
                 found=",".join(self.cases),
                 next_step="Run the kinds separately, each with its own --json file.",
             )
-        refused = ("part", "cache", "contenders") if JOB in self.cases else TARGET_OPTIONS
+        refused = ("part", "cache") if JOB in self.cases else TARGET_OPTIONS
         if self.cases[0] in SCRIPT_CASES:
             refused = ("part", "cache", "contenders", "links", "side_by_side")
-        unused = [name for name in (refused if self.is_chat else CHAT_OPTIONS) if name in self.model_fields_set]
+        refused = (*(refused if self.is_chat else CHAT_OPTIONS), *(() if JOB in self.cases else JOB_OPTIONS))
+        unused = [name for name in refused if name in self.model_fields_set]
+        if JOB in self.cases and set(self.contenders or ()) & set(chats.DISTRIBUTED_RIVALS):
+            unused.append("contenders")
         if unused or (SLOWEST in self.links and not self.is_chat):
             option = option_name(unused[0] if unused else "links")
             raise ConfigError(
@@ -136,7 +145,7 @@ class HeadlineSettings(Settings):
     def chat_request(self) -> chats.ChatRequest:
         """The options of the chat workloads, with chat-specific defaults for those that the user omitted."""
         own = whole_job.DEFAULTS if JOB in self.cases else {"links": CHAT_LINKS}
-        values = self.model_dump(include={"cases", "links", "repeats", *CHAT_OPTIONS})
+        values = self.model_dump(include={"cases", "links", "repeats", *CHAT_OPTIONS, *JOB_OPTIONS})
         values.update({name: value for name, value in own.items() if name not in self.model_fields_set})
         return chats.ChatRequest(**values)
 

@@ -4,7 +4,7 @@ Each host is pinned to one core. If hosts must share a core, a cgroup limits eac
 nothing while its neighbor waits. The hosts have separate disks for their runs. They read the model and the data from
 this machine, and share its caches of tokenized data and timed kernels. In the whole job, they share only the data, so
 each launch pays for its own tuning and for torch.compile. Numba caches its kernels beside the installed source, so
-only the first launch that needs one compiles it.
+only the first launch that needs one compiles it. With `--cold`, they share no cache at all.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ import logging
 import math
 import os
 import select
+import shutil
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from trainingkit.bench.benchmark import Context
@@ -51,19 +54,23 @@ from trainingkit.bench.suite.headline.chats import (
 )
 from trainingkit.bench.throughput import STEADY, RunTimes, read_step_times
 from trainingkit.bench.workers import run_records
-from trainingkit.cluster.machine import cpu_name
+from trainingkit.cluster.machine import cpu_name, matmul_instructions
 from trainingkit.config.local_settings import as_overrides
+from trainingkit.config.recipe import source_overrides
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.records import StepRecord
 from trainingkit.core.ring import ring_bytes
 from trainingkit.core.status import Status
 from trainingkit.netlab import Lab
 from trainingkit.netlab.spec import DEVICE
+from trainingkit.precision.int8_calibration import time_matmul
 from trainingkit.trainer.setup.open_data import open_data
 
 POLL_S = 1.0
 TRL_PORT = 29500
 SHARED_CACHES = ("samples", "tuning")
+COMPILER_CACHES = ("TORCHINDUCTOR_CACHE_DIR", "NUMBA_CACHE_DIR")
+"""The variables for the caches that are not in a host's home folder."""
 INT8_MESSAGE = "Frozen weights use int8"
 KEEP_BUSY = "import numpy\nmatrix = numpy.ones((768, 768), 'float32')\nwhile True: matrix @ matrix"
 NOT_TIMED = RunTimes(began_s=0, step_s={}, last_exchange_s=None, losses=[], codec="", reason="")
@@ -95,12 +102,14 @@ def measure(request: ChatRequest, context: Context, results: ChatResults) -> Non
     with workload.open_chats(request.data) as path:
         for case in (CHAT_CASES.get(name, whole_job.CASE) for name in dict.fromkeys(request.cases)):
             work = prepare(case, request.model or case.model, request.data, path, request.steps)
-            is_job = case is whole_job.CASE
+            if is_job := case is whole_job.CASE:
+                work.facts["cold"] = request.cold
             results.store.begin(case.name, work.facts, work.facts["batches"], packages=TRL_PACKAGES)
+            bounds_s = _matmul_bounds_s(work) if is_job else {}
             turns = (Turn(*each) for each in plan_launches(request, case.name, results))
             for turn in whole_job.plan_turns(request, results) if is_job else turns:
                 for finished in launch(work if turn.limit_s is None else work.shortened(), turn, context):
-                    results.add(finished)
+                    results.add(finished.model_copy(update={"bound_s": bounds_s.get(finished.int8, 0.0)}))
 
 
 def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int) -> Work:
@@ -136,10 +145,11 @@ def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int)
     work = Work(case, prepared, replace(machine, environment=environment), facts)
     if not is_job:
         return work
-    has_vnni = "vnni" in Path("/proc/cpuinfo").read_text(encoding="utf-8")
+    instructions = " ".join(matmul_instructions())
+    facts |= {"instructions": instructions, "vnni": "vnni" in instructions}
     defaults = replace(prepared, overrides=[each for each in prepared.overrides if each != workload.NO_ANSWERS])
     trial_tokens = work.shortened().prepared.batches.tokens
-    return replace(work, prepared=defaults, facts=facts | {"vnni": has_vnni, "trial_tokens": trial_tokens})
+    return replace(work, prepared=defaults, facts=facts | {"trial_tokens": trial_tokens})
 
 
 def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
@@ -217,6 +227,15 @@ def _read_launch(
     }
 
 
+def _matmul_bounds_s(work: Work) -> dict[bool, float]:
+    """Return the seconds of a mean step's matmuls at their peak rates, with and without int8."""
+    machine, case, side = work.machine, work.prepared, workload.MATMUL_SIDES["cpu"][0]
+    int8_s = time_matmul(side, side, side, workload.DTYPES[machine.compute], machine.device)[1]
+    speedups = {False: 1.0, True: 2 * side**3 / int8_s / machine.peak_flops}
+    count_flops = partial(case.batches.useful_flops, case.model_folder, lora=True)
+    return {int8: fmean(count_flops(int8_speedup=each)[1:]) / machine.peak_flops for int8, each in speedups.items()}
+
+
 def _hosts_per_core(hosts: int) -> int:
     return math.ceil(hosts / len(os.sched_getaffinity(0)))
 
@@ -226,16 +245,21 @@ def _start_contender(
 ) -> float:
     """Start a contender and return its start time. `name` may end in variants, such as "+bf16" or "+compile"."""
     (base, *variants), is_job = name.split("+"), work.case is whole_job.CASE
-    for host in hosts:
+    is_cold = work.facts.get("cold", False)
+    for host in () if is_cold else hosts:
         launcher.share_caches(host, SHARED_CACHES[:1] if is_job else SHARED_CACHES)
-    if is_job:  # torch.compile would otherwise reuse its results from the machine's temporary folder.
-        own_cache = [f"TORCHINDUCTOR_CACHE_DIR={launcher.lab.disk(host).home / 'inductor'}" for host in hosts]
-        wraps = [lambda argv, w=w, own=own: w(["env", own, *argv]) for w, own in zip(wraps, own_cache, strict=True)]
+    if is_job:
+        caches = COMPILER_CACHES if is_cold else COMPILER_CACHES[:1]
+        own = [[f"{each}={launcher.lab.disk(host).home / each}" for each in caches] for host in hosts]
+        wraps = [lambda argv, w=w, env=env: w(["env", *env, *argv]) for w, env in zip(wraps, own, strict=True)]
     settings = {"precision.frozen": variants[0]} if variants else {} if is_job else work.machine.settings
     overrides = [*work.prepared.overrides, *as_overrides({"run.folder": RUN_FOLDER, **settings})]
+    if is_cold and (data := Path(work.prepared.recipe.data["path"])).exists():  # Only the first host may see it.
+        copy = shutil.copytree if data.is_dir() else shutil.copyfile
+        overrides += source_overrides("finetune", data=str(copy(data, launcher.lab.disk(hosts[0]).work / data.name)))
     arguments, launched_s = ["finetune", *(f"--set={each}" for each in overrides)], time.time()
     if base == OURS:
-        launcher.launch(str(len(hosts)), wraps, arguments)
+        launcher.launch(str(len(hosts)), wraps, arguments + ["--share-data"] * is_cold)
     elif base == OURS_ALONE:
         launcher.start(hosts[0], wraps[0]([*TRAININGKIT, "train", *arguments]))
     else:

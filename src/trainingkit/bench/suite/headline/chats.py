@@ -72,6 +72,8 @@ class ChatRequest:
     again: bool
     side_by_side: bool
     repeats: int
+    cold: bool = False
+    tune_trl: bool = True
 
 
 @dataclass(frozen=True)
@@ -104,6 +106,7 @@ class Launch(Section):
     round: int = Field(default=0, description="counted from 1 in a case that repeats its launches")
     step_work_s: list[float] = Field(default=[], description="each step of the first host, without evaluations")
     int8: bool = Field(default=False, description="whether TrainingKit multiplied frozen weights in int8")
+    bound_s: float = Field(default=0.0, description="a mean step's matmuls on one host, at their peak rates")
     failure: str = Field(default="", description="why a short trial did not finish")
 
     @property

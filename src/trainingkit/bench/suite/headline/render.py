@@ -88,6 +88,7 @@ def job_tables(result: Result) -> list[Table]:
     ratios["90 % interval"] = bounds_cell("value", 2)
     launches = about | {"launch to exit": cell("samples_s", lambda samples_s: ", ".join(map(seconds, samples_s)))}
     launches |= {"start-up": cell("startup_s", seconds), "step": cell("step_s", seconds)}
+    launches |= {"outside steps": cell("outside_s", seconds), "one host's matmuls": cell("bound_s", seconds)}
     launches["last loss"] = cell("last_loss", "{:.4f}".format)
     trials = {"contender": cell("contender"), "trial": cell("total_s", seconds)}
     trials["projected job"] = lambda row: row["failure"] or seconds(row["projected_s"])

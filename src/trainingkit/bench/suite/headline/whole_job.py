@@ -3,6 +3,7 @@
 Short trials choose TRL's settings. Each round then launches TRL, and TrainingKit on one and on two hosts. TrainingKit
 runs with its defaults, and again with the opposite choice about int8: "+exact" or "+int8" in a contender's name is the
 value of `precision.frozen`. Every other round reverses the order, which cancels a steady drift of the machine's speed.
+With `--cold`, two hosts run only with the defaults.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from trainingkit.bench.suite.headline.chats import (
 from trainingkit.bench.throughput import speedup
 
 CASE = ChatCase("whole-job", SMOL_LM, "lora", hosts=2, goal=1.7, powersgd_rank=1)
+COLD_GOAL = 1.55
 STEPS, ROUNDS = 8, 3
 DEFAULTS = {"links": (SLOW,), "steps": STEPS, "repeats": ROUNDS}
 TRIAL_STEPS, TRIAL_CHATS = 3, 4
@@ -55,9 +57,11 @@ def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
     # A change of our code leaves TRL's trials valid. Its launches are repeated, because they must alternate with ours.
     stale = [name for name, each in launches.items() if each.round and not store.is_current(CASE.name, name)]
     store.discard(CASE.name, *(launches if request.again else stale))
+    wanted = request.contenders or (OURS, OURS_ALONE, TRL_ALONE)
 
     def turns(names: list[str], link: str = FREE, number: int = 0, limit_s: float | None = None) -> list[Turn]:
         names = [name for name in dict.fromkeys(names) if launch_name(name, link, number) not in launches]
+        names = [name for name in names if name.partition("+")[0] in wanted]
         together = request.side_by_side and link == FREE
         groups = [names] if together else [[name] for name in names]
         return [Turn(group, link, number, together, limit_s) for group in groups if group]
@@ -65,21 +69,27 @@ def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
     def fastest(*names: str) -> Launch:
         return min((launches[launch_name(name, FREE)] for name in names), key=lambda trial: projected_s(trial, facts))
 
-    yield from turns(names := [TRL_ALONE, f"{TRL_ALONE}+padding-free"], limit_s=math.inf)
-    plain = fastest(*names)
-    limit_s = (plain.total_s + projected_s(plain, facts)) / 2  # A slower trial would have to double the speed to win.
-    bf16, compiled = f"{plain.contender}+bf16", f"{plain.contender}+compile"
-    yield from turns([compiled, bf16], limit_s=limit_s)
-    both = [f"{bf16}+compile"] if fastest(plain.contender, bf16) is not plain else []
-    yield from turns(both, limit_s=limit_s)
-    rival = fastest(plain.contender, bf16, compiled, *both).contender
-    # The first launch shows whether the defaults take int8.
+    rival = TRL_ALONE
+    if request.tune_trl and TRL_ALONE in wanted:
+        yield from turns(names := [TRL_ALONE, f"{TRL_ALONE}+padding-free"], limit_s=math.inf)
+        plain = fastest(*names)
+        limit_s = (
+            plain.total_s + projected_s(plain, facts)
+        ) / 2  # A slower trial would have to double the speed to win.
+        bf16, compiled = f"{plain.contender}+bf16", f"{plain.contender}+compile"
+        yield from turns([compiled, bf16], limit_s=limit_s)
+        both = [f"{bf16}+compile"] if fastest(plain.contender, bf16) is not plain else []
+        yield from turns(both, limit_s=limit_s)
+        rival = fastest(plain.contender, bf16, compiled, *both).contender
+    # The first launch shows whether the defaults take int8. Without it, they are assumed to.
     yield from turns([OURS], request.links[0], 1)
-    other = "+exact" if launches[launch_name(OURS, request.links[0], 1)].int8 else "+int8"
+    known = launches.get(launch_name(OURS, request.links[0], 1))
+    other = "+exact" if known is None or known.int8 else "+int8"
+    on_two_hosts = [OURS] if request.cold else [OURS, OURS + other]
     for number in range(1, request.repeats + 1):
         order = 1 if number % 2 else -1
         first, second = [OURS_ALONE, OURS_ALONE + other][::order]
-        distributed = [turn for link in request.links for turn in turns([OURS, OURS + other], link, number)]
+        distributed = [turn for link in request.links for turn in turns(on_two_hosts, link, number)]
         yield from [*distributed, *turns([*[rival, first][::order], second], FREE, number)][::order]
 
 
@@ -104,12 +114,13 @@ def extend(result: Result, results: ChatResults) -> Result:
             notes.append(f"{title}@{CASE.name} was measured in {count} of the {ROUNDS} rounds that it needs.")
 
     rival = next((own for (name, _), own in series.items() if name.startswith(TRL_ALONE)), [])
+    goal = COLD_GOAL if facts.get("cold") else CASE.goal
     for variant in ("", "+exact", "+int8"):
         alone = series.get((OURS_ALONE + variant, FREE), [])
         compare(rival, alone, WHOLE, "" if variant else "vs_trl_best", 2)
         for link in dict.fromkeys([SLOW, *(link for _, link in series)]):
             title = "vs_one_host" if link == SLOW and not variant else ""
-            compare(alone, series.get((OURS + variant, link), []), WHOLE, title, CASE.goal)
+            compare(alone, series.get((OURS + variant, link), []), WHOLE, title, goal)
     ours = [each for (name, _), own in series.items() if name.startswith(OURS_ALONE) for each in own]
     exact, int8 = ([each for each in ours if each.int8 == wanted] for wanted in (False, True))
     compare(exact, int8, STEP, "int8_step", 1.7 if facts["vnni"] else 1.3)
@@ -131,5 +142,7 @@ def _launch_row(launches: list[Launch]) -> dict[str, Any]:
         "samples_s": [each.total_s for each in launches],
         "startup_s": statistics.fmean(each.startup_s for each in launches),
         "step_s": statistics.fmean(map(SECONDS[STEP], launches)),
+        "outside_s": statistics.fmean(each.total_s - sum(each.step_work_s) for each in launches),
+        "bound_s": statistics.fmean(each.bound_s for each in launches),
         "last_loss": statistics.fmean(each.times.losses[-1] for each in launches),
     }
