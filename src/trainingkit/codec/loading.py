@@ -34,6 +34,8 @@ THREAD_NAME = "tk-load-kernels"
 LOCK_WAIT_S = 120.0
 """How long to wait for another process's compiler before compiling in this one too."""
 CACHE_VARIABLES = ("NUMBA_CACHE_DIR", "TRITON_CACHE_DIR")
+USUAL_CODECS = ("all|int8(block=64)", "all|int4(block=64)", "all|bf16")
+"""What "auto" usually sends on a slow link."""
 
 
 def load_kernels(
@@ -66,6 +68,21 @@ def load_kernels(
         thread.start()
     else:
         warm(tuner)
+
+
+def has_cached_kernels() -> bool:
+    """Return whether Numba's usual cache folder holds a codec. This does not import Numba."""
+    folder = Path(os.environ.get("NUMBA_CACHE_DIR") or Path(__file__).parents[1] / "kernels" / "numba")
+    return any(folder.glob("*/selections.encode_*.nbi"))
+
+
+def compile_when_idle() -> None:
+    """Compile `USUAL_CODECS` into the disk cache, using only idle CPU time. Call this in a process of its own."""
+    with contextlib.suppress(Exception):  # A worker that needs the kernel reports the error.
+        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+        torch.set_num_threads(1)
+        for name in USUAL_CODECS:
+            Codec(name, kernel="numba").warm()
 
 
 def _imports_numba(device: torch.device) -> bool:

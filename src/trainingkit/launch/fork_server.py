@@ -33,9 +33,12 @@ import torch
 
 from trainingkit.cluster.garbage_collection import freeze_imports
 from trainingkit.cluster.rank import find_place
+from trainingkit.cluster.worker_exit import PR_SET_PDEATHSIG
+from trainingkit.codec.loading import compile_when_idle, has_cached_kernels
 from trainingkit.compat.distributed import cuda_lost_in_fork, replace_worker_popen
 from trainingkit.core.logging import LOG
 from trainingkit.device import find_cuda
+from trainingkit.sync.section import AUTO_CODEC
 
 if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe
@@ -127,10 +130,12 @@ def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -
     may_use_gpus = bool(torch.version.cuda or torch.version.hip) and recipe is not None and recipe.run.device != "cpu"
     may_launch = recipe is None or recipe.workers > 1 or multi_host or may_use_gpus
     if may_launch and find_place().alone and "--dry-run" not in sys.argv:
-        start_fork_server(WORKER_MODULE, preload=("peft",) if recipe is None or recipe.lora.rank else ())
+        preload = ("peft",) if recipe is None or recipe.lora.rank else ()
+        compiles = recipe is None or (multi_host and recipe.sync.codec == AUTO_CODEC)
+        start_fork_server(WORKER_MODULE, preload=preload, compiles=compiles)
 
 
-def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
+def start_fork_server(module: str, *, preload: Sequence[str] = (), compiles: bool = False) -> None:
     """Prepare to fork the workers that later launches start as `python -m MODULE ARGUMENTS`.
 
     Modules that this process also needs should be imported first, with `import_without_cuda`.
@@ -138,6 +143,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
     Args:
         module: The worker's module. A forked worker calls its `main(*ARGUMENTS)`.
         preload: Modules that only the workers need. The server imports them in the background.
+        compiles: Compile the usual codecs of a new installation while this host waits or has a free core.
     """
     stop_fork_server()
     if not sys.platform.startswith("linux") or os.environ.get(NO_FORK_VARIABLE):
@@ -151,7 +157,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
         return
     if pid == 0:
         ours.close()
-        _exit_after(lambda: contextvars.Context().run(_serve_fork_requests, theirs, module, preload))
+        _exit_after(lambda: contextvars.Context().run(_serve_fork_requests, theirs, module, preload, compiles))
     theirs.close()
     _servers.append(_Server(ForkedWorker(pid), ours, module))
     atexit.register(stop_fork_server)
@@ -189,13 +195,15 @@ def forked_workers() -> Iterator[None]:
         yield
 
 
-def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[str]) -> None:
+def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[str], compiles: bool) -> None:
     """Fork a worker for each request, until the launcher closes the connection or dies."""
     os.setsid()  # Ctrl-C is for the launcher
     _prctl(PR_SET_NAME, b"tk-fork-server")
     import_without_cuda([*preload, module])
     if module not in sys.modules or not _fork_can_use_cuda():
         return
+    if compiles and not has_cached_kernels():
+        _fork_compiler(connection)
     while True:
         try:
             arguments, environment = json.loads(connection.recv_bytes())
@@ -209,6 +217,22 @@ def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[
             sys.modules[module].main(*arguments)
             return
         connection.send_bytes(str(pid).encode())
+
+
+def _fork_compiler(connection: Connection) -> None:
+    """Compile CPU kernels in a child that ends with this process. A GPU uses other kernels."""
+
+    def compile_kernels() -> None:
+        connection.close()
+        _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        _prctl(PR_SET_NAME, b"tk-compiler")
+        with without_cuda_driver():
+            if not torch.cuda.is_available():
+                compile_when_idle()
+
+    with contextlib.suppress(OSError):
+        if os.fork() == 0:
+            _exit_after(compile_kernels)
 
 
 def _fork_orphan() -> int:
