@@ -32,7 +32,7 @@ from typing import Any
 
 import torch
 
-from trainingkit.cluster.machine import cpu_name, describe_versions, usable_cores
+from trainingkit.cluster.machine import cpu_name, describe_versions, matmul_instructions, usable_cores
 from trainingkit.compat.tensors import tree_flatten
 from trainingkit.core.errors import RunFolderError, is_out_of_memory
 from trainingkit.core.files import cache_folder, write_atomic
@@ -475,6 +475,7 @@ def _hash_key(key_fields: Mapping[str, str]) -> str:
 def describe_environment(device: torch.device, sources: Iterable[str]) -> dict[str, str]:
     """Return a readable cache key for the device and the packages or modules in `sources`."""
     about = {"device": f"{cpu_name()}, {usable_cores()} cores", "driver": platform.release()}
+    about["instructions"] = " ".join(matmul_instructions())  # A virtual CPU may have one name for many generations.
     if device.type != "cpu":
         about = {"device": gpu_name(device), "driver": gpu_driver_version()}
     return {**about, **describe_versions(PACKAGES), "source": source_digest(sources)}

@@ -24,6 +24,8 @@ from trainingkit.trainer.memory_model import MemoryModel
 from trainingkit.trainer.setup import int8_base
 from trainingkit.trainer.trained.load import load_trained
 from trainingkit.trainer.trainer import Trainer
+from trainingkit.trainer.tuning import block_trial
+from trainingkit.tuning import Winner
 
 INT8, AUTO, USED = "precision.frozen=int8", "precision.compute=auto", "Frozen weights use int8"
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
@@ -201,7 +203,8 @@ def test_evaluation_state_dict_and_copies_use_the_original_weights(tmp_path, bas
 def patch_int8_speedup(speedup, name="a CPU"):
     """Return a patch that fakes the CPU's name and int8 speedup, and removes the size thresholds of "auto"."""
     floors = {"MIN_WEIGHTS": 0, "MIN_SAMPLES": 0}
-    return mock.patch.multiple(int8_base, time_matmul=lambda *_, **__: [speedup, 1], cpu_name=lambda: name, **floors)
+    winner = Winner(int8_base.CHOICE, "int8" if speedup > 1 else "exact")
+    return mock.patch.multiple(int8_base, _choose_matmuls=lambda *_, **__: winner, cpu_name=lambda: name, **floors)
 
 
 def train(folder, base, *settings):
@@ -215,8 +218,30 @@ def test_a_new_run_uses_int8_by_default_where_it_is_faster(tmp_path, base):
         assert any(map(frozen_matmul, kit.model.modules()))
 
 
+@pytest.mark.long_variants
+@pytest.mark.parametrize(
+    ("instructions", "speedup", "uses_int8"),
+    [("avx512f", 1.4, True), ("avx512f", 1.05, False), ("avx2", 1.0, True), ("avx2", 0.7, False)],
+)
+def test_block_trial_overrules_the_default_only_clearly_and_is_remembered(
+    tmp_path, base, monkeypatch, instructions, speedup, uses_int8
+):
+    def seconds(block, install, option):
+        install(option)
+        with mock.patch.object(Int8Matmul, "in_int8", autospec=True, side_effect=Int8Matmul.in_int8) as multiply:
+            block.step()
+        return 1 / speedup if multiply.called else 1.0
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    with mock.patch.multiple(int8_base, MIN_WEIGHTS=0, MIN_SAMPLES=0, matmul_instructions=lambda: [instructions]):
+        for name, timing in (("first", seconds), ("cached", None)):
+            with mock.patch.object(block_trial, "_time", timing), open_kit(tmp_path / name, base, AUTO) as kit:
+                assert any(map(frozen_matmul, kit.model.modules())) == uses_int8
+                assert "a block ran at" in str(kit.session.notes)
+
+
 def test_auto_skips_int8_and_its_timing_for_a_small_model(tmp_path, base):
-    with mock.patch.object(int8_base, "time_matmul", None), open_kit(tmp_path, base, AUTO, "run.steps=999") as kit:
+    with mock.patch.object(int8_base, "choose_by_block", None), open_kit(tmp_path, base, AUTO, "run.steps=999") as kit:
         assert not any(map(frozen_matmul, kit.model.modules()))
 
 

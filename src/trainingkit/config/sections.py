@@ -67,10 +67,10 @@ class RunSection(Section):
         "'hf', unless they are unsupported, inexact or clearly slower; default in `attach`: 'off'",
     )
     fused_version: int = Field(
-        default=2,
+        default=3,
         ge=1,
-        le=2,
-        description="the set of fused kernels, which a resumed run keeps; 1 rounds as release 0.3 did, and is slower",
+        le=3,
+        description="the set of fused kernels, which a resumed run keeps; 1 and 2 round as releases 0.3 and 0.4 did",
     )
     device: Literal["auto", "cpu", "cuda"] = Field(
         default="auto", description="'auto' uses CUDA if every worker has a usable GPU"

@@ -17,6 +17,7 @@ PyTorch's `linear_cross_entropy` is not used: version 2.11 lacks it, and it cann
 
 from __future__ import annotations
 
+import contextlib
 import operator
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -39,7 +40,7 @@ __all__ = ["LazyLogits", "chunk_loss", "chunked_heads"]
 
 CPU_CHUNK, GPU_CHUNK = 1 << 20, 1 << 25
 """Elements in a slice of the logits or of the weight. A GPU needs larger slices to hide its launch overhead."""
-MIN_COLUMNS = 256
+MIN_COLUMNS, CPU_SOFTMAX_ROWS = 256, 32
 MAX_CPU_ROWS, MAX_GPU_ROWS = 256, 1024
 """The maximum number of tokens whose logits exist at once. Matmuls with fewer rows are memory-bound."""
 
@@ -374,7 +375,8 @@ class _OnePassLogProbabilities(torch.autograd.Function):
         chunks = max(1, -(-len(hidden) // (MAX_CPU_ROWS if hidden.is_cpu else MAX_GPU_ROWS)))
         buffer = hidden.new_empty((0 if matmul else -(-len(hidden) // chunks), len(weight)))  # Reuse saves page faults.
         columns = None if trained is None else token_index(project.trained_tokens, hidden.device)
-        with torch.autocast(hidden.device.type, enabled=False):
+        reading_once = getattr(matmul, "reading_once", contextlib.nullcontext)
+        with torch.autocast(hidden.device.type, enabled=False), reading_once():
             for chunk in range(chunks):
                 rows = slice(chunk * len(hidden) // chunks, (chunk + 1) * len(hidden) // chunks)
                 x = hidden[rows]
@@ -408,6 +410,8 @@ def _softmax_step(
 
     `raw` [rows, V] may be overwritten.
     """
+    if raw.is_cpu and raw.dtype != torch.float32 and len(raw) > CPU_SOFTMAX_ROWS:
+        return _softmax_in_blocks(project, raw, target, with_gradient)
     is_transformed = with_gradient and any(operation is not Tensor.float for operation in project.operations)
     with torch.set_grad_enabled(is_transformed):
         logits = project.transform(raw.requires_grad_(is_transformed)).float()
@@ -419,6 +423,20 @@ def _softmax_step(
         return values, hits, None
     gradient = shifted.div_(sums).scatter_(1, target, target_logits.exp() / sums - 1)
     return values, hits, torch.autograd.grad(logits, raw, gradient)[0] if is_transformed else gradient.to(raw.dtype)
+
+
+def _softmax_in_blocks(
+    project: Projection, raw: Tensor, target: Tensor, with_gradient: bool
+) -> tuple[Tensor, Tensor, Tensor | None]:
+    """Run `_softmax_step` on a few rows at a time, whose fp32 copy stays in the cache. The gradient replaces `raw`."""
+    count, values, hits = -(-len(raw) // CPU_SOFTMAX_ROWS), [], target.new_zeros(())
+    for rows, targets in zip(raw.tensor_split(count), target.tensor_split(count), strict=True):
+        own_values, own_hits, gradient = _softmax_step(project, rows.detach(), targets, with_gradient)
+        values.append(own_values)
+        hits += own_hits
+        if gradient is not None:
+            rows.copy_(gradient)
+    return torch.cat(values), hits, raw if with_gradient else None
 
 
 def _accumulate_gradients(

@@ -43,7 +43,7 @@ __all__ = ["COMPILED", "FUSED", "Fusion", "REFERENCE", "find_fusions"]
 REFERENCE, FUSED, COMPILED = "reference", "fused", "compiled"
 """The implementations of a layer: its own code, the fused form, and the fused form with compiled elementwise parts."""
 
-VERSION = 2
+VERSION = 3
 """The newest `run.fused_version`. A wrapper's default is 1, for models that an earlier release pickled."""
 
 OVERRIDDEN = "a layer has its own number format, a hook or an unsupported weight"

@@ -10,9 +10,10 @@ Each pass has its own int8 copy of W, which makes 2 bytes per weight. The parame
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import weakref
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -134,6 +135,8 @@ class Int8Matmul:
         cache: Holds the int8 copies. While the weight is streamed, they are made again for each use.
     """
 
+    _read_shared: Callable[[], Tensor] | None = None
+
     def __init__(self, layer: Any, cache: WeightCache) -> None:
         self._layer = layer
         self._cache = cache
@@ -181,6 +184,15 @@ class Int8Matmul:
         weight = stored_values(parameter_table(self._layer)["weight"])
         return weight if isinstance(self._layer, nn.Linear) else weight.t()
 
+    @contextlib.contextmanager
+    def reading_once(self) -> Iterator[None]:
+        """Let the exact passes within this context share one read of the weight, if they run on a CPU."""
+        self._read_shared = functools.cache(self.read_weight)
+        try:
+            yield
+        finally:
+            self._read_shared = None
+
     def forward(self, x: Tensor) -> Tensor:
         """Return `x @ W.T` for x [tokens, in]."""
         return self._multiply(x, FORWARD)
@@ -200,7 +212,8 @@ class Int8Matmul:
             if TALLY.is_counting:
                 TALLY.hit(INT8)
             return self.in_int8(x, direction)
-        return exact_matmul(x, self.read_weight(), direction)
+        read = self._read_shared if self._read_shared and x.is_cpu else self.read_weight
+        return exact_matmul(x, read(), direction)
 
 
 class _FrozenLinear(torch.autograd.Function):

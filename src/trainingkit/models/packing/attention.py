@@ -22,7 +22,11 @@ from torch import Tensor, nn
 from torch.nn.functional import scaled_dot_product_attention
 
 from trainingkit.compat.tensors import never_compiled, view_base
-from trainingkit.compat.transformers import restrict_grouped_attention
+from trainingkit.compat.transformers import (
+    attention_implementation,
+    restrict_grouped_attention,
+    set_attention_implementation,
+)
 from trainingkit.core.logging import LOG
 from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.models.packing.layout import Layout, group_by_length
@@ -172,6 +176,13 @@ def register_packed_attention(base: str) -> str:
     AttentionInterface.register(name, partial(_attend, AttentionInterface().get(base)))
     AttentionMaskInterface.register(name, partial(_make_mask, AttentionMaskInterface()[base]))
     return name
+
+
+def route_attention(model: Any) -> None:
+    """Make a model with plain SDPA call the packed form, so that it can use tiles although it packs no samples."""
+    is_supported = getattr(model, "is_backend_compatible", bool)() and not model.config.sub_configs
+    if is_supported and attention_implementation(model.config) == "sdpa":
+        set_attention_implementation(model.config, register_packed_attention("sdpa"), nested=False)
 
 
 def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None, **options: Any) -> Any:

@@ -3,6 +3,9 @@
 PyTorch's CPU kernel skips masked keys in blocks of 512, so it computes the whole square for a typical chat. Tiles of 64
 compute little more than half of it, and heads that share their keys share a matmul. As in FlashAttention (Dao et al.,
 2022), backward recomputes the probabilities, so memory is linear in the length.
+
+Under bf16 autocast, the scores and the softmax stay in fp32. Without AMX, PyTorch's bf16 kernel is slower than its fp32
+kernel, so tiles then gain at all but the shortest lengths.
 """
 
 from __future__ import annotations
@@ -17,15 +20,18 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.functional import scaled_dot_product_attention
 
+from trainingkit.cluster.machine import matmul_instructions
 from trainingkit.compat.tensors import softmax_backward
 from trainingkit.compat.transformers import attention_implementation
 from trainingkit.models.forward_wrappers import Forward
 from trainingkit.models.fused import REFERENCE, Fusion, Trial, random_tensor
+from trainingkit.models.fused_linear import without_autocast
 from trainingkit.models.speedups import TALLY, TILED_ATTENTION
 
 TILE = 64
 MIN_LENGTH, MAX_LENGTH, TRIAL_LENGTH = 256, 1024, 384
-"""Outside the first two lengths, PyTorch's kernel is as fast."""
+"""Outside the first two lengths, PyTorch's kernel is as fast in fp32."""
+MIN_BF16_LENGTH = 32
 
 _ATTRIBUTE = "_trainingkit_attention"
 
@@ -35,6 +41,11 @@ def find_tiled_attention(model: nn.Module) -> list[Fusion]:
     modules: list[Any] = [each for each in model.modules() if {"is_causal", "head_dim", "config"} <= vars(each).keys()]
     modules = [m for m in modules if m.is_causal and str(attention_implementation(m.config)).endswith("packed_sdpa")]
     return [_TiledFusion(TILED_ATTENTION, modules, _attend, modules[0].head_dim, can_compile=False)] if modules else []
+
+
+def tiles_speed_up_bf16() -> bool:
+    """Return whether this CPU has bf16 matmuls that PyTorch's attention kernel uses poorly."""
+    return matmul_instructions()[-1:] == ["avx512_bf16"]
 
 
 def with_tiles(attend: Forward, module: nn.Module) -> Forward:
@@ -72,11 +83,13 @@ class _TiledFusion(Fusion):
 
 def _attend(attend: Forward, module: nn.Module, *args: Any, **options: Any) -> Any:
     query, key, value, mask, *rest = args
+    dtype = _matmul_dtype(query)
     is_covered = (
-        MIN_LENGTH <= query.shape[2] == key.shape[2] <= MAX_LENGTH
-        and all(each.is_cpu and each.dtype == torch.float32 for each in (query, key, value))
+        (MIN_BF16_LENGTH if dtype == torch.bfloat16 else MIN_LENGTH) <= query.shape[2] == key.shape[2] <= MAX_LENGTH
+        and query.is_cpu
+        and dtype in (torch.float32, torch.bfloat16)
         and all(each is None for each in (mask, options.get("softcap"), options.get("position_bias")))
-        and not (rest or options.get("dropout") or torch.is_autocast_enabled("cpu"))
+        and not (rest or options.get("dropout"))
         and options.get("is_causal") is not False
     )
     if not is_covered:
@@ -86,6 +99,10 @@ def _attend(attend: Forward, module: nn.Module, *args: Any, **options: Any) -> A
     return _TiledAttention.apply(query, key, value, options.get("scaling") or query.shape[-1] ** -0.5), None
 
 
+def _matmul_dtype(query: Tensor) -> torch.dtype:
+    return torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else query.dtype
+
+
 class _TiledAttention(torch.autograd.Function):
     """Causal attention for inputs [samples, heads, length, dim], where keys and values may have fewer heads."""
 
@@ -93,13 +110,14 @@ class _TiledAttention(torch.autograd.Function):
     def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor, scale: float) -> Tensor:
         """Return the output [samples, length, heads, dim]."""
         ctx.scale, ctx.batch = scale, key.shape[:2]
+        query, key, value = (each.to(_matmul_dtype(query)) for each in (query, key, value))
         output = query.new_empty((len(query), query.shape[2], query.shape[1], value.shape[3]))
         outputs = _by_key_head(output, ctx.batch)
         query = _by_key_head(query.transpose(1, 2), ctx.batch).flatten(2, 3).flatten(0, 1)
-        key, value = key.flatten(0, 1).contiguous() * scale, value.flatten(0, 1).contiguous()
-        for tokens, _, weights in _tiles(query, key):
+        key, value = key.flatten(0, 1).contiguous(), value.flatten(0, 1).contiguous()
+        for tokens, _, weights in _tiles(query.float(), key.float() * scale):
             tile = outputs[:, :, tokens]
-            tile.copy_(torch.bmm(weights, value[:, : tokens.stop]).view_as(tile))
+            tile.copy_(torch.bmm(weights.to(value.dtype), value[:, : tokens.stop]).view_as(tile))
         ctx.save_for_backward(query, key, value)
         return output
 
@@ -111,11 +129,13 @@ class _TiledAttention(torch.autograd.Function):
         gradient = _by_key_head(gradients[0], ctx.batch).flatten(2, 3).flatten(0, 1)
         grad_query = query.new_empty((*gradients[0].shape[:3], query.shape[2]))
         grad_queries = _by_key_head(grad_query, ctx.batch)
-        grad_key, grad_value = torch.zeros_like(key), torch.zeros_like(value)
-        for tokens, rows, weights in _tiles(query, key):
+        scaled = key.float() * ctx.scale
+        grad_key, grad_value = torch.zeros_like(scaled), torch.zeros_like(value, dtype=torch.float32)
+        key = scaled.to(key.dtype)
+        for tokens, rows, weights in _tiles(query.float(), scaled):
             end, upstream, tile = tokens.stop, gradient[:, rows], grad_queries[:, :, tokens]
-            grad_value[:, :end].add_(torch.bmm(weights.mT, upstream))
-            grad_scores = softmax_backward(torch.bmm(upstream, value[:, :end].mT), weights)
+            grad_value[:, :end].add_(torch.bmm(weights.to(key.dtype).mT, upstream))
+            grad_scores = softmax_backward(torch.bmm(upstream, value[:, :end].mT).float(), weights).to(key.dtype)
             tile.copy_(torch.bmm(grad_scores, key[:, :end]).view_as(tile))
             grad_key[:, :end].add_(torch.bmm(grad_scores.mT, query[:, rows]), alpha=ctx.scale)
         return grad_query.transpose(1, 2), grad_key.unflatten(0, ctx.batch), grad_value.unflatten(0, ctx.batch), None
@@ -134,6 +154,7 @@ def _tiles(query: Tensor, key: Tensor) -> Iterator[tuple[slice, slice, Tensor]]:
     for start in range(0, length, TILE):
         end = min(start + TILE, length)
         rows = slice(start * heads, end * heads)
-        scores = torch.bmm(query[:, rows], key[:, :end].mT)
+        with without_autocast("cpu"):
+            scores = torch.bmm(query[:, rows], key[:, :end].mT)
         scores[:, :, start:].add_(future[: scores.shape[1], : end - start])
         yield slice(start, end), rows, scores.softmax(-1)

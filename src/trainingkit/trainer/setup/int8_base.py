@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import return_free_pages, return_freed_memory
-from trainingkit.cluster.machine import cpu_name
+from trainingkit.cluster.machine import cpu_name, matmul_instructions
 from trainingkit.config.compatibility import features_of
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import NO_INT8, Feature
@@ -30,25 +31,26 @@ from trainingkit.data.contract import Corpus
 from trainingkit.device import is_gpu
 from trainingkit.models import speedups
 from trainingkit.models.forward_wrappers import Slot, preserved_wrapper, unwrap_forward, wrap_forward
-from trainingkit.models.streaming import CACHE_BYTES, retry_with_streaming, weight_stream
+from trainingkit.models.fused import FUSED, find_fusions
+from trainingkit.models.streaming import CACHE_BYTES, WeightCache, retry_with_streaming, weight_stream
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, disable_kv_cache
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.precision.compute import DTYPES, ComputePrecision
-from trainingkit.precision.int8 import BACKWARD, FORWARD, Int8Matmul, matmul_shape, unsupported_reason
-from trainingkit.precision.int8_calibration import Pass, accurate_passes, calibrate, time_matmul
+from trainingkit.precision.int8 import BACKWARD, FORWARD, InputQuantizer, Int8Matmul, matmul_shape, unsupported_reason
+from trainingkit.precision.int8_calibration import Pass, accurate_passes, calibrate
 from trainingkit.trainer.batch import IGNORED, count_targets, to_device
 from trainingkit.trainer.memory_model import int8_layers
 from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.tuning.block_trial import choose_by_block, trial_batch
 from trainingkit.trainer.tuning.compiling import format_features
-from trainingkit.trainer.tuning.first_batch import FirstBatch
+from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
 from trainingkit.tuning import ChoiceCache, Winner
 
 CHOICE = "int8 passes"
 MIN_WEIGHTS, MIN_SAMPLES = 50_000_000, 100
 """With fewer frozen weights in linear layers or fewer samples in the run, "auto" stays exact and measures nothing."""
-MIN_MODEL_SPEEDUP, MIN_PASS_SPEEDUP = 1.2, 0.7
-"""What "auto" requires of all matmuls together, and of each. An exact pass would also have to read its weight."""
-TIMED_TOKENS, MAX_TIMED_WIDTH = 384, 1536
+FAST_INT8_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512_vnni", "avx512_bf16")
+"""int8 is the default if one of these is a CPU's newest extension. AVX-512 alone and AMX also speed up floats."""
 CALIBRATION_SAMPLES, CALIBRATION_TOKENS = 4, 128
 AMPLE_BYTES = 8
 """With less room per frozen weight, calibration uses activation checkpointing."""
@@ -145,8 +147,7 @@ class Int8Base:
         if self._is_forced:
             return set(self._passes), "set in the recipe"
         reason = self._automatic_obstacle(used)
-        with session.tuning_budget.spending():
-            wanted, reason = (set(), reason) if reason else self._faster_passes()
+        wanted, reason = (set(), reason) if reason else self._faster_passes()
         return wanted or self._store(wanted), reason
 
     def _obstacle(self) -> str | None:
@@ -177,19 +178,17 @@ class Int8Base:
         return next((reason for reason, applies in obstacles.items() if applies), None)
 
     def _faster_passes(self) -> tuple[set[Pass], str]:
-        session, speedups = self._session, {}
-        timed = functools.cache(
-            partial(time_matmul, TIMED_TOKENS, dtype=DTYPES[session.compute], device=session.device)
-        )
-        for layer, direction in self._passes:
-            outputs, inputs = (min(side, MAX_TIMED_WIDTH) for side in matmul_shape(layer))
-            exact_s, int8_s = timed(inputs, outputs) if direction == FORWARD else timed(outputs, inputs)
-            speedups[layer, direction] = exact_s / int8_s
-        speedup = sum(map(_size, speedups)) / sum(
-            _size(each) / max(MIN_PASS_SPEEDUP, s) for each, s in speedups.items()
-        )
-        faster = {each for each in speedups if speedups[each] >= MIN_PASS_SPEEDUP and speedup >= MIN_MODEL_SPEEDUP}
-        return faster, f"its matmuls ran at {speedup:.1f} times the speed of {session.compute}"
+        """Return all passes if int8 is faster here, or else none. A stage has no block's inputs, so it is not timed."""
+        block = FirstBlock(self._recipe, self._session, self._model, trial_batch(self._corpus))
+        winner = _choose_matmuls(block, is_timed=self._pipeline is None and bool(block.blocks))
+        del block
+        gc.collect()  # The copy is a reference cycle, and the weights are about to fill the memory.
+        is_int8 = winner.taken == "int8"
+        reason = f"this CPU's instructions {'favor' if is_int8 else 'do not favor'} it"
+        if winner.instead_of:
+            speedup = winner.speedup if is_int8 else 1 / winner.speedup
+            reason = f"a block ran at {speedup:.1f} times the speed of {self._session.compute}"
+        return set(self._passes if is_int8 else ()), reason
 
     def _calibrate(self, stage_loss: Callable[[], Tensor] | None) -> tuple[set[Pass], str]:
         """Enable int8 for the passes that are accurate enough, and load the weights of layers that use no int8."""
@@ -248,6 +247,37 @@ class _StageBatch(FirstBatch):
 
     def _loss(self) -> Tensor:
         return self.stage_loss()
+
+
+def _choose_matmuls(block: FirstBlock, *, is_timed: bool) -> Winner:
+    """Choose "int8" or "exact" by this CPU's instructions, unless a fused copy of a block shows otherwise."""
+    is_favored = any(each in FAST_INT8_INSTRUCTIONS for each in matmul_instructions()[-1:])
+    default, alternative = ("int8", "exact") if is_favored else ("exact", "int8")
+
+    @functools.cache
+    def prepare() -> dict[nn.Module, Int8Matmul]:
+        module = block.trial_module.train()
+        for fusion in find_fusions(module, block.recipe.run.fused_version):
+            fusion.install(FUSED)
+        layers: list[Any] = [each for each in module.modules() if type(each).__name__ in ("Linear", "Conv1D")]
+        frozen = [each for each in layers if not (hasattr(each, "base_layer") or each.weight.requires_grad)]
+        return {layer: _uncalibrated_matmul(layer) for layer in frozen}
+
+    def install(option: str) -> None:
+        for layer, matmul in prepare().items():
+            if option == "int8":
+                wrap_forward(layer, Slot.FROZEN_MATMUL, matmul)
+            else:
+                unwrap_forward(layer, Slot.FROZEN_MATMUL)
+
+    return choose_by_block(block, CHOICE, default, alternative, install) if is_timed else Winner(CHOICE, default)
+
+
+def _uncalibrated_matmul(layer: nn.Module) -> Int8Matmul:
+    matmul = Int8Matmul(layer, WeightCache())
+    for direction, width in zip((BACKWARD, FORWARD), matmul_shape(layer), strict=True):
+        matmul.enable(direction, InputQuantizer(torch.ones(width)), matmul.read_weight())
+    return matmul
 
 
 def _size(each: Pass) -> int:

@@ -31,8 +31,8 @@ from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions, random_tensor
 from trainingkit.models.packing import Form, PackingResult, is_token_batch, remove_padding
-from trainingkit.models.packing.attention import avoid_math_attention
-from trainingkit.models.packing.tiled import find_tiled_attention
+from trainingkit.models.packing.attention import avoid_math_attention, route_attention
+from trainingkit.models.packing.tiled import find_tiled_attention, tiles_speed_up_bf16
 from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.models.speedups import FP16_LINEAR, FUSED_KERNELS, GATED_MLP, LORA, MERGED, PACKING
 from trainingkit.parallel.blocks import forward_hooks, model_blocks, outline_model, without_side_effects
@@ -42,7 +42,9 @@ from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.trainer.batch import to_device
 from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.tuning.block_trial import choose_by_block, trial_batch
 from trainingkit.trainer.tuning.compiling import format_features, install_fusion, missing_compiler
+from trainingkit.trainer.tuning.first_batch import LoadedBlock
 from trainingkit.tuning import (
     MIN_GAIN,
     Choice,
@@ -181,8 +183,14 @@ def _sorting_note(reason: str, unused: dict[str, str]) -> str:
     return "Samples are sorted by length to avoid padding." + f" The model cannot pack them: {reason}." * bool(reason)
 
 
-def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -> str | None:
-    """Install the fused layers that match the model's own and are not slower, and return a line for the user."""
+def apply_fused_kernels(
+    model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None = None
+) -> str | None:
+    """Install the fused layers that match the model's own and are not slower, and return a line for the user.
+
+    Args:
+        corpus: The data of a model that is whole and loaded. A CPU then times a real block instead of single layers.
+    """
     if not wants_fused_kernels(config):
         is_off = config.run.fused_kernels == "off"
         session.unused[FUSED_KERNELS] = "run.fused_kernels is 'off'" if is_off else "'auto' needs model.kind = 'hf'"
@@ -190,7 +198,7 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
     if obstacle := _fusion_obstacle(model, config):
         session.unused[FUSED_KERNELS] = obstacle
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
-    chooser = _KernelChooser(model, config, session)
+    chooser = _KernelChooser(model, config, session, corpus)
     fusions = find_fusions(model, config.run.fused_version, in_fp16=session.compute == "fp16")
     has_layer_formats = bool(format_features(config, session)) and config.precision.compute == "auto"
     has_layer_formats |= Feature.FP8 in features_of(config, 1)
@@ -198,7 +206,11 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
         linear = [fusion.name for fusion in fusions if fusion.name in (LORA, MERGED, GATED_MLP, FP16_LINEAR)]
         fusions = [fusion for fusion in fusions if fusion.name not in linear]
         session.unused.update(dict.fromkeys(linear, "each linear layer has its own number format"))
-    if chooser.is_timed and config.run.fused_version > 1 and session.compute == "fp32" and not is_gpu(session.device):
+    tiles_fp32 = chooser.is_timed and config.run.fused_version > 1 and session.compute == "fp32"
+    tiles_bf16 = session.compute == "bf16" and corpus is not None and tiles_bf16_attention(config, session)
+    if tiles_bf16 and not _is_compiled(model):  # Our attention function would split the compiled graph.
+        route_attention(model)
+    if tiles_bf16 or (tiles_fp32 and not is_gpu(session.device)):
         fusions += find_tiled_attention(model)
     used: dict[str, list[str]] = {}
     for fusion in fusions:
@@ -207,7 +219,7 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
         used.setdefault(implementation, []).append(fusion.name)
     for name in used.get(REFERENCE, ()):
         session.unused[name] = "the fused form was slower or inexact here"
-    if any(is_wrapped(module, Slot.COMPILE) for module in model.modules()):
+    if _is_compiled(model):
         session.unused[FUSED_KERNELS] = "torch.compile fuses the blocks instead"
     elif not used.keys() - {REFERENCE}:
         session.unused[FUSED_KERNELS] = "no layer of this model has a usable fused form"
@@ -224,11 +236,21 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
     return " ".join(lines) or None
 
 
+def tiles_bf16_attention(config: KitConfig, session: Session) -> bool:
+    """Return whether attention would run in tiles if this rank computed in bf16."""
+    is_wanted = wants_fused_kernels(config) and config.run.fused_version > 2 and config.memory.budget is None
+    return is_wanted and session.mesh is None and not is_gpu(session.device) and tiles_speed_up_bf16()
+
+
 def fuse_unchecked(model: nn.Module, config: KitConfig) -> None:
     """Install all fused layers, for memory prediction, whose tensors have no values to verify."""
     if wants_fused_kernels(config) and config.run.compile != "on" and not _fusion_obstacle(model, config):
         for fusion in find_fusions(model, config.run.fused_version):
             fusion.install(FUSED)
+
+
+def _is_compiled(model: nn.Module) -> bool:
+    return any(is_wrapped(module, Slot.COMPILE) for module in model.modules())
 
 
 def _is_transformers_model(model: nn.Module) -> bool:
@@ -271,7 +293,7 @@ def _fusion_obstacle(model: nn.Module, config: KitConfig) -> str | None:
 class _KernelChooser:
     """Chooses a layer's fastest verified implementation. A resumed run reuses its saved choices."""
 
-    def __init__(self, model: nn.Module, config: KitConfig, session: Session) -> None:
+    def __init__(self, model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> None:
         self._session = session
         self._weights = config.precision.weights
         is_large = sum(each.numel() for each in model.parameters()) >= MIN_TIMED_PARAMETERS
@@ -279,6 +301,10 @@ class _KernelChooser:
         self._tuner = session.tuner or Tuner(users_cache())
         self._run_choices = ChoiceCache(session.run.choices)
         self._resumed: dict[tuple[str, type], Winner] = {}
+        self._block: LoadedBlock | None = None
+        may_run_block = self.is_timed and not (is_gpu(session.device) or config.memory.budget or _is_compiled(model))
+        if may_run_block and corpus is not None and isinstance(config, Recipe) and outline_model(model) is not None:
+            self._block = LoadedBlock(config, session, model.train(), trial_batch(corpus))
 
     def choose(self, fusion: Fusion) -> str:
         """Return the name of the implementation to install."""
@@ -293,11 +319,19 @@ class _KernelChooser:
             if self._session.attempt > 1:  # Earlier releases stored one choice for the norms of all widths.
                 self._resumed[kind] = winner
             return winner.taken
-        winner = self._run_trials(fusion, sizes)
+        winner = self._time_in_block(fusion, self._block) if self._block else self._run_trials(fusion, sizes)
         if self._session.place.local_rank == 0:
             with self._run_choices.measurement_lock():
                 self._run_choices.keep(key, winner)
         return winner.taken
+
+    def _time_in_block(self, fusion: Fusion, block: LoadedBlock) -> Winner:
+        """Verify the layer, and keep it unless the block is clearly faster without it."""
+        if (verified := self._run_trials(fusion, ())).taken == REFERENCE:
+            return verified
+        layers = set(block.trial_module.modules())
+        own = dataclasses.replace(fusion, modules=[each for each in fusion.modules if each in layers])
+        return choose_by_block(block, fusion.name, FUSED, REFERENCE, own.install, fusion.case)
 
     def _run_trials(self, fusion: Fusion, sizes: tuple[int, ...]) -> Winner:
         """Time the layer on the first of `sizes` that fits. If none does, only verify it, if necessary on the CPU."""

@@ -187,7 +187,7 @@ def prepare_model(
         session = _apply_compile_setting(model, recipe, session)
     unread = [block for chunk in chunks for block in chunk.blocks if split and wants_fused_kernels(config)]
     with stand_in_weights(nn.ModuleList(unread), dense=True):
-        notice = apply_fused_kernels(split.module if split else model, config, session)
+        notice = apply_fused_kernels(split.module if split else model, config, session, None if split else corpus)
     session = _with_note(session, "fused_kernels", notice)
     parallel = shard_model(split, session.device, _shard_precision(model, config, session)) if split else None
 

@@ -3,10 +3,9 @@
 fp16 is the default wherever a step that overflows can be repeated in fp32.
 
 On a CPU, bf16 speeds up matmuls, but autocast adds a cast to each operand, which can cost a small model more than it
-gains. Forward and backward of the model's first block are therefore timed in both dtypes, and bf16 must win clearly on
-every such CPU. The timing is cached, and the decision is stored in the run folder, so a resumed run computes alike.
-
-Where nothing can be timed, the width of the model's matrices decides.
+gains. Forward and backward of the model's first block are therefore timed in both dtypes. The model's width sets the
+default, which the other dtype must beat clearly. The timing is cached, and the decision is stored in the run folder, so
+a resumed run computes alike.
 """
 
 from __future__ import annotations
@@ -36,12 +35,13 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.setup.packing_and_fusion import tiles_bf16_attention
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
 
 CHOICE = "compute type"
 MIN_GAIN = 0.1
-"""The speedup that bf16 needs. The margin also covers the per-layer checks that only a bf16 run makes."""
+"""The speedup that overrules the default. It also covers the per-layer checks that only a bf16 run makes."""
 MIN_TIMED_WIDTH, MIN_UNTIMED_WIDTH = 128, 512
 """Models below the first width always use fp32. Without a timing, bf16 needs the second width."""
 LARGE_PARAMETERS = 10_000_000
@@ -141,6 +141,9 @@ def _width(model: nn.Module) -> int:
 def _vote(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> list[str]:
     """Return the dtype that this rank prefers, and the reason."""
     width = _width(model)
+    is_new_model = isinstance(config, Recipe) and not config.model_section().is_pretrained()
+    if width >= (MIN_TIMED_WIDTH if is_new_model else MIN_UNTIMED_WIDTH) and tiles_bf16_attention(config, session):
+        return ["bf16", "this CPU supports bf16 natively, and attention runs in tiles"]
     # A budget was checked against the predicted dtype, and a worker that joins must reach the members' choice alone.
     may_time = width >= MIN_TIMED_WIDTH and config.memory.budget is None and not session.is_elastic
     may_time &= session.tuner is not None or count_parameters(model) >= LARGE_PARAMETERS
@@ -172,14 +175,15 @@ def _time_dtypes(first: FirstBatch, tuner: Tuner) -> list[str]:
     trained = sum(each.numel() for each in first.model.parameters() if each.requires_grad)
     case = f"{first.case}, {first.session.threads} threads, {trained} trained, {section.weights}, {section.frozen}"
     candidates = {dtype: _trial_step(first, dtype) for dtype in ("fp32", "bf16")}
-    choice = Choice(CHOICE, candidates, "fp32", case=case, sources=SOURCES, min_gain=MIN_GAIN, needs_all=True)
+    usual = "bf16" if _width(first.model) >= MIN_UNTIMED_WIDTH else "fp32"
+    choice = Choice(CHOICE, candidates, usual, case=case, sources=SOURCES, min_gain=MIN_GAIN, needs_all=True)
     tuner.choose(choice, first.session.tuning_budget)
     winner = tuner.winners[CHOICE]
     if winner.refused:
         return [winner.taken, "the trial of the other dtype failed; see the log"]
     speed = winner.speedup if winner.taken == "bf16" else 1 / winner.speedup
     timed = f"bf16 ran at {speed:.2f} times the speed of fp32 on rank {first.session.rank}"
-    return [winner.taken, f"{timed}, and needs {1 + MIN_GAIN:g} in most trials"]
+    return [winner.taken, f"{timed}, and {usual} is kept unless it is {MIN_GAIN:.0%} slower in most trials"]
 
 
 def _trial_step(first: FirstBatch, dtype: str) -> Callable[[], None]:

@@ -195,5 +195,13 @@ class FirstBlock(FirstBatch):
         return leaves, structure
 
 
+class LoadedBlock(FirstBlock):
+    """Runs the first block of a loaded model itself, with its int8 layers, fused layers and packed samples."""
+
+    @functools.cached_property
+    def _copy(self) -> nn.Module:
+        return self.blocks[0]
+
+
 class _ReachedBlock(Exception):
     """Ends the forward pass at the first block. It does not signal an error."""

@@ -1,0 +1,97 @@
+"""Time options that change a CPU run's results on one real block, such that every launch reaches the same choice.
+
+Any threshold makes a choice random on machines that are close to it. Each option therefore has a default that follows
+from the CPU's instructions and the model, and a trial overrules it only if the alternative is clearly faster. Trials
+count CPU time, which excludes other processes, and continue while the result is in doubt.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from statistics import median
+from typing import Any
+
+import torch
+
+from trainingkit.cluster.contention import sleeping_waits
+from trainingkit.core.logging import LOG
+from trainingkit.data.batch import eval_batches
+from trainingkit.data.contract import Corpus
+from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
+from trainingkit.tuning import Choice, Tuner, Winner, users_cache
+
+TRIAL_SAMPLES, TRIAL_TOKENS = 4, 320
+MIN_SPEEDUP = 1.1
+"""How many times as fast an alternative must make the block to overrule the default."""
+MIN_ROUNDS, MIN_OVERRULING_ROUNDS, MAX_ROUNDS = 3, 7, 15
+DOUBT = 0.2
+"""After n rounds, a speedup is in doubt if it differs from `MIN_SPEEDUP` by less than this fraction divided by n."""
+EVICTED_BYTES = 30 << 20
+"""The memory that is overwritten before each pass. In training, the other blocks evict the weights from the caches."""
+
+
+def trial_batch(corpus: Corpus) -> Any:
+    """Return the first training samples, with text cut to about `TRIAL_TOKENS` in all."""
+    batch = next(eval_batches(corpus.train, TRIAL_SAMPLES, limit=TRIAL_SAMPLES))
+    if "input_ids" not in batch:
+        return batch
+    shape = batch["input_ids"].shape
+    lengths = batch.get("attention_mask", torch.ones(shape)).sum(-1)
+    rows = lengths.argsort(descending=True, stable=True)[: math.ceil(TRIAL_TOKENS / shape[-1])]
+    return {name: each[rows, :TRIAL_TOKENS] if each.shape == shape else each[rows] for name, each in batch.items()}
+
+
+def choose_by_block(
+    block: FirstBatch, name: str, default: str, alternative: str, install: Callable[[str], object], case: str = ""
+) -> Winner:
+    """Choose between two options, and remember the result for this machine and model. A failed trial keeps `default`.
+
+    Args:
+        install: Makes the block use an option. It is not called if the result is cached.
+        case: What the result depends on, besides the model's shapes, the dtype and the threads.
+    """
+    session = block.session
+    tuner = session.tuner or Tuner(users_cache())
+    shapes = [(*each.shape, each.requires_grad) for each in block.blocks[0].parameters()]
+    case = f"{type(block.blocks[0]).__name__} {shapes}, {session.compute}, {session.threads} threads, {case}"
+    options = dict.fromkeys((default, alternative), block.step)
+    choice = Choice(name, options, default, case=case, sources=(*SOURCES, "trainingkit.precision"))
+    if winner := tuner.find(choice):
+        return winner
+    try:
+        with session.tuning_budget.spending(), sleeping_waits():
+            install(alternative)
+            block.step()  # A first pass is slow, and must not end the trial early.
+            speedup = median_speedup(lambda: _time(block, install, default) / _time(block, install, alternative))
+    except Exception:  # Training may work where a trial does not, for example if the block cannot be copied.
+        LOG.info("%s could not be timed on a block", name, exc_info=True)
+        block.model.zero_grad(set_to_none=True)
+        return Winner(name, default)
+    is_overruled = speedup > MIN_SPEEDUP
+    winner = (
+        Winner(name, alternative, default, speedup) if is_overruled else Winner(name, default, alternative, 1 / speedup)
+    )
+    tuner.keep(choice, winner)
+    return winner
+
+
+def median_speedup(measure: Callable[[], float]) -> float:
+    """Repeat a noisy measurement until its median is clearly on one side of `MIN_SPEEDUP`, and return that median."""
+    speedups = [measure() for _ in range(MIN_ROUNDS - 1)]
+    for rounds in range(MIN_ROUNDS, MAX_ROUNDS + 1):
+        speedups.append(measure())
+        excess = median(speedups) / MIN_SPEEDUP - 1
+        may_end = rounds >= MIN_OVERRULING_ROUNDS or max(speedups) < MIN_SPEEDUP
+        if may_end and abs(excess) > DOUBT / rounds:
+            break
+    return median(speedups)
+
+
+def _time(block: FirstBatch, install: Callable[[str], object], option: str) -> float:
+    install(option)
+    torch.ones(EVICTED_BYTES, dtype=torch.uint8, device="cpu")
+    began_s = time.thread_time()
+    block.step()
+    return time.thread_time() - began_s
