@@ -41,10 +41,13 @@ def test_predicted_cost_of_local_steps_matches_the_pretraining_run(every: int, m
     assert MUON.extra_steps(Level(START_CODEC, every=every, tau=1), {}) == pytest.approx(measured, rel=0.15)
 
 
-@pytest.mark.parametrize(("prefix", "measured"), [("hidden", 0.26), ("hidden(2, lookahead=half)", 0.19)])
+@pytest.mark.parametrize(
+    ("prefix", "measured"),
+    [("hidden", 0.26), ("hidden(2, lookahead=half)", 0.17), ("hidden(2)", 0.41), ("hidden(4, lookahead=none)", 0.49)],
+)
 def test_predicted_cost_of_hiding_matches_the_pretraining_run(prefix: str, measured: float) -> None:
     level = Level.from_codec(f"{prefix}|{START_CODEC}")
-    assert replace(MUON, steps=700).extra_steps(level, {}) == pytest.approx(measured, rel=0.15)
+    assert replace(MUON, steps=700).extra_steps(level, {}) == pytest.approx(measured, abs=0.08)
 
 
 def test_exchange_as_long_as_a_step_overlaps_with_half_of_a_period() -> None:

@@ -13,14 +13,14 @@ from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import MAX_EVERY, START_CODEC, Level
 
 HIDING = 0.25
-LOCAL_STEPS, PER_LOCAL_STEP = 0.17, 0.04
+LOCAL_STEPS, PER_LOCAL_STEP = 0.19, 0.04
 """The cost of hiding, and of local steps with their period, on two ranks with Muon."""
 PER_DOUBLING = 0.5
 """Each doubling of the ranks adds this fraction of those costs. More than eight ranks have not been measured."""
 HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 2.2, 2.0
 PER_COMPRESSION = 0.2
 """A message that is n times smaller than in int4 costs n - 1 times this."""
-PER_BATCH, MIN_UPDATES = 0.07, 42
+PER_BATCH, MIN_UPDATES = 0.14, 42
 """Each further batch in an update costs the larger of `PER_BATCH` and `MIN_UPDATES` divided by the run's steps.
 
 The cost is linear in the batch, as in McCandlish et al., "An Empirical Model of Large-Batch Training", 2018.
@@ -52,7 +52,9 @@ class Pretraining:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
         staleness = 0.0
         if level.is_stale:
-            staleness = HIDING * (1.0 if self.uses_muon else HIDING_WITHOUT_MUON) * level.stale_steps / level.accumulate
+            staleness = HIDING * (1.0 if self.uses_muon else HIDING_WITHOUT_MUON)
+            stale_share = level.stale_steps / level.accumulate
+            staleness *= stale_share * stale_share
         elif level.local_steps:
             staleness = LOCAL_STEPS + PER_LOCAL_STEP * level.every
             staleness *= 1.0 if self.uses_muon else LOCAL_STEPS_WITHOUT_MUON
