@@ -215,14 +215,17 @@ class Tuner:
             result = measure(replace(choice, candidates={choice.usual: choice.candidates[choice.usual]}))
         elif result is None:
             self.announce(choice.name)
-            lock = self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext()
-            with budget.spending() as limit_s, lock:
+            with budget.spending() as limit_s, self.measurement_lock():
                 # Another rank may have measured while this one waited for the lock.
                 result = self.find(choice) or self._measure_and_cache(choice, limit_s)
         if result is None:
             return None
         self.take(result)
         return result.taken
+
+    def measurement_lock(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which no other process with this cache measures."""
+        return self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext()
 
     def announce(self, name: str) -> None:
         """Report that autotuning of `name` is about to start, in this process or in one that it waits for."""

@@ -18,7 +18,7 @@ from trainingkit.compat.transformers import undecorated_function
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.fused import FUSED, find_fusions
 from trainingkit.models.packing import Form, remove_padding, tiled
-from trainingkit.models.packing.attention import route_attention
+from trainingkit.models.packing.attention import use_packed_sdpa
 from trainingkit.models.packing.layout import Layout, group_by_length
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 
@@ -123,7 +123,7 @@ def test_tiled_attention_in_bf16_matches_transformers_without_packing(family, mo
     model, dtypes, tiles = copy.deepcopy(reference), set(), tiled._tiles
     monkeypatch.setattr(tiled, "_tiles", lambda *args: (dtypes.add(each[2].dtype) or each for each in tiles(*args)))
     chunk_loss(model, "on", fused=True)
-    route_attention(model)
+    use_packed_sdpa(model)
     tiled.find_tiled_attention(model)[0].install(FUSED)
     with torch.autocast("cpu", torch.bfloat16):
         assert_same_step(model, reference, batch, tolerance=0.05)

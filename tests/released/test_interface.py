@@ -21,6 +21,7 @@ NO_LIMITS = [
 ]
 STAGE_CODEC = {"recipe / parallel / boundary / default": "it is int8 on a slow link; stored runs keep their value"}
 CHANGED_SINCE_83E14C14 = {
+    "attach / run / fused_version": "it is the same setting as in a recipe",
     "recipe / run / fused_version / default": "bf16 attention runs in tiles; stored runs keep their value",
     **{
         f"recipe / data kind={kind} / preparation / default": "splits are found by name; stored runs keep their value"

@@ -34,7 +34,7 @@ THREAD_NAME = "tk-load-kernels"
 LOCK_WAIT_S = 120.0
 """How long to wait for another process's compiler before compiling in this one too."""
 CACHE_VARIABLES = ("NUMBA_CACHE_DIR", "TRITON_CACHE_DIR")
-USUAL_CODECS = ("all|int8(block=64)", "all|int4(block=64)", "all|bf16")
+PRECOMPILED_CODECS = ("all|int8(block=64)", "all|int4(block=64)", "all|bf16")
 """What "auto" usually sends on a slow link."""
 
 
@@ -77,11 +77,11 @@ def has_cached_kernels() -> bool:
 
 
 def compile_when_idle() -> None:
-    """Compile `USUAL_CODECS` into the disk cache, using only idle CPU time. Call this in a process of its own."""
+    """Compile `PRECOMPILED_CODECS` into the disk cache, using only idle CPU time. Call this in a process of its own."""
     with contextlib.suppress(Exception):  # A worker that needs the kernel reports the error.
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
         torch.set_num_threads(1)
-        for name in USUAL_CODECS:
+        for name in PRECOMPILED_CODECS:
             Codec(name, kernel="numba").warm()
 
 

@@ -131,11 +131,11 @@ def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -
     may_launch = recipe is None or recipe.workers > 1 or multi_host or may_use_gpus
     if may_launch and find_place().alone and "--dry-run" not in sys.argv:
         preload = ("peft",) if recipe is None or recipe.lora.rank else ()
-        compiles = recipe is None or (multi_host and recipe.sync.codec == AUTO_CODEC)
-        start_fork_server(WORKER_MODULE, preload=preload, compiles=compiles)
+        precompile = recipe is None or (multi_host and recipe.sync.codec == AUTO_CODEC)
+        start_fork_server(WORKER_MODULE, preload=preload, precompile=precompile)
 
 
-def start_fork_server(module: str, *, preload: Sequence[str] = (), compiles: bool = False) -> None:
+def start_fork_server(module: str, *, preload: Sequence[str] = (), precompile: bool = False) -> None:
     """Prepare to fork the workers that later launches start as `python -m MODULE ARGUMENTS`.
 
     Modules that this process also needs should be imported first, with `import_without_cuda`.
@@ -143,7 +143,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = (), compiles: boo
     Args:
         module: The worker's module. A forked worker calls its `main(*ARGUMENTS)`.
         preload: Modules that only the workers need. The server imports them in the background.
-        compiles: Compile the usual codecs of a new installation while this host waits or has a free core.
+        precompile: Compile the usual codecs of a new installation while this host waits or has a free core.
     """
     stop_fork_server()
     if not sys.platform.startswith("linux") or os.environ.get(NO_FORK_VARIABLE):
@@ -157,7 +157,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = (), compiles: boo
         return
     if pid == 0:
         ours.close()
-        _exit_after(lambda: contextvars.Context().run(_serve_fork_requests, theirs, module, preload, compiles))
+        _exit_after(lambda: contextvars.Context().run(_serve_fork_requests, theirs, module, preload, precompile))
     theirs.close()
     _servers.append(_Server(ForkedWorker(pid), ours, module))
     atexit.register(stop_fork_server)
@@ -195,14 +195,14 @@ def forked_workers() -> Iterator[None]:
         yield
 
 
-def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[str], compiles: bool) -> None:
+def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[str], precompile: bool) -> None:
     """Fork a worker for each request, until the launcher closes the connection or dies."""
     os.setsid()  # Ctrl-C is for the launcher
     _prctl(PR_SET_NAME, b"tk-fork-server")
     import_without_cuda([*preload, module])
     if module not in sys.modules or not _fork_can_use_cuda():
         return
-    if compiles and not has_cached_kernels():
+    if precompile and not has_cached_kernels():
         _fork_compiler(connection)
     while True:
         try:
@@ -226,9 +226,8 @@ def _fork_compiler(connection: Connection) -> None:
         connection.close()
         _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         _prctl(PR_SET_NAME, b"tk-compiler")
-        with without_cuda_driver():
-            if not torch.cuda.is_available():
-                compile_when_idle()
+        if not find_cuda().count:
+            compile_when_idle()
 
     with contextlib.suppress(OSError):
         if os.fork() == 0:

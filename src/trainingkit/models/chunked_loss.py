@@ -375,8 +375,8 @@ class _OnePassLogProbabilities(torch.autograd.Function):
         chunks = max(1, -(-len(hidden) // (MAX_CPU_ROWS if hidden.is_cpu else MAX_GPU_ROWS)))
         buffer = hidden.new_empty((0 if matmul else -(-len(hidden) // chunks), len(weight)))  # Reuse saves page faults.
         columns = None if trained is None else token_index(project.trained_tokens, hidden.device)
-        reading_once = getattr(matmul, "reading_once", contextlib.nullcontext)
-        with torch.autocast(hidden.device.type, enabled=False), reading_once():
+        cached_weight = getattr(matmul, "cached_weight", contextlib.nullcontext)
+        with torch.autocast(hidden.device.type, enabled=False), cached_weight():
             for chunk in range(chunks):
                 rows = slice(chunk * len(hidden) // chunks, (chunk + 1) * len(hidden) // chunks)
                 x = hidden[rows]

@@ -185,7 +185,7 @@ class Int8Matmul:
         return weight if isinstance(self._layer, nn.Linear) else weight.t()
 
     @contextlib.contextmanager
-    def reading_once(self) -> Iterator[None]:
+    def cached_weight(self) -> Iterator[None]:
         """Let the exact passes within this context share one read of the weight, if they run on a CPU."""
         self._read_shared = functools.cache(self.read_weight)
         try:

@@ -178,7 +178,7 @@ def register_packed_attention(base: str) -> str:
     return name
 
 
-def route_attention(model: Any) -> None:
+def use_packed_sdpa(model: Any) -> None:
     """Make a model with plain SDPA call the packed form, so that it can use tiles although it packs no samples."""
     is_supported = getattr(model, "is_backend_compatible", bool)() and not model.config.sub_configs
     if is_supported and attention_implementation(model.config) == "sdpa":

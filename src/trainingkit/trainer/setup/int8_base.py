@@ -178,13 +178,13 @@ class Int8Base:
         return next((reason for reason, applies in obstacles.items() if applies), None)
 
     def _faster_passes(self) -> tuple[set[Pass], str]:
-        """Return all passes if int8 is faster here, or else none. A stage has no block's inputs, so it is not timed."""
+        """Return all passes if int8 is faster here, or else none. Pipeline stages lack the inputs for a trial."""
         block = FirstBlock(self._recipe, self._session, self._model, trial_batch(self._corpus))
         winner = _choose_matmuls(block, is_timed=self._pipeline is None and bool(block.blocks))
         del block
         gc.collect()  # The copy is a reference cycle, and the weights are about to fill the memory.
         is_int8 = winner.taken == "int8"
-        reason = f"this CPU's instructions {'favor' if is_int8 else 'do not favor'} it"
+        reason = f"it is {'usually' if is_int8 else 'rarely'} faster with this CPU's instruction set"
         if winner.instead_of:
             speedup = winner.speedup if is_int8 else 1 / winner.speedup
             reason = f"a block ran at {speedup:.1f} times the speed of {self._session.compute}"

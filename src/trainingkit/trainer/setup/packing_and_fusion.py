@@ -31,7 +31,7 @@ from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions, random_tensor
 from trainingkit.models.packing import Form, PackingResult, is_token_batch, remove_padding
-from trainingkit.models.packing.attention import avoid_math_attention, route_attention
+from trainingkit.models.packing.attention import avoid_math_attention, use_packed_sdpa
 from trainingkit.models.packing.tiled import find_tiled_attention, tiles_speed_up_bf16
 from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.models.speedups import FP16_LINEAR, FUSED_KERNELS, GATED_MLP, LORA, MERGED, PACKING
@@ -189,7 +189,7 @@ def apply_fused_kernels(
     """Install the fused layers that match the model's own and are not slower, and return a line for the user.
 
     Args:
-        corpus: The data of a model that is whole and loaded. A CPU then times a real block instead of single layers.
+        corpus: The data on which a CPU times a real block, or None under model parallelism or `attach`.
     """
     if not wants_fused_kernels(config):
         is_off = config.run.fused_kernels == "off"
@@ -207,9 +207,9 @@ def apply_fused_kernels(
         fusions = [fusion for fusion in fusions if fusion.name not in linear]
         session.unused.update(dict.fromkeys(linear, "each linear layer has its own number format"))
     tiles_fp32 = chooser.is_timed and config.run.fused_version > 1 and session.compute == "fp32"
-    tiles_bf16 = session.compute == "bf16" and corpus is not None and tiles_bf16_attention(config, session)
+    tiles_bf16 = session.compute == "bf16" and corpus is not None and uses_tiled_bf16_attention(config, session)
     if tiles_bf16 and not _is_compiled(model):  # Our attention function would split the compiled graph.
-        route_attention(model)
+        use_packed_sdpa(model)
     if tiles_bf16 or (tiles_fp32 and not is_gpu(session.device)):
         fusions += find_tiled_attention(model)
     used: dict[str, list[str]] = {}
@@ -236,7 +236,7 @@ def apply_fused_kernels(
     return " ".join(lines) or None
 
 
-def tiles_bf16_attention(config: KitConfig, session: Session) -> bool:
+def uses_tiled_bf16_attention(config: KitConfig, session: Session) -> bool:
     """Return whether attention would run in tiles if this rank computed in bf16."""
     is_wanted = wants_fused_kernels(config) and config.run.fused_version > 2 and config.memory.budget is None
     return is_wanted and session.mesh is None and not is_gpu(session.device) and tiles_speed_up_bf16()
@@ -331,7 +331,9 @@ class _KernelChooser:
             return verified
         layers = set(block.trial_module.modules())
         own = dataclasses.replace(fusion, modules=[each for each in fusion.modules if each in layers])
-        return choose_by_block(block, fusion.name, FUSED, REFERENCE, own.install, fusion.case)
+        return (
+            choose_by_block(block, fusion.name, FUSED, REFERENCE, own.install, fusion.case) if own.modules else verified
+        )
 
     def _run_trials(self, fusion: Fusion, sizes: tuple[int, ...]) -> Winner:
         """Time the layer on the first of `sizes` that fits. If none does, only verify it, if necessary on the CPU."""

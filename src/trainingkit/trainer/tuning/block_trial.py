@@ -2,7 +2,8 @@
 
 Any threshold makes a choice random on machines that are close to it. Each option therefore has a default that follows
 from the CPU's instructions and the model, and a trial overrules it only if the alternative is clearly faster. Trials
-count CPU time, which excludes other processes, and continue while the result is in doubt.
+count CPU time, which excludes other processes, and continue while the result is in doubt. They ignore the
+limit of the tuning budget, which load would exhaust sooner.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from trainingkit.cluster.contention import sleeping_waits
 from trainingkit.core.logging import LOG
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
+from trainingkit.models.packing import is_token_batch
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
 from trainingkit.tuning import Choice, Tuner, Winner, users_cache
 
@@ -26,16 +28,16 @@ TRIAL_SAMPLES, TRIAL_TOKENS = 4, 320
 MIN_SPEEDUP = 1.1
 """How many times as fast an alternative must make the block to overrule the default."""
 MIN_ROUNDS, MIN_OVERRULING_ROUNDS, MAX_ROUNDS = 3, 7, 15
-DOUBT = 0.2
+NOISE_MARGIN = 0.2
 """After n rounds, a speedup is in doubt if it differs from `MIN_SPEEDUP` by less than this fraction divided by n."""
 EVICTED_BYTES = 30 << 20
 """The memory that is overwritten before each pass. In training, the other blocks evict the weights from the caches."""
 
 
 def trial_batch(corpus: Corpus) -> Any:
-    """Return the first training samples, with text cut to about `TRIAL_TOKENS` in all."""
+    """Return the longest of a few evenly spaced samples, truncated to about `TRIAL_TOKENS` tokens in all."""
     batch = next(eval_batches(corpus.train, TRIAL_SAMPLES, limit=TRIAL_SAMPLES))
-    if "input_ids" not in batch:
+    if not is_token_batch(batch):
         return batch
     shape = batch["input_ids"].shape
     lengths = batch.get("attention_mask", torch.ones(shape)).sum(-1)
@@ -52,28 +54,24 @@ def choose_by_block(
         install: Makes the block use an option. It is not called if the result is cached.
         case: What the result depends on, besides the model's shapes, the dtype and the threads.
     """
-    session = block.session
+    session, recipe = block.session, block.recipe
     tuner = session.tuner or Tuner(users_cache())
-    shapes = [(*each.shape, each.requires_grad) for each in block.blocks[0].parameters()]
-    case = f"{type(block.blocks[0]).__name__} {shapes}, {session.compute}, {session.threads} threads, {case}"
-    options = dict.fromkeys((default, alternative), block.step)
-    choice = Choice(name, options, default, case=case, sources=(*SOURCES, "trainingkit.precision"))
-    if winner := tuner.find(choice):
-        return winner
-    try:
-        with session.tuning_budget.spending(), sleeping_waits():
-            install(alternative)
-            block.step()  # A first pass is slow, and must not end the trial early.
-            speedup = median_speedup(lambda: _time(block, install, default) / _time(block, install, alternative))
-    except Exception:  # Training may work where a trial does not, for example if the block cannot be copied.
-        LOG.info("%s could not be timed on a block", name, exc_info=True)
-        block.model.zero_grad(set_to_none=True)
-        return Winner(name, default)
-    is_overruled = speedup > MIN_SPEEDUP
-    winner = (
-        Winner(name, alternative, default, speedup) if is_overruled else Winner(name, default, alternative, 1 / speedup)
-    )
-    tuner.keep(choice, winner)
+    trained = sum(each.numel() for each in block.model.parameters() if each.requires_grad)
+    settings = session.threads, trained, recipe.run.fused_version, recipe.parallel.recompute, recipe.precision.frozen
+    options, sources = dict.fromkeys((default, alternative), block.step), (*SOURCES, "trainingkit.precision")
+    choice = Choice(name, options, default, case=f"{block.case}, {settings}, {case}", sources=sources)
+    with session.tuning_budget.spending(), tuner.measurement_lock():
+        if (winner := tuner.find(choice)) is None:
+            tuner.announce(name)
+            try:
+                winner = _run_trial(block, name, default, alternative, install)
+            except Exception:  # Training may work where a trial does not, for example if the block cannot be copied.
+                LOG.info("%s could not be timed on a block", name, exc_info=True)
+                block.model.zero_grad(set_to_none=True)
+                return Winner(name, default)
+            tuner.measured_s += winner.measured_s
+            tuner.keep(choice, winner)
+    tuner.take(winner)
     return winner
 
 
@@ -84,9 +82,20 @@ def median_speedup(measure: Callable[[], float]) -> float:
         speedups.append(measure())
         excess = median(speedups) / MIN_SPEEDUP - 1
         may_end = rounds >= MIN_OVERRULING_ROUNDS or max(speedups) < MIN_SPEEDUP
-        if may_end and abs(excess) > DOUBT / rounds:
+        if may_end and abs(excess) > NOISE_MARGIN / rounds:
             break
     return median(speedups)
+
+
+def _run_trial(
+    block: FirstBatch, name: str, default: str, alternative: str, install: Callable[[str], object]
+) -> Winner:
+    began_s = time.perf_counter()
+    with sleeping_waits():
+        block.step()  # The first pass also computes the block's inputs.
+        speedup = median_speedup(lambda: _time(block, install, default) / _time(block, install, alternative))
+    result = (alternative, default, speedup) if speedup > MIN_SPEEDUP else (default, alternative, 1 / speedup)
+    return Winner(name, *result, measured_s=time.perf_counter() - began_s)
 
 
 def _time(block: FirstBatch, install: Callable[[str], object], option: str) -> float:

@@ -27,6 +27,7 @@ from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.models.deferred import materialize
+from trainingkit.models.packing.tiled import MAX_LENGTH, MIN_BF16_LENGTH
 from trainingkit.parallel.blocks import count_parameters, outline_model
 from trainingkit.precision.frozen_base import cast_frozen_base
 from trainingkit.precision.section import PrecisionSection
@@ -35,7 +36,7 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.setup.packing_and_fusion import tiles_bf16_attention
+from trainingkit.trainer.setup.packing_and_fusion import uses_tiled_bf16_attention
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
 
@@ -141,9 +142,8 @@ def _width(model: nn.Module) -> int:
 def _vote(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> list[str]:
     """Return the dtype that this rank prefers, and the reason."""
     width = _width(model)
-    is_new_model = isinstance(config, Recipe) and not config.model_section().is_pretrained()
-    if width >= (MIN_TIMED_WIDTH if is_new_model else MIN_UNTIMED_WIDTH) and tiles_bf16_attention(config, session):
-        return ["bf16", "this CPU supports bf16 natively, and attention runs in tiles"]
+    if _bf16_is_known_to_win(width, config, session, corpus):
+        return ["bf16", f"this CPU has AVX-512 BF16, and the model is {width} wide"]
     # A budget was checked against the predicted dtype, and a worker that joins must reach the members' choice alone.
     may_time = width >= MIN_TIMED_WIDTH and config.memory.budget is None and not session.is_elastic
     may_time &= session.tuner is not None or count_parameters(model) >= LARGE_PARAMETERS
@@ -156,6 +156,15 @@ def _vote(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus 
     if width >= MIN_UNTIMED_WIDTH:
         return ["bf16", f"this CPU supports bf16 natively, and the model is {width} wide"]
     return ["fp32", f"the model is only {width} wide, so bf16 may be slower on a CPU"]
+
+
+def _bf16_is_known_to_win(width: int, config: KitConfig, session: Session, corpus: Corpus | None) -> bool:
+    """Return whether a language model gains from bf16 with tiled attention, which the timed block would lack."""
+    if not isinstance(config, Recipe) or corpus is None or not uses_tiled_bf16_attention(config, session):
+        return False
+    is_tiled = MIN_BF16_LENGTH <= (corpus.info.seq_len or 0) <= MAX_LENGTH and config.run.compile != "on"
+    min_width = MIN_TIMED_WIDTH if is_tiled and not config.model_section().is_pretrained() else MIN_UNTIMED_WIDTH
+    return corpus.info.task == "language" and width >= min_width
 
 
 def _trial_batch(recipe: Recipe, session: Session, corpus: Corpus) -> Any:
@@ -177,7 +186,7 @@ def _time_dtypes(first: FirstBatch, tuner: Tuner) -> list[str]:
     candidates = {dtype: _trial_step(first, dtype) for dtype in ("fp32", "bf16")}
     usual = "bf16" if _width(first.model) >= MIN_UNTIMED_WIDTH else "fp32"
     choice = Choice(CHOICE, candidates, usual, case=case, sources=SOURCES, min_gain=MIN_GAIN, needs_all=True)
-    tuner.choose(choice, first.session.tuning_budget)
+    tuner.choose(dataclasses.replace(choice, reference=candidates["fp32"]), first.session.tuning_budget)
     winner = tuner.winners[CHOICE]
     if winner.refused:
         return [winner.taken, "the trial of the other dtype failed; see the log"]

@@ -150,7 +150,7 @@ class FirstBlock(FirstBatch):
         return len(self.blocks)
 
     @functools.cached_property
-    def _copy(self) -> nn.Module:
+    def _block(self) -> nn.Module:
         block = copy.deepcopy(self.blocks[0])
         materialize(block)
         return block.to(self.session.device)
@@ -158,17 +158,17 @@ class FirstBlock(FirstBatch):
     @property
     def trial_module(self) -> nn.Module:
         """The copy of the first block."""
-        return self._copy
+        return self._block
 
     @property
     def trial_blocks(self) -> list[nn.Module]:
         """The blocks that `step` runs."""
-        return [self._copy]
+        return [self._block]
 
     def _loss(self) -> torch.Tensor:
         leaves, structure = self._inputs
         args, kwargs = tree_unflatten([each.clone() if torch.is_tensor(each) else each for each in leaves], structure)
-        return tree_leaves(self._copy(*args, **kwargs))[0].float().square().mean()
+        return tree_leaves(self._block(*args, **kwargs))[0].float().square().mean()
 
     @functools.cached_property
     def _inputs(self) -> tuple[list[Any], Any]:
@@ -199,7 +199,7 @@ class LoadedBlock(FirstBlock):
     """Runs the first block of a loaded model itself, with its int8 layers, fused layers and packed samples."""
 
     @functools.cached_property
-    def _copy(self) -> nn.Module:
+    def _block(self) -> nn.Module:
         return self.blocks[0]
 
 

@@ -73,9 +73,8 @@ def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
     if request.tune_trl and TRL_ALONE in wanted:
         yield from turns(names := [TRL_ALONE, f"{TRL_ALONE}+padding-free"], limit_s=math.inf)
         plain = fastest(*names)
-        limit_s = (
-            plain.total_s + projected_s(plain, facts)
-        ) / 2  # A slower trial would have to double the speed to win.
+        # A slower trial would have to double the speed to win.
+        limit_s = (plain.total_s + projected_s(plain, facts)) / 2
         bf16, compiled = f"{plain.contender}+bf16", f"{plain.contender}+compile"
         yield from turns([compiled, bf16], limit_s=limit_s)
         both = [f"{bf16}+compile"] if fastest(plain.contender, bf16) is not plain else []
