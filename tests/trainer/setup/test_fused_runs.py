@@ -25,6 +25,7 @@ from trainingkit.trainer.setup import packing_and_fusion
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.trained.export import export_model
 from trainingkit.trainer.trained.load import load_trained
+from trainingkit.trainer.tuning import block_trial
 
 
 class Observer(trainingkit.Callback):
@@ -171,6 +172,7 @@ def test_inaccurate_fused_kernel_is_not_used(train, monkeypatch):
 def test_kernel_choices_are_cached_and_preserved_on_resume(train, tmp_path, monkeypatch):
     monkeypatch.setattr(packing_and_fusion, "MIN_TIMED_PARAMETERS", 0)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(block_trial, "median_speedup", lambda measure: measure() and 1.0)  # A tie times each layer.
     train("run")
     stored = tmp_path / "run" / "choices.json"
     for path in (stored, tmp_path / "cache" / "trainingkit" / "tuning" / "choices.json"):

@@ -212,6 +212,7 @@ def apply_fused_kernels(
         use_packed_sdpa(model)
     if tiles_bf16 or (tiles_fp32 and not is_gpu(session.device)):
         fusions += find_tiled_attention(model)
+    chooser.time_together(fusions)
     used: dict[str, list[str]] = {}
     for fusion in fusions:
         implementation = chooser.choose(fusion)
@@ -301,10 +302,24 @@ class _KernelChooser:
         self._tuner = session.tuner or Tuner(users_cache())
         self._run_choices = ChoiceCache(session.run.choices)
         self._resumed: dict[tuple[str, type], Winner] = {}
+        self._gain_together = False
         self._block: LoadedBlock | None = None
         may_run_block = self.is_timed and not (is_gpu(session.device) or config.memory.budget or _is_compiled(model))
         if may_run_block and corpus is not None and isinstance(config, Recipe) and outline_model(model) is not None:
             self._block = LoadedBlock(config, session, model.train(), trial_batch(corpus))
+
+    def time_together(self, fusions: list[Fusion]) -> None:
+        """Time the block with all fused layers and with none. A clear gain saves a trial for each layer."""
+        if (block := self._block) is None or not fusions:
+            return
+
+        def install(implementation: str) -> None:
+            for fusion in fusions:
+                _within(block, fusion).install(implementation)
+
+        winner = choose_by_block(block, "fused layers", FUSED, REFERENCE, install)
+        self._gain_together = winner.taken == FUSED and winner.speedup > 1 + MIN_GAIN
+        install(REFERENCE)
 
     def choose(self, fusion: Fusion) -> str:
         """Return the name of the implementation to install."""
@@ -327,13 +342,10 @@ class _KernelChooser:
 
     def _time_in_block(self, fusion: Fusion, block: LoadedBlock) -> Winner:
         """Verify the layer, and keep it unless the block is clearly faster without it."""
-        if (verified := self._run_trials(fusion, ())).taken == REFERENCE:
+        verified, own = self._run_trials(fusion, ()), _within(block, fusion)
+        if verified.taken == REFERENCE or self._gain_together or not own.modules:
             return verified
-        layers = set(block.trial_module.modules())
-        own = dataclasses.replace(fusion, modules=[each for each in fusion.modules if each in layers])
-        return (
-            choose_by_block(block, fusion.name, FUSED, REFERENCE, own.install, fusion.case) if own.modules else verified
-        )
+        return choose_by_block(block, fusion.name, FUSED, REFERENCE, own.install, fusion.case)
 
     def _run_trials(self, fusion: Fusion, sizes: tuple[int, ...]) -> Winner:
         """Time the layer on the first of `sizes` that fits. If none does, only verify it, if necessary on the CPU."""
@@ -390,6 +402,11 @@ class _KernelChooser:
 
     def _candidate(self, fusion: Fusion, implementation: str, tokens: int, device: torch.device) -> _Candidate:
         return _Candidate(fusion, implementation, tokens, device, self._session.compute, self._weights)
+
+
+def _within(block: LoadedBlock, fusion: Fusion) -> Fusion:
+    layers = set(block.trial_module.modules())
+    return dataclasses.replace(fusion, modules=[each for each in fusion.modules if each in layers])
 
 
 @dataclasses.dataclass
