@@ -32,7 +32,7 @@ from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions, random_tensor
 from trainingkit.models.packing import Form, PackingResult, is_token_batch, remove_padding
 from trainingkit.models.packing.attention import avoid_math_attention, use_packed_sdpa
-from trainingkit.models.packing.tiled import find_tiled_attention, tiles_speed_up_bf16
+from trainingkit.models.packing.tiled import find_tiled_attention
 from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.models.speedups import FP16_LINEAR, FUSED_KERNELS, GATED_MLP, LORA, MERGED, PACKING
 from trainingkit.parallel.blocks import forward_hooks, model_blocks, outline_model, without_side_effects
@@ -44,6 +44,7 @@ from trainingkit.trainer.batch import to_device
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.block_trial import choose_by_block, trial_batch
 from trainingkit.trainer.tuning.compiling import format_features, install_fusion, missing_compiler
+from trainingkit.trainer.tuning.compute_dtype import uses_tiled_bf16_attention
 from trainingkit.trainer.tuning.first_batch import LoadedBlock
 from trainingkit.tuning import (
     MIN_GAIN,
@@ -235,12 +236,6 @@ def apply_fused_kernels(
     if not lines and config.run.fused_kernels == "on":
         return "Note: run.fused_kernels finds no layer in this model that has a fused form."
     return " ".join(lines) or None
-
-
-def uses_tiled_bf16_attention(config: KitConfig, session: Session) -> bool:
-    """Return whether attention would run in tiles if this rank computed in bf16."""
-    is_wanted = wants_fused_kernels(config) and config.run.fused_version > 2 and config.memory.budget is None
-    return is_wanted and session.mesh is None and not is_gpu(session.device) and tiles_speed_up_bf16()
 
 
 def fuse_unchecked(model: nn.Module, config: KitConfig) -> None:

@@ -27,7 +27,7 @@ from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.models.deferred import materialize
-from trainingkit.models.packing.tiled import MAX_LENGTH, MIN_BF16_LENGTH
+from trainingkit.models.packing.tiled import MAX_LENGTH, MIN_BF16_LENGTH, tiles_speed_up_bf16
 from trainingkit.parallel.blocks import count_parameters, outline_model
 from trainingkit.precision.frozen_base import cast_frozen_base
 from trainingkit.precision.section import PrecisionSection
@@ -36,7 +36,6 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.setup.packing_and_fusion import uses_tiled_bf16_attention
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
 
@@ -126,6 +125,14 @@ def stored_compute_dtype(run: RunFolder) -> str | None:
 def expects_bf16(section: PrecisionSection, model: nn.Module) -> bool:
     """Return whether a bf16-capable CPU would choose bf16 without a benchmark. The model may be on the meta device."""
     return not _is_chosen_by_speed(section) or _width(model) >= MIN_UNTIMED_WIDTH
+
+
+def uses_tiled_bf16_attention(config: KitConfig, session: Session) -> bool:
+    """Return whether attention would run in tiles if this rank computed in bf16."""
+    if not isinstance(config, Recipe) or config.model.get("kind") != "hf":
+        return False
+    is_wanted = config.run.fused_kernels != "off" and config.run.fused_version > 2 and config.memory.budget is None
+    return is_wanted and session.mesh is None and not is_gpu(session.device) and tiles_speed_up_bf16()
 
 
 def _is_chosen_by_speed(section: PrecisionSection) -> bool:
