@@ -163,7 +163,7 @@ def train(
         Validate the input, print the resolved recipe and a summary of the model and data, and exit.
     tune
         Choose kernels, thread counts and torch.compile by timing them once per machine (see `trainingkit tune`).
-        --no-tune uses fixed defaults.
+        --no-tune times only a large model's fused layers and precision.
     """
     if new and resume:
         raise ConfigError("`--new` cannot be combined with `--resume`.", field="--new", next_step="Remove one of them.")
