@@ -81,7 +81,7 @@ def test_benchmark_rounds_alternate_launch_order_and_resume_skips_finished_launc
 
 
 def test_selected_contenders_run_without_trials(results):
-    (turn,) = simulate(results, repeats=1, tune_trl=False, contenders=(OURS_ALONE, TRL_ALONE))
+    (turn,) = simulate(results, repeats=1, trl_dtype="fp32", contenders=(OURS_ALONE, TRL_ALONE))
     assert turn.names == [TRL_ALONE, OURS_ALONE, f"{OURS_ALONE}+exact"]
     assert "2.50" in render_markdown("", [whole_job.extend(summarize(results), results)])
 

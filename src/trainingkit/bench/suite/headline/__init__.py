@@ -61,7 +61,7 @@ GOALS = {"vs_best_stock": ">= 3", "vs_one_host": ">= 1.5", "of_free_network": ">
 CASE_GOALS = {"vs_best_stock@lora": ">= 1"}
 BOUNDS = "range over repeats"
 CHAT_OPTIONS = ("model", "data", "steps", "contenders", "again", "side_by_side")
-JOB_OPTIONS = ("cold", "tune_trl")
+JOB_OPTIONS = ("cold", "trl_dtype")
 TARGET_OPTIONS = ("part", "repeats", "cache")
 
 
@@ -92,8 +92,8 @@ class HeadlineSettings(Settings):
     """Chat cases: run two one-host contenders at once, on neighboring hosts."""
     cold: Flag = False
     """whole-job: start without cached tokens or kernels, and send the data to the second host with --share-data."""
-    tune_trl: bool = True
-    """whole-job: choose TRL's settings in short trials. Otherwise it trains in fp32, on one chat at a time."""
+    trl_dtype: Annotated[str, one_of(["fp32", "bf16"])] | None = None
+    """whole-job: skip the trials of TRL's settings, and run it in fp32 or bf16, on one chat at a time."""
     part: tuple[Annotated[str, one_of(PARTS)], ...] = PARTS[1:]
     """Parts, separated by commas: curves (loss curves), times (the rivals' step times), clock (whole runs of
     trainingkit train and the best rival), free (the former on an unshaped link), auto (the former with

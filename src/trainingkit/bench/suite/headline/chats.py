@@ -73,7 +73,7 @@ class ChatRequest:
     side_by_side: bool
     repeats: int
     cold: bool = False
-    tune_trl: bool = True
+    trl_dtype: str | None = None
 
 
 @dataclass(frozen=True)

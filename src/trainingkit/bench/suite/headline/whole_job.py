@@ -69,8 +69,8 @@ def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
     def fastest(*names: str) -> Launch:
         return min((launches[launch_name(name, FREE)] for name in names), key=lambda trial: projected_s(trial, facts))
 
-    rival = TRL_ALONE
-    if request.tune_trl and TRL_ALONE in wanted:
+    rival = f"{TRL_ALONE}+bf16" if request.trl_dtype == "bf16" else TRL_ALONE
+    if request.trl_dtype is None and TRL_ALONE in wanted:
         yield from turns(names := [TRL_ALONE, f"{TRL_ALONE}+padding-free"], limit_s=math.inf)
         plain = fastest(*names)
         # A slower trial would have to double the speed to win.
