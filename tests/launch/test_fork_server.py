@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from ranks import until
@@ -87,6 +88,9 @@ def test_waiting_launcher_compiles_codecs_and_leaves_no_process(tmp_path: Path) 
     env = {"NUMBA_CACHE_DIR": str(tmp_path)}
     launcher = start_cli([], cwd=tmp_path, env=env, command=(sys.executable, "-c", program), fresh=True)
     until(lambda: any(tmp_path.rglob("*encode*.nbi")), deadline_s=240, what="a compiled codec")
+    compiler = next(each for each in psutil.Process().children(recursive=True) if each.name() == "tk-compiler")
+    group = Path(f"/proc/{compiler.pid}/autogroup")
+    assert not group.exists() or group.read_text().split()[-1] == "19"
     launcher.signal(signal.SIGKILL)
     done = launcher.wait(60)
     until(lambda: not orphans(done.marker), deadline_s=60, what="the end of all processes")

@@ -31,6 +31,7 @@ from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.tuning import Tuner, describe_environment
 
 THREAD_NAME = "tk-load-kernels"
+AUTOGROUP = Path("/proc/self/autogroup")
 LOCK_WAIT_S = 120.0
 """How long to wait for another process's compiler before compiling in this one too."""
 CACHE_VARIABLES = ("NUMBA_CACHE_DIR", "TRITON_CACHE_DIR")
@@ -80,6 +81,9 @@ def compile_when_idle() -> None:
     """Compile `PRECOMPILED_CODECS` into the disk cache, using only idle CPU time. Call this in a process of its own."""
     with contextlib.suppress(Exception):  # A worker that needs the kernel reports the error.
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+        if AUTOGROUP.exists():  # Linux first divides the CPU equally among sessions, whatever their priorities.
+            os.setsid()
+            AUTOGROUP.write_text("19", encoding="ascii")
         torch.set_num_threads(1)
         for name in PRECOMPILED_CODECS:
             Codec(name, kernel="numba").warm()
