@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Generic, Self, TypeVar, get_origin
 
-from pydantic import BeforeValidator, ConfigDict, ValidationInfo
+from pydantic import AfterValidator, BeforeValidator, ConfigDict, ValidationInfo
 
 from trainingkit.bench import suite
 from trainingkit.bench.result import Result, read, require_writable
@@ -81,6 +81,12 @@ class Settings(Section):
         annotation = cls.model_fields[name].annotation
         return any(get_origin(kind) is tuple for kind in (annotation, *getattr(annotation, "__args__", ())))
 
+    def refuse_unused(self, reasons: Mapping[str, str]) -> None:
+        """Raise `ConfigError` if one of these fields differs from its default. A reason reads like "needs --task"."""
+        for name, reason in reasons.items():
+            if getattr(self, name) != type(self).model_fields[name].default:
+                raise ConfigError(f"{option_name(name)} {reason}.", field=option_name(name), next_step="Remove it.")
+
 
 class CachedSettings(Settings):
     """The settings of a benchmark that caches its measurements."""
@@ -109,24 +115,29 @@ def one_of(choices: Iterable[str]) -> BeforeValidator:
     names = list(choices)
 
     def validate(value: object, info: ValidationInfo) -> str:
-        return require_choice(str(value), names, option_name(info.field_name or ""))
+        name, option = str(value), option_name(info.field_name or "")
+        if (choice := match_choice(name, names)) is not None:
+            return choice
+        closest = nearest(name, names)
+        raise ConfigError(
+            f"`{option}` has no choice called {name!r}.",
+            field=option,
+            found=repr(name),
+            expected="one of " + ("; " if any("," in each for each in names) else ", ").join(names),
+            next_step=f"Did you mean {closest!r}?" if closest else "Choose one of these.",
+        )
 
     return BeforeValidator(validate)
 
 
-def require_choice(name: str, choices: Iterable[str], option: str) -> str:
-    """Return the choice that matches `name`, or raise a `ConfigError` that suggests the closest one."""
-    names = list(choices)
-    if (choice := match_choice(name, names)) is not None:
-        return choice
-    closest = nearest(name, names)
-    raise ConfigError(
-        f"`{option}` has no choice called {name!r}.",
-        field=option,
-        found=repr(name),
-        expected="one of " + ("; " if any("," in each for each in names) else ", ").join(names),
-        next_step=f"Did you mean {closest!r}?" if closest else "Choose one of these.",
-    )
+def parsed_by(parse: Callable[..., object]) -> AfterValidator:
+    """Restrict a string setting to what `parse(text, field=option)` accepts. The setting remains a string."""
+
+    def validate(text: str, info: ValidationInfo) -> str:
+        parse(text, field=option_name(info.field_name or ""))
+        return text
+
+    return AfterValidator(validate)
 
 
 @dataclass(frozen=True)

@@ -76,6 +76,15 @@ class Worker:
         if self.rank == 0:
             self.files.save_measurements(_to_json(value))
 
+    def claim(self, units: Iterable[JobT]) -> Iterator[JobT]:
+        """Yield the units of work that no other rank has taken. Call it once, with the same units on all ranks."""
+        for number, unit in enumerate(units):
+            try:
+                (self.folder / f"claimed-{number}").mkdir()
+            except FileExistsError:
+                continue
+            yield unit
+
     @contextlib.contextmanager
     def joined(self, timeout_s: float = 120.0) -> Iterator[JoinedRanks]:
         """Initialize the process group for the duration of the context. `timeout_s` limits each wait."""

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import Field
 
-from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
+from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of, parsed_by
 from trainingkit.bench.paired import ContenderFailed, Turns, shuffle_round
-from trainingkit.bench.result import Check, Result, finite_or_none, make_check, make_result
+from trainingkit.bench.result import Check, Result, interval_columns, make_check, make_result
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.stats import Interval, largest_of, median_interval, prediction_error
 from trainingkit.bench.workers import Worker, run_in_lab
@@ -56,7 +56,7 @@ class AdviseSettings(Settings):
 
     hosts: int = Field(default=4, ge=2)
     """Number of emulated hosts, each with one process."""
-    link: list[str] | None = None
+    link: list[Annotated[str, parsed_by(parse_rate)]] | None = None
     """Rate of each host's link, both ways. May be repeated. Default: 100mbit and 25mbit."""
     rounds: int = Field(default=5, ge=1)
     """Trials per compression level and link. Checks need at least five for a confidence interval."""
@@ -110,8 +110,6 @@ def level_name(level: Level) -> str:
 
 def measure(settings: AdviseSettings, context: Context) -> list[Comparison]:
     """Measure every link rate on emulated hosts. Raise `ClusterError` if they cannot be created or a rank fails."""
-    for link in settings.links:
-        parse_rate(link, field="--link")
     with Lab(LabSpec(hosts=settings.hosts, link=UNSHAPED)) as lab:
         pace = ProgressEstimator(context.show)
         return run_in_lab(lab, compare_links, settings, deadline_s=DEADLINE_S, on_report=pace)
@@ -273,13 +271,8 @@ def _level_row(comparison: Comparison, row: LevelForecast) -> dict[str, Any]:
 
 
 def _timing_columns(predicted_s: float, measured: Interval) -> dict[str, Any]:
-    return {
-        "predicted_s": predicted_s,
-        "measured_s": measured.value,
-        "low_s": finite_or_none(measured.low),
-        "high_s": finite_or_none(measured.high),
-        "error": predicted_s / measured.value - 1.0,
-    }
+    bounds = interval_columns(measured, "measured_s", "low_s", "high_s")
+    return {"predicted_s": predicted_s, **bounds, "error": predicted_s / measured.value - 1.0}
 
 
 BENCHMARK = Benchmark(AdviseSettings, measure, summarize, smallest="--hosts 2 --scale tiny --link 100mbit --rounds 1")

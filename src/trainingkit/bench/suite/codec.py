@@ -22,6 +22,7 @@ Examples:
 from __future__ import annotations
 
 import collections
+import contextlib
 import itertools
 import random
 import statistics
@@ -131,24 +132,23 @@ def codecs() -> list[str]:
 
 def measure(settings: CodecSettings, context: Context) -> Timings | StepTimings:
     """Time whole steps of a model, or all codecs on the chosen device."""
-    _check_options(settings)
     if settings.model:
+        settings.refuse_unused(dict.fromkeys(("size", "device"), "has no effect with --model"))
         return time_steps(settings, MATRICES[settings.model], context)
+    settings.refuse_unused(dict.fromkeys(("codecs", "ranks"), "has no effect without --model"))
     return time_on_gpu(settings) if settings.device == "cuda" else time_on_cpu(settings)
 
 
-def _check_options(settings: CodecSettings) -> None:
-    """Raise ConfigError for an option that would have no effect."""
-    defaults, names = CodecSettings(), ("size", "device") if settings.model else ("codecs", "ranks")
-    for name in names:
-        if getattr(settings, name) != getattr(defaults, name):
-            raise ConfigError(
-                f"--{name} has no effect {'with' if settings.model else 'without'} --model.",
-                field=f"--{name}",
-                found=str(getattr(settings, name)),
-                expected="--codecs and --ranks with --model, and --size and --device without it",
-                next_step=f"Remove --{name}, or {'remove' if settings.model else 'add'} --model.",
-            )
+@contextlib.contextmanager
+def _one_thread() -> Iterator[None]:
+    import torch
+
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
 
 
 def time_steps(settings: CodecSettings, shapes: Sequence[tuple[int, int]], context: Context) -> StepTimings:
@@ -156,9 +156,7 @@ def time_steps(settings: CodecSettings, shapes: Sequence[tuple[int, int]], conte
     specs = {name: parse(name, field="--codecs") for name in settings.codecs or [STEP_CODEC]}
     import torch
 
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
+    with _one_thread():
         generator = torch.Generator().manual_seed(SEED)
         noise = torch.randn(max(rows * columns for rows, columns in shapes), generator=generator)
         square = torch.randn(PEAK_SIZE, PEAK_SIZE, generator=generator)
@@ -168,8 +166,6 @@ def time_steps(settings: CodecSettings, shapes: Sequence[tuple[int, int]], conte
             for trial in itertools.islice(_repeat_exchange(Codec(spec), shapes, ranks, noise), 1, 1 + settings.rounds):
                 seconds[name, ranks].append(trial)
                 matmul_s += [_thread_seconds(lambda: square @ square) for _ in range(PEAK_TRIALS)]
-    finally:
-        torch.set_num_threads(threads)
     return StepTimings(dict(seconds), 2 * PEAK_SIZE**3 / statistics.median(matmul_s))
 
 
@@ -203,9 +199,7 @@ def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
     n = settings.size_bytes // 4
     import torch
 
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
+    with _one_thread():
         generator = torch.Generator().manual_seed(SEED)
         x, residual = torch.randn(n, generator=generator), torch.randn(n, generator=generator) * 0.3
         new_residual, out = torch.zeros(n), torch.zeros(n)
@@ -216,8 +210,6 @@ def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
             operations["encode", spec] = lambda c=codec, m=message: c.encode(x, residual, m, new_residual)
             operations["decode", spec] = lambda c=codec, m=message: c.decode(m, out)
         seconds = _time_interleaved(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.rounds)
-    finally:
-        torch.set_num_threads(threads)
     return Timings(seconds, {spec: _written_fraction(spec, kernel) for spec in codecs()})
 
 

@@ -184,15 +184,6 @@ def _cached_trainer(
     return train, max(2, round(task.steps * settings.length))
 
 
-def _claim(worker: Worker, *unit: object) -> bool:
-    """Try to reserve a unit of work for this worker. Return False if another worker already has it."""
-    try:
-        (worker.folder / "-".join(map(str, unit))).mkdir()
-    except FileExistsError:
-        return False
-    return True
-
-
 def _run_unit(
     settings: StepsSettings, unit: tuple[str, str | int], store: MeasurementStore, report: Callable[..., None]
 ) -> Any:
@@ -207,7 +198,7 @@ def _run_unit(
 def fill_cache(job: tuple[StepsSettings, list[tuple[str, str | int]]], worker: Worker) -> None:
     """Run the learning-rate searches or optimizer comparisons that no other worker has claimed."""
     settings, units = job
-    for unit in (unit for unit in units if _claim(worker, *unit)):
+    for unit in worker.claim(units):
         _run_unit(settings, unit, MeasurementStore(), worker.files.report)
 
 

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from pydantic import Field, field_validator
+from pydantic import Field
 
-from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
+from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of, parsed_by
 from trainingkit.bench.launcher import DIRECT, HUB, Hang, lab_spec
 from trainingkit.bench.paired import Turns, shuffle_round
 from trainingkit.bench.result import Result, interval_columns, make_check, make_result
@@ -53,9 +53,9 @@ class TunnelSettings(Settings):
 
     hosts: tuple[Annotated[int, Field(ge=2, le=8)], ...] = Field(default=(2, 4), min_length=1)
     """The numbers of hosts, separated by commas."""
-    link: str = "100mbit"
+    link: Annotated[str, parsed_by(parse_rate)] = "100mbit"
     """Rate of each host's link. With more than two hosts, the first one has 1gbit in both runs."""
-    delay: str = "20ms"
+    delay: Annotated[str, parsed_by(parse_seconds)] = "20ms"
     """One-way delay between two hosts."""
     rounds: int = Field(default=8, ge=1, le=1000)
     """Turns of each run. An interval needs five."""
@@ -63,18 +63,6 @@ class TunnelSettings(Settings):
     """"full": a decoder of 10.8 M parameters. "tiny": for a quick test."""
     minutes: float = Field(default=6.0, gt=0)
     """Total time limit."""
-
-    @field_validator("link")
-    @classmethod
-    def _validate_link_rate(cls, link: str) -> str:
-        parse_rate(link, field="--link")
-        return link
-
-    @field_validator("delay")
-    @classmethod
-    def _validate_delay(cls, delay: str) -> str:
-        parse_seconds(delay, field="--delay")
-        return delay
 
 
 @dataclass

@@ -201,22 +201,20 @@ def build_update_functions(model: nn.ParameterList) -> tuple[dict[str, Callable[
         other.state = own.state
     sync = SingleProcess(model)
 
-    def recipe_update(optimizer: Optimizer) -> Callable[[], None]:
-        def update() -> None:
-            sync.clip(CLIP_NORM)
-            optimizer.step()
+    def recipe_update(optimizer: Optimizer) -> None:
+        sync.clip(CLIP_NORM)
+        optimizer.step()
 
-        return update
+    def torch_update(optimizer: Optimizer, *, foreach: bool | None) -> None:
+        torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM, foreach=foreach)
+        optimizer.step()
 
-    def torch_update(optimizer: Optimizer, *, foreach: bool | None) -> Callable[[], None]:
-        def update() -> None:
-            torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM, foreach=foreach)
-            optimizer.step()
-
-        return update
-
-    updates = {RECIPE: recipe_update(own), RECIPE_8BIT: recipe_update(small), LOOP: torch_update(loop, foreach=False)}
-    return updates | dict.fromkeys((FUSED, FUSED_AGAIN), torch_update(fused, foreach=None)), small
+    return {
+        RECIPE: lambda: recipe_update(own),
+        RECIPE_8BIT: lambda: recipe_update(small),
+        LOOP: lambda: torch_update(loop, foreach=False),
+        **dict.fromkeys((FUSED, FUSED_AGAIN), lambda: torch_update(fused, foreach=None)),
+    }, small
 
 
 def _time_steps(folder: Path, *, budget_s: float) -> tuple[Turns, int]:

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, field_validator
 
-from trainingkit.bench.benchmark import Settings, one_of
+from trainingkit.bench.benchmark import Settings, one_of, parsed_by
 from trainingkit.bench.launcher import RUN_FOLDER
 from trainingkit.bench.scales import SCALES
 from trainingkit.core.units import parse_seconds
@@ -54,7 +54,7 @@ class ChaosSettings(Settings):
     """Undisturbed runs to compare the final loss with."""
     seed: int = 0
     """Seed of the victims and of the moments at which they are killed."""
-    link: str = "100mbit"
+    link: Annotated[str, parsed_by(parse_rate)] = "100mbit"
     """Rate of each host's link."""
     delay: str = "0ms"
     """One-way delay between two hosts, such as 20ms. The overnight parts have at least that, and 1% packet loss."""
@@ -64,12 +64,6 @@ class ChaosSettings(Settings):
     """Total time limit, in addition to the --duration of the overnight parts."""
     folder: Path | None = None
     """Keep the hosts' logs and records in this new folder."""
-
-    @field_validator("link")
-    @classmethod
-    def _validate_link_rate(cls, link: str) -> str:
-        parse_rate(link, field="--link")
-        return link
 
     @field_validator("delay")
     @classmethod

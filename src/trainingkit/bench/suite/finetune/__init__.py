@@ -36,9 +36,10 @@ from trainingkit.bench.paired import shuffle_round
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import MIN_SAMPLES, Interval, figure_interval
 from trainingkit.bench.store import Cases
-from trainingkit.bench.workers import STOPPED
+from trainingkit.bench.workers import STOPPED, run_records
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.core.errors import ClusterError, ConfigError
+from trainingkit.core.records import EvalRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import Status
 
@@ -203,13 +204,14 @@ def launch_contender(case: Case, name: str, machine: Machine, context: Context, 
             process = subprocess.Popen(words, env=machine.environment, stdout=file, stderr=file, start_new_session=True)
         while process.poll() is None:
             host_bytes = max(host_bytes, _resident_bytes(process.pid))
-            done = len(_records(run, "step"))
+            done = len(run_records(run, StepRecord))
             part = f"{case.name}, {name} (launch {position})"
             context.show(Status(part, done / count, text=f"{done} of {count} steps"))
             time.sleep(POLL_S)
         total_s, output = time.time() - launched_s, log.read_text(encoding="utf-8", errors="replace")
-        steps, evaluations = _records(run, "step"), _records(run, "eval")
-    if process.returncode or len(steps) != count or not all(math.isfinite(step["loss"]) for step in steps):
+        steps, evaluations = run_records(run, StepRecord), run_records(run, EvalRecord)
+    losses = [step.loss for step in steps if step.loss is not None and math.isfinite(step.loss)]
+    if process.returncode or not len(steps) == len(losses) == count:
         last_lines = "\n".join(output.strip().splitlines()[-12:])
         raise ClusterError(
             f"The contender {name} did not finish its steps with finite losses. Its last output:\n{last_lines}",
@@ -222,11 +224,11 @@ def launch_contender(case: Case, name: str, machine: Machine, context: Context, 
         case=case.name,
         contender=name,
         command=context.command,
-        startup_s=steps[0]["time_s"] - steps[0]["step_s"] - launched_s,
-        step_s=[after["time_s"] - before["time_s"] for before, after in pairwise(steps)],
-        evaluation_s=float(sum(each["seconds"] for each in evaluations)),
+        startup_s=steps[0].time_s - steps[0].step_s - launched_s,
+        step_s=[after.time_s - before.time_s for before, after in pairwise(steps)],
+        evaluation_s=float(sum(each.seconds for each in evaluations)),
         total_s=total_s,
-        losses=[step["loss"] for step in steps],
+        losses=losses,
         host_bytes=host_bytes,
         gpu_bytes=int(gpu_peak[1]) if gpu_peak else 0,
         tokens=sum(case.batches.tokens[1:]),
@@ -297,13 +299,6 @@ def _trl_settings(name: str, recipe: Recipe, size: int, compute: str, *, on_gpu:
         if compute != "fp32" and importlib.util.find_spec("flash_attn") is not None:
             model["attn_implementation"] = "flash_attention_2"
     return settings
-
-
-def _records(run: RunFolder, kind: str) -> list[dict[str, Any]]:
-    """Return the records of one kind, without a last line that is still being written."""
-    path = run.metrics(0)
-    lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
-    return [json.loads(line) for line in lines if f'"kind": "{kind}"'.encode() in line]
 
 
 def _resident_bytes(pid: int) -> int:

@@ -38,7 +38,6 @@ from trainingkit.bench.workers import TimeLimit, Worker, run_in_lab
 from trainingkit.cluster.cpucap import HostLimits, enter_cgroup, host_limits
 from trainingkit.cluster.garbage_collection import defer_full_collections, freeze_imports
 from trainingkit.core import decisions
-from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
 from trainingkit.core.status import Status
@@ -295,15 +294,13 @@ Measured = tuple[dict[str, dict[str, Timing]] | list[ChatLaunch], TimeLimit]
 
 def measure(settings: LayoutsSettings, context: Context) -> Measured:
     """Time the layouts on each cluster, or the fine-tunes of `--model`. Return those that finish in the time limit."""
-    for name in ("clusters", "seconds") if settings.model else ("data", "steps", "memory_gb"):
-        if getattr(settings, name) != LayoutsSettings.model_fields[name].default:
-            option, relation = f"--{name.replace('_', '-')}", "with" if settings.model else "without"
-            raise ConfigError(f"`{option}` has no effect {relation} `--model`.", field=option, next_step="Remove it.")
     if settings.model:
+        settings.refuse_unused(dict.fromkeys(("clusters", "seconds"), "has no effect with --model"))
         launches, cache = list[ChatLaunch](), settings.cache_folder("layouts")
         with TimeLimit(settings.minutes) as limit:
             launches += measure_chats(settings.model, settings.data, settings.steps, settings.memory_gb, cache, context)
         return launches, limit
+    settings.refuse_unused(dict.fromkeys(("data", "steps", "memory_gb"), "has no effect without --model"))
     complete: dict[str, dict[str, Timing]] = {}
     with TimeLimit(settings.minutes) as limit:
         for cluster in settings.clusters:

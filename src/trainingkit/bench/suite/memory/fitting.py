@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -22,7 +21,7 @@ from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ClusterError
-from trainingkit.core.status import Status
+from trainingkit.core.status import ProgressEstimator, Status
 from trainingkit.core.units import format_bytes
 from trainingkit.device import find_cuda, synchronize
 from trainingkit.models.streaming import weight_stream
@@ -66,19 +65,15 @@ def measure_fitting(parts: Sequence[str], model: str, *, rounds: int, minutes: f
         require_trl()
     context.show(Status("preparing the model and the chats"))
     results: list[PartResult] = []
-    with tempfile.TemporaryDirectory() as temporary:
-        workload.write_default_chats(chats := Path(temporary, "chats.jsonl"))
-        case = workload.prepare_case("lora", model, str(chats), LEAST_STEPS, settings=["batch.size=1"])
+    with workload.open_chats(None) as chats:
+        case = workload.prepare_case("lora", model, chats, LEAST_STEPS, settings=["batch.size=1"])
         machine = workload.measure_machine(case.recipe, None, on_gpu=find_cuda().count > 0)
         overrides = [*case.overrides, *as_overrides({"run.threads": machine.threads, **machine.settings})]
-
-        def show(part: str, done: float | None = None, **_: Any) -> None:
-            context.show(Status(part, done))
-
+        pace = ProgressEstimator(context.show)
         with TimeLimit(minutes) as limit:
             for part in dict.fromkeys(parts):
                 if part in COMPARISONS:
-                    results.append(run_here(time_steps, TimingJob(part, overrides, rounds), on_report=show))
+                    results.append(run_here(time_steps, TimingJob(part, overrides, rounds), on_report=pace))
                 else:
                     results.append(_compare_minimum_memory(case, machine, context))
     if not results:

@@ -225,11 +225,9 @@ class LoadedVit(LoadedResnet):
         """Return the cross-entropy of a batch."""
         return cross_entropy(model(pixel_values=batch["pixels"]).logits, batch["labels"])
 
-    @torch.no_grad()
     def evaluate(self, model: nn.Module) -> float:
         """Return the cross-entropy on the validation images."""
-        parts = np.array_split(np.arange(HELD_OUT), 20)
-        return sum(float(self.loss(model, self.held_out(rows))) * len(rows) for rows in parts) / HELD_OUT
+        return self.validation_loss(model, HELD_OUT)
 
 
 class Training:

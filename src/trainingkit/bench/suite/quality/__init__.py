@@ -26,11 +26,11 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, option_name
+from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings
 from trainingkit.bench.result import INTERVAL, Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.workers import run_records, train_arguments
-from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.core.errors import StepError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.records import EvalRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder, new_run_path
@@ -104,10 +104,7 @@ class QualitySettings(Settings):
             unused |= {"text": "needs --task", "data": "needs --ranks"}
         if self.task or not (self.ranks and self.steps):
             unused["extra_steps"] = "needs --ranks and --steps, without --task"
-        for name, reason in unused.items():
-            if getattr(self, name) != type(self).model_fields[name].default:
-                option = option_name(name)
-                raise ConfigError(f"{option} {reason}.", field=option, next_step="Remove it.")
+        self.refuse_unused(unused)
         return self
 
     def trials(self) -> list[Trial]:
