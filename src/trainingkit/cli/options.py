@@ -15,6 +15,7 @@ import cyclopts
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_names
 
 MAX_SUGGESTED_RUNS = 3
 
@@ -73,8 +74,7 @@ def _suggest_runs(folder: Path) -> str:
             "Look where `trainingkit train` was started: runs are in runs/ there, or at run.folder. "
             "To search: find ~ -name recipe.toml"
         )
-    more = f" and {len(runs) - MAX_SUGGESTED_RUNS} more" if len(runs) > MAX_SUGGESTED_RUNS else ""
-    return f"Runs near it, newest first: {', '.join(str(run) for run in runs[:MAX_SUGGESTED_RUNS])}{more}"
+    return f"Runs near it, newest first: {format_names([str(run) for run in runs], MAX_SUGGESTED_RUNS)}"
 
 
 def _nearby_runs(folder: Path) -> Iterator[Path]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 from trainingkit.cli.output import print_text, write_json_file
@@ -12,6 +12,7 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_json_path
+from trainingkit.core.units import format_names
 from trainingkit.verify.result import CannotVerify, Result
 
 MAX_STEPS = 100
@@ -141,7 +142,8 @@ def _verdict_lines(result: Result) -> Iterator[str]:
         count, total = len(result.compared), len(result.compared) + len(result.not_compared)
         yield f"MATCH: The exact run agrees with one plain process in {count} of {total} trainable parameters."
         if result.not_compared:
-            yield f"Not compared, because their gradients were zero or rounding noise: {_names(result.not_compared)}."
+            names = format_names(result.not_compared, NAMES_SHOWN)
+            yield f"Not compared, because their gradients were zero or rounding noise: {names}."
         if result.configured_losses:
             yield "The configured run ended with equal replicas. It is approximate, so its losses are not judged."
     else:
@@ -157,10 +159,5 @@ def _difference_lines(result: Result) -> Iterator[str]:
         amount = "" if first.error is None else f" by {first.error:.1%}"
         yield f"DIFFERS: At step {first.step}, the {subject} differs from one plain process{amount}."
     if others := [each.parameter for each in rest if each.parameter and each.quantity == first.quantity]:
-        yield f"Also different: {_names(others)}."
+        yield f"Also different: {format_names(others, NAMES_SHOWN)}."
     yield result.message or _ADVICE.get(first.quantity, _GENERAL_ADVICE)
-
-
-def _names(names: Sequence[str]) -> str:
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")

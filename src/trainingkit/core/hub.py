@@ -13,15 +13,14 @@ import hashlib
 import json
 import re
 import sys
-import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+from trainingkit.core.background import in_background
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path, write_atomic
 
@@ -339,17 +338,10 @@ class _Request:
         """Fetch the commit hash from the Hub, without retries. A thread enforces the timeout, which DNS ignores."""
         from huggingface_hub import HfApi
 
-        answer: Future[str | None] = Future()
+        def ask() -> str | None:
+            return HfApi().repo_info(self.name, repo_type=self.repo_type, revision=self.revision, timeout=timeout_s).sha
 
-        def ask() -> None:
-            try:
-                info = HfApi().repo_info(self.name, repo_type=self.repo_type, revision=self.revision, timeout=timeout_s)
-                answer.set_result(info.sha)
-            except Exception as error:
-                answer.set_exception(error)
-
-        threading.Thread(target=ask, name="hub-lookup", daemon=True).start()
-        return answer.result(timeout_s)
+        return in_background(ask, name="hub-lookup").result(timeout_s)
 
     def explain(self, error: Exception) -> ConfigError:
         from huggingface_hub import errors

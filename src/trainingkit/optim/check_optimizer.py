@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 
 from trainingkit.compat.modules import has_step_hooks
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.units import format_names
 
 MAX_NAMED = 3
 """Maximum number of parameters named in the warning."""
@@ -81,9 +82,8 @@ def describe_missing_parameters(model: nn.Module, optimizer: Optimizer) -> str |
     missing = find_missing_parameters(model, optimizer)
     if not missing:
         return None
-    more = f" and {len(missing) - MAX_NAMED} more" if len(missing) > MAX_NAMED else ""
     return (
         f"Warning: the optimizer does not hold {len(missing)} of {len(trainable)} trainable parameters, so they are "
-        f"not trained: {', '.join(missing[:MAX_NAMED])}{more}. Add them to the optimizer, or call "
+        f"not trained: {format_names(missing, MAX_NAMED)}. Add them to the optimizer, or call "
         "requires_grad_(False) on them."
     )

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.tensor import DTensor
 
+from trainingkit.compat.parallel import local_shard
 from trainingkit.compat.tensors import tree_leaves
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
 
@@ -87,19 +87,14 @@ def _record_overflow(peaks: dict[str, float], name: str, peak: float, limit: flo
 
 def _abs_max_ignoring_masks(values: torch.Tensor) -> float:
     """Return the absolute maximum, ignoring mask fill values such as -Inf and the fp32 minimum."""
-    values = _detached_local_tensor(values)
+    values = local_shard(values)
     if not values.numel() or bool(values.isnan().any()) or float(values.amax()) == math.inf:
         return math.inf if values.numel() else 0.0
     magnitudes = values.abs()
     return float(magnitudes.masked_fill(magnitudes > MASK_THRESHOLD, 0.0).amax())
 
 
-def _detached_local_tensor(values: torch.Tensor) -> torch.Tensor:
-    values = values.detach()
-    return values.to_local() if isinstance(values, DTensor) else values
-
-
 def _abs_max(values: torch.Tensor) -> float:
-    values = _detached_local_tensor(values)
+    values = local_shard(values)
     peak = float(values.abs().amax()) if values.numel() else 0.0
     return math.inf if math.isnan(peak) else peak

@@ -7,9 +7,10 @@ disks. Segment files are copied only to a disk that has lost its own, or whose r
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from torch.distributed import ProcessGroup
 
@@ -103,14 +104,19 @@ def _find_recovery_point(status: SnapshotStatus, scans: Sequence[Scan]) -> Recov
     return max(points, key=lambda point: point.covered.attempt or 0)
 
 
-def _replay_base(snapshot: Path, step: int, world_size: int | None) -> Base | None:
+def journal_base(step: int, state: Mapping[str, Any], world_size: int) -> Base | None:
     """Identify the snapshot that journal segments must follow. Return None if it was taken with the journal off."""
+    mark = state.get(MARK)
+    return Base(mark["run"], mark["attempt"], step, world_size) if mark else None
+
+
+def _replay_base(snapshot: Path, step: int, world_size: int | None) -> Base | None:
+    """Read the `journal_base` of a stored snapshot. Return None if its state is unreadable."""
     try:
         state = jsonstate.loads((snapshot / rank_file(0)).read_bytes(), where=rank_file(0))
     except (OSError, CheckpointError):
         return None
-    mark = state.get(MARK)
-    return Base(mark["run"], mark["attempt"], step, world_size or 1) if mark else None
+    return journal_base(step, state, world_size or 1)
 
 
 class JournalScan:

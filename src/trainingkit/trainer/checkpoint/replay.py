@@ -22,8 +22,8 @@ from torch import nn
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.journal import MARK, Base, Coverage, Entry, Scan, Step, cover, row_name, until
-from trainingkit.recovery.journal.survey import JournalScan
+from trainingkit.recovery.journal import Base, Coverage, Entry, Scan, Step, cover, row_name, until
+from trainingkit.recovery.journal.survey import JournalScan, journal_base
 from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.contract import Sync
@@ -336,12 +336,6 @@ def _message_rows(step: Step, index: int, ranks: int) -> torch.Tensor:
     """Return the recorded messages of bucket `index` as bytes, with one row per rank or owner."""
     messages = [message for row in range(ranks) if (message := step.blob(row_name(index, row)))]
     return torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).view(len(messages), -1)
-
-
-def journal_base(step: int, state: Mapping[str, Any], world_size: int) -> Base | None:
-    """Identify the snapshot that journal segments must follow. Return None if it was taken with the journal off."""
-    mark = state.get(MARK)
-    return Base(mark["run"], mark["attempt"], step, world_size) if mark else None
 
 
 def _report_other_attempts(scans: list[Scan], base: Base, notify: Callable[[str, str], None]) -> None:

@@ -37,6 +37,7 @@ from trainingkit.recovery import (
     training_tensors,
 )
 from trainingkit.recovery.journal import Step, cover, scan, slots
+from trainingkit.recovery.journal.survey import journal_base
 from trainingkit.recovery.pretrained import PRETRAINED
 from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
@@ -52,7 +53,7 @@ from trainingkit.trainer.checkpoint.optimizer_settings import (
     set_hyperparameters,
 )
 from trainingkit.trainer.checkpoint.rank_state import OPTIMIZER, RestoredState, restore_rank_state
-from trainingkit.trainer.checkpoint.replay import apply_recorded, journal_base, set_learning_rate
+from trainingkit.trainer.checkpoint.replay import apply_recorded, set_learning_rate
 from trainingkit.trainer.state.lr_schedule import adopt_schedule
 from trainingkit.trainer.state.train_state import TrainState
 
