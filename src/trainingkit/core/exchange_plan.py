@@ -160,9 +160,9 @@ def plan_exchange(
 
 
 @cache
-def plan_flat_exchange(ranks: int, *, low_rank: bool = False, shard_two_ranks: bool = False) -> ExchangePlan:
+def plan_flat_exchange(ranks: int, *, low_rank: bool = False) -> ExchangePlan:
     """Return the plan for ranks that all have equal, direct links."""
-    return plan_exchange(Topology.flat(ranks), low_rank=low_rank, shard_two_ranks=shard_two_ranks)
+    return plan_exchange(Topology.flat(ranks), low_rank=low_rank)
 
 
 @dataclass(frozen=True)
