@@ -76,7 +76,7 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
 # These tests often wait for other hosts and for timeouts, so a third worker keeps two cores busy.
-test-long: JOBS = 3
+test test-long: JOBS = 3
 test-long: $(VENV)/.dev ## run the long end-to-end tests
 	@$(PYTEST) -m "long and not (slow or gpu or cover)" $(ARGS)
 

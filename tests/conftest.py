@@ -41,6 +41,12 @@ def pytest_collection_finish() -> None:
     leave_out_imports()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> None:
+    """Exclude the imports and caches of earlier test files from garbage collection, which each training run calls."""
+    leave_out_imports()
+
+
 @pytest.fixture(scope="session")
 def can_lab() -> None:
     """Skip the test unless this machine and user can create a netlab."""

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import gc
 import math
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -50,6 +52,8 @@ DEAREST = (
     "trackers/test_tracker_contract.py",
 )
 """What takes longest, the first first; `--processor-time` tells."""
+TARGET_MARKERS = frozenset({"long", "cover", "gpu"})
+"""A target that selects one of these markers imports only the test files that mention it."""
 _FIRST_CASES = pytest.StashKey[dict[str, str]]()
 _BEGAN_S = time.monotonic()
 _TESTS = Path(__file__).parent
@@ -81,9 +85,25 @@ def pytest_collection() -> None:
     gc.disable()
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Skip a test file that does not mention the marker that the session requires."""
+    required = re.fullmatch(r"(\w+)(?: and not (?:\w+|\([^()]*\)))?", config.option.markexpr)
+    if required and required[1] in TARGET_MARKERS and collection_path.match("test_*.py"):
+        return required[1] not in _mentioned_markers(collection_path) or None
+    return None
+
+
+@functools.cache
+def _mentioned_markers(path: Path) -> frozenset[str]:
+    text = path.read_text(encoding="utf-8")
+    return frozenset(name for name in TARGET_MARKERS if f"mark.{name}" in text)
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Mark all cases of a `long_variants` test as `long`, except the first one that has no other target."""
     markers = {marker.name for marker in item.iter_markers()}
+    if hidden := (markers & TARGET_MARKERS) - _mentioned_markers(item.path):
+        raise pytest.UsageError(f"No target would run {item.nodeid}. Write pytest.mark.{min(hidden)} in its own file.")
     if "long_variants" in markers and not markers & {"slow", "gpu", "cover", "long"}:
         first_cases = item.config.stash.setdefault(_FIRST_CASES, {})
         if first_cases.setdefault(item.nodeid.partition("[")[0], item.nodeid) != item.nodeid:

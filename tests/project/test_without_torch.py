@@ -1,6 +1,5 @@
 """Modules documented as torch-free do not import torch, which keeps recipe validation fast."""
 
-import ast
 import re
 import subprocess
 import sys
@@ -8,6 +7,7 @@ from pathlib import Path
 
 SOURCE = Path(__file__).parents[2] / "src"
 SAYS_SO = re.compile(r"\b(no|without|never imports?|not import) torch\b", re.IGNORECASE)
+DOCSTRING = re.compile(r'(?:#[^\n]*\n|\s)*r?"""(.*?)"""', re.DOTALL)
 PROGRAM = """
 import importlib, sys
 for name in sys.argv[1:]:
@@ -19,7 +19,8 @@ for name in sys.argv[1:]:
 
 def torch_free_modules() -> list[str]:
     """Return the modules whose docstring says that they do not import torch."""
-    texts = {path: ast.get_docstring(ast.parse(path.read_text())) or "" for path in sorted(SOURCE.rglob("*.py"))}
+    matches = {path: DOCSTRING.match(path.read_text()) for path in sorted(SOURCE.rglob("*.py"))}
+    texts = {path: match[1] for path, match in matches.items() if match}
     found = [path.relative_to(SOURCE) for path, text in texts.items() if SAYS_SO.search(" ".join(text.split()))]
     return [".".join(path.with_suffix("").parts).removesuffix(".__init__") for path in found]
 
