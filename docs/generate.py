@@ -21,6 +21,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "older-defaults": recipe_keys.older_defaults,
     "optimizer-advice": results.optimizer_advice,
     "script-speedups": results.script_speedups,
+    "technique-factors": results.technique_factors,
     "scaling-calculated": scaling.calculated,
     "scaling-measured": scaling.measured,
 }

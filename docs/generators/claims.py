@@ -7,7 +7,7 @@ from generators.tables import table
 
 A100_FLOPS = 312e12
 GPT3_FLOP = 6 * 175e9 * 300e9
-REPRODUCED, PARTLY, NOT_MEASURED, IMPOSSIBLE = "reproduced", "partly", "not measured", "impossible"
+REPRODUCED, PARTLY, CALCULATED, IMPOSSIBLE = "reproduced", "partly", "calculated", "impossible"
 
 
 def _figure(result: str, prefix: str, form: str) -> str:
@@ -19,6 +19,9 @@ def _figure(result: str, prefix: str, form: str) -> str:
 def render() -> str:
     """Return a table with the verdict and the evidence for each claim."""
     ratio = find_row(load("quality-full"), codec="lowrank(48)|int4+embeddings")["ratio"]
+    network = load("network")
+    plain, compressed = (find_row(network, contender=name)["kept_share"] for name in ("plain", "squeezed"))
+    savings = [1 - 1 / row["factor"] for row in load("efficiency").rows if row["kind"] == "total"]
     rows = [
         (
             "Traffic cut to 1/10 and 1/20",
@@ -39,14 +42,15 @@ def render() -> str:
         ),
         (
             "Compute share from 68% to 91%",
-            NOT_MEASURED,
-            "The limit is 100%, if the exchange is hidden and free. [`bench network`](network.md) measures it.",
+            PARTLY,
+            f"On [four hosts](network.md#time-spent-computing), int4 raised it from {plain:.0%} to {compressed:.0%}. "
+            "The link sets the first figure.",
         ),
         (
             "94% utilization and +37% from automatic 3-D parallelism (256 A100)",
-            NOT_MEASURED,
-            "The gain depends on the baseline's layout. [`bench layouts`](parallel.md#automatic-layouts) compares with "
-            "a rule of thumb.",
+            PARTLY,
+            f"[Automatic layouts](parallel.md#automatic-layouts) ran {_figure('layouts', 'vs_rule', '.1f')} times as "
+            "fast as a rule of thumb on up to four hosts. Measuring GPU utilization needs GPUs.",
         ),
         (
             "2.3x on unequal machines, with idle time from 31% to 7%",
@@ -87,24 +91,32 @@ def render() -> str:
         (
             "19.7x per dollar",
             PARTLY,
-            f"One host [fine-tuned](headline.md) {_figure('headline-job', 'vs_trl_best', '.1f')}x as fast as with TRL. "
-            "A second host raises the cost. Against DDP, a slow link allows any ratio.",
+            "[All techniques together](efficiency.md#what-each-technique-is-worth) gained "
+            f"{_figure('efficiency', 'total_factor', '.1f')}x per machine-second over fp32 DDP, depending on the link. "
+            f"Against a stock loop on one host, the factor is {_figure('efficiency', 'vs_best_stock', '.1f')}.",
         ),
         (
             "82% less energy",
-            NOT_MEASURED,
-            f"At equal power, a run must be {1 / (1 - 0.82):.1f} times as fast. A waiting host draws less.",
+            CALCULATED,
+            f"At constant power, the same runs save {min(savings):.0%} to {max(savings):.0%} over fp32 DDP. This is an "
+            "upper bound, because a waiting host draws less. Our virtual machines have no energy counters.",
         ),
         (
             "GPT-3 175B in 36 hours on 1,024 A100",
             IMPOSSIBLE,
             f"300B tokens take {GPT3_FLOP / 1024 / A100_FLOPS / 86400:.1f} days at peak.",
         ),
-        ("ResNet-152 in 15 epochs instead of 120", NOT_MEASURED, "The gain depends on the baseline's tuning."),
+        (
+            "ResNet-152 in 15 epochs instead of 120",
+            PARTLY,
+            f"That is {1 - 15 / 120:.0%} fewer steps. On a small ResNet, [Muon](precision.md#fewer-steps) saved "
+            f"{_figure('steps', 'steps_saved[resnet]', '.0%')} over tuned AdamW.",
+        ),
         (
             "BERT-large in 8 hours instead of 72",
-            NOT_MEASURED,
-            f"With the same hardware and work, the baseline must run below {8 / 72:.0%} of peak.",
+            CALCULATED,
+            f"With the same hardware and work, the baseline must run below {8 / 72:.0%} of peak. "
+            "The claim names no hardware, link or baseline, so no run can repeat it.",
         ),
     ]
     return table(("Claim", "Verdict", "Evidence"), rows)
