@@ -383,4 +383,4 @@ def train_open(
         workload, run, access, workload.describe(offer), owns_folder=owns_folder, search_s=search_s, is_joiner=is_joiner
     )
     stack.callback(open_run.close)
-    return open_run.train()
+    return workload.restore_if_refused(run, open_run.train())

@@ -94,10 +94,12 @@ def run_script(
             script.save(run)
             announce_folder(run)
             if script.workers == 1 and not script.record.is_launched:
-                return conclude(run, _run_in_process(script, run))
-            elastic = Elastic(max_hosts=1, min_workers=script.config.run.min_workers or script.workers)
-            launch = Launch([0] * script.workers, ElasticJob(elastic, script.config.run.restarts))
-            return conclude(run, Supervisor(script, run, HostGroup.alone()).launch(launch).verdict)
+                verdict = _run_in_process(script, run)
+            else:
+                elastic = Elastic(max_hosts=1, min_workers=script.config.run.min_workers or script.workers)
+                launch = Launch([0] * script.workers, ElasticJob(elastic, script.config.run.restarts))
+                verdict = Supervisor(script, run, HostGroup.alone()).launch(launch).verdict
+            return conclude(run, script.restore_if_refused(run, verdict))
 
 
 def _run_in_process(script: ScriptWorkload, run: RunFolder) -> Verdict:

@@ -23,8 +23,10 @@ from trainingkit.config.recipe import KitConfig
 from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE, SETTINGS_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.exitcodes import BAD_INPUT
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
+from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.units import format_names
@@ -37,6 +39,7 @@ from trainingkit.launch.lobby import LAUNCH
 from trainingkit.launch.offer import Download, Offer, ScriptOffer
 from trainingkit.launch.shared_data import DataServer, SharedData
 from trainingkit.launch.workload import WorkerCommand, Workload
+from trainingkit.recovery.layout import published_paths
 from trainingkit.trainer.session.agreement import settings_fingerprint
 
 TRAIN_WORKER = "trainingkit.integrations.unchanged.worker"
@@ -58,6 +61,8 @@ class ScriptWorkload(Workload):
     def __init__(self, record: ScriptRecord, *, has_copied_result: bool = False) -> None:
         self.record = record
         self._has_copied_result = has_copied_result
+        self._previous_record: ScriptRecord | None = None
+        self._previous_snapshots: set[Path] = set()
         self._folder = Path(record.folder).resolve()
         self._script = (self._folder / record.command[0]).resolve()
         if not (self._script.is_file() and os.access(self._script, os.R_OK)):
@@ -138,7 +143,18 @@ class ScriptWorkload(Workload):
 
     def save(self, run: RunFolder) -> None:
         """Store the command."""
+        self._previous_record, self._previous_snapshots = ScriptRecord.read(run), set(published_paths(run.snapshots))
         self.record.write(run)
+
+    def restore_if_refused(self, run: RunFolder, verdict: Verdict) -> Verdict:
+        """Restore the previous command if this one was refused without a new snapshot, and return `verdict`.
+
+        Only the running script can tell which settings it accepts. A stored refused setting would fail every resume.
+        """
+        is_refused = verdict.exit_code == BAD_INPUT and self._previous_snapshots >= set(published_paths(run.snapshots))
+        if is_refused and self._previous_record is not None:
+            self._previous_record.write(run)
+        return verdict
 
     def announce_open_run(self) -> None:
         """Say where the script runs, unless that is the current folder."""

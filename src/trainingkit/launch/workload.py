@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from trainingkit.config.recipe import KitConfig, Recipe, resolved_text, save_recipe
 from trainingkit.core.logging import print_line
+from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.checks import announce_checks, check_host, show_warnings
 from trainingkit.launch.fork_server import WORKER_MODULE
@@ -65,6 +66,10 @@ class Workload(abc.ABC):
     @abc.abstractmethod
     def save(self, run: RunFolder) -> None:
         """Store what `resume` needs in the run folder."""
+
+    def restore_if_refused(self, run: RunFolder, verdict: Verdict) -> Verdict:
+        """Undo `save` if the workers have refused the settings, and return `verdict`. Recipes are checked earlier."""
+        return verdict
 
     @abc.abstractmethod
     def announce_open_run(self) -> None:

@@ -106,7 +106,7 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
         raise ConfigError(
             "A Trainer script takes this setting from its TrainingArguments.",
             field=next(iter(conflicts), "run.device"),
-            next_step="Remove it from the command, and change the script's arguments instead.",
+            next_step="Remove it from the command. To change it, start a new run with other TrainingArguments.",
         )
     if takes_local_steps(config.sync.codec) or config.sync.hidden or config.sync.max_every != 1:
         raise ConfigError(
