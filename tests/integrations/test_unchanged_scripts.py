@@ -403,6 +403,7 @@ def test_status_shows_shares_and_a_spare_whose_finally_clause_saves_no_model(hos
     until(lambda: "is a spare" in read_status(hosts.run(1)).message, deadline_s=DEADLINE_S, what="the spare's status")
     status = read_status(hosts.run(1))
     assert status.state == "waiting" and [each.share for each in status.host_shares[:2]] == [1.0, 0.0]
+    assert status.diagnosis is not None and "batch.global" not in status.diagnosis.advice
 
     for host in (1, 0):
         hosts.commands[host].process.send_signal(signal.SIGTERM)
@@ -430,6 +431,19 @@ def test_a_host_with_other_data_is_refused_and_one_that_leaves_saves_no_model(ho
     assert "differ in train_dataset" in hosts.commands[1].stderr()
     assert not list(hosts.folder(2).rglob("out/model.safetensors"))
     assert_same_result(hosts.folder(0), run_plain(tmp_path / "plain", "mlm", {"max_steps": 90}))
+
+
+@pytest.mark.parametrize(
+    "options", [pytest.param((), marks=long), pytest.param(("--invite", "--listen", "127.0.0.1:0"), marks=slow)]
+)
+def test_a_refused_setting_does_not_affect_the_next_resume(tmp_path, options):
+    train(tmp_path, "mlm", {"max_steps": 2})
+
+    refused = finish(start_cli(["resume", "runs/job", "--set", "run.steps=4", *options], cwd=tmp_path), 2)
+    assert "takes this setting from its TrainingArguments" in refused
+    assert "took step" not in finish(start_cli(["resume", "runs/job"], cwd=tmp_path))
+    assert "max_steps has changed" in train(tmp_path, "mlm", {"max_steps": 4}, "--resume", *options, code=2)
+    assert "took step" not in finish(start_cli(["resume", "runs/job"], cwd=tmp_path))
 
 
 @pytest.mark.parametrize(("name", "settings"), [case("sft"), case("mlm", dataloader_num_workers=1)])

@@ -137,6 +137,21 @@ def test_a_scripts_latest_shares_are_shown_without_the_other_hosts_records(tmp_p
     assert [host.share for host in read_status(run).host_shares] == [0.5, 0.125, 0.375]
 
 
+def test_a_trainer_script_is_advised_to_change_its_own_batch_argument(tmp_path):
+    traffic = make_traffic(*[(FAST, FAST)] * 2, latency_s=1.0).to_table()
+    records = [hosts_event([[0.5, 1.0, 0.0]] * 2, traffic=traffic), event(8, "hosts", detail={"shares": [0.5, 0.5]})]
+    found = read_status(make_run(tmp_path / "run", {0: [start(0, 2), step(8), *records]}))
+    assert found.diagnosis.limit == "network" and "batch.global" not in found.diagnosis.advice
+    assert found.diagnosis.advice.startswith("A batch of 32 samples (gradient_accumulation_steps)")
+
+
+def test_hosts_with_the_same_name_are_told_apart_by_rank(tmp_path):
+    hosts = tuple(Host(name, (rank,), MB, MB, True) for rank, name in enumerate(["vm", "lab", "vm"]))
+    summary = hosts_event([[4, 1.0, 0.0]] * 3, traffic=Traffic(plan_exchange(Topology(hosts, 0)), MB).to_table())
+    found = read_status(make_run(tmp_path / "run", {0: [start(0, 3), step(5), summary]}))
+    assert [host.name for host in found.host_shares] == ["vm (rank 0)", "lab", "vm (rank 2)"]
+
+
 @pytest.mark.parametrize(
     ("has_left", "delay_s", "state"),
     [(True, 1, "waiting"), (False, 1, "training"), (True, -1, "training")],

@@ -54,16 +54,24 @@ class Diagnosis:
     gain: float
 
 
-def diagnose(traffic: Traffic, work: Sequence[RankWork], step_s: float, *, is_balanced: bool = True) -> Diagnosis:
+def diagnose(
+    traffic: Traffic,
+    work: Sequence[RankWork],
+    step_s: float,
+    *,
+    is_balanced: bool = True,
+    batch_setting: str = "batch.global",
+) -> Diagnosis:
     """Find a run's limit and the best change.
 
     Args:
         work: Each rank's measurements. At least one rank has samples.
         step_s: The measured seconds per step.
         is_balanced: Whether ranks get samples in proportion to their speeds.
+        batch_setting: The setting to name in the advice for a larger batch.
     """
     model = _StepModel(traffic, work, step_s, is_balanced)
-    gain, change = max(_changes(model), key=lambda each: each[0])
+    gain, change = max(_changes(model, batch_setting), key=lambda each: each[0])
     advice = f"{change} would train about {gain:.2g} times as fast."
     if gain < MIN_GAIN:
         gain, advice = 1.0, f"No single change would gain more than {MIN_GAIN - 1:.0%}."
@@ -133,10 +141,10 @@ def _find_limit(model: _StepModel) -> tuple[Limit, str | None, str]:
     return "computation", None, f"Computation limits the run. It takes {model.compute_s / model.step_s:.0%} of a step."
 
 
-def _changes(model: _StepModel) -> Iterator[tuple[float, str]]:
+def _changes(model: _StepModel, batch_setting: str) -> Iterator[tuple[float, str]]:
     """Yield the gain of each change, and its description."""
     traffic, sample_s, topology = model.traffic, model.sample_s, model.traffic.plan.topology
-    yield model.gain(traffic, sample_s, batches=2), f"A batch of {2 * model.samples} samples (batch.global)"
+    yield model.gain(traffic, sample_s, batches=2), f"A batch of {2 * model.samples} samples ({batch_setting})"
     if not model.is_balanced:
         yield model.gain(traffic, sample_s, balance=True), 'Shares in proportion to speed (balance = "auto")'
     if traffic.plan.algorithm == RING and model.exchange_s:

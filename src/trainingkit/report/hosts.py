@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import statistics
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from trainingkit.core.exchange_plan import Traffic
@@ -14,7 +15,7 @@ from trainingkit.core.units import format_rate
 from trainingkit.report.diagnosis import Diagnosis, RankWork, diagnose
 from trainingkit.report.rundata import RunData
 from trainingkit.report.slow_machine import RECENT_STEPS
-from trainingkit.trainer.balance.batch_split import SCALING_PHASES
+from trainingkit.trainer.balance.batch_split import split_own_time
 
 COLUMNS = ("host", "role", "samples", "up", "down")
 
@@ -66,19 +67,31 @@ def explain_hosts(hosts: Sequence[HostShare], diagnosis: Diagnosis | None) -> li
 
 
 def _describe_members(run: RunData, detail: dict[str, Any]) -> tuple[list[HostShare], Diagnosis | None]:
-    traffic, is_balanced = Traffic.from_table(detail["traffic"]), bool(detail["work"])
+    traffic, is_balanced = _with_distinct_names(Traffic.from_table(detail["traffic"])), bool(detail["work"])
     topology = traffic.plan.topology
-    rows = [(share, 0.0) for share in detail.get("shares", ())] or detail["work"]
-    work = [RankWork(*each) for each in rows] or _recorded_work(run, topology.ranks)
-    total, hosts = sum(each.samples for each in work), []
+    work = [RankWork(*each) for each in detail["work"]] or _recorded_work(run, topology.ranks)
+    shares, hosts = detail.get("shares") or [each.samples for each in work], []
     for index, host in enumerate(topology.hosts):
         roles = ["hub"] * (index == topology.hub) + ["owner"] * bool(set(host.ranks) & set(traffic.plan.owners))
-        share = sum(work[rank].samples for rank in host.ranks) / total if total else None
+        share = sum(shares[rank] for rank in host.ranks) / sum(shares) if any(shares) else None
         hosts.append(HostShare(host.name, ", ".join(roles) or "member", share, host.upload, host.download))
-    if not (total and detail["samples"]):  # A script does not tell its batch size.
+    total = sum(each.samples for each in work)
+    if not (total and detail["samples"]):  # A script with its own loop does not tell its batch size.
         return hosts, None
     work = [each._replace(samples=detail["samples"] * each.samples / total) for each in work]
-    return hosts, diagnose(traffic, work, detail["step_s"], is_balanced=is_balanced)
+    setting = "gradient_accumulation_steps" if "shares" in detail else "batch.global"
+    return hosts, diagnose(traffic, work, detail["step_s"], is_balanced=is_balanced, batch_setting=setting)
+
+
+def _with_distinct_names(traffic: Traffic) -> Traffic:
+    """Append the first rank to each host name that occurs more than once."""
+    topology = traffic.plan.topology
+    counts = Counter(host.name for host in topology.hosts)
+    hosts = tuple(
+        replace(host, name=f"{host.name} (rank {host.ranks[0]})") if counts[host.name] > 1 and host.ranks else host
+        for host in topology.hosts
+    )
+    return replace(traffic, plan=replace(traffic.plan, topology=replace(topology, hosts=hosts)))
 
 
 def _recorded_work(run: RunData, ranks: int) -> list[RankWork]:
@@ -86,10 +99,8 @@ def _recorded_work(run: RunData, ranks: int) -> list[RankWork]:
     attempt, rows = run.starts[-1].attempt, []
     for rank in run.ranks[:ranks]:
         if steps := [step for step in rank.steps[-RECENT_STEPS:] if step.attempt == attempt][1:]:
-            compute_s = statistics.fmean(sum(step.phases.get(name, 0.0) for name in SCALING_PHASES) for step in steps)
-            waits_s = statistics.fmean(step.phases.get("stall", 0.0) + step.phases.get("wire", 0.0) for step in steps)
-            fixed_s = statistics.fmean(step.step_s for step in steps) - compute_s - waits_s
-            rows.append(RankWork(statistics.fmean(step.tokens for step in steps), compute_s, max(0.0, fixed_s)))
+            work = [(step.tokens, *split_own_time(step.step_s, step.phases)) for step in steps]
+            rows.append(RankWork(*map(statistics.fmean, zip(*work, strict=True))))
     return rows if len(rows) == ranks else []
 
 

@@ -84,6 +84,18 @@ class Device:
         return [event[0] if event[0] <= self.now_s else math.inf for event in marks]
 
 
+def test_nested_phase_takes_its_kernel_time_from_the_outer_phase() -> None:
+    device = Device()
+    clock = PhaseClock(device)
+    with clock.phase("forward"):
+        device.spend(1, 3)
+        with clock.nested("forward", "backward"):
+            device.spend(1, 6)
+        device.spend(7, 0)
+    assert clock.lap() == (9, {"forward": 3, "backward": 6, "other": 0})
+    assert clock.lap() == (0, {"other": 0})
+
+
 SECONDS = st.integers(0, 9)
 CALLS = st.lists(st.tuples(st.sampled_from(PHASES), SECONDS, SECONDS), max_size=5)
 

@@ -199,12 +199,10 @@ class TrainerLoop(Callback):
         trainer.state.global_step += 1
         trainer.state.epoch = reader.position.epoch + reader.position.batches / reader.epoch_length
         self._fire("on_step_end")
-        results, has_best = zip(
-            *self._agree((list(map(list, self._step.results)), self._outputs.locate_best_checkpoint(trainer))),
-            strict=True,
-        )
+        own = list(map(list, self._step.results)), self._outputs.locate_best_checkpoint(trainer), group.own_seconds
+        results, has_best, seconds = zip(*self._agree(own), strict=True)
         self._step.record([PartResult(*each) for worker in results for each in worker])
-        group.record_shares([sum(PartResult(*each).fraction for each in worker) for worker in results])
+        group.record_shares([sum(PartResult(*each).fraction for each in worker) for worker in results], seconds)
         if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
             group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
         self._log_save_evaluate()

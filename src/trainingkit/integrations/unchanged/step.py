@@ -278,7 +278,9 @@ class SharedStep:
     def _backward(self, batch: MicroBatch) -> Tensor:
         trainer = self._trainer
         trainer.current_gradient_accumulation_steps = batch.accumulation
+        timed_backward = self._kit.loop.state.clock.nested("forward", "backward")(trainer.accelerator.backward)
         with contextlib.ExitStack() as undo:
+            undo.enter_context(private.replaced(trainer.accelerator, "backward", timed_backward))
             undo.callback(lambda: self._reached.update(p for p in self._model.parameters() if p.grad is not None))
             undo.enter_context(register_optimizer_step_pre_hook(_refuse_update))
             if self.rollouts is not None:

@@ -61,6 +61,7 @@ class WorkerGroup:
 
     def __init__(self, kit: Kit) -> None:
         self.kit, self._balance = kit, kit.config.balance
+        self._batch_size = kit.config.batch.global_size or 0
         self.waited_s = 0.0
         self._notices: set[str] = set()
 
@@ -68,6 +69,12 @@ class WorkerGroup:
     def is_alone(self) -> bool:
         """Whether there is no other worker at the moment."""
         return self.kit.world_size == 1
+
+    @property
+    def own_seconds(self) -> tuple[float, float]:
+        """This worker's `HostSummary.own_seconds`, or zeros in a run without invited hosts."""
+        summary = self.kit.loop.runtime.host_summary
+        return (0.0, 0.0) if summary is None else summary.own_seconds
 
     def notify_once(self, text: str) -> None:
         """Print and record a notice, unless it was given before."""
@@ -120,11 +127,15 @@ class WorkerGroup:
         unmeasured = [rank for rank, pace in enumerate(paces) if not pace]
         return deal(costs, [Speed(pace or usual) for pace in paces], required=unmeasured)
 
-    def record_shares(self, shares: Sequence[float]) -> None:
-        """Record each worker's fraction of the latest step for `status`, at growing intervals after each regrouping."""
+    def record_shares(self, shares: Sequence[float], seconds: Sequence[Sequence[float]]) -> None:
+        """Record each worker's fraction of the latest step and its `own_seconds`, for `status`."""
         loop = self.kit.loop
+        if loop.runtime.host_summary is None:
+            return
+        work = [(share, *own) for share, own in zip(shares, seconds, strict=True)]
+        loop.runtime.host_summary.add_work(self._batch_size, work)
         steps = loop.state.step - loop.state.start_step
-        if loop.runtime.host_summary is not None and (steps.bit_count() == 1 or steps % SHARES_EVERY == 0):
+        if steps.bit_count() == 1 or steps % SHARES_EVERY == 0:
             text = "The shares of the workers were recorded."
             loop.events.event(loop.state.step, HOSTS_EVENT, text, show=False, detail={"shares": shares})
 

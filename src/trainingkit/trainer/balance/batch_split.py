@@ -20,7 +20,7 @@ import heapq
 import math
 import statistics
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
@@ -343,3 +343,9 @@ def _assign_greedily(samples: int, counts: list[int], speeds: Sequence[Speed], l
             heapq.heapreplace(free, (speeds[rank].seconds(counts[rank] + 1), rank))
         else:
             heapq.heappop(free)
+
+
+def split_own_time(step_s: float, phases: Mapping[str, float]) -> tuple[float, float]:
+    """Return the seconds of a rank's step that grow with its samples, and the fixed ones. Waiting counts as neither."""
+    compute_s = sum(phases.get(name, 0.0) for name in SCALING_PHASES)
+    return compute_s, max(0.0, step_s - compute_s - phases.get("stall", 0.0) - phases.get("wire", 0.0))

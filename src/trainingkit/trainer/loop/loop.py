@@ -212,7 +212,7 @@ class Loop:
         if self.session.contention.notices:
             events.notify("device", self.session.contention.notices.pop())
         if runtime.host_summary is not None:
-            runtime.host_summary.after_step(metrics.seconds, result.control.speeds, runtime.traffic)
+            runtime.host_summary.after_step(metrics, result.control.speeds, runtime.traffic)
         self._adapt_for_next_step(attempt, result, metrics)
         if runtime.journal is not None:
             runtime.saving.journal_step(state.step, result)

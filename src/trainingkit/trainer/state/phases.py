@@ -42,6 +42,7 @@ class PhaseClock:
         self.detailed = False
         self.timeline: list[tuple[str, float, float]] = []
         self._pieces: list[tuple[str, str, Any, Any]] = []
+        self._nested: list[tuple[str, str, Any, Any]] = []
         self._spans: list[_Span] = []
         self._moves: list[tuple[str, str, float]] = []
         self._start_s = self._clock.now()
@@ -75,9 +76,16 @@ class PhaseClock:
         """Reattribute up to `seconds` of this step from phase `source` to phase `target`."""
         self._moves.append((source, target, seconds))
 
+    @contextlib.contextmanager
+    def nested(self, outer: str, inner: str) -> Iterator[None]:
+        """Time a block as phase `inner`, although it runs inside phase `outer`."""
+        begin = self.mark()
+        yield
+        self._nested.append((outer, inner, begin, self.mark()))
+
     def restart(self) -> None:
         """Start a step now, discarding earlier timings."""
-        self._spans, self._moves = [], []
+        self._spans, self._moves, self._nested = [], [], []
         self._start_s = self._clock.now()
 
     def lap(self) -> tuple[float, dict[str, float]]:
@@ -86,7 +94,7 @@ class PhaseClock:
         start_s, end_s = self._start_s, self._clock.now()
         seconds: dict[str, float] = {}
         unfinished: list[_Span] = []
-        pieces = self._read_pieces() if self._pieces else []
+        pieces = self._drain(self._pieces) if self._pieces else []
         self.timeline = [piece[1:] for piece in pieces] if self.detailed else []
         at = 0
         for span in self._spans:
@@ -106,6 +114,8 @@ class PhaseClock:
             at = last + 1
         if pieces:
             _split_pipeline_time(seconds, pieces)
+        for outer, inner, begin, end in self._drain(self._nested) if self._nested else ():
+            self.move(outer, inner, end - begin)
         for source, target, wanted in self._moves:
             moved = min(wanted, seconds.get(source, 0.0))
             seconds[source] = seconds.get(source, 0.0) - moved
@@ -115,11 +125,12 @@ class PhaseClock:
         self._spans, self._moves, self._start_s = unfinished, [], end_s
         return total, seconds
 
-    def _read_pieces(self) -> list[tuple[str, str, float, float]]:
-        pieces, self._pieces = self._pieces, []
-        times = iter(self._clock.read([mark for _, _, *marks in pieces for mark in marks]) if pieces else ())
-        timed = [(phase, name, next(times), next(times)) for phase, name, *_ in pieces]
-        return [piece for piece in timed if piece[3] < math.inf]
+    def _drain(self, blocks: list[tuple[str, str, Any, Any]]) -> list[tuple[str, str, float, float]]:
+        """Empty `blocks`, and return those that have finished, with their timestamps in seconds."""
+        times = iter(self._clock.read([mark for _, _, *marks in blocks for mark in marks]))
+        timed = [(phase, name, next(times), next(times)) for phase, name, *_ in blocks]
+        blocks.clear()
+        return [block for block in timed if block[3] < math.inf]
 
 
 def _split_pipeline_time(seconds: dict[str, float], pieces: list[tuple[str, str, float, float]]) -> None:
