@@ -11,7 +11,7 @@ PIP := $(BIN)/python -m pip install --disable-pip-version-check --no-input --no-
 ARGS ?=
 # Number of pytest workers.
 JOBS ?= 2
-PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile
+PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile
 # A test runs in the target of its first marker, in the order hub, slow, gpu, cover, long.
 UNMARKED := not (slow or gpu or cover or long)
 
@@ -155,6 +155,7 @@ bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
 bench-frontier: BENCH = frontier --only near-frontier --page $(RESULTS)/frontier.html
 bench-balance: BENCH = balance --minutes 22
 bench-memory: BENCH = memory $(MEMORY_CASES)
+bench-time-to-loss: BENCH = time-to-loss --seeds 1 --minutes 110
 bench-time-to-loss: JSON =
 bench-rivals: BENCH = quality --task full
 bench-rivals: JSON = --json $(RESULTS)/quality-full.json

@@ -42,7 +42,7 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _freeze_survivors() -> None:
+def _freeze_gc() -> None:
     """Exclude the imports and caches of earlier test files from garbage collection, which each training run calls."""
     leave_out_imports()
 
