@@ -440,7 +440,7 @@ def test_a_refused_setting_does_not_affect_the_next_resume(tmp_path, options):
     train(tmp_path, "mlm", {"max_steps": 2})
 
     refused = finish(start_cli(["resume", "runs/job", "--set", "run.steps=4", *options], cwd=tmp_path), 2)
-    assert "takes this setting from its TrainingArguments" in refused
+    assert "takes this setting from its TrainingArguments" in refused and "keeps its previous" in refused
     assert "took step" not in finish(start_cli(["resume", "runs/job"], cwd=tmp_path))
     assert "max_steps has changed" in train(tmp_path, "mlm", {"max_steps": 4}, "--resume", *options, code=2)
     assert "took step" not in finish(start_cli(["resume", "runs/job"], cwd=tmp_path))

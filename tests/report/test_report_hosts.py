@@ -142,7 +142,15 @@ def test_a_trainer_script_is_advised_to_change_its_own_batch_argument(tmp_path):
     records = [hosts_event([[0.5, 1.0, 0.0]] * 2, traffic=traffic), event(8, "hosts", detail={"shares": [0.5, 0.5]})]
     found = read_status(make_run(tmp_path / "run", {0: [start(0, 2), step(8), *records]}))
     assert found.diagnosis.limit == "network" and "batch.global" not in found.diagnosis.advice
-    assert found.diagnosis.advice.startswith("A batch of 32 samples (gradient_accumulation_steps)")
+    assert found.diagnosis.advice.startswith("A batch of 32 samples (a new run with twice the gradient_accumulation")
+
+
+def test_an_unbalanced_trainer_script_is_advised_to_balance(tmp_path):
+    traffic = make_traffic(*[(FAST, FAST)] * 2, message_bytes=10).to_table()
+    summary = hosts_event([[0.5, 0.5, 0.0], [0.5, 3.0, 0.0]], traffic=traffic)
+    shares = event(8, "hosts", detail={"shares": [0.5, 0.5], "is_balanced": False})
+    found = read_status(make_run(tmp_path / "run", {0: [start(0, 2), step(8), summary, shares]}))
+    assert 'balance = "auto"' in found.diagnosis.advice
 
 
 def test_hosts_with_the_same_name_are_told_apart_by_rank(tmp_path):

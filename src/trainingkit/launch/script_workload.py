@@ -152,8 +152,9 @@ class ScriptWorkload(Workload):
         Only the running script can tell which settings it accepts. A stored refused setting would fail every resume.
         """
         is_refused = verdict.exit_code == BAD_INPUT and self._previous_snapshots >= set(published_paths(run.snapshots))
-        if is_refused and self._previous_record is not None:
+        if is_refused and self._previous_record is not None and self._previous_record != self.record:
             self._previous_record.write(run)
+            print_line("Note: The run keeps its previous arguments and settings.")
         return verdict
 
     def announce_open_run(self) -> None:

@@ -67,7 +67,8 @@ def explain_hosts(hosts: Sequence[HostShare], diagnosis: Diagnosis | None) -> li
 
 
 def _describe_members(run: RunData, detail: dict[str, Any]) -> tuple[list[HostShare], Diagnosis | None]:
-    traffic, is_balanced = _with_distinct_names(Traffic.from_table(detail["traffic"])), bool(detail["work"])
+    traffic = _with_distinct_names(Traffic.from_table(detail["traffic"]))
+    is_balanced = bool(detail.get("is_balanced", detail["work"]))
     topology = traffic.plan.topology
     work = [RankWork(*each) for each in detail["work"]] or _recorded_work(run, topology.ranks)
     shares, hosts = detail.get("shares") or [each.samples for each in work], []
@@ -79,7 +80,7 @@ def _describe_members(run: RunData, detail: dict[str, Any]) -> tuple[list[HostSh
     if not (total and detail["samples"]):  # A script with its own loop does not tell its batch size.
         return hosts, None
     work = [each._replace(samples=detail["samples"] * each.samples / total) for each in work]
-    setting = "gradient_accumulation_steps" if "shares" in detail else "batch.global"
+    setting = "a new run with twice the gradient_accumulation_steps" if "shares" in detail else "batch.global"
     return hosts, diagnose(traffic, work, detail["step_s"], is_balanced=is_balanced, batch_setting=setting)
 
 

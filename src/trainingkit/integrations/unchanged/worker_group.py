@@ -137,7 +137,8 @@ class WorkerGroup:
         steps = loop.state.step - loop.state.start_step
         if steps.bit_count() == 1 or steps % SHARES_EVERY == 0:
             text = "The shares of the workers were recorded."
-            loop.events.event(loop.state.step, HOSTS_EVENT, text, show=False, detail={"shares": shares})
+            detail = {"shares": shares, "is_balanced": self._balance == AUTO_BALANCE}
+            loop.events.event(loop.state.step, HOSTS_EVENT, text, show=False, detail=detail)
 
     @contextlib.contextmanager
     def working(self, pace: Pace, work: float, seed: tuple[int, ...]) -> Iterator[None]:
