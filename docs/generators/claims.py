@@ -91,7 +91,7 @@ def render() -> str:
         (
             "19.7x per dollar",
             PARTLY,
-            "[All techniques together](efficiency.md#what-each-technique-is-worth) gained "
+            "[The techniques together](efficiency.md#what-each-technique-is-worth) gained "
             f"{_figure('efficiency', 'total_factor', '.1f')}x per machine-second over fp32 DDP, depending on the link. "
             f"Against a stock loop on one host, the factor is {_figure('efficiency', 'vs_best_stock', '.1f')}.",
         ),

@@ -59,7 +59,7 @@ def script_speedups() -> str:
 def technique_factors() -> str:
     """Tabulate the speedups of `bench efficiency`, with a column for each workload and link."""
     workloads = {"finetune": "Fine-tune", "scratch": "From scratch"}
-    labels = {"stage": "{}", "total": "**All together**", "rival": "Rival: {}"}
+    labels = {"stage": "{}", "total": "**Total**", "rival": "Rival: {}"}
     columns: list[str] = []
     cells: dict[str, dict[str, str]] = {}
     for row in load("efficiency").rows:
@@ -73,10 +73,11 @@ def technique_factors() -> str:
 
 def _format_factor(row: dict[str, Any]) -> str:
     if not row["reached"]:
-        return "misses the loss"
+        return "target not reached"
     if row["kind"] == "total":
         return f"**{row['factor']:.1f}** ({row['factor_low']:.1f} to {row['factor_high']:.1f})"
-    return format(row["factor"], ".2f" if row["factor"] < 10 else ".0f")
+    text = format(row["factor"], ".2f" if row["factor"] < 10 else ".0f")
+    return text if row.get("kept", True) else f"{text}, dropped"
 
 
 def optimizer_advice() -> str:
