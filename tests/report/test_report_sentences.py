@@ -25,13 +25,17 @@ def describe_loss(run) -> str:
 
 def with_evals(folder: Path, first: float | None, last: float | None, *middle: float) -> str:
     """Return the report's loss sentence for a run with these evaluation losses."""
-    losses = [first, *middle, last]
-    evals: list[Record] = [runs.evaluation(n, loss) for n, loss in enumerate(losses)]
+    evals: list[Record] = [runs.evaluation(n, loss) for n, loss in [*enumerate([first, *middle]), (10, last)]]
     return describe_loss(runs.make_run(folder, {0: [runs.start(), *[runs.step(n) for n in range(1, 11)], *evals]}))
 
 
 def test_improved_validation_is_reported_with_values_steps_and_time(tmp_path):
     assert with_evals(tmp_path, 5.0, 2.0) == "Validation bits per byte fell from 7.21 to 2.89 in 10 steps (6 s)."
+
+
+def test_validation_loss_from_an_earlier_step_names_that_step(tmp_path):
+    records = [runs.start(), *map(runs.step, range(1, 11)), runs.evaluation(0, 5.0), runs.evaluation(6, 2.0)]
+    assert describe_loss(runs.make_run(tmp_path, {0: records})).endswith("It was last measured at step 6.")
 
 
 def test_rising_or_flat_validation_is_reported(tmp_path):

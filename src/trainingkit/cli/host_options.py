@@ -61,13 +61,18 @@ Public = Annotated[
     ),
 ]
 ShareData = Annotated[
-    bool, Parameter(negative="", help="Let invited machines download the training and validation data if they lack it.")
+    bool,
+    Parameter(
+        negative="",
+        help="With a recipe, let invited machines download the training and validation data if they lack it.",
+    ),
 ]
 ShareModel = Annotated[
     bool,
     Parameter(
         negative="",
-        help="Let invited machines download a local model, adapter and tokenizer. Code and pickles are never sent.",
+        help="With a recipe, let invited machines download a local model, adapter and tokenizer. "
+        "Code and pickles are never sent.",
     ),
 ]
 

@@ -282,7 +282,7 @@ def with_pretraining_plan(recipe: Recipe, info: DataInfo, parameters: int | None
         warnings.append(
             f"The corpus is too small for {format_count(parameters)} parameters: it has {format_count(corpus)} tokens, "
             f"and this size needs {format_count(needed)} (about {format_bytes(needed * (info.bytes_per_token or 1))}). "
-            f"Add text{smaller}."
+            f"For a full run, add text{smaller}."
         )
     if tokens > 1.1 * sizing.MAX_EPOCHS * corpus:
         warnings.append(f"The run repeats the corpus {tokens / corpus:.3g} times, so the model may memorize it.")

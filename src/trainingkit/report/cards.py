@@ -68,7 +68,8 @@ def _speedup_card(speedup: Speedup) -> Card:
     text = (
         f"A step took {format_seconds(speedup.step_s)}. The fastest host, {speedup.host}, would need about "
         f"{format_seconds(speedup.alone_s)} alone{', so the others slowed it down' if speedup.factor < 1 else ''}.",
-        "This is estimated from its compute time in this run, without start-up and evaluation.",
+        "This is estimated from its compute time in this run, without start-up and evaluation. "
+        "It is too high if the hosts share CPU cores or a GPU.",
     )
     unit = "the speed of the fastest host alone (estimate)"
     return Card("Did more hosts help?", f"{speedup.factor:.2f}x", text, unit=unit)

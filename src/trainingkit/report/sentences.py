@@ -92,7 +92,7 @@ def _best_loss_sentence(change: LossChange) -> str:
 
 def _evaluation_sentence(change: LossChange) -> str:
     if change.source == "validation":
-        return ""
+        return "" if change.outdated_step is None else f" It was last measured at step {change.outdated_step}."
     if change.evaluations == 0:
         return " No evaluation on held-out data is recorded."
     return " Held-out data was evaluated only once, so it shows no change."

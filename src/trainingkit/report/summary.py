@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -31,6 +31,7 @@ class LossChange:
         first, last: The initial and final value, or None if it was NaN or Inf.
         best, best_step: The lowest finite value and its step.
         evaluations: The number of evaluations.
+        outdated_step: The step of the last validation loss, if training has continued since.
     """
 
     source: str
@@ -40,6 +41,7 @@ class LossChange:
     best: float | None
     best_step: int
     evaluations: int
+    outdated_step: int | None = None
 
     @property
     def relative(self) -> float | None:
@@ -145,7 +147,8 @@ def loss_change(run: RunData, table: StepTable) -> LossChange | None:
     if metric is not None and len(run.evals) >= 2:
         values = [finite_or_none(e.metrics.get(metric)) for e in run.evals]
         steps = [e.step for e in run.evals]
-        return _loss_change("validation", metric.replace("_", " "), values, steps, len(values))
+        change = _loss_change("validation", metric.replace("_", " "), values, steps, len(values))
+        return replace(change, outdated_step=steps[-1]) if len(table) and steps[-1] < table.step[-1] else change
     if len(table) == 0:
         return None
     width = max(1, len(table) // 20)

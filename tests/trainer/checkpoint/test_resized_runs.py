@@ -95,7 +95,7 @@ def test_world_size_changes_preserve_residuals_and_data_position(pool: Pool, tmp
     epoch = used[:SAMPLES]
     assert sorted(epoch) == list(range(SAMPLES)), "every sample of the epoch once"
     told = [text for _, event, text in events(tmp_path) if event == "resume" and "The snapshot was taken by" in text]
-    assert told[0].startswith("The snapshot was taken by 4 ranks, and 2 continue: error-feedback residuals are ")
+    assert told[0].startswith("The snapshot was taken by 4 ranks, and the run continues with 2.")
     assert "1 new rank with a new random seed" in told[1] and len(told) == 4
     assert sorted(losses(tmp_path)) == list(range(1, steps + 1))
     if codec == "none":

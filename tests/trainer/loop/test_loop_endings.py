@@ -9,6 +9,7 @@ import logging
 import os
 import resource
 import signal
+import sys
 from collections import namedtuple
 from collections.abc import Iterator
 from pathlib import Path
@@ -347,3 +348,12 @@ def test_batch_and_loss_helpers_accept_many_structures() -> None:
         with pytest.raises(StepError, match="did not return a loss"):
             find_loss(output)
     assert digest(json.loads("[1]")) == digest([1])
+
+
+def test_a_message_does_not_continue_the_line_of_a_tqdm_bar(capsys, monkeypatch):
+    from tqdm import tqdm
+
+    monkeypatch.setattr(tqdm, "monitor_interval", 0)
+    with tqdm(total=3, file=sys.stdout):
+        LineProgress(3, every=1, start_step=0).message("h1 has joined.")
+    assert "h1 has joined." in capsys.readouterr().out.splitlines()

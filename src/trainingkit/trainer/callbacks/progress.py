@@ -168,7 +168,9 @@ class LineProgress:
 
     def message(self, text: str) -> None:
         """Print one line. It is dropped if the output is closed, or is a file on a full disk."""
-        with contextlib.suppress(OSError):
+        tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)  # A script's progress bar must make room for the line.
+        above_bars = tqdm.external_write_mode(nolock=True) if tqdm else contextlib.nullcontext()
+        with contextlib.suppress(OSError), above_bars:
             print_line(text)
 
     def _time_estimate(self, step: int) -> str:

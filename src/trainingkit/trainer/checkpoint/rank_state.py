@@ -190,8 +190,7 @@ def describe_resize(old: int, ranks: int, *, scales_batch: bool = True) -> str:
     more = ranks - old
     reseeded = f"; {more} new rank{'s' if more > 1 else ''} with a new random seed" if more > 0 else ""
     return (
-        f"The snapshot was taken by {old} rank{'s' if old > 1 else ''}, and {ranks} continue: error-feedback residuals "
-        f"are divided among them{reseeded}."
+        f"The snapshot was taken by {old} rank{'s' if old > 1 else ''}, and the run continues with {ranks}{reseeded}."
     ) + (f" A step now has {ranks}/{old} of its former samples." if scales_batch else "")
 
 
