@@ -115,19 +115,24 @@ def one_of(choices: Iterable[str]) -> BeforeValidator:
     names = list(choices)
 
     def validate(value: object, info: ValidationInfo) -> str:
-        name, option = str(value), option_name(info.field_name or "")
-        if (choice := match_choice(name, names)) is not None:
-            return choice
-        closest = nearest(name, names)
-        raise ConfigError(
-            f"`{option}` has no choice called {name!r}.",
-            field=option,
-            found=repr(name),
-            expected="one of " + ("; " if any("," in each for each in names) else ", ").join(names),
-            next_step=f"Did you mean {closest!r}?" if closest else "Choose one of these.",
-        )
+        return require_choice(str(value), names, option_name(info.field_name or ""))
 
     return BeforeValidator(validate)
+
+
+def require_choice(name: str, choices: Iterable[str], option: str) -> str:
+    """Return the choice that matches `name`, or raise a `ConfigError` that suggests the closest one."""
+    names = list(choices)
+    if (choice := match_choice(name, names)) is not None:
+        return choice
+    closest = nearest(name, names)
+    raise ConfigError(
+        f"`{option}` has no choice called {name!r}.",
+        field=option,
+        found=repr(name),
+        expected="one of " + ("; " if any("," in each for each in names) else ", ").join(names),
+        next_step=f"Did you mean {closest!r}?" if closest else "Choose one of these.",
+    )
 
 
 def parsed_by(parse: Callable[..., object]) -> AfterValidator:

@@ -43,11 +43,6 @@ def bounds_cell(key: str, digits: int) -> Cell:
     return show
 
 
-def group_rows(rows: Sequence[Row], key: str) -> dict[str, list[Row]]:
-    """Group rows by their value of `key`, keeping their order."""
-    return {value: [row for row in rows if row[key] == value] for value in dict.fromkeys(row[key] for row in rows)}
-
-
 def make_table(title: str, columns: Mapping[str, Cell], rows: Sequence[Row], note: str) -> Table:
     """Build a table from the functions that format each column."""
     return Table(title, tuple(columns), tuple(tuple(show(row) for show in columns.values()) for row in rows), note)

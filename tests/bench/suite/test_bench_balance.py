@@ -15,8 +15,8 @@ from trainingkit.bench.suite.balance import (
     Scenario,
     StageTimes,
     summarize,
+    time_scenarios,
 )
-from trainingkit.bench.suite.balance.trials import time_scenarios
 from trainingkit.bench.workers import TimeLimit, Worker, prepare_call
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.stage_partition import StagePartition

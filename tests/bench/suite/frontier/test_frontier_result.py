@@ -20,7 +20,7 @@ from trainingkit.core.errors import ConfigError
 NASTY = "</text><script>alert(1)</script> & co"
 SCHEMES = {scheme.name: scheme for scheme in REFERENCES.values()} | {
     "small": Scheme("small", NASTY, "update", Exact, preset=True),
-    "large": Scheme("large", "large", "gradient", Exact, spec="all|int4"),
+    "large": Scheme("large", "large", "gradient", Exact, in_package=True, spec="all|int4"),
     "bad": Scheme("bad", "bad", "gradient", Exact),
     "mu": Scheme("mu", "mu", "update", Exact, optimizer="muon"),
 }

@@ -40,7 +40,7 @@ def test_every_scheme_builds_a_coder_that_is_cheaper_than_fp32(name):
         assert make() is not coder, "a run has a coder of its own"
 
 
-@pytest.mark.parametrize("name", [name for name, scheme in BY_NAME.items() if scheme.spec])
+@pytest.mark.parametrize("name", [name for name, scheme in BY_NAME.items() if scheme.in_package])
 def test_real_codecs_are_charged_their_message_size(name):
     scheme = BY_NAME[name]
     assert scheme.coder().bits(SHAPE) == 8 * message_bytes(scheme.spec, 128 * 96)

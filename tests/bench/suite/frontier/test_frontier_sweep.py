@@ -26,8 +26,10 @@ from trainingkit.bench.suite.frontier.sweep import (
     CachedRun,
     Point,
     RunSpec,
+    _run_in_pool,
     cache_path,
     chosen_pairs,
+    default_cache,
     frontier,
     gap,
     near_frontier,
@@ -35,7 +37,7 @@ from trainingkit.bench.suite.frontier.sweep import (
     sweep,
 )
 from trainingkit.bench.suite.frontier.tasks import find_task
-from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.core.errors import ConfigError
 
 PLAIN = Scheme("s", "s", "gradient", Exact)
 
@@ -82,10 +84,10 @@ def test_cache_key_depends_on_exactly_the_relevant_settings(tmp_path):
         make_cache_path(seed=1),
     ]
     assert len({make_cache_path(), *others}) == len(others) + 1
-    same = dataclasses.replace(PLAIN, label="other", preset=True, spec="x", tasks=())
+    same = dataclasses.replace(PLAIN, label="other", preset=True, in_package=True, spec="x", tasks=())
     assert make_cache_path(same) == make_cache_path()
     told = {field.name for field in dataclasses.fields(Scheme)}
-    assert told == {*changed, "name", "label", "preset", "spec", "tasks"}
+    assert told == {*changed, "name", "label", "preset", "in_package", "spec", "tasks"}
 
 
 def test_cache_keys_are_stable_and_unique(tmp_path):
@@ -137,10 +139,10 @@ def test_a_cache_that_cannot_be_written_is_refused(tmp_path):
 
 def test_default_cache_is_in_the_user_cache_folder(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    assert FrontierSettings().cache_folder("frontier") == tmp_path / "trainingkit" / "frontier"
+    assert default_cache() == tmp_path / "trainingkit" / "frontier"
     monkeypatch.delenv("XDG_CACHE_HOME")
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert FrontierSettings().cache_folder("frontier") == tmp_path / ".cache" / "trainingkit" / "frontier"
+    assert default_cache() == tmp_path / ".cache" / "trainingkit" / "frontier"
 
 
 def test_frontier_contains_only_undominated_schemes():
@@ -204,8 +206,8 @@ def test_cached_runs_are_reused_and_only_near_frontier_schemes_get_more_seeds(tm
             for seed in (1, 2):
                 write_cached_run(tmp_path, "decoder", name, seed, value, bits)
     told = []
-    settings = FrontierSettings(tasks=("decoder",), schemes=tuple(values)[1:], only="near-frontier", cache=tmp_path)
-    found = sweep(settings, Context(told.append))
+    pairs = [("decoder", name) for name in values if name != "dense"]
+    found = sweep(pairs, seeds=3, jobs=1, cache=tmp_path, only_near=True, show=told.append)
     assert sorted((k.scheme, k.seed) for k in found) == sorted(
         [(name, 0) for name in values] + [(name, seed) for name in ("dense", "int4", "sign") for seed in (1, 2)]
     )
@@ -218,7 +220,7 @@ def test_each_optimizer_is_compared_with_its_own_dense_runs(tmp_path):
         pytest.skip("no scheme uses Muon")
     write_cached_run(tmp_path, "decoder", "dense-muon", 0, 1.7, 32.0)
     write_cached_run(tmp_path, "decoder", muon[0], 0, 1.8, 2.0)
-    found = sweep(FrontierSettings(tasks=("decoder",), schemes=(muon[0],), seeds=1, cache=tmp_path), Context())
+    found = sweep([("decoder", muon[0])], seeds=1, jobs=1, cache=tmp_path)
     assert [k.scheme for k in found] == ["dense-muon", muon[0]]
     assert find_scheme(muon[0]).optimizer == "muon"
 
@@ -249,10 +251,8 @@ def test_failed_sweep_terminates_only_its_own_processes(tmp_path):
     other = context.Process(target=done.wait)
     other.start()
     try:
-        (tmp_path / "runs").touch()  # The worker cannot cache its run.
-        settings = FrontierSettings(tasks=("decoder",), schemes=("dense",), seeds=1, steps=1, cache=tmp_path)
-        with pytest.raises(StepError, match="sweep failed"):
-            sweep(settings, Context())
+        with pytest.raises(ConfigError, match="no scheme called 'none'"):
+            list(_run_in_pool([RunSpec("decoder", "none", 0, tmp_path)], 1))
         assert other.is_alive()
         assert multiprocessing.active_children() == [other]
     finally:

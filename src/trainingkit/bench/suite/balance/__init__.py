@@ -34,6 +34,7 @@ from trainingkit.bench.suite.balance.scenario import (
     Scenario,
     StageTimes,
 )
+from trainingkit.bench.suite.balance.trials import time_scenarios, time_stages
 from trainingkit.bench.workers import TimeLimit, run_here
 from trainingkit.core.status import ProgressEstimator
 
@@ -75,8 +76,6 @@ class Measurements:
 
 def measure(settings: BalanceSettings, context: Context) -> Measurements:
     """Time the scenarios until the time limit, and then the pipeline partitions."""
-    from trainingkit.bench.suite.balance.trials import time_scenarios, time_stages
-
     scenarios, pace = None, ProgressEstimator(context.show)
     with TimeLimit(settings.scenario_minutes) as limit:
         scenarios = run_here(time_scenarios, settings, workers=settings.ranks, on_report=pace)

@@ -30,14 +30,30 @@ CODECS = {
     OVERLAPPED: f"every({LOCAL_STEPS}, tau=2)|{{codec}}",
 }
 TRIAL_STEPS = {name: 1 if name == EQUAL else LOCAL_STEPS for name in CONTENDERS}
+ADAPTING_STEPS, WARM_UP_STEPS = 12, 4
+TEACHING_STEPS = 20
+"""The length of the run on another model from which the workers' speeds are known."""
 MAX_ROUNDS = 8
+ALONE_S = 4.0
+"""The minimum time for measuring a worker on its own."""
+STARTING_S = 20.0
+"""Time reserved for worker startup and the last round, since the time limit covers the whole command."""
+EVEN_BATCH, EVEN_TRIAL_STEPS = 4, {EQUAL: 2, AUTO: 2}
+"""The batch size per worker and the trials at equal speeds. Short steps expose the overhead of balancing."""
+EVEN_WEIGHT = 0.5
+"""The time given to a scenario with equal speeds, relative to one with unequal speeds."""
 
 # The comparison of pipeline partitions.
 STAGES_SHARE = 0.08
 """The fraction of the time limit that is reserved for it."""
 STAGE_SPEEDS = (2.0, 1.0)
+MAX_STAGE_CORES = 0.9
+"""The CPU limit of the faster stage is at most this, because workers are single-threaded."""
+STAGE_MODEL = {"layers": 12, "hidden": 128, "feed_forward": 352, "heads": 4, "kv_heads": 4}
+STAGE_SEQ = 128
 MICRO_BATCHES = 8
 """Micro-batches per step. Each holds one sample."""
+MAX_MEASURING_STEPS, STAGE_ROUNDS = 40, 7
 
 
 class BalanceSettings(Settings):

@@ -9,63 +9,49 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate
-from typing import Any
-
-import torch.distributed as dist
+from typing import TYPE_CHECKING, Any
 
 from trainingkit.bench.scales import BALANCE_SCALES
 from trainingkit.bench.suite.balance.scenario import (
+    ADAPTING_STEPS,
+    ALONE_S,
     AUTO,
     CHATS,
     CONTENDERS,
     DEALT,
     EQUAL,
+    EVEN_BATCH,
+    EVEN_TRIAL_STEPS,
+    EVEN_WEIGHT,
     LOCAL_STEPS,
+    MAX_MEASURING_STEPS,
+    MAX_STAGE_CORES,
     MICRO_BATCHES,
+    STAGE_MODEL,
+    STAGE_ROUNDS,
+    STAGE_SEQ,
     STAGE_SPEEDS,
+    STARTING_S,
+    TEACHING_STEPS,
     TEXT,
+    WARM_UP_STEPS,
     BalanceSettings,
     Scenario,
     StageTimes,
     parse_speeds,
 )
-from trainingkit.bench.suite.balance.training import BalancedTraining
-from trainingkit.bench.suite.finetune.workload import write_default_chats
-from trainingkit.bench.training import ENDLESS_STEPS, FixedBatchTraining, decoder_recipe, own_records
 from trainingkit.bench.workers import Worker
 from trainingkit.cluster.cpucap import CpuCap, capped
-from trainingkit.cluster.disks import Disks
-from trainingkit.cluster.garbage_collection import freeze_gc
-from trainingkit.cluster.groups import new_group
-from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.rank import ALONE
-from trainingkit.config.recipe import Recipe, load_recipe, source_overrides
 from trainingkit.core import decisions
 from trainingkit.core.files import cache_folder
 from trainingkit.core.records import StartRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.balance.stages import SPEEDS_CHOICE
-from trainingkit.trainer.loop.loop import STEPS_BEFORE_GC_FREEZE
-from trainingkit.trainer.session.session import Session, open_session
 
-ADAPTING_STEPS, WARM_UP_STEPS = 12, 4
-TEACHING_STEPS = 20
-"""The length of the run on another model from which the workers' speeds are known."""
-ALONE_S = 4.0
-"""The minimum time for measuring a worker on its own."""
-STARTING_S = 20.0
-"""Time reserved for worker startup and the last round, since the time limit covers the whole command."""
-EVEN_BATCH, EVEN_TRIAL_STEPS = 4, {EQUAL: 2, AUTO: 2}
-"""The batch size per worker and the trials at equal speeds. Short steps expose the overhead of balancing."""
-EVEN_WEIGHT = 0.5
-"""The time given to a scenario with equal speeds, relative to one with unequal speeds."""
-
-# The comparison of pipeline partitions.
-MAX_STAGE_CORES = 0.9
-"""The CPU limit of the faster stage is at most this, because workers are single-threaded."""
-STAGE_MODEL = {"layers": 12, "hidden": 128, "feed_forward": 352, "heads": 4, "kv_heads": 4}
-STAGE_SEQ = 128
-MAX_MEASURING_STEPS, STAGE_ROUNDS = 40, 7
+if TYPE_CHECKING:
+    from trainingkit.bench.suite.balance.training import BalancedTraining
+    from trainingkit.config.recipe import Recipe
+    from trainingkit.trainer.session.session import Session
 
 
 def time_scenarios(settings: BalanceSettings, worker: Worker) -> list[Scenario]:
@@ -93,6 +79,9 @@ class _BalancedRank:
     """
 
     def __init__(self, settings: BalanceSettings, worker: Worker) -> None:
+        from trainingkit.bench.suite.finetune.workload import write_default_chats
+        from trainingkit.trainer.session.session import open_session
+
         self.scenarios: list[Scenario] = []
         self._settings, self._worker, self._on_chats = settings, worker, settings.workload == CHATS
         self._began_s = time.monotonic() - STARTING_S
@@ -147,6 +136,8 @@ class _BalancedRank:
 
     def _start_with_cached_speeds(self, scenario: Scenario, cap: CpuCap) -> None:
         """Cache the workers' speeds by training another model, then record each contender's initial batch split."""
+        from trainingkit.bench.suite.balance.training import BalancedTraining
+
         number, sizes = len(self.scenarios), BALANCE_SCALES[self._settings.scale].model
         other = f"model.layers={max(1, sizes['layers'] // 2)}", f"model.feed_forward={3 * sizes['hidden'] // 2}"
         session = self._session_with_folder(self._session, f"other-{number}")
@@ -166,6 +157,9 @@ class _BalancedRank:
             self._trainings[name] = training
 
     def _recipe(self, contender: str, *overrides: str, workload: str | None = None) -> Recipe:
+        from trainingkit.bench.training import ENDLESS_STEPS
+        from trainingkit.config.recipe import load_recipe, source_overrides
+
         settings = self._settings.model_copy(update={"workload": workload or self._settings.workload})
         overrides = (*settings.overrides(contender), f"run.steps={ENDLESS_STEPS}", *overrides)
         if settings.workload == TEXT:
@@ -177,6 +171,8 @@ class _BalancedRank:
     def _make_run(
         self, contender: str, folder: str, *overrides: str, session: Session | None = None
     ) -> BalancedTraining:
+        from trainingkit.bench.suite.balance.training import BalancedTraining
+
         session = self._session_with_folder(session or self._session, folder)
         return BalancedTraining(session, self._recipe(contender, *overrides), as_trainer=self._on_chats)
 
@@ -187,6 +183,9 @@ class _BalancedRank:
 
     def _subset_session(self, ranks: int) -> Session:
         """Return a session for the first `ranks` ranks, which must all call this. With 1, this rank runs alone."""
+        from trainingkit.cluster.disks import Disks
+        from trainingkit.cluster.groups import new_group
+
         session, names = self._session, ("group", "control_group", "snapshot_group")
         if ranks == 1:
             return replace(session, place=ALONE, disks=Disks.single(), **dict.fromkeys(names))
@@ -196,6 +195,9 @@ class _BalancedRank:
 
     def _measure_worker_speeds(self, scenario: Scenario, cap: CpuCap) -> None:
         """Measure each worker's samples per second, first with the others idle and then with all busy."""
+        from trainingkit.cluster.garbage_collection import freeze_gc
+        from trainingkit.trainer.loop.loop import STEPS_BEFORE_GC_FREEZE
+
         rank, ranks, speeds = self._worker.rank, self._settings.ranks, scenario.speeds
         samples = max(1, round(self._recipe(EQUAL).samples_per_step(ranks) * speeds[rank] / sum(speeds)))
         overrides = f"batch.{'global' if self._on_chats else 'size'}={samples}", "workers=1"
@@ -248,6 +250,8 @@ class _BalancedRank:
         Args:
             training: None on a rank that the contender leaves out.
         """
+        import torch.distributed as dist
+
         dist.barrier(group=self._session.group)
         own = None if training is None else training.time_steps(steps)
         began, ended, hides, samples, stalls_s = zip(*filter(None, self._all_gather(own)), strict=True)
@@ -269,6 +273,8 @@ class _BalancedRank:
 
     def _all_gather(self, value: Any) -> list[Any]:
         """Wait for all ranks, and return their values."""
+        from trainingkit.cluster.messages import all_gather_json
+
         assert self._session.group is not None
         return all_gather_json(value, self._session.group)
 
@@ -279,6 +285,9 @@ def time_stages(settings: BalanceSettings, worker: Worker) -> StageTimes:
     The first run measures the speeds with `balance = "auto"`, and the second is partitioned accordingly. Both then
     alternate in the same processes.
     """
+    from trainingkit.bench.training import FixedBatchTraining, decoder_recipe, own_records
+    from trainingkit.cluster.messages import all_gather_json, broadcast_json
+    from trainingkit.trainer.balance.stages import SPEEDS_CHOICE
 
     def start(name: str, balance: str) -> FixedBatchTraining:
         overrides = {"parallel.pipeline": len(STAGE_SPEEDS), "parallel.micro_batches": MICRO_BATCHES}

@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING, Literal
 
 from pydantic import Field
 
-from trainingkit.bench.benchmark import Benchmark, CachedSettings, Context
+from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.result import Result
 
 if TYPE_CHECKING:
     from trainingkit.bench.suite.frontier.sweep import CachedRun
 
 
-class FrontierSettings(CachedSettings):
+class FrontierSettings(Settings):
     """The options of `bench frontier`."""
 
     tasks: tuple[str, ...] = Field(default=("decoder", "resnet", "bert"), min_length=1)
@@ -50,9 +50,18 @@ class FrontierSettings(CachedSettings):
 
 def measure(settings: FrontierSettings, context: Context) -> list[CachedRun]:
     """Perform the runs that are not cached, and return all requested ones."""
-    from trainingkit.bench.suite.frontier.sweep import sweep
+    from trainingkit.bench.suite.frontier.sweep import chosen_pairs, default_cache, sweep
 
-    return sweep(settings, context)
+    return sweep(
+        chosen_pairs(settings.tasks, settings.schemes or None),
+        seeds=settings.seeds,
+        jobs=settings.jobs,
+        cache=(settings.cache or default_cache()).expanduser().absolute(),
+        steps=settings.steps,
+        only_near=settings.only is not None,
+        show=context.show,
+        store=context.store,
+    )
 
 
 def summarize(settings: FrontierSettings, runs: list[CachedRun]) -> Result:

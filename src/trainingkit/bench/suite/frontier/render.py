@@ -8,28 +8,16 @@ from __future__ import annotations
 import html
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
-from trainingkit.bench.render import (
-    Cell,
-    Row,
-    bounds_cell,
-    cell,
-    group_rows,
-    make_table,
-    markdown_table,
-    svg_document,
-    svg_text,
-)
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table, svg_document
 from trainingkit.bench.result import Result
 from trainingkit.report.figures.style import TEXT_COLOR, Figure, axes, capped_range, label, numbers
 from trainingkit.report.tables import Table
 
-_text = partial(svg_text, size=12)
 ToPixels = Callable[[float, float], tuple[float, float]]
 
 SIDES = {"gradient": ("#0072b2", "circle"), "update": ("#d55e00", "diamond")}
@@ -65,7 +53,7 @@ def tables(result: Result) -> list[Table]:
         "codec": lambda row: row["spec"] or "-",
     }
     by_task = []
-    for task, rows in group_rows(result.rows, "task").items():
+    for task, rows in _rows_by_task(result).items():
         metric = "validation loss, nats" if rows[0]["metric"] == "loss" else "accuracy, points"
         note = (
             f"By seed: {metric}. The gap is in {rows[0]['unit']}; smaller is better. Rows that name a codec used "
@@ -78,14 +66,13 @@ def tables(result: Result) -> list[Table]:
 
 def plots(result: Result) -> list[Figure]:
     """Build the HTML report's plot of each task."""
-    by_task = group_rows(result.rows, "task").items()
-    return [_quality_plot(task, _task_title(result, task), rows) for task, rows in by_task]
+    return [_quality_plot(task, _task_title(result, task), rows) for task, rows in _rows_by_task(result).items()]
 
 
 def markdown(result: Result, number: int) -> list[str]:
     """Render the settings, plot and table of each task."""
     parts = []
-    for task, table in zip(group_rows(result.rows, "task"), tables(result), strict=True):
+    for task, table in zip(_rows_by_task(result), tables(result), strict=True):
         facts = result.facts.get(task, {})
         about = "; ".join(
             f"{name.replace('_', ' ')} {value}" for name, value in facts.items() if name not in ("title", "data")
@@ -98,13 +85,21 @@ def markdown(result: Result, number: int) -> list[str]:
 
 def pictures(result: Result, number: int) -> dict[str, str]:
     """Return the SVG plot of each task by file name."""
-    by_task = group_rows(result.rows, "task").items()
+    by_task = _rows_by_task(result).items()
     return {_picture_name(task, number): frontier_svg(_task_title(result, task), rows) for task, rows in by_task}
 
 
 def _picture_name(task: str, number: int) -> str:
     """Return the file name of a task's plot, given the result's zero-based position on the page."""
     return f"frontier-{task}.svg" if number == 0 else f"frontier-{task}-{number + 1}.svg"
+
+
+def _rows_by_task(result: Result) -> dict[str, list[Row]]:
+    """Group the rows by task, keeping their order."""
+    groups: dict[str, list[Row]] = {}
+    for row in result.rows:
+        groups.setdefault(row["task"], []).append(row)
+    return groups
 
 
 def _task_title(result: Result, task: str) -> str:
@@ -255,3 +250,8 @@ def _svg_dot(x: float, y: float, color: str, text: str) -> str:
 
 def _svg_line(x1: float, y1: float, x2: float, y2: float) -> str:
     return f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" stroke="#dddddd"/>'
+
+
+def _text(x: float, y: float, text: str, *, anchor: str = "start", size: int = 12) -> str:
+    place = f'x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" font-size="{size}"'
+    return f'<text {place} fill="#222222">{html.escape(text)}</text>'

@@ -53,7 +53,8 @@ class Scheme:
         warmup: Ordered (fraction of the run, coder) pairs. Each coder is used until its fraction has elapsed.
         momentum_correction: The momentum that workers apply before compression (DGC), or 0.
         preset: Whether it follows a published method. The summary's notes list the differences.
-        spec: The codec string, if it uses a real TrainingKit codec.
+        in_package: Whether it uses a real TrainingKit codec.
+        spec: That codec's string.
         tasks: The tasks on which it runs by default.
         revision: Increase it to invalidate this scheme's cached runs.
     """
@@ -69,6 +70,7 @@ class Scheme:
     warmup: tuple[tuple[float, Callable[[], Coder]], ...] = ()
     momentum_correction: float = 0.0
     preset: bool = False
+    in_package: bool = False
     spec: str = ""
     tasks: tuple[str, ...] = ("decoder", "resnet", "bert")
     revision: int = 0
@@ -97,7 +99,7 @@ def update(name: str, label: str, form: Form, every: int, *, decay: float = 1.0,
 
 def package(name: str, label: str, spec: str, **more: Any) -> Scheme:
     """Return a scheme that compresses gradients with one of TrainingKit's own codecs, not a simulation."""
-    return gradient(name, label, forms.PackageForm(spec), spec=spec, **more)
+    return gradient(name, label, forms.PackageForm(spec), in_package=True, spec=spec, **more)
 
 
 REFERENCES: dict[OptimizerName, Scheme] = {
@@ -133,7 +135,7 @@ SCHEMES: tuple[Scheme, ...] = (
     # Normalized gradients.
     normalized("level-int4", "int4", INT4, tasks=DECODER),
     normalized("level-int3", "int3", Integers(3), tasks=DECODER),
-    normalized("level-int2", "int2", forms.PackageForm(INT2), spec=INT2, revision=1),
+    normalized("level-int2", "int2", forms.PackageForm(INT2), in_package=True, spec=INT2, revision=1),
     normalized("level-four", "four levels", FOUR_256),
     normalized("level-four-64", "four levels in 64", FewLevels(forms.FOUR, 64), tasks=DECODER),
     normalized("level-ternary", "ternary", TERNARY_256),

@@ -136,7 +136,7 @@ def _row(task: str, runs: Sequence[CachedRun], baseline: Mapping[int, float | No
         "diverged": len(gaps) - len(finite),
         "on_frontier": False,
         "preset": scheme.preset,
-        "spec": scheme.spec or None,
+        "spec": scheme.spec if scheme.in_package else None,
         "dense_mean": statistics.fmean(baselines) if baselines else None,
     }
 

@@ -6,11 +6,15 @@ the frontier. Each finished run is cached in a JSON file that is named by a hash
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
-import itertools
+import multiprocessing
+import os
 import time
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -20,22 +24,20 @@ from typing import Any
 import torch
 from pydantic import Field
 
-from trainingkit.bench.benchmark import Context
-from trainingkit.bench.result import hash_settings
+from trainingkit.bench.result import hash_settings, require_writable
 from trainingkit.bench.store import MeasurementStore
-from trainingkit.bench.suite.frontier import FrontierSettings
 from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, find_scheme, reference_of
 from trainingkit.bench.suite.frontier.simulate import WORKERS, Outcome, simulate
 from trainingkit.bench.suite.frontier.tasks import LoadedTask, Metric, Task, find_task
-from trainingkit.bench.workers import Worker, run_here
 from trainingkit.cluster.worker_exit import die_with_parent
-from trainingkit.core.errors import ClusterError, StepError
-from trainingkit.core.status import ProgressEstimator
+from trainingkit.core.errors import StepError
+from trainingkit.core.files import cache_folder
+from trainingkit.core.status import ShowStatus, Status, ignore_status
 from trainingkit.sync.auto.levels import Level
 
 VERSION = 1
 """Increase it when a change affects all runs. A change to one scheme increases only that scheme's `revision`."""
-NOT_SETTINGS = ("label", "preset", "spec", "tasks")
+NOT_SETTINGS = ("label", "preset", "in_package", "spec", "tasks")
 """Fields of a scheme that do not change what it computes."""
 FORMER_NAMES = {"_stats": "_known", "_normalized": "_normalised", "_start_step": "_since", "_step_samples": "_fresh"}
 FORMER_NAMES |= {"_log_format_choice": "_log"}
@@ -57,6 +59,11 @@ class CachedRun(Outcome):
     settings: dict[str, Any] = Field(description="settings of the task")
     facts: dict[str, Any] = Field(description="description of the data, with its sha256")
     torch: str = Field(default="unknown", description="torch version; missing in older cached runs")
+
+
+def default_cache() -> Path:
+    """Return the default cache folder for runs, data and weights."""
+    return cache_folder("frontier")
 
 
 def cache_path(cache: Path, task_name: str, task: Task, scheme: Scheme, seed: int, workers: int) -> Path:
@@ -162,22 +169,40 @@ class RunSpec:
         return cache_path(self.cache, self.task, task, find_scheme(self.scheme), self.seed, WORKERS)
 
 
-def sweep(settings: FrontierSettings, context: Context) -> list[CachedRun]:
-    """Run the uncached configurations, and return all requested runs together with their baselines.
+def sweep(
+    pairs: Sequence[tuple[str, str]],
+    *,
+    seeds: int,
+    jobs: int,
+    cache: Path,
+    steps: int | None = None,
+    only_near: bool = False,
+    show: ShowStatus = ignore_status,
+    store: MeasurementStore | None = None,
+) -> list[CachedRun]:
+    """Run the uncached configurations, and return all requested runs.
+
+    Args:
+        pairs: (task, scheme) names. Their baselines are added.
+        seeds: The number of seeds, starting at 0.
+        jobs: The number of parallel processes.
+        steps: The length of every run, or None for each task's default.
+        only_near: Whether to run further seeds only for schemes near the first seed's frontier.
+        show: Called with the progress after each run.
 
     Raises:
         ConfigError: If a task is unknown or the cache is not writable.
         DataError: If data is missing and cannot be downloaded.
-        StepError: If a worker process failed or was killed.
+        StepError: If a worker process was killed.
     """
-    pairs = chosen_pairs(settings.tasks, settings.schemes or None)
-    cache, steps = settings.cache_folder("frontier"), settings.steps
+    require_writable(cache)
+    store = store or MeasurementStore()
     all_pairs = list(dict.fromkeys([*((task, reference_of(find_scheme(name)).name) for task, name in pairs), *pairs]))
-    first = _load_or_run([RunSpec(*pair, 0, cache, steps) for pair in all_pairs], settings.jobs, "first seed", context)
-    chosen = _select_near_frontier(first) if settings.only else set(all_pairs)
+    first = _load_or_run([RunSpec(*pair, 0, cache, steps) for pair in all_pairs], jobs, "first seed", show, store)
+    chosen = _select_near_frontier(first) if only_near else set(all_pairs)
     remaining = [pair for pair in all_pairs if pair in chosen]
-    further = [RunSpec(*pair, seed, cache, steps) for seed in range(1, settings.seeds) for pair in remaining]
-    return first + _load_or_run(further, settings.jobs, "further seeds", context)
+    further = [RunSpec(*pair, seed, cache, steps) for seed in range(1, seeds) for pair in remaining]
+    return first + _load_or_run(further, jobs, "further seeds", show, store)
 
 
 def chosen_pairs(tasks: Sequence[str], schemes: Sequence[str] | None) -> list[tuple[str, str]]:
@@ -206,41 +231,49 @@ def run_one(spec: RunSpec) -> CachedRun:
     return result
 
 
-def fill_cache(runs: list[RunSpec], worker: Worker) -> None:
-    """Execute the runs that no other worker has claimed, and report the outcome of each."""
-    from transformers.utils import logging
-
-    die_with_parent()
-    logging.set_verbosity_error()
-    logging.disable_progress_bar()
-    torch.set_num_threads(1)
-    for run in map(run_one, worker.claim(runs)):
-        figure = "diverged" if run.value is None else f"{run.value:.4g}"
-        worker.files.report(text=f"{run.task} {run.scheme} seed {run.seed}: {figure} at {run.bits:.3g} bits")
-
-
-def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, context: Context) -> list[CachedRun]:
+def _load_or_run(
+    runs: Sequence[RunSpec], jobs: int, part: str, show: ShowStatus, store: MeasurementStore
+) -> list[CachedRun]:
     """Return the results in order, computing uncached ones. Data is downloaded before the workers start."""
-    missing = [run for run in runs if context.store.read(run.path, CachedRun) is None]
-    for task in dict.fromkeys(run.task for run in missing):
+    results = {run: cached for run in runs if (cached := store.read(run.path, CachedRun)) is not None}
+    remaining = [run for run in runs if run not in results]
+    for task in dict.fromkeys(run.task for run in remaining):
         find_task(task).open(runs[0].cache)
-    pace, finished = ProgressEstimator(context.show), itertools.count()
+    if remaining:
+        show(Status(part, 0.0, text=f"{len(remaining)} runs"))
+        began_s = time.monotonic()
+        with contextlib.closing(_run_in_pool(remaining, jobs)) as finished:
+            for count, (run, result) in enumerate(finished, start=1):
+                results[run] = store.read(run.path, CachedRun) or result  # The file also holds its origin.
+                left_s = (time.monotonic() - began_s) / count * (len(remaining) - count)
+                figure = "diverged" if result.value is None else f"{result.value:.4g}"
+                text = f"{run.task} {run.scheme} seed {run.seed}: {figure} at {result.bits:.3g} bits"
+                show(Status(part, count / len(remaining), left_s, text))
+    return [results[run] for run in runs]
 
-    def report(text: str) -> None:
-        pace(part, next(finished) / len(missing), text)
 
-    if missing:
-        report(f"{len(missing)} runs")
-        try:
-            run_here(fill_cache, missing, workers=min(jobs, len(missing)), on_report=report)
-        except ClusterError as error:
+def _run_in_pool(runs: Sequence[RunSpec], jobs: int) -> Generator[tuple[RunSpec, CachedRun], None, None]:
+    """Yield runs as a process pool finishes them. An error or Ctrl-C stops the pool; finished runs stay cached."""
+    others = set(multiprocessing.active_children())
+    context = multiprocessing.get_context("spawn")
+    pool = ProcessPoolExecutor(max_workers=jobs, mp_context=context, initializer=_init_worker, initargs=(os.getpid(),))
+    try:
+        pending = {pool.submit(run_one, run): run for run in runs}
+        for future in as_completed(pending):
+            yield pending[future], future.result()
+    except BaseException as error:
+        for process in set(multiprocessing.active_children()) - others:
+            process.terminate()
+        if isinstance(error, BrokenProcessPool):
             raise StepError(
-                "A process of the sweep failed or was killed.",
-                found=error.found,
+                "A process of the sweep was killed.",
+                found=str(error).splitlines()[0],
                 expected="about 2 GB of memory for each of the --jobs processes",
                 next_step="Run the command again; finished runs are cached. Lower --jobs if memory is short.",
             ) from error
-    return [context.store.read(run.path, CachedRun) or run_one(run) for run in runs]
+        raise
+    finally:
+        pool.shutdown(cancel_futures=True)
 
 
 def _select_near_frontier(first_seed_runs: Sequence[CachedRun]) -> set[tuple[str, str]]:
@@ -259,3 +292,15 @@ def _select_near_frontier(first_seed_runs: Sequence[CachedRun]) -> set[tuple[str
 @functools.cache
 def _open_task(task: str, cache: Path, steps: int | None) -> LoadedTask:
     return find_task(task, steps).open(cache)
+
+
+def _init_worker(parent: int) -> None:
+    """Make a worker single-threaded and quiet, and make it exit with its parent."""
+    die_with_parent()
+    if os.getppid() != parent:
+        os._exit(1)
+    os.environ["TRANSFORMERS_VERBOSITY"] = "error"
+    from transformers.utils import logging
+
+    torch.set_num_threads(1)
+    logging.disable_progress_bar()

@@ -27,7 +27,7 @@ Examples:
   trainingkit bench headline --part tune
   trainingkit bench headline --no-run --page headline.html
 
-Exits with 0 if all checks were measured and pass, and otherwise with 1.
+Exits with 0 if all checks were measured with tuned settings and pass, and otherwise with 1.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Self
 from pydantic import Field, model_validator
 
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of, option_name
-from trainingkit.bench.result import Result, finite_or_none, interval_columns, make_check, make_result, require_writable
+from trainingkit.bench.result import Result, finite_or_none, make_check, make_result, require_writable
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.store import MeasurementStore
 from trainingkit.bench.suite.headline import chats, scripts, whole_job
@@ -142,10 +142,12 @@ class HeadlineSettings(Settings):
         return self.cases[0] in (*CHAT_CASES, JOB, *SCRIPT_CASES)
 
     @property
-    def chat_request(self) -> Self:
-        """These settings, with the defaults of the chat workloads for the options that the user omitted."""
+    def chat_request(self) -> chats.ChatRequest:
+        """The options of the chat workloads, with chat-specific defaults for those that the user omitted."""
         own = whole_job.DEFAULTS if JOB in self.cases else {"links": CHAT_LINKS}
-        return self.model_copy(update={name: value for name, value in own.items() if name not in self.model_fields_set})
+        values = self.model_dump(include={"cases", "links", "repeats", *CHAT_OPTIONS, *JOB_OPTIONS})
+        values.update({name: value for name, value in own.items() if name not in self.model_fields_set})
+        return chats.ChatRequest(**values)
 
     @property
     def plans(self) -> list[Plan]:
@@ -162,7 +164,8 @@ def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatR
                 context.show(Status("preparing the model and the rows"))
                 from trainingkit.bench.suite.headline import script_launches
 
-                script_launches.measure(settings, context)
+                given = settings.model_dump(include={"model", "steps", "repeats", "again"}, exclude_unset=True)
+                script_launches.measure(context, settings.cases, settings.data, **given)
         return context.store, limit
     if settings.is_chat:
         results = ChatResults(context.store)
@@ -195,9 +198,11 @@ def summarize(settings: HeadlineSettings, measured: tuple[Cache | ChatResults | 
     if isinstance(cache, ChatResults):
         return limit.annotate(_summarize_chats(cache), "launches")
     checks, rows, notes, cases = [], [], [], {}
-    for plan in settings.plans:
+    for plan in map(cache.with_target, settings.plans):
         case, ngram = plan.case, cache.ngram(plan.case)
         cases[case.name] = case.model_dump() | {"ngram": ngram.model_dump() if ngram else None}
+        if not plan.tuned:
+            notes.append(f"The settings of {case.name} are starting points and have not been tuned.")
         for link in LINKS:
             ratios = _ratios(cache, plan, link)
             for name in GOALS if link == SLOW else (AUTO,):
@@ -247,7 +252,9 @@ def _ratio_row(link: str, name: str, ratio: Interval, numerator: Timing, denomin
         "case": numerator.job.case.name,
         "link": link,
         "name": name,
-        **interval_columns(ratio, "value", "low", "high"),
+        "value": ratio.value,
+        "low": finite_or_none(ratio.low),
+        "high": finite_or_none(ratio.high),
         "against": LABELS[numerator.job.trial.method],
         "composed": {numerator.source, denominator.source} != {"clock"},
         "at_least": not numerator.reached or numerator.source == "bound",

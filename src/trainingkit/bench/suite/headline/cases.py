@@ -53,7 +53,7 @@ class Case(Section):
     hosts: int = Field(ge=2)
     recipe: str = Field(description="the bundled recipe that is launched, with a trial's settings as overrides")
     workload: dict[str, Any] = Field(description="the recipe tables that all trials share: model, data, lora")
-    target: float = Field(description="the validation loss to reach")
+    target: float | None = Field(default=None, description="the validation loss to reach; default: one host's last")
     eval_samples: int = Field(ge=1)
     evaluations: int = Field(ge=1, description="approximate number of evaluations after the initial one")
     ngram_samples: int = Field(default=0, ge=0, description="training samples of the n-gram baseline; 0: none")
@@ -168,11 +168,13 @@ class Plan:
     Attributes:
         chosen: The trials that are timed. Exactly one is "ours".
         others: The remaining trials of the tuning.
+        tuned: Whether `chosen` was selected by comparing all trials.
     """
 
     case: Case
     chosen: Sequence[Trial]
     others: Sequence[Trial] = ()
+    tuned: bool = True
 
     @property
     def ours(self) -> Job:

@@ -37,7 +37,7 @@ from trainingkit.bench.launcher import (
     lab_spec,
 )
 from trainingkit.bench.suite.finetune import TRL_PACKAGES, require_trl, trl_command, workload
-from trainingkit.bench.suite.headline import HeadlineSettings, whole_job
+from trainingkit.bench.suite.headline import whole_job
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE
 from trainingkit.bench.suite.headline.chats import (
     ALONE,
@@ -46,6 +46,7 @@ from trainingkit.bench.suite.headline.chats import (
     OURS,
     OURS_ALONE,
     ChatCase,
+    ChatRequest,
     ChatResults,
     Launch,
     Turn,
@@ -95,7 +96,7 @@ class Work:
         return replace(self, prepared=replace(self.prepared, batches=workload.Batches(steps)))
 
 
-def measure(request: HeadlineSettings, context: Context, results: ChatResults) -> None:
+def measure(request: ChatRequest, context: Context, results: ChatResults) -> None:
     """Launch the requested runs that `results` does not have yet, and add them to it."""
     require_trl()
     with workload.open_chats(request.data) as path:

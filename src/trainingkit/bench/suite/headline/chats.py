@@ -9,7 +9,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import Field
 
@@ -20,9 +20,6 @@ from trainingkit.bench.suite.headline.cases import DELAY_S, FAST, FREE, SLOW
 from trainingkit.bench.throughput import PAIRED, RunTimes, speedup
 from trainingkit.core.section import Section, check
 from trainingkit.core.units import parse_rate
-
-if TYPE_CHECKING:
-    from trainingkit.bench.suite.headline import HeadlineSettings
 
 OURS, OURS_ALONE, TRL_ALONE = "trainingkit", "trainingkit-one-host", "trl-one-host"
 ALONE = (OURS_ALONE, TRL_ALONE)
@@ -60,6 +57,23 @@ CHAT_CASES = {
         ChatCase("chat-lora-4", SMOL_LM, "lora", hosts=4, goal=3.2, powersgd_rank=1),
     )
 }
+
+
+@dataclass(frozen=True)
+class ChatRequest:
+    """The options of `bench headline` that apply to the chat cases."""
+
+    cases: tuple[str, ...]
+    links: tuple[str, ...]
+    model: str | None
+    data: str | None
+    steps: int
+    contenders: tuple[str, ...] | None
+    again: bool
+    side_by_side: bool
+    repeats: int
+    cold: bool = False
+    trl_dtype: str | None = None
 
 
 @dataclass(frozen=True)
@@ -126,9 +140,9 @@ class ChatResults:
         """The stored runs of all workloads."""
         return [launch for launches in self.store.cases.values() for launch in launches.values()]
 
-    def find(self, case: str, contender: str, link: str) -> Launch | None:
-        """Return a contender's stored run for a workload and link, or None."""
-        return self.store.cases[case].get(launch_name(contender, link))
+    def find(self, case: str, contender: str, link: str, number: int = 0) -> Launch | None:
+        """Return a contender's stored run for a workload, link and repetition `number`, or None."""
+        return self.store.cases[case].get(launch_name(contender, link, number))
 
     def add(self, launch: Launch) -> None:
         """Store a run, replacing any with the same workload, contender, link and repetition."""
@@ -171,7 +185,7 @@ class ChatResults:
         return any(bound_s > sum(self.step_s(case, name, link).values()) for name in measured if name != rival)
 
 
-def plan_launches(request: HeadlineSettings, case: str, results: ChatResults) -> Iterator[tuple[list[str], str]]:
+def plan_launches(request: ChatRequest, case: str, results: ChatResults) -> Iterator[tuple[list[str], str]]:
     """Yield (contenders, link) for each run to launch, skipping rivals that cannot beat the results so far."""
 
     def is_wanted(name: str, link: str) -> bool:

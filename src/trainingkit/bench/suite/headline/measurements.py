@@ -14,7 +14,7 @@ import statistics
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
@@ -36,6 +36,7 @@ from trainingkit.bench.workers import Interrupted, Worker, run_in_lab, train_arg
 from trainingkit.cluster.machine import cpu_name, has_fast_bf16
 from trainingkit.cluster.rendezvous import JoinedRanks
 from trainingkit.config.local_settings import as_overrides
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
 from trainingkit.core.status import ProgressEstimator, ShowStatus, Status
 from trainingkit.data.batch import gather, select_indices
@@ -249,6 +250,14 @@ class Cache:
             runs.append(run)
         return runs
 
+    def with_target(self, plan: Plan) -> Plan:
+        """Fill in a missing target loss with the single-host run's final loss, rounded up, if that run is cached."""
+        alone = next((job for job in plan.rivals if job.trial.method == ALONE), None)
+        curve = self.curve(alone) if alone is not None and plan.case.target is None else None
+        if curve is None or curve.final_loss is None:
+            return plan
+        return replace(plan, case=plan.case.model_copy(update={"target": math.ceil(100 * curve.final_loss) / 100}))
+
     def clock_timing(self, job: Job, link: str) -> Timing | None:
         """Return the wall-clock time of the job's complete runs on a link, or None if none is cached."""
         runs = [run for run in self.whole_runs(job, link) if run.losses]
@@ -293,6 +302,7 @@ def measure_part(part: str, plan: Plan, cache: Cache, show: ShowStatus, *, links
 
     Raises:
         ClusterError: If no lab can be created here, or a rank fails.
+        ConfigError: If a complete run is requested before its target loss is known.
     """
     if part in ("tune", "curves"):
         # Our own curve also compiles the codec, so that the first timed run does not.
@@ -300,7 +310,7 @@ def measure_part(part: str, plan: Plan, cache: Cache, show: ShowStatus, *, links
     elif part == "times":
         _time_rivals(plan, cache, show)
     else:
-        runs = _list_whole_runs(part, plan, links, cache)
+        runs = _list_whole_runs(part, cache.with_target(plan), links, cache)
         for repeat in range(repeats):
             for job, link, limit_s in runs:
                 if len(cache.whole_runs(job, link)) <= repeat:
@@ -342,6 +352,13 @@ def _time_rivals(plan: Plan, cache: Cache, show: ShowStatus) -> None:
 
 def _list_whole_runs(part: str, plan: Plan, links: Sequence[str], cache: Cache) -> list[tuple[Job, str, float]]:
     """Return the job, link and time limit of each complete training run that a `--part` needs."""
+    if plan.case.target is None:
+        raise ConfigError(
+            f"The target loss of {plan.case.name} is not known yet, because it comes from the single-host run.",
+            field="--part",
+            found=part,
+            next_step="Run --part curves first.",
+        )
     if part == "free":
         return [(plan.ours, FREE, DEADLINE_S)]
     if part == "auto":

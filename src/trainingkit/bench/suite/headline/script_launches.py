@@ -24,7 +24,7 @@ from trainingkit.bench.benchmark import Context
 from trainingkit.bench.launcher import DIRECT, HUB, TRAININGKIT, CommandWrapper, LabLauncher, cpu_share, lab_spec
 from trainingkit.bench.result import hash_settings
 from trainingkit.bench.suite.finetune import TRL_PACKAGES, require_trl, workload
-from trainingkit.bench.suite.headline import HeadlineSettings, trl_script
+from trainingkit.bench.suite.headline import trl_script
 from trainingkit.bench.suite.headline.cases import DELAY_S, SLOW
 from trainingkit.bench.suite.headline.chat_launches import KEEP_BUSY, POLL_S
 from trainingkit.bench.suite.headline.chats import OURS, OURS_ALONE, SMOL_LM
@@ -61,23 +61,31 @@ def read_rows(path: str) -> dict[str, list[dict[str, Any]]]:
     }
 
 
-def measure(settings: HeadlineSettings, context: Context) -> None:
-    """Run the launches that the store lacks, and add each as it ends. Given options replace each case's defaults."""
+def measure(
+    context: Context,
+    cases: Sequence[str],
+    data: str | None,
+    *,
+    model: str | None = None,
+    steps: int | None = None,
+    repeats: int | None = None,
+    again: bool = False,
+) -> None:
+    """Run the launches that the store lacks, and add each as it ends. The keywords replace each case's defaults."""
     require_trl()
-    store, model, jobs, rounds = context.store, settings.model or SMOL_LM, {}, {}
-    with workload.open_chats(settings.data) as path:
+    store, model, jobs, rounds = context.store, model or SMOL_LM, {}, {}
+    with workload.open_chats(data) as path:
         rows, prepared = read_rows(path), workload.prepare_case("lora", model, path, steps=1)
     environment = workload.measure_machine(prepared.recipe, 1, on_gpu=False).environment
     environment |= {"CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": DEVICE}
-    given = settings.model_dump(exclude_unset=True)
-    for name in settings.cases:
+    for name in cases:
         case = SCRIPT_CASES[name]
-        own = case.settings | {"max_steps": given.get("steps", case.steps)}
+        own = case.settings | {"max_steps": steps or case.steps}
         work = {"trainer": case.trainer, "model": model, "settings": own, "rows": hash_settings(rows[case.trainer])}
         store.begin(name, work | {"fastest": fastest_settings()}, work["rows"], packages=TRL_PACKAGES, same_code=True)
-        store.discard(name, *(store.cases[name] if settings.again else ()))
+        store.discard(name, *(store.cases[name] if again else ()))
         jobs[name] = work | {"model": str(prepared.model_folder.absolute()), "rows": rows[case.trainer]}
-        rounds[name] = given.get("repeats", case.rounds)
+        rounds[name] = repeats or case.rounds
     for number in range(1, max(rounds.values()) + 1):
         runs = [(name, each) for name in jobs if number <= rounds[name] for each in SCRIPT_CASES[name].contenders]
         runs = [(name, each) for name, each in runs if f"{each}#{number}" not in store.cases[name]]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from trainingkit.bench.result import Result, finite_or_none, interval_columns, make_check
 from trainingkit.bench.suite.headline.cases import FREE, SLOW
@@ -21,15 +21,13 @@ from trainingkit.bench.suite.headline.chats import (
     SMOL_LM,
     TRL_ALONE,
     ChatCase,
+    ChatRequest,
     ChatResults,
     Launch,
     Turn,
     launch_name,
 )
 from trainingkit.bench.throughput import speedup
-
-if TYPE_CHECKING:
-    from trainingkit.bench.suite.headline import HeadlineSettings
 
 CASE = ChatCase("whole-job", SMOL_LM, "lora", hosts=2, goal=1.7, powersgd_rank=1)
 COLD_GOAL = 1.55
@@ -52,7 +50,7 @@ def projected_s(trial: Launch, facts: Mapping[str, Any]) -> float:
     return trial.total_s + token_s * (facts["tokens"] - sum(facts["trial_tokens"]))
 
 
-def plan_turns(request: HeadlineSettings, results: ChatResults) -> Iterator[Turn]:
+def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
     """Yield the missing trials and full runs. Add each one's result to `results` before requesting the next."""
     store, facts = results.store, results.cases[CASE.name]
     launches: dict[str, Launch] = store.cases[CASE.name]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from trainingkit.bench.render import Cell, Row, bounds_cell, cell, group_rows, make_table
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table
 from trainingkit.bench.result import Result
 from trainingkit.bench.suite.network.render import LINE_COLORS, loss_trace
 from trainingkit.core.units import format_seconds
@@ -68,7 +68,8 @@ def plots(result: Result) -> list[Figure]:
 
 
 def _rows_by_link(result: Result) -> dict[str, list[Row]]:
-    return group_rows([row for row in result.rows if "link" in row and row["kind"] != "ablation"], "link")
+    rows = [row for row in result.rows if "link" in row and row["kind"] != "ablation"]
+    return {link: [row for row in rows if row["link"] == link] for link in dict.fromkeys(row["link"] for row in rows)}
 
 
 def _lower_bound_cell(key: str, show: Callable[[Any], str]) -> Cell:

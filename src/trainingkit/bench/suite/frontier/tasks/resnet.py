@@ -83,6 +83,10 @@ class LoadedResnet:
         """Return the cross-entropy."""
         return F.cross_entropy(model(batch["pixels"]), batch["labels"])
 
+    def held_out(self, rows: np.ndarray) -> Batch:
+        """Return the test images at the given indices."""
+        return _make_batch(self._test, rows)
+
     @torch.no_grad()
     def evaluate(self, model: nn.Module) -> float:
         """Return the test accuracy in percent."""
@@ -96,7 +100,7 @@ class LoadedResnet:
     def validation_loss(self, model: nn.Module, samples: int) -> float:
         """Return the cross-entropy of the first test images."""
         parts = np.array_split(np.arange(samples), -(-samples // EVAL_BATCH))
-        return sum(float(self.loss(model, _make_batch(self._test, rows))) * len(rows) for rows in parts) / samples
+        return sum(float(self.loss(model, self.held_out(rows))) * len(rows) for rows in parts) / samples
 
 
 class SmallResnet(nn.Module):
