@@ -14,15 +14,12 @@ from collections.abc import Iterator
 
 _FREEZE, _UNFREEZE = gc.freeze, gc.unfreeze
 _IMPORTER = os.getpid()
-YOUNG_THRESHOLD = 20_000
-"""The net allocations between two collections. With Python's 700, short-lived objects are visited several times."""
 
 
 def leave_out_imports() -> None:
     """Freeze the existing objects and enable garbage collection. Later gc.freeze and gc.unfreeze calls do nothing."""
     gc.collect()
-    _FREEZE()
-    gc.set_threshold(YOUNG_THRESHOLD)
+    gc.freeze()
     gc.enable()
     gc.freeze = gc.unfreeze = _nothing
 

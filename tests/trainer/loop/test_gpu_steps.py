@@ -145,6 +145,7 @@ def test_training_on_padded_chats_has_one_cuda_sync_per_step_and_eval_uses_the_g
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SIMULATED_CUDA_MEMORY", str(torch.cuda.memory_allocated() + 4096))
         assert evaluate_run(folder)["metrics"] == pytest.approx(metrics, rel=1e-5)
+        gc.collect()  # The abandoned model would leave no room for the check of the GPU.
         with pytest.raises(torch.OutOfMemoryError):
             evaluate_run(folder, device="cuda")
 
