@@ -19,7 +19,7 @@ _IMPORTER = os.getpid()
 def leave_out_imports() -> None:
     """Freeze the existing objects and enable garbage collection. Later gc.freeze and gc.unfreeze calls do nothing."""
     gc.collect()
-    gc.freeze()
+    _FREEZE()
     gc.enable()
     gc.freeze = gc.unfreeze = _nothing
 
