@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import importlib.util
 import os
 import re
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
-from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +23,7 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.compat.trainer import RUN_EPOCH, replaced
 from trainingkit.config.script_settings import BEFORE_ATTACH, COPIED_RESULT_VARIABLE, launcher_settings
 from trainingkit.core.errors import ConfigError, TrainingKitError
+from trainingkit.integrations.patching import after_import
 from trainingkit.integrations.unchanged.epochs import TrainerLoop
 from trainingkit.integrations.unchanged.outputs import Outputs, disable_saving
 from trainingkit.integrations.unchanged.settings import check_arguments, check_trainer, kit_config, open_kit, refusal
@@ -75,8 +74,8 @@ class Worker:
         undo.enter_context(register_optimizer_step_pre_hook(self._refuse_own_loop))
         BEFORE_ATTACH.append(self._yield_to_attach)
         undo.callback(BEFORE_ATTACH.clear)
-        undo.enter_context(_after_import("transformers.training_args", self._patch_arguments))
-        undo.enter_context(_after_import("transformers.trainer", self._patch_trainer))
+        undo.enter_context(after_import("transformers.training_args", self._patch_arguments))
+        undo.enter_context(after_import("transformers.trainer", self._patch_trainer))
 
     def _yield_to_attach(self) -> None:
         self.has_trained = True
@@ -182,41 +181,9 @@ def _no_trainer_error(found: str) -> ConfigError:
         field="SCRIPT",
         found=found,
         expected="a call of Trainer.train or of attach",
-        next_step="Add `attach` to its loop (docs/tutorials/attach.md), or run a DDP script with `trainingkit launch`.",
+        next_step="Run a DDP, Accelerate or Lightning script with `trainingkit launch --hosts N --invite SCRIPT`, "
+        "or add `attach` to its loop (docs/tutorials/attach.md).",
     )
-
-
-class _ImportWatcher:
-    """An import finder that passes one module to `patch` once it is loaded."""
-
-    def __init__(self, name: str, patch: Callable[[Any], None]) -> None:
-        self._name, self._patch = name, patch
-
-    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        if name != self._name:
-            return None
-        with replaced(self, "_name", ""):
-            spec: Any = importlib.util.find_spec(name)
-        load = spec.loader.exec_module
-
-        def load_and_patch(module: Any) -> None:
-            load(module)
-            self._patch(module)
-
-        spec.loader.exec_module = load_and_patch
-        return spec
-
-
-@contextlib.contextmanager
-def _after_import(name: str, patch: Callable[[Any], None]) -> Iterator[None]:
-    watcher: Any = _ImportWatcher(name, patch)
-    if name in sys.modules:
-        patch(sys.modules[name])
-    sys.meta_path.insert(0, watcher)
-    try:
-        yield
-    finally:
-        sys.meta_path.remove(watcher)
 
 
 if __name__ == "__main__":
