@@ -102,6 +102,11 @@ def test_the_interface_of_83e14c14_is_unchanged() -> None:
     assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(CHANGED_SINCE_83E14C14)
 
 
+def test_the_interface_of_615a225c_is_unchanged() -> None:
+    released = json.loads(Path(__file__).with_name("interface-615a225c.json").read_text(encoding="utf-8"))
+    assert sorted(broken(released, json.loads(json.dumps(interface())))) == []
+
+
 def is_importable(path: str) -> bool:
     module, _, name = path.partition(":")
     try:
@@ -116,7 +121,7 @@ def is_importable(path: str) -> bool:
     return spec is not None and '__name__ == "__main__"' in Path(spec.origin).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("release", ["2ec2c02", "7e1015a", "83e14c14"])
+@pytest.mark.parametrize("release", ["2ec2c02", "7e1015a", "83e14c14", "615a225c"])
 def test_released_paths_can_be_imported_or_run(release: str) -> None:
     paths = Path(__file__).with_name(f"imports-{release}.txt").read_text(encoding="utf-8").split()
     missing = ["trainingkit:gone", "trainingkit.gone:name", "trainingkit.core:__main__", "trainingkit.api:__main__"]
