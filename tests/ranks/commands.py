@@ -52,7 +52,7 @@ def parse_command(words: Sequence[str], folder: str, environment: Mapping[str, s
     rest = [str(word) for word in words[1:]]
     if rest[:1] == ["-u"]:  # the output of all these commands is unbuffered
         rest = rest[1:]
-    if rest[:3] == ["-P", "-m", "trainingkit.integrations.unchanged.worker"]:  # It sets the path to the script's.
+    if rest[:2] == ["-P", "-m"] and rest[2].endswith("worker"):  # A script's worker sets the path to the script's.
         rest = rest[1:]
     if not rest or (rest[0].startswith("-") and rest[0] not in _KINDS):
         return None

@@ -96,7 +96,11 @@ def _exit_unless_linux() -> None:
 
 def _advise_on_script_arguments(words: Sequence[str]) -> None:
     """After a usage error of `train SCRIPT`, say where the script's own arguments belong."""
-    if "train" in words[:1] and "--" not in words and any(word.endswith(".py") for word in words):
+    from trainingkit.launch.program import MODULE_OPTION, is_program
+
+    if "train" not in words[:1] or "--" in words:
+        return
+    if any(word == MODULE_OPTION or is_program(word) for word in words[1:]):
         sys.stderr.write("Put the script's own arguments after `--`, as in: trainingkit train dpo.py -- --lr 1e-5\n")
 
 

@@ -35,6 +35,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import parse_bytes
 from trainingkit.launch import console
+from trainingkit.launch.program import MODULE_OPTION, default_hash_seed, is_program, restart_with_hash_seed
 
 if TYPE_CHECKING:
     from trainingkit.cluster.network import Address
@@ -53,9 +54,17 @@ Detach = Annotated[
 ]
 
 
+class _Omitted(str):
+    """A default that can be told from the same word on the command line."""
+
+
+_DEFAULT_RECIPE = _Omitted("default")
+
+
 def train(
-    recipe: str = "default",
+    recipe: str = _DEFAULT_RECIPE,
     *arguments: str,
+    module: Annotated[str | None, Parameter(name=["--module", MODULE_OPTION])] = None,
     model: str | None = None,
     data: DataPaths = None,
     validation_data: str | None = None,
@@ -92,6 +101,7 @@ def train(
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --invite --share-data
       trainingkit train dpo.py --invite --share pairs.jsonl -- --lr 1e-5
+      trainingkit train trl sft --invite --share sft.yaml -- --config sft.yaml
       trainingkit train my.toml --hosts 2 --invite --share-data --public 203.0.113.5:40123
       trainingkit train finetune --model ./base --data a.jsonl --data b.parquet --set data.chat_template=chatml
       trainingkit train my.toml --workers 4 --set optimizer.lr=0.001 --set run.steps=500
@@ -112,9 +122,11 @@ def train(
         A TOML file or a bundled recipe: default (a small decoder trained on Python's source), quickstart (a smaller
         one, with compression and a text sample), finetune (LoRA on a pretrained model), pretrain (a new model on your
         text), or datacentre, lan-100mbit and wan-10mbit (10 to 25 Mbit/s) for those links. Or a .py script that uses a
-        Trainer of transformers or TRL, or `attach`.
+        Trainer of transformers or TRL, or `attach`. Or an installed command that does, such as `trl sft`.
     arguments
         The script's arguments, after "--".
+    module
+        Run this module as the script, as `python -m` does.
     share
         With a script and --invite, a file or folder below the current one that invited machines receive. May be
         repeated. The script, and the modules beside it that it imports, are always sent.
@@ -170,7 +182,7 @@ def train(
     inputs: dict[str, Any] = {"model": model, "data": data, "validation_data": validation_data, "task": task}
     inputs |= {"size": size, "tokens": tokens, "tokenizer": tokenizer, "plan": plan}
     run_options: dict[str, Any] = {"workers": workers, "grace": grace, "tune": tune, "settings": set_}
-    if is_script := recipe.endswith(".py"):
+    if command := _script_command(recipe, arguments, module):
         _refuse_recipe_options(
             **inputs, hosts=str(hosts) != "1", share_data=share_data, share_model=share_model, dry_run=dry_run
         )
@@ -183,7 +195,11 @@ def train(
         raise ConfigError("`--share` applies only to a script.", field="--share", next_step=advice)
     elif arguments:
         advice = "To change a recipe, use --set section.key=value."
-        raise ConfigError("Only a .py script takes further arguments.", found=" ".join(arguments), next_step=advice)
+        raise ConfigError(
+            "Only a .py script, a module or an installed command takes further arguments.",
+            found=" ".join(arguments),
+            next_step=advice,
+        )
     multi_host = parse_host_options(
         hosts,
         listen,
@@ -195,16 +211,32 @@ def train(
         new=new,
         may_be_open=True,
     )
+    if command and multi_host is None:
+        restart_with_hash_seed("train", default_hash_seed())
     if not dry_run:
         console.outlive_terminal("train", detach=detach)
-    if not is_script:
-        return _train_recipe(recipe, inputs | run_options, multi_host, resume=resume, dry_run=dry_run)
+    if not command:
+        return _train_recipe(str(recipe), inputs | run_options, multi_host, resume=resume, dry_run=dry_run)
     announce_loading()
     from trainingkit.launch.host_record import ScriptRecord
     from trainingkit.launch.script import start_script
 
-    record = ScriptRecord([recipe, *arguments], str(Path.cwd()), share or [], run_overrides(**run_options))
+    record = ScriptRecord(command, str(Path.cwd()), share or [], run_overrides(**run_options))
     return run_launcher(partial(start_script, record, multi_host, resume=resume))
+
+
+def _script_command(first: str, arguments: Sequence[str], module: str | None) -> list[str] | None:
+    """Return the command of the script that the words name, or None if they name a recipe."""
+    words = [] if first is _DEFAULT_RECIPE else [first, *arguments]
+    if module is not None:
+        return [MODULE_OPTION, module, *words]
+    if first == MODULE_OPTION or first.endswith(".py"):
+        return words
+    if not is_program(first):
+        return None
+    from trainingkit.config.recipe import bundled_recipes
+
+    return None if first in bundled_recipes() else words
 
 
 def _train_recipe(
@@ -385,6 +417,8 @@ def resume(
         share_model=share_model,
         may_be_open=True,
     )
+    if record is not None and multi_host is None:
+        restart_with_hash_seed("resume", record.hash_seed)
     console.outlive_terminal("resume", detach=detach)
     announce_loading()
     if record is not None:

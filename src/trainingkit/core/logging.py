@@ -21,6 +21,11 @@ class _LogFile(logging.FileHandler):
             super().handleError(record)
 
 
+def detach_from_root_logger() -> None:
+    """Leave the root logger and warnings to a user's script. `to_file` then takes only TrainingKit's records."""
+    LOG.propagate = False
+
+
 def to_file(path: Path) -> Callable[[], None]:
     """Also send this process's log records to `path`, and return a function that undoes this.
 
@@ -28,16 +33,19 @@ def to_file(path: Path) -> Callable[[], None]:
     """
     handler = _LogFile(path, mode="a", encoding="utf-8")
     handler.setFormatter(logging.Formatter(FORMAT))
-    root = logging.getLogger()
-    level = root.level
-    root.addHandler(handler)
-    root.setLevel(logging.INFO)
-    logging.captureWarnings(True)
+    owns_root = LOG.propagate
+    logger = logging.getLogger() if owns_root else LOG
+    level = logger.level
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+    if owns_root:
+        logging.captureWarnings(True)
 
     def undo() -> None:
-        logging.captureWarnings(False)
-        root.removeHandler(handler)
-        root.setLevel(level)
+        if owns_root:
+            logging.captureWarnings(False)
+        logger.removeHandler(handler)
+        logger.setLevel(level)
         with contextlib.suppress(OSError):
             handler.close()
 

@@ -13,6 +13,7 @@ from trainingkit.cluster.network import Address
 from trainingkit.core import toml
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.program import default_hash_seed
 
 if TYPE_CHECKING:
     from trainingkit.launch.invitations import InviteOptions
@@ -115,10 +116,11 @@ class ScriptRecord:
     """How this host runs a script.
 
     Args:
-        command: The script and its arguments.
+        command: The script and its arguments, as `find_program` takes them.
         folder: The absolute path of its working folder.
         share, overrides: The values of `--share` and `--set`.
         is_launched: Whether `launch` runs it, instead of `train` or `join`.
+        hash_seed: The PYTHONHASHSEED of all workers.
     """
 
     command: list[str]
@@ -126,6 +128,7 @@ class ScriptRecord:
     share: list[str] = field(default_factory=list)
     overrides: list[str] = field(default_factory=list)
     is_launched: bool = False
+    hash_seed: int = field(default_factory=default_hash_seed)
 
     def with_overrides(self, overrides: Sequence[str]) -> ScriptRecord:
         """Return the record with further settings, which take precedence."""

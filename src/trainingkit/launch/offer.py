@@ -74,12 +74,14 @@ class ScriptOffer:
         settings: The values of `--set`, by dotted key.
         digests: The SHA-256 of each file or folder that is sent, by name (see `script_files`).
         packages: The packages that the script imports, some with their version.
+        hash_seed: The PYTHONHASHSEED of all workers.
     """
 
     command: list[str]
     settings: dict[str, Any]
     digests: dict[str, str]
     packages: dict[str, str]
+    hash_seed: int = 0
 
 
 @dataclass(frozen=True)

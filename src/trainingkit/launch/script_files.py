@@ -14,35 +14,46 @@ import importlib.metadata
 import importlib.util
 import json
 import os
+import re
 import shutil
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.files import DataFile
+from trainingkit.launch.program import Program, is_readable
 
 OUTSIDE_FOLDER = "_script"
 """The name of the script's folder if that is not below the working folder."""
 COMPARED_PACKAGES = ("transformers", "trl", "peft", "accelerate")
 """Their versions can change what a script trains."""
+CONFIG_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".args")
+MAX_CONFIG_BYTES = 1 << 17
+"""A larger file is taken for data, and is not searched for paths."""
 
 
-def find_code(script: Path) -> tuple[list[Path], dict[str, str]]:
+def find_code(program: Program) -> tuple[list[Path], dict[str, str]]:
     """Follow a script's import statements without running it.
 
     Returns:
         The script and the modules beside it that it imports, and the installed packages that these import
-        unconditionally, each with its `package_version`.
+        unconditionally, each with its `package_version`. Of an installed program, no file is returned.
     """
-    files, packages = [script], set()
+    top = program.import_root
+    files: list[Path] = []
+    packages: set[str] = set()
+    if program.package is not None:
+        packages = {program.package, "transformers"}
+    elif program.module is not None:
+        files = list(dict.fromkeys([program.path, *_module_files(top, program.module.split("."))]))
+    else:
+        files = [program.path.resolve()]
     for file in files:
         with contextlib.suppress(SyntaxError, ValueError):  # Python reports it when the script runs
             for level, parts, is_required in _find_imports(ast.parse(file.read_bytes())):
-                root = file.parents[min(level, len(file.parents)) - 1] if level else script.parent
-                stems = [root.joinpath(*parts[: count + 1]) for count in range(len(parts))]
-                candidates = (path for stem in stems for path in (stem.with_suffix(".py"), stem / "__init__.py"))
-                local = [path for path in candidates if path.is_file() and path.is_relative_to(script.parent)]
+                root = file.parents[min(level, len(file.parents)) - 1] if level else top
+                local = [path for path in _module_files(root, parts) if path.is_relative_to(top)]
                 files += [path for path in local if path not in files]
                 if is_required and not (local or level):
                     packages.add(parts[0])
@@ -50,6 +61,12 @@ def find_code(script: Path) -> tuple[list[Path], dict[str, str]]:
         packages |= {"transformers", "accelerate"}
     versions = {name: package_version(name) for name in sorted(packages - sys.stdlib_module_names)}
     return files, {name: version for name, version in versions.items() if version is not None}
+
+
+def _module_files(root: Path, parts: Sequence[str]) -> list[Path]:
+    """Return the files below `root` that importing a dotted name runs."""
+    stems = [root.joinpath(*parts[: count + 1]) for count in range(len(parts))]
+    return [path for stem in stems for path in (stem.with_suffix(".py"), stem / "__init__.py") if is_readable(path)]
 
 
 def _find_imports(node: ast.AST, *, is_required: bool = True) -> Iterator[tuple[int, list[str], bool]]:
@@ -71,11 +88,11 @@ def package_version(name: str) -> str | None:
     return None
 
 
-def name_code(file: Path, script: Path, folder: Path) -> str:
+def name_code(file: Path, import_root: Path, folder: Path) -> str:
     """Return the name of a script, or of one of its modules."""
-    if script.is_relative_to(folder):
+    if import_root.is_relative_to(folder):
         return file.relative_to(folder).as_posix()
-    return f"{OUTSIDE_FOLDER}/{file.relative_to(script.parent)}"
+    return f"{OUTSIDE_FOLDER}/{file.relative_to(import_root)}"
 
 
 def name_shared(given: str, folder: Path) -> str:
@@ -151,11 +168,56 @@ def place_copy(source: Path, target: Path, *, may_link: bool) -> None:
             shutil.copyfile(file.path, copy)
 
 
-def find_unshared(script: Path, arguments: Iterable[str], folder: Path, names: Collection[str]) -> list[str]:
-    """Return the script's arguments and string literals that are existing paths, but will not be on other hosts."""
-    words = [each.rpartition("=")[2] for each in arguments]
-    with contextlib.suppress(SyntaxError, ValueError):
-        constants = (node.value for node in ast.walk(ast.parse(script.read_bytes())) if isinstance(node, ast.Constant))
-        words += [each for each in constants if isinstance(each, str)]
-    paths = [Path(each) for each in dict.fromkeys(words) if each.strip("./") and os.path.lexists(folder / each)]
-    return [str(path) for path in paths if not any(path.is_relative_to(name) for name in names)]
+def find_unshared(program: Program, folder: Path, names: Collection[str]) -> list[str]:
+    """Return the existing paths that a program names, but that will not be on other hosts.
+
+    Paths and dotted module names are looked for in its arguments, in the string literals of its code, and in the
+    configuration files that any of these name.
+    """
+    words = [part for each in program.argv[1:] for part in (each, *re.split("[=,@]", each))]
+    for file in find_code(program)[0]:
+        words += _read_strings(file)
+    paths: dict[Path, None] = {}
+    for word in words:
+        for path in _find_named_paths(word, program, folder):
+            if path not in paths:
+                paths[path] = None
+                words += _read_strings(folder / path)
+    return [str(path) for path in paths if not _is_shared(path, folder, names)]
+
+
+def _is_shared(path: Path, folder: Path, names: Collection[str]) -> bool:
+    if any(path.is_relative_to(name) for name in names):
+        return True
+    has_shared_part = any(Path(name).is_relative_to(path) for name in names)
+    return has_shared_part and all(_is_shared(path / each.name, folder, names) for each in list_files(folder / path))
+
+
+def _find_named_paths(word: str, program: Program, folder: Path) -> list[Path]:
+    """Return what a word names as a path, as a pattern such as data/*.csv, or as a module such as rewards.length."""
+    if not word.strip("./"):
+        return []
+    if os.path.lexists(folder / word):
+        return [Path(word)]
+    if re.fullmatch(r"(?!/)[\w./-]{0,200}\*[\w-]*\.[\w.]+", word):
+        return [each.relative_to(folder) for each in sorted(folder.glob(word))]
+    if not re.fullmatch(r"\w+([.:]\w+)*", word):
+        return []
+    roots = [folder] if program.package else [folder, program.import_root]
+    files = [each for root in roots for each in _module_files(root, re.split("[.:]", word))]
+    return [each.relative_to(folder) for each in files if each.is_relative_to(folder)]
+
+
+def _read_strings(path: Path) -> list[str]:
+    """Return the string literals of a module, or the words of a configuration file."""
+    with contextlib.suppress(OSError, SyntaxError, ValueError):
+        if path.suffix == ".py":
+            constants = (
+                node.value for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Constant)
+            )
+            return [each for each in constants if isinstance(each, str)]
+        if path.suffix in CONFIG_SUFFIXES and path.is_file() and path.stat().st_size <= MAX_CONFIG_BYTES:
+            values = re.sub(r"""(?m)#.*|^\s*["']?\w+["']?\s*[:=]""", "", path.read_text(encoding="utf-8"))
+            phrases = [each.strip(" -") for each in re.split(r"""["'\n,=\[\]{}]""", values)]
+            return list(dict.fromkeys(word for phrase in phrases for word in (phrase, *phrase.split())))
+    return []

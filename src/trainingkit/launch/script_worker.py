@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import runpy
 import signal
 import sys
 from collections.abc import Iterator
@@ -21,8 +20,9 @@ from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.config.script_settings import launcher_settings
 from trainingkit.core import exitcodes, outcome
 from trainingkit.core.errors import ConfigError, TrainingKitError
-from trainingkit.core.logging import print_line
+from trainingkit.core.logging import detach_from_root_logger, print_line
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.program import find_program
 
 STORE_TIMEOUT_S = 60.0
 FIXED_HOSTS = "fixed-hosts"
@@ -35,6 +35,7 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
     """Run the script as `__main__`, and tell the launcher how it has ended.
 
     Args:
+        script, arguments: The command, as `find_program` takes it.
         around: A context for the script, which is entered once the rank's environment variables are set.
 
     Raises:
@@ -49,13 +50,12 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
         # Connecting opens the tunnel to the store, so that the script may also create a Gloo group by itself.
         address = Address(place.master_addr, place.master_port)
         store = None if elastic and elastic.join else connect_store(address, timeout_s=STORE_TIMEOUT_S)
-    path = str(Path(script).absolute())
-    sys.argv = [script, *arguments]
-    sys.path.insert(0, str(Path(script).resolve().parent))
+    program = find_program([script, *arguments], Path.cwd())
+    detach_from_root_logger()
     result = outcome.Outcome(place.rank, "done", exitcodes.DONE, 0)
     try:
         with around or contextlib.nullcontext():
-            runpy.run_path(path, run_name="__main__")
+            program.run()
     except SystemExit as request:
         code = request.code if isinstance(request.code, int) else int(request.code is not None)
         if not isinstance(request.code, int | None):
@@ -71,7 +71,7 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
         if folder is None:
             raise
         if not isinstance(error, TrainingKitError):  # the launcher prints those
-            _print_traceback(error, path)
+            _print_traceback(error, str(program.path))
         raise SystemExit(result.exit_code) from None
     finally:
         del store

@@ -1,18 +1,19 @@
 """A user's script as a `Workload`, and how a joining host receives one.
 
-The offer holds the script's arguments and the digests of its files, and nothing from the environment. Without
-`--allow-code`, a joining host only prints it.
+The offer holds the script's arguments and the digests of its files, and only the hash seed from the environment.
+Without `--allow-code`, a joining host only prints it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import json
 import os
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,7 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
-from trainingkit.core.units import format_names
+from trainingkit.core.units import format_names, format_plural
 from trainingkit.device import find_cuda
 from trainingkit.launch import script_files
 from trainingkit.launch.fork_server import stop_fork_server, without_cuda_driver
@@ -37,6 +38,7 @@ from trainingkit.launch.host_record import ScriptRecord
 from trainingkit.launch.invitations import InviteOptions
 from trainingkit.launch.lobby import LAUNCH
 from trainingkit.launch.offer import Download, Offer, ScriptOffer
+from trainingkit.launch.program import HASH_SEED_VARIABLE, MODULE_OPTION, find_program
 from trainingkit.launch.shared_data import DataServer, SharedData
 from trainingkit.launch.workload import WorkerCommand, Workload
 from trainingkit.recovery.layout import published_paths
@@ -46,6 +48,8 @@ TRAIN_WORKER = "trainingkit.integrations.unchanged.worker"
 LAUNCH_WORKER = "trainingkit.launch.script_worker"
 GRACE_S = 600.0
 """Time that a script gets to end after a signal, or after the other ranks have ended."""
+MAX_LISTED = 12
+"""The most modules, or unshared paths, that a message names."""
 _NEVER_SHARED = ("workers", "trackers", "run.folder", "extends")
 _LOCAL_INPUTS = ("model.path", "data.path", "data.validation_path")
 _HUB_TOKEN = re.compile(r"\bhf_[A-Za-z0-9]{30,}\b")
@@ -64,11 +68,7 @@ class ScriptWorkload(Workload):
         self._previous_record: ScriptRecord | None = None
         self._previous_snapshots: set[Path] = set()
         self._folder = Path(record.folder).resolve()
-        self._script = (self._folder / record.command[0]).resolve()
-        if not (self._script.is_file() and os.access(self._script, os.R_OK)):
-            raise ConfigError(
-                "The script cannot be read.", field="SCRIPT", found=str(self._script), next_step="Check its path."
-            )
+        self._program = find_program(record.command, self._folder)
         self._settings = toml.apply_overrides({}, record.overrides)
         workers = self._settings.pop("workers", None)
         config = check(KitConfig, toml.overlay({"run": {"grace_s": GRACE_S}}, self._settings), options=True)
@@ -80,7 +80,7 @@ class ScriptWorkload(Workload):
                 "`--workers` must be at least 1.", field="--workers", found=workers, next_step="Remove it."
             )
         super().__init__(config, workers)
-        self.name = config.name if "name" in self._settings else self._script.stem.lstrip(".")
+        self.name = config.name if "name" in self._settings else self._program.name
         self.needs_first_worker = not record.is_launched
         self.command = LAUNCH if record.is_launched else "train"
         self.join_arguments = f" {shlex.join(record.command)}" if record.is_launched else " --allow-code"
@@ -88,7 +88,7 @@ class ScriptWorkload(Workload):
     @functools.cached_property
     def _files(self) -> dict[str, Path]:
         """The files and folders that joining hosts receive, by name."""
-        code, _ = script_files.find_code(self._script)
+        code, _ = script_files.find_code(self._program)
         texts = {short_path(each): each.read_text(encoding="utf-8", errors="replace") for each in code}
         for place, text in (texts | {"the script's arguments": " ".join(self.record.command)}).items():
             if _HUB_TOKEN.search(text):
@@ -96,22 +96,29 @@ class ScriptWorkload(Workload):
                     f"There is a Hugging Face token in {place}, which invited machines would receive.",
                     next_step="Remove it, and set HF_TOKEN on each machine instead.",
                 )
-        files = {script_files.name_code(each, self._script, self._folder): each for each in code}
+        files = {script_files.name_code(each, self._program.import_root, self._folder): each for each in code}
         shared = [script_files.name_shared(each, self._folder) for each in self.record.share if each not in files]
         return script_files.without_nested(files | {name: self._folder / name for name in shared})
 
     @functools.cached_property
     def _offer(self) -> ScriptOffer:
+        program = self._program
+        command = list(self.record.command)
+        if program.package is None and program.module is None:
+            command[0] = script_files.name_code(program.path.resolve(), program.import_root, self._folder)
         return ScriptOffer(
-            command=[script_files.name_code(self._script, self._script, self._folder), *self.record.command[1:]],
+            command=command,
             settings=_shared_settings(self._settings),
             digests={name: script_files.digest_path(path) for name, path in self._files.items()},
-            packages=script_files.find_code(self._script)[1],
+            packages=script_files.find_code(self._program)[1],
+            hash_seed=self.record.hash_seed,
         )
 
     def origin(self) -> dict[str, str]:
         """Return what a repeated command must have in common with this one to continue its run."""
-        digests = {"script": script_files.digest_path(self._script)} if self.record.is_launched else self._offer.digests
+        digests = {} if self.record.is_launched else dict(self._offer.digests)
+        if self.record.is_launched or self._program.package:
+            digests["script"] = script_files.digest_path(self._program.path)
         settings = {key: json.dumps(value) for key, value in _shared_settings(self._settings).items()}
         return digests | settings | {"arguments": shlex.join(self.record.command[1:])}
 
@@ -132,13 +139,10 @@ class ScriptWorkload(Workload):
             return None
         server = DataServer(ip, self._files, list_files=lambda _name, path: script_files.list_files(path))
         stack.callback(server.close)
-        print_line(printable(f"Invited hosts can download {server.describe()}: {', '.join(self._files)}."))
-        unshared = script_files.find_unshared(self._script, self.record.command[1:], self._folder, self._files)
-        if invite and unshared:
-            print_line(
-                f"Note: Other machines will not have {printable(format_names(unshared, 5))}. "
-                "For each that the script reads, use a relative path and add --share PATH."
-            )
+        if self._files:
+            print_line(printable(f"Invited hosts can download {server.describe()}: {_summarize_files(self._files)}."))
+        if invite:
+            _announce_unshared(script_files.find_unshared(self._program, self._folder, self._files))
         return server.shared
 
     def save(self, run: RunFolder) -> None:
@@ -165,7 +169,7 @@ class ScriptWorkload(Workload):
     def variables(self, run: RunFolder) -> dict[str, str]:
         """Return the environment variables that give the script's kit its settings."""
         settings = toml.overlay(self._settings, {"run": {"folder": str(run.root)}})
-        variables = {SETTINGS_VARIABLE: json.dumps(settings)}
+        variables = {SETTINGS_VARIABLE: json.dumps(settings), HASH_SEED_VARIABLE: str(self.record.hash_seed)}
         if self._has_copied_result:
             variables[COPIED_RESULT_VARIABLE] = "1"
         return variables
@@ -173,7 +177,7 @@ class ScriptWorkload(Workload):
     def worker_command(self, run: RunFolder, stack: contextlib.ExitStack, *, has_peers: bool) -> WorkerCommand:
         """Return the command that runs the script in its working folder."""
         module = LAUNCH_WORKER if self.record.is_launched else TRAIN_WORKER
-        return WorkerCommand(["-m", module, *self.record.command], self.variables(run), self._folder)
+        return WorkerCommand(["-P", "-m", module, *self.record.command], self.variables(run), self._folder)
 
     def after_copied_result(self) -> Workload:
         """Return the script again, because only the script can turn the final snapshot into its outputs."""
@@ -210,8 +214,10 @@ def receive_script(
                     next_step="Start its command again, and join again.",
                 )
             script_files.place_copy(sources[name], folder / name, may_link=name in remote)
+        folder.mkdir(parents=True, exist_ok=True)
     overrides = [*as_overrides(_shared_settings(script.settings)), *link_local_inputs(run, overrides)]
-    return ScriptWorkload(ScriptRecord(script.command, str(folder), list(script.digests), overrides))
+    record = ScriptRecord(script.command, str(folder), list(script.digests), overrides, hash_seed=script.hash_seed)
+    return ScriptWorkload(record)
 
 
 def link_local_inputs(run: RunFolder, overrides: Sequence[str]) -> list[str]:
@@ -243,13 +249,53 @@ def _shared_settings(table: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in flatten(table).items() if not covered_by(key, _NEVER_SHARED)}
 
 
+def _surplus_modules(names: Iterable[str]) -> list[str]:
+    """Return the modules that messages only count. Other files are always named."""
+    return [name for name in names if name.endswith(".py")][MAX_LISTED:]
+
+
+def _summarize_files(files: dict[str, Path]) -> str:
+    surplus = _surplus_modules(files)
+    names = [name for name in files if name not in surplus]
+    if surplus:
+        names.append(f"and {format_plural(len(surplus), 'more module')}")
+    return ", ".join(names)
+
+
+def _list_digests(digests: dict[str, str]) -> list[str]:
+    if not digests:
+        return []
+    surplus = _surplus_modules(digests)
+    lines = [f"  {digest}  {name}" for name, digest in digests.items() if name not in surplus]
+    if surplus:
+        combined = hashlib.sha256(json.dumps({name: digests[name] for name in surplus}).encode()).hexdigest()
+        lines.append(f"  {combined}  {format_plural(len(surplus), 'more module')}")
+    return ["Its files, with their SHA-256:", *lines]
+
+
+def _announce_unshared(paths: Sequence[str]) -> None:
+    """Name the paths that other hosts will lack, and the options that send them."""
+    if not paths:
+        return
+    sentences = [f"Note: Other machines will not have {format_names(paths, MAX_LISTED)}."]
+    inside = [each for each in paths if not each.startswith(("/", ".")) and "/." not in each]
+    if inside:
+        options = " ".join(f"--share {shlex.quote(each)}" for each in inside[:MAX_LISTED])
+        sentences.append(f"To send those that the script reads, add: {options}")
+    if len(inside) < len(paths):
+        sentences.append("--share PATH takes only relative paths below this folder that are not hidden.")
+    print_line(printable("\n  ".join(sentences)))
+
+
 def _require_consent(script: ScriptOffer, *, allow_code: bool) -> None:
     """Print what would run. Raise `ConfigError` without consent, or if a package is missing."""
     installed = {name: script_files.package_version(name) for name in script.packages}
     missing = [name for name, version in installed.items() if version is None]
-    lines = ["The run trains a script:", f"  python {shlex.join(script.command)}"]
+    is_installed = script.command[0] not in (MODULE_OPTION, *script.digests) and "/" not in script.command[0]
+    command = script.command if is_installed else ["python", *script.command]
+    lines = ["The run trains a script:", f"  {shlex.join(command)}"]
     lines += [f"  with {each}" for each in as_overrides(script.settings)]
-    lines += ["Its files, with their SHA-256:", *(f"  {digest}  {name}" for name, digest in script.digests.items())]
+    lines += _list_digests(script.digests)
     lines += [
         f"Warning: This host has {name} {installed[name]}, and the run has {version}. They may train differently."
         for name, version in script.packages.items()

@@ -28,6 +28,7 @@ from trainingkit.integrations.unchanged.epochs import TrainerLoop
 from trainingkit.integrations.unchanged.outputs import Outputs, disable_saving
 from trainingkit.integrations.unchanged.settings import check_arguments, check_trainer, kit_config, open_kit, refusal
 from trainingkit.launch import script_worker
+from trainingkit.launch.program import find_program
 from trainingkit.trainer.session.session import OWN_GPU_VARIABLE
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
@@ -37,7 +38,8 @@ _USES_ATTACH = re.compile(rb"^[^#\n]*(\b(tk|trainingkit)\.attach\(|from training
 
 def main(script: str, *arguments: str) -> None:
     """Run the script as `__main__`."""
-    script_worker.main(script, *arguments, around=_supervised(Path(script)))
+    program = find_program([script, *arguments], Path.cwd())
+    script_worker.main(script, *arguments, around=_supervised(program.path))
 
 
 @contextlib.contextmanager
