@@ -20,6 +20,10 @@ NO_LIMITS = [
     for key in ("max_ratio", "min_density")
 ]
 STAGE_CODEC = {"recipe / parallel / boundary / default": "it is int8 on a slow link; stored runs keep their value"}
+CHANGED_SINCE_615A225C = {
+    f"recipe / data kind={kind} / preparation / default": "Self-Instruct is read; stored runs keep their value"
+    for kind in ("auto", "corpus", "hf", "images", "text", "tokens")
+}
 CHANGED_SINCE_83E14C14 = {
     "attach / run / fused_version": "it is the same setting as in a recipe",
     "recipe / run / fused_version / default": "bf16 attention runs in tiles; stored runs keep their value",
@@ -104,7 +108,7 @@ def test_the_interface_of_83e14c14_is_unchanged() -> None:
 
 def test_the_interface_of_615a225c_is_unchanged() -> None:
     released = json.loads(Path(__file__).with_name("interface-615a225c.json").read_text(encoding="utf-8"))
-    assert sorted(broken(released, json.loads(json.dumps(interface())))) == []
+    assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(CHANGED_SINCE_615A225C)
 
 
 def is_importable(path: str) -> bool:

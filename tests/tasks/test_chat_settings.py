@@ -176,7 +176,7 @@ def test_older_run_keeps_legacy_preprocessing_and_warns_with_the_affected_row_co
     save_recipe(
         run, load_recipe("finetune", source_overrides("finetune", model=str(models["decoder"]), data=str(path)))
     )
-    assert tomllib.loads(run.recipe.read_text())["data"]["preparation"] == 5
+    assert tomllib.loads(run.recipe.read_text())["data"]["preparation"] == 6
     lines = run.recipe.read_text().splitlines(keepends=True)[1:]
     run.recipe.write_text("".join(line for line in lines if not line.startswith("preparation")))
     info = open_data(load_run_recipe(run)).info
@@ -190,3 +190,16 @@ def test_resuming_a_released_run_says_that_its_masks_are_wrong(tmp_path) -> None
     rows = len((saved / "tools.jsonl").read_text().splitlines())
     ended = run_cli(["resume", "lora-reasoning", "--set", "run.steps=5"], cwd=saved, deadline_s=200)
     assert ended.code == 0 and f"This affects {rows} rows (first: tools.jsonl, line 1)" in ended.stdout + ended.stderr
+
+
+def test_self_instruct_instances_are_trained_like_alpaca_rows(prepare, models, tmp_path) -> None:
+    instances = [{"input": "", "output": "Late."}, {"input": "Shelf 3", "output": "Early."}]
+    nested = write_rows(tmp_path / "nested.jsonl", [{"instruction": "When?", "instances": instances}] * 4)
+    flat = write_rows(tmp_path / "flat.jsonl", [{"instruction": "When?"} | each for each in instances] * 4)
+
+    def samples(path, **settings):
+        train = prepare(path, models["decoder"], **settings).train
+        return {tuple(train.sample(index)["input_ids"].tolist()) for index in range(len(train))}
+
+    assert samples(nested) == samples(flat) and len(samples(flat)) == 2
+    assert len(samples(nested, preparation=5)) == 1

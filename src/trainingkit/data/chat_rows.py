@@ -136,12 +136,14 @@ class ChatRowConverter:
         named: Whether the user named the columns, so that no other layout is detected.
         system: The column that the user named as the system prompt.
         template: The source of the chat template, which may print further keys of a message.
+        reads_instances: Whether to read Self-Instruct's layout, which runs with `data.preparation` below 6 did not.
     """
 
     layouts: Sequence[ChatFormat]
     named: bool = False
     system: str | None = None
     template: str = ""
+    reads_instances: bool = False
 
     def __call__(self, row: Row) -> ConvertedRow:
         """Convert one row, or raise ValueError if it is malformed."""
@@ -176,7 +178,11 @@ class ChatRowConverter:
         history, tools, variables = map(take, OPTIONAL_NAMES[1:])
         prefix = "" if GROUPED in values else f"{layout.body[0]}[]."
         turns = _read_turns(row, layout, history, rest)
-        branches = split_branches(turns, lambda turn: _convert_turn(turn, prefix, unused), notes)
+        if self.reads_instances and _has_instances(layout, turns, rest):
+            instruction = rest.pop("instruction")
+            branches = [_convert_turn({"instruction": instruction} | each, prefix, unused) for each in turns]
+        else:
+            branches = split_branches(turns, lambda turn: _convert_turn(turn, prefix, unused), notes)
         if key := self.system or find_key(rest, SYSTEM_NAMES):
             system = _system_text(values.get(key), key, unused)
             added = [self._add_system(branch, system) for branch in branches]
@@ -227,6 +233,13 @@ class ChatRowConverter:
             system += ".parts.text" if isinstance(value, dict) else ".text"
         selector = fields.join_selectors(*dict.fromkeys([system, path]))
         return fields.setting_advice("add it to the system prompt", system_column=selector)
+
+
+def _has_instances(layout: ChatFormat, turns: list[Any], rest: Mapping[str, Any]) -> bool:
+    """Return whether the turns are separate examples of the row's instruction, as in Self-Instruct."""
+    if layout.body != ("instances",) or not turns or not isinstance(rest.get("instruction"), str):
+        return False
+    return all(isinstance(each, dict) and "output" in each for each in turns)
 
 
 def _read_turns(row: Row, layout: ChatFormat, history: Any, rest: dict[str, Any]) -> list[Any]:

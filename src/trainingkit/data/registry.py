@@ -22,7 +22,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.rows import is_table
 
-CURRENT_PREPARATION = 5
+CURRENT_PREPARATION = 6
 """The `data.preparation` of new runs. Increase it whenever a file that is accepted today would give other tokens."""
 
 

@@ -261,7 +261,7 @@ def _spans_key(spans: Sequence[Span]) -> list[object]:
 
 def _version_key(preparation: int) -> list[int]:
     """Return nothing for the versions whose entries were cached without one, so that stored runs still find them."""
-    return [preparation] if preparation >= 5 else []
+    return [5] if preparation >= 5 else []
 
 
 def _digest(*values: object) -> str:

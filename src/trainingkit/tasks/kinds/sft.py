@@ -178,7 +178,13 @@ def _keep_prompt_defaults(data: TaskInput, corpus: Corpus, shared: dict[str, Any
 
 def _converter(data: TaskInput, layouts: list[chats.ChatFormat]) -> chat_rows.ChatRowConverter:
     template = str(data.model.tokenizer.chat_template)
-    return chat_rows.ChatRowConverter(layouts, _has_named_columns(data), data.settings.system_column, template)
+    return chat_rows.ChatRowConverter(
+        layouts,
+        _has_named_columns(data),
+        data.settings.system_column,
+        template,
+        reads_instances=data.settings.preparation >= 6,
+    )
 
 
 def _build_chat_encoder(data: TaskInput, layouts: list[chats.ChatFormat]) -> tuple[Encode, str]:

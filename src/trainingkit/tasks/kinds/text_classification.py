@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import re
+import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
 
 from trainingkit.core.errors import DataError
+from trainingkit.core.units import format_names
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
 from trainingkit.data.fields import UnusedFieldReport, join_selectors, setting_advice
@@ -77,6 +80,7 @@ class TextClassification(Task):
         columns = [*(column for each in inputs.values() for column in each), label]
         corpus = task_corpus(data, splits, TOKEN_LAYOUT if token_rows else "labeled text", columns, class_ids)
         corpus = corpus.with_info(classes=len(names), label_names=tuple(names))
+        corpus = corpus.with_warnings(*_spelling_warnings(names))
         return with_sample_preview(corpus.with_overview(overview_line("classes", name_list(names))), tokenizer, "class")
 
     def example(self, folder: Path) -> Path:
@@ -125,6 +129,24 @@ def _class_name(row: Row, column: str, declared: Sequence[str]) -> str:
     if declared:  # The Hub marks unlabeled rows with -1.
         return declared[int(number)] if 0 <= number < len(declared) else ""
     return str(int(number))
+
+
+def _spelling_warnings(names: Sequence[str]) -> list[str]:
+    """Warn about classes that differ only in case, spacing, outer punctuation or Unicode form.
+
+    They are not merged, because "a" and "A" can be meant as two classes.
+    """
+    spellings: dict[str, list[str]] = {}
+    for name in names:
+        folded = unicodedata.normalize("NFKC", name).casefold().rstrip(".,;:!\"' ").lstrip("\"' ")
+        spellings.setdefault(re.sub(r"[\s_]+|\b-\b", " ", folded) or name, []).append(name)
+    groups = [" / ".join(map(ascii, each)) for each in spellings.values() if len(each) > 1]
+    if not groups:
+        return []
+    return [
+        f"Some labels differ only in spelling, and are trained as separate classes: {format_names(groups, 10)}. "
+        "If they mean the same, spell them the same way in the data."
+    ]
 
 
 def _classes(data: TaskInput, splits: EncodedSplits, declared: list[str]) -> tuple[dict[str, int], list[str]]:
