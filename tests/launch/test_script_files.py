@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import json
+import re
 from dataclasses import asdict, replace
 from functools import partial
 
@@ -128,3 +129,44 @@ def test_local_folder_completes_a_partly_shared_one(tmp_path, monkeypatch, capsy
 
     assert [(run.work / "data" / name).read_text() for name in "ab"] == ["shared", "own"]
     assert "the run's own copy of a" in "".join(capsys.readouterr())
+
+
+def serve(record):
+    script = ScriptWorkload(record)
+    with contextlib.ExitStack() as stack:
+        script.serve(InviteOptions(), "127.0.0.1", stack)
+    return script.describe(Offer({}, "job", "id", True))
+
+
+def test_files_that_a_config_or_a_dotted_name_needs_are_named_with_their_options(tmp_path, capsys):
+    needed = {"run.yaml": "data: rows.txt\nmore: [parts/*.csv]", "rows.txt": "", "parts/a.csv": "", "rewards.py": ""}
+    write(tmp_path, needed | {"main.py": f"'{'x' * 300}'", "data/unrelated": ""})
+    record = ScriptRecord(["main.py", "--config=run.yaml", "rewards.length"], str(tmp_path))
+
+    assert list(serve(record).script.digests) == ["main.py"]
+    advised = re.findall(r"--share (\S+)", capsys.readouterr().out)
+    assert sorted(advised) == sorted(needed)
+    serve(replace(record, share=advised))
+    assert "will not have" not in capsys.readouterr().out
+
+
+def test_module_is_received_with_its_package_and_hash_seed_and_listed_briefly(tmp_path, run, capsys, monkeypatch):
+    files = {f"pack/m{number}.py": f"from . import m{number + 1}" for number in range(100)} | {"pack/__init__.py": ""}
+    write(tmp_path, files)
+    monkeypatch.chdir(tmp_path)
+    offer = serve(ScriptRecord(["-m", "pack.m0"], str(tmp_path), hash_seed=7))
+
+    received = receive_script(offer, run, [], allow_code=True, download=None)
+
+    assert read(run.work) == files and received.variables(run)["PYTHONHASHSEED"] == "7"
+    shown = capsys.readouterr().out
+    assert "python -m pack.m0" in shown and shown.count("89 more modules") == 2 and len(shown) < 2000
+
+
+def test_installed_command_sends_no_code_but_is_required(tmp_path, run):
+    offer = serve(ScriptRecord(["trl", "sft"], str(tmp_path)))
+
+    received = receive_script(offer, run, [], allow_code=True, download=None)
+
+    assert not offer.script.digests and "trl" in offer.script.packages
+    assert received.record.command == ["trl", "sft"] and run.work.is_dir()

@@ -14,6 +14,8 @@ SETTINGS_VARIABLE = "TRAININGKIT_SCRIPT_SETTINGS"
 """The environment variable that holds them as a JSON mapping, nested or with dotted keys."""
 COPIED_RESULT_VARIABLE = "TRAININGKIT_COPIED_RESULT"
 """Set for a script that runs only to write the outputs of a run that other hosts have finished."""
+NEEDS_ALL_GPUS = "The script's `device_map` needs more than one GPU, but each worker sees only its own."
+"""The error after which the launcher starts a single worker instead."""
 BEFORE_ATTACH: list[Callable[[], None]] = []
 """Called by `attach`, so that a worker stops waiting for a Trainer."""
 

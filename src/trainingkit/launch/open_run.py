@@ -204,6 +204,8 @@ class OpenRun:
             if other is not None and not job.rejoin_reason:
                 self._count_failure(other)
             return True
+        if self._workload.adapt_to_failure(verdict):
+            return True
         if verdict.status == "preempted" and not job.was_told_to_leave:
             self._peers.status = HostStatus(self._host_id, State.STOPPED)
         return False

@@ -99,6 +99,9 @@ def run_script(
                 elastic = Elastic(max_hosts=1, min_workers=script.config.run.min_workers or script.workers)
                 launch = Launch([0] * script.workers, ElasticJob(elastic, script.config.run.restarts))
                 verdict = Supervisor(script, run, HostGroup.alone()).launch(launch).verdict
+                if script.adapt_to_failure(verdict):
+                    outcome.clear(run)
+                    verdict = _run_in_process(script, run)
             return conclude(run, script.restore_if_refused(run, verdict))
 
 

@@ -21,7 +21,7 @@ from typing import Any
 from trainingkit.cluster.channel import printable
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.config.recipe import KitConfig
-from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE, SETTINGS_VARIABLE
+from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE, NEEDS_ALL_GPUS, SETTINGS_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import BAD_INPUT
@@ -71,6 +71,7 @@ class ScriptWorkload(Workload):
         self._program = find_program(record.command, self._folder)
         self._settings = toml.apply_overrides({}, record.overrides)
         workers = self._settings.pop("workers", None)
+        self._chooses_workers = workers is None
         config = check(KitConfig, toml.overlay({"run": {"grace_s": GRACE_S}}, self._settings), options=True)
         if workers is None:
             with without_cuda_driver():  # the script may still set CUDA_VISIBLE_DEVICES
@@ -178,6 +179,14 @@ class ScriptWorkload(Workload):
         """Return the command that runs the script in its working folder."""
         module = LAUNCH_WORKER if self.record.is_launched else TRAIN_WORKER
         return WorkerCommand(["-P", "-m", module, *self.record.command], self.variables(run), self._folder)
+
+    def adapt_to_failure(self, verdict: Verdict) -> bool:
+        """Change to a single worker if the model needs all GPUs, unless the user has chosen the number."""
+        if not (self._chooses_workers and self.workers > 1 and NEEDS_ALL_GPUS in verdict.message):
+            return False
+        print_line(f"Note: {NEEDS_ALL_GPUS} The script starts again with --workers 1, and sees all GPUs.")
+        self.workers = 1
+        return True
 
     def after_copied_result(self) -> Workload:
         """Return the script again, because only the script can turn the final snapshot into its outputs."""

@@ -79,6 +79,10 @@ class Workload(abc.ABC):
     def worker_command(self, run: RunFolder, stack: contextlib.ExitStack, *, has_peers: bool) -> WorkerCommand:
         """Return how to start a worker. The command is valid until `stack` closes."""
 
+    def adapt_to_failure(self, verdict: Verdict) -> bool:
+        """Change the workers if that avoids the failure of the last launch, and return whether to launch again."""
+        return False
+
     def after_copied_result(self) -> Workload | None:
         """Return the job that completes a result which was copied from another host, if one is needed."""
         return None

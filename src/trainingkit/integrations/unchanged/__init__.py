@@ -1,6 +1,8 @@
 """Run an unchanged Trainer or TRL script on any number of workers. See docs/design/trainer.md.
 
 worker        hides the other ranks from the script, and waits for its Trainer
+local_workers gives the workers of one host their GPUs and their turns before training
+repetition    predicts a second call of `train()`
 settings      refuses what cannot work, and opens a `Kit` for the rest
 epochs        replaces the Trainer's loop over steps
 batches       reads the plain run's micro-batches from any position
@@ -8,9 +10,11 @@ step          deals a step's samples, and computes this worker's part of the gra
 splitting     slices micro-batches, and checks whether the loss allows that
 probing       disables dropout and autocast to compare gradients
 rollouts      shares the generation of GRPO and RLOO
-evaluation    runs an evaluation on the fastest worker
+evaluation    decides which workers evaluate
 worker_group  the workers' messages and speeds
 state         the Trainer's counters and metrics
-outputs       decides who writes checkpoints, reports to trackers and pushes to the Hub
+parameters    frozen parameters, and those outside the model
+outputs       decides who writes checkpoints and reports to trackers
+uploads       lets only that worker push to the Hub
 savings*      speed up the model without changing its gradient
 """

@@ -129,8 +129,17 @@ def _leaves(value: Any) -> Iterator[Any]:
         yield torch.tensor(value.copy()) if isinstance(value, np.ndarray) and value.dtype.kind in "iu" else value
 
 
+def has_stored_rows(dataset: Any) -> bool:
+    """Return whether `describe_dataset` covers the content of a dataset, or of each in a dictionary."""
+    if isinstance(dataset, dict):
+        return all(map(has_stored_rows, dataset.values()))
+    return isinstance(dataset, list) or (isinstance(dataset, Sized) and hasattr(dataset, "with_format"))
+
+
 def describe_dataset(dataset: Any) -> str:
     """Return the length and, for stored rows, a checksum of some. Reading other datasets could change their state."""
+    if isinstance(dataset, dict) and all(isinstance(name, str) for name in dataset):
+        return "; ".join(f"{name}: {describe_dataset(each)}" for name, each in dataset.items())
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
         return "a stream"
     rows: Any = dataset

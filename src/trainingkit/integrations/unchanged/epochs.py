@@ -10,6 +10,7 @@ import contextlib
 import itertools
 from collections.abc import Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from trainingkit.compat import trainer as private
@@ -17,6 +18,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.integrations.unchanged.batches import MicroBatch, Position, StepReader
 from trainingkit.integrations.unchanged.evaluation import SharedEvaluation
 from trainingkit.integrations.unchanged.outputs import Outputs
+from trainingkit.integrations.unchanged.parameters import ScriptParameters
 from trainingkit.integrations.unchanged.state import TrainerCounters, as_json, find_tensor_attributes
 from trainingkit.integrations.unchanged.step import PartResult, SharedStep
 from trainingkit.integrations.unchanged.worker_group import StateReplaced, WorkerGroup
@@ -52,6 +54,7 @@ class TrainerLoop(Callback):
         self._group = WorkerGroup(kit)
         self._step = SharedStep(trainer, call["model"], self._group)
         self._counters = TrainerCounters(trainer)
+        self._parameters = ScriptParameters(trainer, kit)
         position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
         self._reader = StepReader(trainer, call["train_dataloader"], call["steps_in_epoch"], position)
         self._checkpoint: Any = call["resume_from_checkpoint"]
@@ -73,7 +76,7 @@ class TrainerLoop(Callback):
             if self._is_outdated:
                 self._restore_progress()
                 if kit.rank == 0 and not self._has_ended:  # The final snapshot holds the best weights already.
-                    self._outputs.accept_best_checkpoint(trainer)
+                    self._outputs.recover_best_checkpoint(trainer, self._progress.get("output_dir"))
             for _ in () if self._has_ended else kit.batches(_EndlessLoader()):
                 with contextlib.suppress(StateReplaced):
                     self._advance()
@@ -112,6 +115,8 @@ class TrainerLoop(Callback):
             "random": self._random,
             "counters": self._counters.read(),
             "has_ended": self._has_ended,
+            "trainable": self._parameters.read_flags(),
+            "output_dir": str(Path(self._trainer.args.output_dir).absolute()),
         }
 
     def _restore_progress(self) -> None:
@@ -119,6 +124,8 @@ class TrainerLoop(Callback):
         if progress["position"]["epoch"] != self._reader.position.epoch and not progress["has_ended"]:
             self._counters.write(progress["counters"])
             self._fire("on_epoch_begin")  # The saved counters already include this call, so they are written again.
+        if "trainable" in progress:  # Earlier releases did not store it.
+            self._parameters.write_flags(progress["trainable"])
         self._reader.move_to(Position(**progress["position"]))
         self._counters.write(progress["counters"])
         self._random, self._has_ended = progress["random"], progress["has_ended"]
@@ -135,7 +142,8 @@ class TrainerLoop(Callback):
 
     def _fire(self, event: str, *_: object) -> None:
         trainer = self._trainer
-        trainer.control = getattr(trainer.callback_handler, event)(trainer.args, trainer.state, trainer.control)
+        with self._parameters.showing_gradients(event):
+            trainer.control = getattr(trainer.callback_handler, event)(trainer.args, trainer.state, trainer.control)
 
     def _advance(self) -> None:
         """Take the next step, unless a failure interrupts it. Its batches are then kept for the next call."""
@@ -165,6 +173,7 @@ class TrainerLoop(Callback):
         self._fire("on_step_begin")
         for _ in self._batches[1:]:
             self._fire("on_substep_end")
+        self._parameters.store_unfrozen()
         self._random = random_state()
 
     def _update(self) -> bool:
@@ -254,7 +263,8 @@ class TrainerLoop(Callback):
         with self._kit.loop.state.clock.excluded():
             if control.should_evaluate or control.should_save:
                 group.between_steps(partial(self._outputs.choose_writers, trainer, group))
-            with private.replaced(trainer, "evaluation_loop", SharedEvaluation(trainer, group, self._step.pace)):
+            evaluation = SharedEvaluation(trainer, group, self._step.pace, writes=self._outputs.writes)
+            with private.replaced(trainer, "evaluation_loop", evaluation):
                 private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, self._norm, self._lr)
             first = self._agree(random_state() if sends_random else None)[0]
         if first:  # A callback that samples text draws other amounts of random numbers on other hardware.

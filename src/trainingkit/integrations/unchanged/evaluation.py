@@ -1,4 +1,8 @@
-"""Run a Trainer's evaluation on the fastest worker, so that slow ones do not delay it, and all get equal metrics."""
+"""Decide which workers run a Trainer's evaluation, and give all of them equal metrics.
+
+The fastest worker evaluates alone if that changes nothing, so that slow ones do not delay it. The script's own code,
+such as `compute_metrics`, may write files that the script reads later, so it runs on every host.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from trainingkit.compat import trainer as private
+from trainingkit.integrations.unchanged.batches import has_stored_rows
 from trainingkit.integrations.unchanged.splitting import is_library_code
 from trainingkit.integrations.unchanged.state import as_json
 from trainingkit.integrations.unchanged.worker_group import Pace, WorkerGroup
@@ -15,11 +20,18 @@ from trainingkit.trainer.state.rng import random_state, set_random_state
 
 
 class SharedEvaluation:
-    """Stands in for `Trainer.evaluation_loop`. All workers call it."""
+    """Stands in for `Trainer.evaluation_loop`. All workers call it.
 
-    def __init__(self, trainer: Any, group: WorkerGroup, pace: Pace) -> None:
+    Args:
+        writes: Whether this worker writes its host's outputs.
+    """
+
+    def __init__(self, trainer: Any, group: WorkerGroup, pace: Pace, *, writes: bool) -> None:
         self._trainer, self._group, self._pace = trainer, group, pace
         self._original: Callable[..., Any] = trainer.evaluation_loop
+        has_side_effects = _has_side_effects(trainer)
+        self._must_evaluate = (has_side_effects and writes) or not is_library_code(trainer.evaluate)
+        self._needs_first_worker = has_side_effects or not has_stored_rows(trainer.eval_dataset)
 
     def __call__(self, dataloader: Any, *arguments: Any, **keywords: Any) -> Any:
         """Evaluate, and add the metrics to the run's records. A script's own `evaluate` gets predictions everywhere."""
@@ -31,11 +43,11 @@ class SharedEvaluation:
 
         def evaluate() -> Any:
             paces = [pace or math.inf for pace in group.gather(self._pace.seconds_per_unit)]
-            fastest = paces.index(min(paces))
-            if not own and (group.kit.rank == fastest or not is_library_code(trainer.evaluate)):
+            source = 0 if self._needs_first_worker else paces.index(min(paces))
+            if not own and (group.kit.rank == source or self._must_evaluate):
                 output = self._original(dataloader, *arguments, **keywords)
                 own.extend([output, as_json([output.metrics, output.num_samples, table, random_state()])])
-            return group.gather(own[1] if group.kit.rank == fastest else None)[fastest]
+            return group.gather(own[1] if group.kit.rank == source else None)[source]
 
         metrics, samples, pending, random = group.between_steps(evaluate)
         set_random_state(random)
@@ -51,3 +63,13 @@ class SharedEvaluation:
         output = own[0] if own else EvalLoopOutput(None, None, dict(metrics), samples)
         output.metrics.update(numbers)
         return output
+
+
+def _has_side_effects(trainer: Any) -> bool:
+    """Return whether an evaluation may write files, or change what the script saves."""
+    if getattr(trainer.args, "predict_with_generate", False):  # This fills in the model's generation_config.
+        return True
+    code = [trainer.compute_metrics, trainer.preprocess_logits_for_metrics, trainer.compute_loss]
+    code += [trainer.evaluate, trainer.evaluation_loop, trainer.prediction_step]
+    code += [getattr(each, "on_prediction_step", None) for each in trainer.callback_handler.callbacks]
+    return not all(each is None or is_library_code(each) for each in code)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import Callable, Iterator
-from functools import wraps
+import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +17,7 @@ from trainingkit.cluster.disks import find_disks
 from trainingkit.compat import trainer as private
 from trainingkit.core.logging import print_line
 from trainingkit.integrations.unchanged.worker_group import WorkerGroup
-
-WEIGHT_FILES = ("model*", "adapter_*", "pytorch_model*", "config.json")
+from trainingkit.launch.script_files import require_inside
 
 
 class Outputs:
@@ -36,27 +35,15 @@ class Outputs:
         self._idle_trackers: list[Any] = []
         self._saved_steps: set[int] = set()
 
-    def guard_hub(self, trainer_class: type) -> None:
-        """Make the Trainer, models and tokenizers push to the Hub only on the reporting worker."""
-        from transformers.utils import PushToHubMixin
+    @property
+    def reports(self) -> bool:
+        """Whether this is the worker that reports to trackers and pushes to the Hub."""
+        return self._reports
 
-        def guarded(method: Callable[..., Any]) -> Callable[..., Any]:
-            return wraps(method)(
-                lambda *arguments, **keywords: method(*arguments, **keywords) if self._reports else None
-            )
-
-        def push_or_save(trainer: Any, *arguments: Any, **keywords: Any) -> Any:
-            if self._reports:
-                return push(trainer, *arguments, **keywords)
-            with private.replaced(trainer.args, "push_to_hub", False):
-                return trainer.save_model()  # as a push does
-
-        push = vars(trainer_class)["push_to_hub"]
-        self._undo.enter_context(private.replaced(trainer_class, "push_to_hub", push_or_save))
-        methods = [(trainer_class, "init_hf_repo"), (trainer_class, private.PUSH_CHECKPOINT)]
-        methods += [(each, "push_to_hub") for each in (PushToHubMixin, *PushToHubMixin.__subclasses__())]
-        for owner, name in methods:
-            self._undo.enter_context(private.replaced(owner, name, guarded(getattr(owner, name))))
+    @property
+    def writes(self) -> bool:
+        """Whether this is the first of the workers that share its `output_dir`."""
+        return self._writes
 
     @contextlib.contextmanager
     def during_training(self, trainer: Any) -> Iterator[None]:
@@ -108,8 +95,12 @@ class Outputs:
         self._writes = disks.is_leader
         self._shares_folder = len(disks.local_ranks) > place.local_world_size and not place.local_rank
 
-    def accept_best_checkpoint(self, trainer: Any) -> None:
-        """Accept the best checkpoint in `output_dir` as this run's, because this worker resumes its own work."""
+    def recover_best_checkpoint(self, trainer: Any, earlier_output_dir: str | None) -> None:
+        """Accept the best checkpoint of a resumed run. Copy it if `output_dir` has changed, as a timestamp does."""
+        best = _best_folder(trainer)
+        earlier = Path(earlier_output_dir or best.parent, best.name)
+        if os.access(earlier, os.R_OK) and not best.exists():
+            shutil.copytree(earlier, best)
         self._saved_steps.add(trainer.state.best_global_step)
 
     def locate_best_checkpoint(self, trainer: Any) -> bool:
@@ -120,24 +111,36 @@ class Outputs:
         return state.best_model_checkpoint is not None
 
     def share_best_checkpoint(self, trainer: Any, group: WorkerGroup) -> None:
-        """Copy the best checkpoint's weights to the hosts that joined after it was saved. All workers call it."""
+        """Copy the best checkpoint to the hosts that joined after it was saved. All workers call it."""
         self.choose_writers(trainer, group)
         has_best, writes = zip(*group.gather((self.locate_best_checkpoint(trainer), self._writes)), strict=True)
         if not any(has_best):
             return
-        source, files = has_best.index(True), {}
         receivers = [rank for rank, is_writer in enumerate(writes) if is_writer and not has_best[rank]]
-        if receivers and group.kit.rank == source:
-            paths = [
-                path for pattern in WEIGHT_FILES for path in Path(trainer.state.best_model_checkpoint).glob(pattern)
-            ]
-            files = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in paths if path.is_file()}
-        files = group.send(files, source, receivers)
-        for name, content in files.items() if group.kit.rank in receivers else ():
-            _best_folder(trainer).mkdir(exist_ok=True)
-            content.numpy().tofile(_best_folder(trainer) / Path(name).name)
+        if receivers:
+            folder = Path(trainer.state.best_model_checkpoint or _best_folder(trainer))
+            _send_folder(folder, group, has_best.index(True), receivers)
         group.gather(None)  # No worker reads the files before they are complete.
-        self.accept_best_checkpoint(trainer)
+        self._saved_steps.add(trainer.state.best_global_step)
+
+
+def _send_folder(folder: Path, group: WorkerGroup, source: int, receivers: list[int]) -> None:
+    """Copy the source's folder into that of each receiver, one file at a time. All workers call it."""
+    sends = group.kit.rank == source
+    paths = sorted(folder.rglob("*")) if sends else []
+    listing = group.gather([(str(path.relative_to(folder)), path.is_file()) for path in paths])[source]
+    require_inside(name for name, _ in listing)
+    for name, is_file in listing:
+        path = folder / name
+        content = torch.from_numpy(np.fromfile(path, np.uint8)) if sends and is_file else None
+        content = group.send([content], source, receivers)[0]
+        if group.kit.rank not in receivers:
+            continue
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if is_file:
+            content.numpy().tofile(path)
+        else:
+            path.mkdir(exist_ok=True)
 
 
 def disable_saving(trainer: Any) -> None:

@@ -18,7 +18,9 @@ from trainingkit.config.script_settings import SETTINGS_VARIABLE, launcher_setti
 from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE
 from trainingkit.core import outcome, toml
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.units import format_names
 from trainingkit.integrations.unchanged.batches import describe_dataset
+from trainingkit.integrations.unchanged.parameters import trained_module
 from trainingkit.integrations.unchanged.probing import COMPARED_ELEMENTS
 from trainingkit.integrations.unchanged.rollouts import is_online
 from trainingkit.integrations.unchanged.splitting import is_library_code
@@ -97,7 +99,7 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
         "run": {"steps": trainer.state.max_steps, "device": args.device.type},
         "batch": {"global": args.train_batch_size * args.gradient_accumulation_steps},
         "step": {"clip_norm": max(0.0, args.max_grad_norm or 0.0)},
-        "sync": {"max_every": 1, "timeout_s": args.ddp_timeout},
+        "sync": {"max_every": 1, "timeout_s": args.ddp_timeout, "join_s": args.ddp_timeout},
         "snapshot": {"every": "5min"},
     }
     config = load_kit_config(toml.overlay(own, given))
@@ -131,18 +133,28 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
     inputs: dict[str, object] = {"train_dataset": describe_dataset(trainer.train_dataset)}
     inputs |= {name: str(getattr(trainer.args, name, None)) for name in COMPARED_ARGUMENTS}
     inputs["max_steps"] = trainer.state.max_steps
+    if trainer.eval_dataset is not None:
+        inputs["eval_dataset"] = describe_dataset(trainer.eval_dataset)
+    if labels := getattr(getattr(trainer.model, "config", None), "id2label", None):
+        inputs["id2label"] = _describe_labels(labels)
     if (reference := getattr(trainer, "ref_model", None)) is not None:
         inputs["ref_model"] = _digest_signs(reference)
-    mark_pretrained(trainer.model, _constant_parameters(trainer, optimizer))
+    module = trained_module(trainer.model, optimizer)
+    mark_pretrained(module, _constant_parameters(trainer, module, optimizer))
     session = dataclasses.replace(open_session(config, joins=SETTINGS_VARIABLE in os.environ), inputs=inputs)
     try:
         check_ranks_agree(inputs | {"the step of resume_from_checkpoint": step}, session.control_group)
         rate = TrainerSchedule(trainer.lr_scheduler, optimizer)
-        return Kit(session, trainer.model, optimizer, config, rate=rate, first_step=step, on_close=print_run_and_report)
+        return Kit(session, module, optimizer, config, rate=rate, first_step=step, on_close=print_run_and_report)
     except BaseException as error:
         outcome.write_failure(session.run, session.rank, 0, error)
         session.fail()
         raise
+
+
+def _describe_labels(id2label: dict[Any, Any]) -> str:
+    pairs = sorted(f"{number}={name}" for number, name in id2label.items())
+    return f"{format_names(pairs, 5)}, checksum {combined_digest(pairs)[:8]}"
 
 
 def _digest_signs(model: nn.Module) -> str:
@@ -161,7 +173,7 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
     return optimizer
 
 
-def _constant_parameters(trainer: Any, optimizer: Optimizer) -> list[str]:
+def _constant_parameters(trainer: Any, module: nn.Module, optimizer: Optimizer) -> list[str]:
     """Return the parameters that every host can load itself, and that snapshots therefore omit."""
     code = [type(each) for each in (trainer, trainer.model, *trainer.callback_handler.callbacks)]
     if not hasattr(trainer.model, "peft_config") and not all(map(is_library_code, code)):
@@ -170,7 +182,7 @@ def _constant_parameters(trainer: Any, optimizer: Optimizer) -> list[str]:
     adapters = set(getattr(trainer.model, "peft_config", ()))  # A frozen adapter may follow the trained one.
     return [
         name
-        for name, parameter in trainer.model.named_parameters()
+        for name, parameter in module.named_parameters()
         if not (parameter.requires_grad or adapters.intersection(name.split(".")))
         and (adapters or parameter not in optimized)
     ]

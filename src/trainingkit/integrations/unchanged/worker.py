@@ -5,13 +5,12 @@ It does not import transformers before the script does, because a script may fir
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import os
 import re
 import sys
 from collections.abc import Callable, Iterator
-from functools import partial, wraps
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,13 +22,16 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.compat.trainer import RUN_EPOCH, replaced
 from trainingkit.config.script_settings import BEFORE_ATTACH, COPIED_RESULT_VARIABLE, launcher_settings
 from trainingkit.core.errors import ConfigError, TrainingKitError
-from trainingkit.integrations.patching import after_import
+from trainingkit.core.logging import print_line
+from trainingkit.integrations.patching import after_import, wrapped
 from trainingkit.integrations.unchanged.epochs import TrainerLoop
+from trainingkit.integrations.unchanged.local_workers import LocalWorkers
 from trainingkit.integrations.unchanged.outputs import Outputs, disable_saving
+from trainingkit.integrations.unchanged.repetition import will_train_again
 from trainingkit.integrations.unchanged.settings import check_arguments, check_trainer, kit_config, open_kit, refusal
+from trainingkit.integrations.unchanged.uploads import Uploads
 from trainingkit.launch import script_worker
 from trainingkit.launch.program import find_program
-from trainingkit.trainer.session.session import OWN_GPU_VARIABLE
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", ELASTIC_VARIABLE)
@@ -48,36 +50,57 @@ def _supervised(script: Path) -> Iterator[None]:
         yield
         return
     with contextlib.ExitStack() as undo:
-        worker = Worker(script.absolute(), undo)
+        worker = Worker(undo)
         yield
-    if not worker.has_trained:
-        raise _no_trainer_error("it ended without calling either")
+    if worker.has_trained:
+        return
+    if not worker.has_trainer:
+        raise _no_trainer_error("it ended without calling either in its own process")
+    print_line("Note: The script did not call `train()`, so it ran as it does under `python`.")
 
 
 class Worker:
     """Makes this process look like the only one, and takes over the training of any Trainer, until `undo` is closed."""
 
-    def __init__(self, script: Path, undo: contextlib.ExitStack) -> None:
+    def __init__(self, undo: contextlib.ExitStack) -> None:
         place, elastic = find_place(), Elastic.from_environment()
         self.has_trained = False
+        self.has_trainer = False
         self._undo, self._calls, self._local_rank = undo, 0, place.local_rank
         self._has_hosts = elastic.max_hosts != 1 if elastic else place.world_size > place.local_world_size
-        self._trains_repeatedly = self._has_hosts and _trains_repeatedly(script)
         self._is_shared = self._has_hosts or place.world_size > 1
         is_first = place.rank == 0 and not (elastic and elastic.join) and COPIED_RESULT_VARIABLE not in os.environ
         self._outputs = Outputs(undo, reports=is_first)
+        self._uploads = Uploads(undo, lambda: self._outputs.reports)
+        self._may_not_upload = self._is_shared or not is_first
         self._hidden = {name: os.environ.pop(name) for name in RANK_VARIABLES if name in os.environ}
         undo.callback(os.environ.update, self._hidden)
+        self._local_workers: LocalWorkers | None = None
+        if elastic and place.local_world_size > 1:
+            self._local_workers = LocalWorkers(Path(elastic.reports), place.local_rank, undo)
         if self._is_shared:
-            _show_one_gpu(place.local_rank)
             undo.enter_context(_hidden_process_group())
         # Without this, an unseeded script would build other weights or splits on each host, and after each restart.
         seed_all(int(launcher_settings().get("run", {}).get("seed", 0)))
         undo.enter_context(register_optimizer_step_pre_hook(self._refuse_own_loop))
         BEFORE_ATTACH.append(self._yield_to_attach)
         undo.callback(BEFORE_ATTACH.clear)
-        undo.enter_context(after_import("transformers.training_args", self._patch_arguments))
-        undo.enter_context(after_import("transformers.trainer", self._patch_trainer))
+        for name, patch in self._list_patches():
+            undo.enter_context(after_import(name, patch))
+
+    def _list_patches(self) -> Iterator[tuple[str, Callable[[Any], None]]]:
+        """Yield each module's name with a function that changes it."""
+        yield "transformers.training_args", self._patch_arguments
+        yield "transformers.trainer", self._patch_trainer
+        if self._may_not_upload:
+            yield "huggingface_hub.hf_api", self._uploads.guard_client
+            yield "transformers.trainer", self._uploads.guard_trainer
+            yield "datasets.dataset_dict", self._uploads.guard_classes
+        if self._local_workers is not None:
+            yield "accelerate.state", self._local_workers.patch_accelerate
+            yield "transformers.training_args", self._local_workers.patch_arguments
+            yield "transformers.trainer", self._local_workers.patch_trainer
+            yield "transformers.integrations.accelerate", self._local_workers.patch_device_map
 
     def _yield_to_attach(self) -> None:
         self.has_trained = True
@@ -95,22 +118,31 @@ class Worker:
             original(args)
 
         self._undo.enter_context(replaced(module.TrainingArguments, "__post_init__", post_init))
+        if self._is_shared:  # With DataParallel, the batch would depend on each host's number of GPUs.
+            count_gpus = module.TrainingArguments.n_gpu.fget
+            at_most_one = property(lambda args: min(1, count_gpus(args)))
+            self._undo.enter_context(replaced(module.TrainingArguments, "n_gpu", at_most_one))
 
     def _patch_trainer(self, module: Any) -> None:
-        original = module.Trainer.train
+        def init(original: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+            self.has_trainer = True
+            original(*arguments, **keywords)
 
-        @wraps(original)
-        def train(trainer: Any, *arguments: Any, **keywords: Any) -> Any:
+        def train(original: Callable[..., Any], trainer: Any, *arguments: Any, **keywords: Any) -> Any:
             return self._train(trainer, partial(original, trainer, *arguments, **keywords))
 
-        self._undo.enter_context(replaced(module.Trainer, "train", train))
-        self._outputs.guard_hub(module.Trainer)
+        self._undo.enter_context(wrapped(module.Trainer, "__init__", init))
+        self._undo.enter_context(wrapped(module.Trainer, "train", train))
 
     def _train(self, trainer: Any, train: Callable[[], Any]) -> Any:
-        if self._trains_repeatedly or (self._calls and self._has_hosts):
-            raise refusal("A second call of `train()`", "Give each stage its own script.", is_shared=True)
+        if self._has_hosts and (self._calls or will_train_again()):
+            raise refusal("A second call of `train()`", "Give each stage or fold its own run.", is_shared=True)
         check_trainer(trainer, is_shared=self._is_shared)
         self.has_trained, self._calls = True, self._calls + 1
+        if self._local_workers is not None:
+            self._local_workers.announce_training()
+        if self._may_not_upload:
+            self._uploads.guard_classes()
         with self._outputs.during_training(trainer), replaced(trainer, RUN_EPOCH, partial(self._run_epochs, trainer)):
             try:
                 result = train()
@@ -143,16 +175,6 @@ class Worker:
             raise SystemExit(kit.exit_code)
 
 
-def _trains_repeatedly(script: Path) -> bool:
-    """Return whether one block of the script plainly calls a trainer twice, so that it can be refused at the start."""
-    for node in ast.walk(ast.parse(script.read_bytes())):
-        values = [each.value for each in ast.iter_child_nodes(node) if isinstance(each, ast.Expr | ast.Assign)]
-        calls = sum(bool(re.match(r"(?i)\w*trainer\w*\.train\(", ast.unparse(each))) for each in values)
-        if calls > 1 and not isinstance(node, ast.If):
-            return True
-    return False
-
-
 @contextlib.contextmanager
 def _hidden_process_group() -> Iterator[None]:
     """Hide the Kit's default process group from the script and its libraries.
@@ -168,13 +190,6 @@ def _hidden_process_group() -> Iterator[None]:
 
     with replaced(dist, "is_initialized", is_initialized):
         yield
-
-
-def _show_one_gpu(local_rank: int) -> None:
-    """Hide the other workers' GPUs, since a Trainer that sees several uses them all."""
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    own = str(local_rank) if visible is None else "".join(visible.split(",")[local_rank : local_rank + 1])
-    os.environ.update({"CUDA_VISIBLE_DEVICES": own, OWN_GPU_VARIABLE: "1"})
 
 
 def _no_trainer_error(found: str) -> ConfigError:

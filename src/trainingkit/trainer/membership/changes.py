@@ -325,6 +325,7 @@ class MembershipChanges:
         if state.step != self._progress.step:
             self._progress = LoopProgress(state.step, state.position.state_dict())
             self._failures = 0
+            self._donor.hello |= download.describe_trained(state, self._pretrained)
             if time.monotonic() - self._reported_at > REPORT_S:
                 self._report_status()
             if state.step <= state.start_step + 2:  # a hidden step updates the optimizer one step late

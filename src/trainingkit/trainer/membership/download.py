@@ -30,13 +30,12 @@ from trainingkit.cluster.membership.arrivals import MAX_WAIT_FACTOR, MAX_WAIT_S
 from trainingkit.cluster.membership.membership import POLL_S, Membership
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import Address, connect_store
-from trainingkit.cluster.transfer import combined_digest
 from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.codec import Codec
 from trainingkit.codec.loading import load_kernels
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.background import in_background
-from trainingkit.core.errors import PeerLost
+from trainingkit.core.errors import ConfigError, PeerLost
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
 from trainingkit.recovery.journal.rollback import read_history
@@ -381,8 +380,14 @@ def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, s
         "level": current_level(runtime),
         "shard_two_ranks": state.shard_two_ranks,
         "formats": state.compute.offers,
-        PRETRAINED: dict(pretrained),
+        "parameters": _describe_parameters(state),
+        **describe_trained(state, pretrained),
     }
+
+
+def describe_trained(state: TrainState, pretrained: Mapping[str, str]) -> dict[str, Any]:
+    """Return the part of `describe_run` that changes if a script starts to train further parameters."""
+    return {"groups": _group_sizes(state), PRETRAINED: dict(pretrained)}
 
 
 def current_level(runtime: Runtime) -> tuple[str, bool]:
@@ -417,6 +422,7 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
             {"run ID": own_run or hello["run"], "rollbacks": rollbacks} | _fingerprint(state, session),
         ],
     )
+    _check_parameters(hello, state)
     check_pretrained(pretrained_digests(state.model), hello[PRETRAINED])
     state.shard_two_ranks = hello["shard_two_ranks"]
     section = state.config.sync
@@ -458,9 +464,36 @@ def _fingerprint(state: TrainState, session: Session) -> dict[str, Any]:
         if config.run.epochs is not None:
             fingerprint.pop("run.steps", None)  # it follows the number of workers
     fingerprint |= required_versions(session.device, config.sync.codec)
-    layouts = (f"{name}{list(p.shape)}{p.dtype}{p.requires_grad}" for name, p in state.model.named_parameters())
-    return fingerprint | {
-        "device": session.device.type,
-        "optimizer": type(state.optimizer).__name__,
-        "the model's parameters": combined_digest(layouts),
-    }
+    return fingerprint | {"device": session.device.type, "optimizer": type(state.optimizer).__name__}
+
+
+def _describe_parameters(state: TrainState) -> list[str]:
+    """Describe each parameter, except for whether it is frozen, which a joiner takes from the members."""
+    return [f"{name} {list(each.shape)} in {each.dtype}" for name, each in state.model.named_parameters()]
+
+
+def _group_sizes(state: TrainState) -> list[int]:
+    return [len(group["params"]) for group in state.optimizer.param_groups]
+
+
+def _check_parameters(hello: Mapping[str, Any], state: TrainState) -> None:
+    """Raise `ConfigError` for the first parameter that differs from the run's, or if the optimizer holds others."""
+    pairs = itertools.zip_longest(_describe_parameters(state), hello["parameters"], fillvalue="no further parameter")
+    for own, expected in pairs:
+        if own != expected:
+            raise ConfigError(
+                "This host and the run differ in the model's parameters.",
+                field="model",
+                found=own,
+                expected=printable(expected),
+                next_step="Build the same model on all hosts. If a script chooses a dtype or `bf16` by the GPU, "
+                "choose one that all GPUs support instead, such as float32.",
+            )
+    if _group_sizes(state) != hello["groups"]:
+        raise ConfigError(
+            "This host and the run differ in the optimizer's parameter groups.",
+            field="optimizer",
+            found=f"groups of {_group_sizes(state)} parameters",
+            expected=printable(f"groups of {hello['groups']} parameters"),
+            next_step="Give the optimizer all parameters at the start, including those that are unfrozen later.",
+        )

@@ -85,6 +85,7 @@ class LoopProgress:
             "rate": state.rate.state_dict() if state.rate else None,
             "groups": list(get_hyperparameters(state.optimizer)),
             "lrs": [float(group["lr"]) for group in state.optimizer.param_groups],
+            "trainable": [each.requires_grad for each in state.model.parameters()],
             "kept": state.kept.plain(),
             "ending": [state.stop_text, state.finished_early, state.rollback_step],
         }
@@ -104,6 +105,8 @@ class LoopProgress:
         set_hyperparameters(state.optimizer, leader_progress["groups"])
         for group, lr in zip(state.optimizer.param_groups, leader_progress["lrs"], strict=True):
             set_learning_rate(group, lr)
+        for parameter, is_trainable in zip(state.model.parameters(), leader_progress["trainable"], strict=True):
+            parameter.requires_grad_(is_trainable)
 
 
 @dataclass(frozen=True)

@@ -46,6 +46,8 @@ _ADVICE = {
     "torch": "Install the same build of PyTorch on all hosts, because NCCL connects them.",
     "data": "Copy the same data to all hosts. To train on different data on each, add --set data.per_host=true.",
     "train_dataset": "Copy the same data to all hosts, or send it with --share. Give every random split a seed.",
+    "eval_dataset": "Copy the same data to all hosts, or send it with --share. Give every random split a seed.",
+    "id2label": "Give all hosts the same labels, and number them in a fixed order, for example with `sorted`.",
     "run ID": "The run folders hold different runs. Join with --folder PATH, naming the right folder or a new one.",
     "tokenizer": "Use the same tokenizer and chat template on all hosts.",
 }
