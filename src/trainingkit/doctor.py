@@ -33,6 +33,7 @@ from trainingkit.cluster.machine import (
 )
 from trainingkit.cluster.probe.tcp import measure_download
 from trainingkit.cluster.tunnel.local import agent_for
+from trainingkit.compat.versions import NEWEST_TESTED, REQUIREMENTS, untested_notice
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.host_group import (
     Connection,
@@ -96,7 +97,7 @@ def inspect_host(folder: Path) -> HostFacts:
     gpus, gpu_error = _find_gpus()
     return HostFacts(
         name=socket.gethostname(),
-        versions=describe_versions((*NUMERIC_PACKAGES, "peft", "numba", "triton")),
+        versions=describe_versions((*NUMERIC_PACKAGES, *NEWEST_TESTED, "numba", "triton")),
         cpu=cpu_name(),
         cores=usable_cores(),
         free_memory_bytes=available_memory(),
@@ -124,6 +125,7 @@ def diagnose_hosts(hosts: Sequence[HostFacts]) -> Iterator[Finding]:
     """Yield the problems of each host, and the differences between hosts that matter."""
     for host in hosts:
         yield from _diagnose_host(host)
+        yield from _diagnose_versions(host)
     for package in ("torch", "transformers", "peft"):
         versions = [host.versions.get(package, "") for host in hosts]
         if len({version.partition("+")[0] for version in versions}) > 1:
@@ -141,6 +143,17 @@ def diagnose_hosts(hosts: Sequence[HostFacts]) -> Iterator[Finding]:
             f"Some hosts have a GPU, but there is none on {', '.join(without_gpu)}.",
             "Train without those hosts, or set run.device = 'cpu' on all hosts.",
         )
+
+
+def _diagnose_versions(host: HostFacts) -> Iterator[Finding]:
+    for requirement in REQUIREMENTS:
+        version = host.versions.get(requirement.package, "")
+        if requirement.rules_out(version):
+            problem = f"{requirement.problem} {host.name} has {version}."
+            yield Finding("old_version", problem, requirement.next_step, fatal=False)
+    if notice := untested_notice(host.versions):
+        advice = f"If training fails, install the tested version on {host.name}."
+        yield Finding("untested_version", notice, advice, fatal=False)
 
 
 def _diagnose_host(host: HostFacts) -> Iterator[Finding]:

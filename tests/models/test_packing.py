@@ -24,7 +24,7 @@ from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 
 IGNORED = -100
 LENGTHS, PREFIX = (90, 9, 14, 15), 3
-NEVER_PACKED = {"falcon", "gpt_neo", "bloom", "mpt", "llama4_text", *FAMILIES[FAMILIES.index("mamba") :]}
+NEVER_PACKED = {"gpt_neo", "bloom", "mpt", "llama4_text", *FAMILIES[FAMILIES.index("mamba") :]}
 """Families with their own attention code, with a temperature by position, or with recurrent layers."""
 SIZES = {"vocab_size": VOCAB_SIZE, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2}
 SIZES |= {"num_attention_heads": 4, "max_position_embeddings": 96, "initializer_range": 0.2}

@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import inspect
 from pathlib import Path
 
 import torch
@@ -133,7 +134,10 @@ def tiny_config(model_type: str, **overrides):
         text = tiny_config(text_type, **overrides)
         tied = getattr(text, "tie_word_embeddings", False)
         return config_class(text_config=text.to_dict(), tie_word_embeddings=tied, **copy.deepcopy(others))
-    fields = {field.name for field in dataclasses.fields(config_class)}
+    if dataclasses.is_dataclass(config_class):
+        fields = {field.name for field in dataclasses.fields(config_class)}
+    else:  # transformers 4
+        fields = set(inspect.signature(config_class).parameters)
     settings = {name: value for value, names in _SIZES.items() for name in names.split() if name in fields}
     settings |= {name: 0.0 for name in fields if name.endswith(("dropout", "pdrop", "dropout_prob"))}
     special = _TEXT.get(model_type, _MROPE if model_type == "qwen3_vl_text" else {})

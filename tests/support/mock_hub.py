@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from huggingface_hub import constants
+from huggingface_hub import constants, file_download
 
 NAME = "acme/tiny"
 _ROUTE = re.compile(
@@ -111,6 +111,8 @@ def mock_hub(monkeypatch, cache: Path):
     }
     for name, value in settings.items():
         monkeypatch.setattr(constants, name, value)
+        if hasattr(file_download, name):  # Before version 1, this module has its own copy of the URL template.
+            monkeypatch.setattr(file_download, name, value)
     try:
         yield hub
     finally:

@@ -73,6 +73,27 @@ def unsaved_keys(model: object) -> Collection[str]:
     return getattr(model, "_keys_to_ignore_on_save", None) or ()
 
 
+def tied_keys(model: object) -> Collection[str]:
+    """Return the names of the tensors that are tied to another one. transformers 4 has only a private list."""
+    return getattr(model, "all_tied_weights_keys", getattr(model, "_tied_weights_keys", None)) or ()
+
+
+def rope_parameters(config: Any) -> dict[str, Any]:
+    """Return a configuration's RoPE settings, or none if it has no RoPE. transformers 4 has separate attributes."""
+    if hasattr(config, "rope_parameters") or not hasattr(config, "rope_theta"):
+        return getattr(config, "rope_parameters", None) or {}
+    names = ("rope_theta", "original_max_position_embeddings")
+    parameters = {name: getattr(config, name) for name in names if hasattr(config, name)}
+    return parameters | (getattr(config, "rope_scaling", None) or {})
+
+
+def resized_mask(build: Callable[..., Any], options: dict[str, Any], /, *, q_length: int, **changes: Any) -> Any:
+    """Call a mask function for fewer queries than in `options`. Older releases take their positions, not a count."""
+    if "q_length" in options:
+        return build(**options | changes | {"q_length": q_length})
+    return build(**options | changes | {"cache_position": options["cache_position"][:q_length]})
+
+
 def set_weight_conversions(model: Any, rules: list[Any]) -> None:
     """Record the weight renamings and fusions to revert when the model is saved, as `from_pretrained` does."""
     model._weight_conversions = rules
@@ -91,7 +112,15 @@ def trainer_output_dir(trainer: Any, trial: object) -> str:
 
 def embedding_scale(layer: Any) -> Any:
     """Return the tensor by which peft's trainable-tokens layer multiplies embeddings, as Gemma does, or None."""
+    if not hasattr(layer, "_get_embed_scale"):  # peft 0.17
+        return getattr(layer.get_base_layer(), "embed_scale", None)
     return layer._get_embed_scale()
+
+
+def allow_trainable_rows(layer: Any) -> None:
+    """Let peft 0.17 train rows of an untied output head. It reads their width only from `embedding_dim`."""
+    if hasattr(layer, "in_features"):
+        layer.embedding_dim = layer.in_features
 
 
 def plain_tokenizer(implementation: Any) -> Any:
@@ -104,12 +133,25 @@ def peft_without_bitsandbytes() -> Iterator[None]:
     """Skip peft's check for bitsandbytes layers, because importing bitsandbytes takes seconds.
 
     peft has no setting for this, so the checks in one of its modules are replaced. It must have been imported.
+    The check for torchao layers is skipped too if it would raise.
     """
     dispatch = vars(sys.modules["peft.tuners.lora.model"])
     names = () if "bitsandbytes" in sys.modules else ("is_bnb_available", "is_bnb_4bit_available")
     checks = {name: dispatch[name] for name in names if name in dispatch}
     dispatch.update(dict.fromkeys(checks, lambda: False))
+    if "dispatch_torchao" in dispatch and not _peft_accepts_torchao():
+        checks["dispatch_torchao"] = dispatch["dispatch_torchao"]
+        dispatch["dispatch_torchao"] = lambda *_, **__: None
     try:
         yield
     finally:
         dispatch.update(checks)
+
+
+def _peft_accepts_torchao() -> bool:
+    """Return False if peft refuses to adapt any layer because an old torchao is installed, as it does before 0.22."""
+    try:
+        sys.modules["peft.import_utils"].is_torchao_available()
+    except ImportError:
+        return False
+    return True

@@ -17,8 +17,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import ConfigError
@@ -136,11 +137,15 @@ class HubFile:
         http: Any = utils
         url = hf_hub_url(self.repository, self.name, revision=self.folder.name)
         wanted = {"Range": f"bytes={start}-{start + count - 1}", "Accept-Encoding": "identity"}
+        # Before version 1, huggingface_hub uses requests instead of httpx.
+        stream = getattr(http, "http_stream_backoff", None) or partial(http.http_backoff, stream=True)
+        content = b""
         try:
             headers = http.build_hf_headers(headers=wanted)
-            with http.http_stream_backoff("GET", url, headers=headers, timeout=TIMEOUT_S) as response:
+            with stream("GET", url, headers=headers, timeout=TIMEOUT_S) as response:
                 http.hf_raise_for_status(response)
-                content = response.read() if response.status_code == 206 else b""
+                if response.status_code == 206:
+                    content = response.read() if hasattr(response, "read") else response.content
         except Exception as error:
             raise self._explain(error) from error
         return content if len(content) == count else self._read_downloaded(start, count)
@@ -260,13 +265,35 @@ def cached_bytes(folder: Path) -> int:
     return total
 
 
-def _cached_listing(name: str | Path, folder: Path) -> list[Any]:
-    from huggingface_hub import errors, get_cached_repo_tree
+class _ListedFile(NamedTuple):
+    path: str
+    size: int
+    blob_id: str
 
+
+def _cached_listing(name: str | Path, folder: Path, repo_type: str = "model") -> list[Any]:
+    """Return the files of a cached commit, whether they are downloaded or not, or none if they are unknown."""
+    import huggingface_hub
+    from huggingface_hub import errors
+
+    if _hub_caches_listings():
+        with contextlib.suppress(errors.CachedRepoTreeNotFoundError):
+            return list(huggingface_hub.get_cached_repo_tree(str(name), repo_type=repo_type, revision=folder.name))
     try:
-        return list(get_cached_repo_tree(str(name), revision=folder.name))
-    except errors.CachedRepoTreeNotFoundError:
+        return [_ListedFile(*each) for each in json.loads(_listing_path(folder).read_bytes())]
+    except (OSError, ValueError, TypeError):
         return []
+
+
+def _hub_caches_listings() -> bool:
+    import huggingface_hub
+
+    return hasattr(huggingface_hub, "get_cached_repo_tree")
+
+
+def _listing_path(folder: Path) -> Path:
+    """Return where a commit's listing is kept if `huggingface_hub` is too old to cache it."""
+    return folder.parents[1] / "listings" / f"{folder.name}.json"
 
 
 def matching_files(folder: Path, patterns: Sequence[str]) -> list[Path]:
@@ -297,11 +324,8 @@ class _Request:
 
     def is_complete(self, folder: Path) -> bool:
         """Return whether a `cached` folder is known to be complete. Other programs may cache only some files."""
-        from huggingface_hub import errors, get_cached_repo_tree
-
-        try:
-            listing = get_cached_repo_tree(self.name, repo_type=self.repo_type, revision=folder.name)
-        except errors.CachedRepoTreeNotFoundError:
+        listing = _cached_listing(self.name, folder, self.repo_type)
+        if not listing:
             return set(self.files) <= set(WEIGHT_FILES)  # The index lists these.
         wanted = (file.path for file in listing if any(fnmatchcase(file.path, pattern) for pattern in self.files))
         return all((folder / path).is_file() for path in wanted)
@@ -332,7 +356,21 @@ class _Request:
             local_files_only=local_files_only,
             tqdm_class=TerminalBar,
         )
+        if not (local_files_only or _hub_caches_listings()):
+            self._cache_listing(Path(folder))
         return Path(folder)
+
+    def _cache_listing(self, folder: Path) -> None:
+        from huggingface_hub import HfApi
+
+        if _cached_listing(self.name, folder, self.repo_type):
+            return
+        tree: Any = HfApi().list_repo_tree(self.name, recursive=True, revision=folder.name, repo_type=self.repo_type)
+        path = _listing_path(folder)
+        with contextlib.suppress(OSError):  # Without a listing, the next run asks the Hub again.
+            files = [_ListedFile(each.path, each.size, each.blob_id) for each in tree if hasattr(each, "blob_id")]
+            path.parent.mkdir(exist_ok=True)
+            write_atomic(path, json.dumps(files).encode())
 
     def remote_commit(self, timeout_s: float) -> str | None:
         """Fetch the commit hash from the Hub, without retries. A thread enforces the timeout, which DNS ignores."""

@@ -21,9 +21,9 @@ from typing import IO, Any
 
 import torch
 import xxhash
-from safetensors import safe_open
 from torch import Tensor
 
+from trainingkit.compat.weight_files import open_weights, tensor_names
 from trainingkit.core.errors import ModelError
 from trainingkit.core.hub import HubFile
 from trainingkit.models.deferred import DeferredTensor, absent_files, materialize_parameter, values_of
@@ -133,9 +133,9 @@ def _read_absent(file: HubFile, offset: int, like: Tensor) -> Tensor:
 def _open_deferred(path: Path) -> dict[str, torch.Tensor]:
     """Return the tensors of a safetensors file, with each matrix as a lazily loaded `DeferredTensor`."""
     tensors, path = {}, path.absolute()
-    with safe_open(path, framework="pt", backend="pread") as validated, path.open("rb") as file:
+    with open_weights(path) as validated, path.open("rb") as file:
         header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-        for name in validated.offset_keys():
+        for name in tensor_names(validated):
             entry = header[name]
             if len(entry["shape"]) > 1 and entry["dtype"] in _DTYPES:
                 like = torch.empty(entry["shape"], dtype=_DTYPES[entry["dtype"]], device="meta")

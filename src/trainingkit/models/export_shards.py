@@ -12,16 +12,15 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
-from trainingkit.compat.transformers import set_weight_conversions, unsaved_keys
+from trainingkit.compat.transformers import tied_keys, unsaved_keys
+from trainingkit.compat.weight_files import loaded_names, open_weights, revert_conversions, tensor_names
 from trainingkit.models.deferred import DeferredTensor, values_of
 from trainingkit.models.model_folder import WEIGHTS_FILE, WEIGHTS_INDEX, weight_files
 
@@ -40,8 +39,8 @@ class BaseTensor:
     dtype: torch.dtype | None
 
     def read(self) -> Tensor:
-        """Read the values. safetensors' default backend would map the whole file."""
-        with safe_open(self.path, framework="pt", backend="pread") as file:
+        """Read the values."""
+        with open_weights(self.path) as file:
             return file.get_tensor(self.name)
 
     def deferred(self) -> Tensor:
@@ -84,32 +83,26 @@ def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Checkpoi
 
     The model remembers the conversions that this checkpoint needs, as it does after `from_pretrained`.
     """
-    from transformers.conversion_mapping import get_model_conversion_mapping
-    from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
-
     state, stored = model.state_dict(keep_vars=True), _list_tensors(base)
-    rules = get_model_conversion_mapping(model)
-    renamings = [rule for rule in rules if isinstance(rule, WeightRenaming)]
-    converters = [rule for rule in rules if isinstance(rule, WeightConverter)]
-    rename = partial(rename_source_key, base_model_prefix=model.base_model_prefix, meta_state_dict=state)
+    names = loaded_names(model, [tensor.name for tensor in stored], state)
     sources, dtypes, unused = {}, {}, {}
     for tensor in stored:
-        name, converted = rename(tensor.name, renamings, converters)
+        name, is_converted = names[tensor.name]
         if name not in state and tensor.name in state:
-            name, converted = tensor.name, None
+            name = tensor.name
+            is_converted = False
         if name not in state:
             unused[tensor] = name
             continue
-        if converted is None:
+        if not is_converted:
             sources[name] = tensor
         if tensor.dtype is not None:
             dtypes[name] = tensor.dtype
-    set_weight_conversions(model, [rule for rule in rules if rule.was_used()])
 
     fused = {
         name: torch.empty_like(state[name], device="meta") for name in _tensors_without_source(model, state, sources)
     }
-    has_new_tensors = not _revert(model, fused).keys() <= {tensor.name for tensor in stored}
+    has_new_tensors = not revert_conversions(model, fused).keys() <= {tensor.name for tensor in stored}
     keeps_class = type(model).__name__ in (config.get("architectures") or ()) or not has_new_tensors
     can_copy = keeps_class
     if "quantization_config" in config:
@@ -180,7 +173,7 @@ def _write_shard(
             tensors[layout.sources[name].name] = values
         else:
             fused[name] = values
-    tensors |= _revert(model, fused)
+    tensors |= revert_conversions(model, fused)
     del fused
     addresses = set()
     for name, values in tensors.items():
@@ -195,8 +188,8 @@ def _write_shard(
 def _list_tensors(base: Path) -> list[BaseTensor]:
     tensors = []
     for path in weight_files(base):
-        with safe_open(path, framework="pt", backend="pread") as file:
-            for name in file.offset_keys():
+        with open_weights(path) as file:
+            for name in tensor_names(file):
                 entry = file.get_slice(name)
                 tensors.append(BaseTensor(path, name, tuple(entry.get_shape()), _FLOATS.get(entry.get_dtype())))
     return tensors
@@ -213,7 +206,7 @@ def _most_common_dtype(tensors: Iterable[BaseTensor]) -> torch.dtype:
 def _tensors_without_source(model: Any, state: dict[str, Tensor], sources: dict[str, BaseTensor]) -> list[str]:
     """Return the tensors to save that match no single tensor of the base checkpoint, omitting tied duplicates."""
     seen = {id(state[name]) for name in sources}
-    secondary = getattr(model, "all_tied_weights_keys", None) or ()
+    secondary = tied_keys(model)
     ignored = unsaved_keys(model)
     names = []
     for name in sorted(state, key=lambda name: name in secondary):
@@ -221,13 +214,6 @@ def _tensors_without_source(model: Any, state: dict[str, Tensor], sources: dict[
             seen.add(id(state[name]))
             names.append(name)
     return names
-
-
-def _revert(model: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Undo the renaming and fusing that transformers applies when it loads a checkpoint."""
-    from transformers.core_model_loading import revert_weight_conversion
-
-    return revert_weight_conversion(model, tensors)
 
 
 def _group_into_shards(blocks: list[dict[Any, Tensor]]) -> list[dict[Any, Tensor]]:

@@ -11,9 +11,12 @@ import contextlib
 import enum
 from collections.abc import Callable, Iterator
 from functools import partial
+from types import MethodType
 from typing import Any, Protocol, cast
 
 from torch import Tensor, nn
+
+from trainingkit.compat.hub_kernels import around_kernel_selection
 
 Forward = Callable[..., Any]
 Wrapper = Callable[..., Any]
@@ -54,7 +57,11 @@ class _WrapperChain:
 
     def __init__(self, module: nn.Module) -> None:
         self.wrappers: dict[Slot, Wrapper] = {}
-        self.was_patched = "forward" in module.__dict__  # for example by transformers' tensor parallelism
+        self.adopt(module)
+
+    def adopt(self, module: nn.Module) -> None:
+        """Make the module's current forward the innermost function."""
+        self.was_patched = _has_instance_forward(module)  # for example by transformers' tensor parallelism
         self.original: Forward = module.forward
         self.__wrapped__ = self.original  # transformers reads the signature of `forward`
 
@@ -70,6 +77,7 @@ def wrap_forward(module: nn.Module, slot: Slot, wrapper: Wrapper) -> None:
     chain = module.__dict__.get(_ATTRIBUTE)
     if chain is None:
         chain = module.__dict__[_ATTRIBUTE] = module.__dict__["forward"] = _WrapperChain(module)
+        around_kernel_selection(module, _below_wrappers)
     chain.wrappers = dict(sorted({**chain.wrappers, slot: wrapper}.items()))
 
 
@@ -124,6 +132,30 @@ def original_forward(module: nn.Module) -> Forward:
 def wrapped_slots(module: nn.Module) -> set[Slot | None]:
     """Return the slots that hold a wrapper. None stands for a `forward` that other code has replaced."""
     chain, forward = module.__dict__.get(_ATTRIBUTE), module.__dict__.get("forward")
-    if forward is None:
+    if forward is None or (chain is None and not _has_instance_forward(module)):
         return set()
     return {*chain.wrappers} if chain is not None and forward is chain and not chain.was_patched else {None}
+
+
+def is_patched(module: nn.Module) -> bool:
+    """Return whether other code has given this instance its own forward, as Liger and the Hub kernels do."""
+    attributes = module.__dict__
+    if _ATTRIBUTE in attributes:
+        return attributes[_ATTRIBUTE].was_patched
+    return "forward" in attributes and _has_instance_forward(module)
+
+
+def _has_instance_forward(module: nn.Module) -> bool:
+    forward = module.__dict__.get("forward")
+    return forward is not None and forward != MethodType(type(module).forward, module)
+
+
+@contextlib.contextmanager
+def _below_wrappers(module: nn.Module) -> Iterator[None]:
+    """Let the enclosed code replace or reset the module's forward, and keep the wrappers around the result."""
+    chain = module.__dict__.get(_ATTRIBUTE)
+    is_outermost = module.__dict__.get("forward") is chain
+    yield
+    if chain is not None and is_outermost and module.__dict__.get("forward") is not chain:
+        chain.adopt(module)
+        module.__dict__["forward"] = chain

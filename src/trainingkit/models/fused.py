@@ -3,6 +3,9 @@
 Each is an autograd function that makes fewer passes over memory and saves fewer activations than the layer's own code.
 It is installed as a forward wrapper, so parameter names and classes stay, and a call that it does not cover runs the
 layer's own code. The caller verifies and times a `Fusion` on random inputs before installing it.
+
+A layer or function that other code has replaced, such as Liger or a Hub kernel, is never fused. One GPU kernel is
+faster than these forms, and an unknown replacement may compute something else.
 """
 
 from __future__ import annotations
@@ -22,10 +25,11 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
+from trainingkit.compat.hub_kernels import function_layers
 from trainingkit.compat.modules import child_table
 from trainingkit.compat.transformers import undecorated_function
 from trainingkit.models.deferred import values_of
-from trainingkit.models.forward_wrappers import Forward, Slot, Wrapper, unwrap_forward, wrap_forward
+from trainingkit.models.forward_wrappers import Forward, Slot, Wrapper, is_patched, unwrap_forward, wrap_forward
 from trainingkit.models.fused_linear import (
     Operands,
     can_bypass,
@@ -142,13 +146,30 @@ def find_fusions(model: nn.Module, version: int = VERSION, *, in_fp16: bool = Fa
     """
     cast_layers = partial(_find_cast_layers, dtype=torch.bfloat16 if in_fp16 else torch.float16)
     finders = (cast_layers, _find_lora_layers, _find_projections, _find_gated_mlps)
-    linear = [fusion for find in finders for fusion in find(model, version)]
-    return [*linear, *_find_rms_norms(model), *_find_rotary_embeddings(model)]
+    modules = list(filter(_runs_own_code, model.modules()))
+    linear = [fusion for find in finders for fusion in find(modules, version)]
+    return [*linear, *_find_rms_norms(modules), *_find_rotary_embeddings(modules)]
 
 
 def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> Tensor:
     """Return reproducible normal values, without advancing the global generator."""
     return torch.randn(tuple(shape), generator=torch.Generator().manual_seed(seed), device="cpu").to(device)
+
+
+def _runs_own_code(module: nn.Module) -> bool:
+    """Return whether the module's forward has been replaced neither on the instance nor on its class."""
+    return not is_patched(module) and _is_own_function(type(module).forward, type(module))
+
+
+def _is_own_function(function: Any, owner: type) -> bool:
+    """Return whether a function and its decorators come from transformers, or from the package of `owner` or a base."""
+    packages = {"transformers", "kernels", *(each.__module__.partition(".")[0] for each in owner.__mro__)}
+    while function is not None:
+        # `functools.wraps` copies `__module__`, but not the globals.
+        if getattr(function, "__globals__", {}).get("__name__", "").partition(".")[0] not in packages:
+            return False
+        function = getattr(function, "__wrapped__", None)
+    return True
 
 
 def _group_modules(modules: Iterable[Any], key: Callable[[Any], Hashable] = type) -> list[list[Any]]:
@@ -164,16 +185,16 @@ def _forward_code(module: nn.Module) -> Any:
     return getattr(inspect.unwrap(type(module).forward), "__code__", (lambda: None).__code__)
 
 
-def _find_cast_layers(model: nn.Module, version: int, dtype: torch.dtype) -> list[Fusion]:
+def _find_cast_layers(modules: Sequence[Any], version: int, dtype: torch.dtype) -> list[Fusion]:
     """Return the frozen linear layers in `dtype`. Unfused, autocast to another dtype saves a copy of their weights."""
-    layers: list[Any] = [each for each in model.modules() if type(each) is nn.Linear and operands_of(each, version)]
+    layers: list[Any] = [each for each in modules if type(each) is nn.Linear and operands_of(each, version)]
     layers = [each for each in layers if each.weight.dtype == dtype and not each.weight.requires_grad]
     return [Fusion(FP16_LINEAR, layers, _lora_forward, layers[0].in_features, can_compile=False)] if layers else []
 
 
-def _find_lora_layers(model: nn.Module, version: int) -> list[Fusion]:
+def _find_lora_layers(modules: Sequence[Any], version: int) -> list[Fusion]:
     """Return the LoRA layers, with those on a 4-bit base in a group of their own. DoRA keeps peft's code."""
-    layers = [module for module in model.modules() if hasattr(module, "lora_A") and operands_of(module, version)]
+    layers = [module for module in modules if hasattr(module, "lora_A") and operands_of(module, version)]
     wrapper = partial(_lora_forward, fused_version=version)
     return [
         Fusion(LORA, group, wrapper, group[0].in_features, can_compile=False, covers_dropout=version > 1)
@@ -181,10 +202,11 @@ def _find_lora_layers(model: nn.Module, version: int) -> list[Fusion]:
     ]
 
 
-def _find_gated_mlps(model: nn.Module, version: int) -> list[Fusion]:
+def _find_gated_mlps(modules: Sequence[Any], version: int) -> list[Fusion]:
     """Return the MLPs whose forward uses nothing but three projections and a known activation."""
-    mlps: list[Any] = [module for module in model.modules() if set(_forward_code(module).co_names) == MLP_NAMES]
+    mlps: list[Any] = [module for module in modules if set(_forward_code(module).co_names) == MLP_NAMES]
     mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and operands_of(mlp.down_proj, version)]
+    mlps = [mlp for mlp in mlps if all(map(_runs_own_code, mlp.children()))]
     wrapper = partial(_mlp_forward, fused_version=version)
     return [
         Fusion(GATED_MLP, group, wrapper, group[0].gate_proj.in_features, covers_dropout=version > 1)
@@ -208,7 +230,7 @@ def _mlp_forward(
     mlp: Any, compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
 ) -> Any:
     down, activation = mlp.down_proj, mlp.act_fn
-    is_covered = len(args) == 1 and not kwargs and can_bypass(down) and can_bypass(activation)
+    is_covered = len(args) == 1 and not kwargs and not is_patched(mlp) and can_bypass(down) and can_bypass(activation)
     operands = operands_of(down, fused_version) if is_covered else None
     if operands is None:
         TALLY.miss(GATED_MLP, OVERRIDDEN)
@@ -249,9 +271,10 @@ class _Projections(nn.ModuleDict):
         return torch.cat([getattr(self, name)(hidden_states) for name in self], -1)
 
 
-def _find_projections(model: nn.Module, version: int) -> list[Fusion]:
+def _find_projections(modules: Sequence[Any], version: int) -> list[Fusion]:
     """Return the self-attention modules with three frozen input projections."""
-    modules = [each for each in model.modules() if version > 1 and _mergeable_operands(each, ATTENTION_INPUTS)]
+    modules = [each for each in modules if version > 1 and _mergeable_operands(each, ATTENTION_INPUTS)]
+    modules = [each for each in modules if all(_runs_own_code(getattr(each, name)) for name in ATTENTION_INPUTS)]
     options = {"can_compile": False, "covers_dropout": True}
     return [
         _ProjectionFusion(MERGED, group, _projections_forward, group[0].q_proj.in_features, **options)
@@ -306,9 +329,9 @@ class _Precomputed:
         return getattr(self._layer, name)
 
 
-def _find_rms_norms(model: nn.Module) -> list[Fusion]:
+def _find_rms_norms(modules: Sequence[Any]) -> list[Fusion]:
     """Return the RMSNorm layers that transformers implements with elementwise operations, grouped by width."""
-    groups = _group_modules(filter(_is_rms_norm, model.modules()), lambda norm: (type(norm), len(norm.weight)))
+    groups = _group_modules(filter(_is_rms_norm, modules), lambda norm: (type(norm), len(norm.weight)))
     return [
         Fusion(RMS_NORM, group, partial(_norm_forward, _weight_offset(group[0])), len(group[0].weight))
         for group in groups
@@ -331,6 +354,8 @@ def _weight_offset(module: nn.Module) -> float:
 
 
 def _norm_forward(offset: float, norm: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+    if is_patched(norm):  # A Hub kernel may serve only training or only evaluation.
+        return forward(*args, **kwargs)
     weight = norm.weight
     if len(args) != 1 or kwargs or not (is_plain(args[0]) and is_plain(weight)):
         TALLY.miss(RMS_NORM, UNSUPPORTED_INPUT)
@@ -397,9 +422,9 @@ class _RotaryFusion(Fusion):
         return Trial(lambda: apply(*(each.transpose(1, 2) for each in inputs), cos, sin), inputs)
 
 
-def _find_rotary_embeddings(model: nn.Module) -> list[Fusion]:
+def _find_rotary_embeddings(modules: Sequence[Any]) -> list[Fusion]:
     """Return the attention modules that rotate the halves of each head, as Llama does."""
-    groups = _group_modules(filter(_rotates_halves, model.modules()))
+    groups = _group_modules(filter(_rotates_halves, modules))
     return [_RotaryFusion(ROTARY, group, _attention_forward, group[0].head_dim) for group in groups]
 
 
@@ -413,12 +438,21 @@ def _rotates_halves(module: nn.Module) -> bool:
     function = undecorated_function(_original_rotary_function(module))
     if not inspect.isfunction(function) or list(inspect.signature(function).parameters)[:4] != ["q", "k", "cos", "sin"]:
         return False
+    if _has_rotary_kernel(module) or not _is_own_function(function, type(module)):
+        return False
     rotate_half = getattr(sys.modules[type(module).__module__], "rotate_half", None)
     return rotate_half is not None and "cat" in rotate_half.__code__.co_names  # Interleaved forms stack instead.
 
 
+def _has_rotary_kernel(attention: nn.Module) -> bool:
+    """Return whether a Hub kernel serves the rotary function, in this module or in all modules of its class."""
+    return any(map(is_patched, [_original_rotary_function(attention), *function_layers(attention)]))
+
+
 def _attention_forward(attention: nn.Module, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
     """Run attention with `apply_rotary_pos_emb` patched for this call only, so other models are unaffected."""
+    if _has_rotary_kernel(attention):
+        return forward(*args, **kwargs)
     namespace, original = sys.modules[type(attention).__module__], _original_rotary_function(attention)
     setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled))
     try:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from pydantic import Field
 
-from trainingkit.compat.transformers import peft_without_bitsandbytes
+from trainingkit.compat.transformers import allow_trainable_rows, peft_without_bitsandbytes
 from trainingkit.core.errors import ModelError
 from trainingkit.core.logging import LOG
 from trainingkit.core.section import Section
@@ -234,6 +234,8 @@ def _add_token_rows(model: Any, config: Any, section: LoraSection, in_heads: set
     if section.train_tokens and not config.trainable_token_indices:
         config.trainable_token_indices = rows or None
     indices = config.trainable_token_indices or {}
+    if indices:
+        allow_trainable_rows(model.get_output_embeddings())
     trained = {token for tokens in (indices.values() if isinstance(indices, dict) else [indices]) for token in tokens}
     frozen = {token for tokens in rows.values() for token in tokens} - trained
     if section.train_tokens and (missing := sorted(frozen.intersection(added_tokens(model)))):

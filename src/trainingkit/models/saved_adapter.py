@@ -151,10 +151,10 @@ class SavedAdapter:
 
     def _read_tensors(self, *, adapters: bool) -> dict[str, Tensor]:
         """Return the LoRA and trainable-token tensors if `adapters` is True, and all other tensors if it is False."""
-        from safetensors import safe_open
+        from trainingkit.compat.weight_files import open_weights, tensor_names
 
-        with safe_open(self.folder / ADAPTER_WEIGHTS, framework="pt", backend="pread") as file:
-            keys = [key for key in file.offset_keys() if (".lora_" in key or "trainable_tokens" in key) == adapters]
+        with open_weights(self.folder / ADAPTER_WEIGHTS) as file:
+            keys = [key for key in tensor_names(file) if (".lora_" in key or "trainable_tokens" in key) == adapters]
             return {key: file.get_tensor(key) for key in keys}
 
     def _check_options(self) -> None:

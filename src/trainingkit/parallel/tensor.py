@@ -16,6 +16,7 @@ from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from trainingkit.compat.transformers import parallel_plans
+from trainingkit.compat.versions import PARALLEL_PLANS
 from trainingkit.core.errors import ConfigError
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
@@ -41,6 +42,7 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
     degrees = mesh.degrees
     if degrees.tensor == degrees.expert == 1:
         return []
+    PARALLEL_PLANS.check()
     from transformers.distributed.configuration_utils import DistributedConfig
     from transformers.distributed.expert_parallel import apply_expert_parallelism
     from transformers.distributed.tensor_parallel import apply_tensor_parallelism

@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
+from trainingkit.device import synchronize
 from trainingkit.recovery.reading import check_names, check_specs, materialize
 from trainingkit.recovery.store import spec_of
 
@@ -143,6 +144,8 @@ def _flatten_optimizer(optimizer: Optimizer, group_names: GroupNames) -> tuple[d
     state: dict[str, dict[str, Any]] = {}
     for name, (parameter, _) in _parameters_by_name(optimizer, group_names).items():
         for key, value in optimizer.state.get(parameter, {}).items():
+            if getattr(value, "is_paged", False):  # The CPU must not read CUDA managed memory while a kernel runs.
+                synchronize(parameter.device)
             if isinstance(value, Tensor):
                 tensors[f"optim/{name}/{key}"] = value
             else:

@@ -13,6 +13,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar
 
+from trainingkit.compat.transformers import rope_parameters
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.registry import Registry
 from trainingkit.data.contract import Corpus
@@ -55,7 +56,7 @@ class TaskInput:
         if requested is None:
             return min(DEFAULT_SEQ_LEN, context or self.model.tokenizer.model_max_length)
         # Rotary embeddings work beyond the stated context, and some runs extend it on purpose.
-        rotary = getattr(self.model.config.get_text_config(), "rope_parameters", None)
+        rotary = rope_parameters(self.model.config.get_text_config())
         if context is not None and requested > context and not rotary:
             raise ConfigError(
                 "`data.seq_len` exceeds the model's context length.",

@@ -16,6 +16,7 @@ from pydantic import Field, PrivateAttr, SerializerFunctionWrapHandler, model_se
 
 from trainingkit.compat.modules import parameter_table
 from trainingkit.compat.transformers import set_attention_implementation
+from trainingkit.compat.weight_files import with_shapes
 from trainingkit.core import hub
 from trainingkit.core.choices import nearest
 from trainingkit.core.datainfo import DataInfo
@@ -309,7 +310,11 @@ class HfSection(ModelSection):
         """Return the pretrained model and the names of its randomly initialized tensors."""
         with without_progress_bars(), without_load_report():
             model, report = _from_pretrained(loader, self.pretrained_folder(), config, absent, deferred=deferred)
-        resized = self._resized_head_tensors(report["mismatched_keys"], info)
+        mismatched = report["mismatched_keys"]
+        if any(isinstance(each, str) for each in mismatched):
+            self.download()
+            mismatched = with_shapes(model, mismatched, weight_files(self.pretrained_folder()))
+        resized = self._resized_head_tensors(mismatched, info)
         for problem, names in (
             ("are not in the checkpoint and are randomly initialized", sorted(report["missing_keys"])),
             (f"do not match the data's {info.classes} classes and are randomly initialized", resized),

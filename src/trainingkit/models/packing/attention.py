@@ -24,6 +24,7 @@ from torch.nn.functional import scaled_dot_product_attention
 from trainingkit.compat.tensors import never_compiled, view_base
 from trainingkit.compat.transformers import (
     attention_implementation,
+    resized_mask,
     restrict_grouped_attention,
     set_attention_implementation,
 )
@@ -193,7 +194,7 @@ def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None
     from transformers.masking_utils import causal_mask_function
 
     is_causal = options.get("mask_function") is causal_mask_function
-    return _PackedMask(segments, partial(base, **options), is_causal=is_causal)
+    return _PackedMask(segments, partial(resized_mask, base, options), is_causal=is_causal)
 
 
 @never_compiled

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from trainingkit.compat.transformers import attention_implementation, set_attention_implementation
+from trainingkit.compat.transformers import attention_implementation, rope_parameters, set_attention_implementation
 from trainingkit.device import host_values
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 from trainingkit.models.masking import IGNORED
@@ -235,7 +235,7 @@ def _rotary_limit(module: Any) -> float:
     kinds = str(vars(module).get("rope_type"))
     if "longrope" not in kinds and "dynamic" not in kinds:
         return math.inf
-    parameters = module.config.rope_parameters
+    parameters = rope_parameters(module.config)
     tables = [parameters, *(each for each in parameters.values() if isinstance(each, dict))]
     return min(each.get("original_max_position_embeddings", module.config.max_position_embeddings) for each in tables)
 

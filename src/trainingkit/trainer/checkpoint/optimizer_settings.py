@@ -38,6 +38,8 @@ MIN_SAMPLES, MAX_SAMPLES, TOTAL_SAMPLES = 4, 64, 4096
 """Elements sampled per tensor, and the total that is aimed for over all tensors."""
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 """DTensors and other subclasses are skipped, because their elements cannot be read individually."""
+MIN_PAGED_ELEMENTS = 100_000
+"""The size from which a paged optimizer of bitsandbytes pages a state tensor."""
 PARAMETERS = "parameters"
 OPTIMIZER = "the optimizer's state"
 
@@ -153,8 +155,21 @@ def start_probe(optimizer: Optimizer) -> Callable[[], dict[str, int]]:
     names = [[index, *sorted(each)] for index, each in enumerate(state) if each]
     numbers = [value for value in values if type(value) in NUMBERS]
     crc = zlib.crc32(repr((names, numbers)).encode())
-    of_parameters, of_state = _copy_samples(parameters), _copy_samples(values)
+    of_parameters = _copy_samples(parameters)
+    of_state = _copy_samples(_without_pageable(optimizer, values))
     return lambda: {PARAMETERS: _checksum(of_parameters, 0), OPTIMIZER: _checksum(of_state, crc)}
+
+
+def _without_pageable(optimizer: Optimizer, values: list[Any]) -> list[Any]:
+    """Omit the state that bitsandbytes keeps in CUDA managed memory, which PyTorch takes for CPU tensors.
+
+    A read from the CPU migrates its pages, and on WSL2 it crashes the process if a kernel is running. After a join or
+    a resume, the same state is in ordinary GPU tensors. Those are omitted too, so that the checksums stay comparable.
+    """
+    tensors = [value for value in values if type(value) in PLAIN_TENSOR_TYPES and "is_paged" not in value.__dict__]
+    if getattr(optimizer, "is_paged", False):
+        return [tensor for tensor in tensors if tensor.is_cpu or tensor.numel() < MIN_PAGED_ELEMENTS]
+    return tensors
 
 
 def _copy_samples(values: Iterable[Any]) -> list[HostCopy]:

@@ -1,0 +1,82 @@
+"""What the installed versions of other libraries rule out. Importing this module imports none of them.
+
+The floors in pyproject.toml are low, so that installing TrainingKit leaves a working environment as it is. A feature
+that needs more has a `Requirement` here, which the feature checks and `trainingkit doctor` lists.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from importlib import metadata
+
+from trainingkit.core.errors import ConfigError
+
+NEWEST_TESTED = {"transformers": "5.27", "peft": "0.22", "trl": "1.20", "accelerate": "1.16"}
+"""The newest tested release of each library whose private names are used. Its patch releases count as tested."""
+
+USE_LAUNCH = "run the script with `trainingkit launch`, which leaves the Trainer's loop as it is"
+
+
+def installed_version(package: str) -> str:
+    """Return a package's version, or "" if it is not installed."""
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return ""
+
+
+def minor_release(version: str) -> tuple[int, ...]:
+    """Return the first two numbers of a version, or none for a text such as "not installed"."""
+    return tuple(map(int, re.findall(r"\d+", version)[:2]))
+
+
+@dataclass(frozen=True)
+class Requirement:
+    """The oldest release of a package with which a feature works, and what a user can do instead of upgrading."""
+
+    feature: str
+    package: str
+    minimum: str
+    alternative: str
+
+    @property
+    def problem(self) -> str:
+        """A sentence that states the requirement."""
+        return f"{self.feature} needs {self.package} {self.minimum} or newer."
+
+    @property
+    def next_step(self) -> str:
+        """Advice that starts with the choice which leaves the environment unchanged."""
+        return f"Either {self.alternative}, or upgrade: pip install '{self.package}>={self.minimum}'"
+
+    def rules_out(self, version: str) -> bool:
+        """Return whether this version of the package is too old. A missing package is not."""
+        return () < minor_release(version) < minor_release(self.minimum)
+
+    def check(self) -> None:
+        """Raise ConfigError if the installed version is too old."""
+        version = installed_version(self.package)
+        if self.rules_out(version):
+            raise ConfigError(self.problem, found=f"{self.package} {version}", next_step=self.next_step)
+
+
+TRAINER_SCRIPTS = Requirement("`trainingkit train` for a Trainer script", "transformers", "5.3", USE_LAUNCH)
+ONLINE_TRAINERS = Requirement("`trainingkit train` for a GRPO or RLOO script", "trl", "0.29", USE_LAUNCH)
+PARALLEL_PLANS = Requirement(
+    "Tensor or expert parallelism", "transformers", "5.23", "split the model with parallel.shard or parallel.pipeline"
+)
+REQUIREMENTS = (TRAINER_SCRIPTS, ONLINE_TRAINERS, PARALLEL_PLANS)
+
+
+def untested_notice(versions: Mapping[str, str]) -> str:
+    """Return one sentence about all packages in `versions` that are newer than the tested ones, or ""."""
+    newer = [
+        f"{package} {versions[package]} (tested up to {tested})"
+        for package, tested in NEWEST_TESTED.items()
+        if minor_release(versions.get(package, "")) > minor_release(tested)
+    ]
+    if not newer:
+        return ""
+    return f"This release of TrainingKit has not been tested with {', '.join(newer)}."
