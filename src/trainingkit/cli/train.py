@@ -31,6 +31,7 @@ from trainingkit.cli.recipe_options import (
     run_overrides,
     workers_overrides,
 )
+from trainingkit.compat.versions import NEWEST_TESTED, installed_version, untested_notice
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import parse_bytes
@@ -457,6 +458,8 @@ def run_launcher(launcher: Callable[[Conclude], int]) -> int:
         console.report_result(folder=str(run.root), message=verdict.message, advised=verdict.advised)
         return conclude(run, verdict)
 
+    if notice := untested_notice({package: installed_version(package) for package in NEWEST_TESTED}):
+        print_line(f"Note: {notice}")
     try:
         return launcher(report_and_conclude)
     except RunInterrupted as interrupt:

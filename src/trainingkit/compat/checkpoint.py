@@ -51,6 +51,17 @@ def is_initializing_optimizer() -> bool:
     )
 
 
+def read_safetensors_metadata(folder: str) -> Any:
+    """Return DCP's metadata of a folder of safetensors files. PyTorch 2.8 would take some dtypes for fp32."""
+    from torch.distributed.checkpoint import _hf_utils, hf_storage
+
+    if torch.__version__ < "2.9":
+        from safetensors.torch import _TYPES
+
+        vars(_hf_utils)["DTYPE_MAP"].update(_TYPES)
+    return hf_storage.HuggingFaceStorageReader(folder).read_metadata()
+
+
 def register_dict_subclass(kind: type[dict[str, Any]]) -> None:
     """Make PyTorch's tree functions traverse a subclass of dict, which they would otherwise take for a leaf."""
     _pytree.register_pytree_node(

@@ -186,3 +186,11 @@ class CrossEntropyNode:
     def ignores(self, label: int) -> bool:
         """Return whether `label` is the ignore index."""
         return (self.node._saved_ignore_index - label) % 2**64 == 0  # autograd reports it as unsigned
+
+
+def uses_tf32() -> bool:
+    """Return whether fp32 matmuls on a GPU use TF32. The old flag raises if a script has set PyTorch 2.9's new one."""
+    matmul = torch.backends.cuda.matmul
+    if torch.__version__ < "2.9":
+        return bool(matmul.allow_tf32)
+    return matmul.fp32_precision == "tf32"

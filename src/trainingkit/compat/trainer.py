@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -18,6 +19,59 @@ TOKEN_COUNT = "_total_train_tokens"
 START_COUNTERS = ("_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen", MICRO_STEP)
 """Attributes whose initial values depend on the checkpoint from which a Trainer resumes."""
 LOSS_METHODS = ("training_step", "compute_loss", "_compute_loss", PREPARE_INPUTS)
+
+NEEDED_NAMES = (
+    *LOOP_METHODS,
+    SAVE_CHECKPOINT,
+    PUSH_CHECKPOINT,
+    PREPARE_INPUTS,
+    "_get_learning_rate",
+    "_globalstep_last_logged",
+    "_load_best_model",
+    "_load_rng_state",
+    "_maybe_log_save_evaluate",
+    "_tr_loss",
+    "_track_num_input_tokens",
+)
+"""The private methods and attributes that every Trainer must have."""
+NEEDED_PARAMETERS = {
+    RUN_EPOCH: (
+        *("model", "epoch", "train_dataloader", "steps_in_epoch", "steps_trained_in_current_epoch"),
+        *("trial", "ignore_keys_for_eval", "start_time", "resume_from_checkpoint"),
+    ),
+    "_maybe_log_save_evaluate": (
+        *("tr_loss", "grad_norm", "model", "trial", "epoch"),
+        *("ignore_keys_for_eval", "start_time", "learning_rate"),
+    ),
+}
+
+
+def missing_names(kind: type) -> list[str]:
+    """Return the needed names and parameters that a Trainer class lacks.
+
+    Some attributes exist only during training, so a name also counts if a method of the Trainer refers to it.
+    """
+    base = next(each for each in reversed(kind.__mro__) if each.__name__ == "Trainer")
+    methods = [inspect.unwrap(each) for _, each in inspect.getmembers(base, inspect.isfunction)]
+    known = {*dir(base), *(name for each in methods for name in each.__code__.co_names)}
+    missing = [name for name in NEEDED_NAMES if name not in known]
+    for method, needed in NEEDED_PARAMETERS.items():
+        if hasattr(base, method):
+            parameters = inspect.signature(getattr(base, method)).parameters
+            if all(each.kind is not each.VAR_KEYWORD for each in parameters.values()):
+                missing += [f"{method}({name})" for name in needed if name not in parameters]
+    return missing
+
+
+def missing_online_names(trainer: Any) -> list[str]:
+    """Return what one of TRL's online trainers lacks for sharing its generation."""
+    missing = [name for name in (GENERATE, SCORE, ROLLOUTS, MICRO_STEP) if not hasattr(trainer, name)]
+    if not missing:
+        try:
+            inspect.signature(getattr(trainer, GENERATE)).bind_partial("prompt_ids", "images", "multimodal_fields")
+        except TypeError:
+            return [f"{GENERATE}(prompt_ids, images, multimodal_fields)"]
+    return missing
 
 
 @contextlib.contextmanager
@@ -52,6 +106,9 @@ def steps_since_log(trainer: Any) -> int:
 
 def pending_metrics(trainer: Any, mode: str = "train") -> dict[str, list[Any]]:
     """Return the table in which TRL collects one value per micro-batch. Other trainers get a temporary one."""
+    stored = getattr(trainer, "_stored_metrics", None)  # The name in DPO before TRL 0.29, and in its relatives.
+    if isinstance(stored, defaultdict):
+        return stored[mode]
     metrics = getattr(trainer, "_metrics", None)
     is_trl = isinstance(metrics, dict) and isinstance(metrics.get(mode), defaultdict)
     return trainer._metrics[mode] if is_trl else defaultdict(list)

@@ -19,9 +19,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.optim import AdamW, Muon, Optimizer
+from torch.optim import AdamW, Optimizer
 
 from trainingkit.cluster.machine import has_fast_bf16
+from trainingkit.compat.modules import reference_muon
 from trainingkit.device import gpu_supports
 from trainingkit.optim import muon_update
 from trainingkit.optim.matrix_layout import Layout
@@ -115,9 +116,10 @@ def form_without_communication(device: torch.device) -> str:
     return "iterated" if native else "gram"
 
 
-def _build_meta_muon(group: Group) -> Muon:
+def _build_meta_muon(group: Group) -> Optimizer:
     """Build torch's Muon on meta tensors, to validate the group's settings and fill in the defaults."""
-    return Muon([{**group, "params": [torch.empty(p.shape, device="meta").flatten(1) for p in group["params"]]}])
+    matrices = [torch.empty(p.shape, device="meta").flatten(1) for p in group["params"]]
+    return reference_muon([{**group, "params": matrices}])
 
 
 _FACTORIES: dict[str, Callable[[Group], Optimizer]] = {"muon": _build_meta_muon, "adamw": lambda group: AdamW([group])}

@@ -24,12 +24,12 @@ from typing import Any, cast
 import safetensors.torch
 import torch
 from torch import Tensor
-from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageReader
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata
 from torch.distributed.checkpoint.planner import ReadItem
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 from torch.distributed.tensor import DTensor
 
+from trainingkit.compat.checkpoint import read_safetensors_metadata
 from trainingkit.compat.parallel import local_shard, shard_offsets
 from trainingkit.core.directio import DirectWriter
 from trainingkit.core.errors import CheckpointError
@@ -155,7 +155,8 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        metadata, index = HuggingFaceStorageReader(str(folder)).read_metadata(), read_index(folder)
+        metadata = read_safetensors_metadata(str(folder))
+        index = read_index(folder)
         self._entries = cast("Mapping[str, Any]", metadata.state_dict_metadata)
         self._files = {shard: Path(info.relative_path).name for shard, info in metadata.storage_data.items()}
         shapes = index.shapes if index else {}  # DCP infers shapes from the shards, and a disk may lack some

@@ -20,6 +20,7 @@ from trainingkit.core import outcome, toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_names
 from trainingkit.integrations.unchanged.batches import describe_dataset
+from trainingkit.integrations.unchanged.libraries import check_libraries, check_private_names
 from trainingkit.integrations.unchanged.parameters import trained_module
 from trainingkit.integrations.unchanged.probing import COMPARED_ELEMENTS
 from trainingkit.integrations.unchanged.rollouts import is_online
@@ -61,6 +62,7 @@ def refusal(subject: str, advice: str, *, is_shared: bool = False) -> ConfigErro
 
 def check_arguments(args: Any) -> None:
     """Raise ConfigError if `TrainingArguments` ask for something that cannot work."""
+    check_libraries()
     for name, feature in REFUSED_ARGUMENTS.items():
         if getattr(args, name, None):
             raise refusal(f"{feature} (`{name}`)", f"Remove `{name}` from the script's arguments.")
@@ -74,12 +76,11 @@ def check_trainer(trainer: Any, *, is_shared: bool) -> None:
     import transformers
 
     check_arguments(trainer.args)
+    check_private_names(trainer)
     kind = type(trainer)
     if (backend := trainer.accelerator.distributed_type.value) != "NO":
         raise refusal(f"Accelerate's {backend} mode", "Remove the variables or the code that select it.")
     for name in private.LOOP_METHODS:
-        if not hasattr(transformers.Trainer, name):
-            raise refusal(f"transformers {transformers.__version__}", "Install transformers 5.24.")
         if getattr(kind, name) is not getattr(transformers.Trainer, name):
             raise refusal(f"{kind.__name__}, which overrides `{name}`,", "Override `training_step` instead.")
     if any(type(each).__module__.startswith("trainingkit.") for each in trainer.callback_handler.callbacks):

@@ -431,6 +431,7 @@ class AutoPolicy(Policy):
     def _allowed_levels(self, *, local_steps: bool) -> list[Level]:
         settings, limits = self._settings, {} if self._limits_lifted else self._limits()
         default = (1 if settings.for_script else RELEASED_MAX_EVERY) if self._from_first_release else MAX_EVERY
+        local_steps = local_steps and settings.may_take_local_steps
         max_every = (settings.max_every or default) if local_steps and not self._no_local_steps else 1
         return [level for level in all_levels(max_every) if level in self.levels and within_limits(level, **limits)]
 

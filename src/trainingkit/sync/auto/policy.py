@@ -202,6 +202,7 @@ class AutoSettings:
         link: The link as measured earlier in this run. It replaces the probe.
         finetuning: Whether the run starts from pretrained weights.
         pretraining: Describes the run if it is known to start from random weights.
+        may_take_local_steps: Whether the rule may choose local steps. Unlike `max_every`, it lets a snapshot have them.
     """
 
     max_ratio: float | None = None
@@ -215,6 +216,7 @@ class AutoSettings:
     link: Link | None = None
     finetuning: bool = False
     pretraining: Pretraining | None = None
+    may_take_local_steps: bool = True
 
 
 def build_fixed_policy(codec: str, *, warmup_steps: int | None, normalise: bool) -> FixedPolicy:

@@ -50,7 +50,7 @@ from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import CLIPPERS
-from trainingkit.trainer.tuning.compute_dtype import effective_precision
+from trainingkit.trainer.tuning.compute_dtype import effective_precision, must_wait_for_exchange
 
 PAIR_CHOICE = "exchange of two ranks"
 """Label of that choice in `decisions.jsonl`, from which a resumed run reads it."""
@@ -181,7 +181,8 @@ def make_replica_sync(
     make = partial(make_sync, model, optimizer, session, config, shard_two_ranks=state.shard_two_ranks)
     if parallel is None:
         is_script = state.data is None  # `attach` has no dataset of its own
-        sync = make(group=session.group, is_script=is_script, link=link, topology=topology)
+        must_wait = must_wait_for_exchange(config, session, has_loss_scale=state.scaler is not None)
+        sync = make(group=session.group, must_wait=must_wait, is_script=is_script, link=link, topology=topology)
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
@@ -201,6 +202,7 @@ def make_sync(
     group: dist.ProcessGroup | None,
     all_agree: AllAgree | None = None,
     is_script: bool = False,
+    must_wait: bool = False,
     link: Link | None = None,
     shard_two_ranks: bool = False,
     topology: Topology | None = None,
@@ -213,6 +215,7 @@ def make_sync(
             together.
         is_script: Whether a script's code runs between the steps. It may keep `.grad` tensors, so they are not views of
             DDP's buckets. It may also read and write the weights, so "auto" does not hide the exchange.
+        must_wait: Whether "auto" must finish each exchange within its step, so that the step can be repeated.
         shard_two_ranks: See `agree_on_two_rank_exchange`.
     """
     section, is_local = config.sync, takes_local_steps(config.sync.codec)
@@ -252,7 +255,8 @@ def make_sync(
                 min_density=section.min_density,
                 max_every=section.max_every,
                 replay=Path(section.replay) if section.replay else None,
-                may_hide=config.memory.budget is None and not is_script,
+                may_hide=config.memory.budget is None and not (is_script or must_wait),
+                may_take_local_steps=not must_wait,
                 local_workers=session.place.local_world_size,
                 link=link,
                 finetuning=isinstance(config, Recipe) and config.model_section().is_pretrained(),

@@ -109,7 +109,21 @@ def _can_retry_steps(config: KitConfig, *, several_hosts: bool) -> bool:
     """
     is_split = isinstance(config, Recipe) and config.parallel.spreads
     may_not_wait = takes_local_steps(config.sync.codec) or config.sync.hidden
-    return not (is_split or may_not_wait or (several_hosts and config.sync.codec == AUTO_CODEC))
+    if several_hosts and config.sync.codec == AUTO_CODEC and not _prefers_fp16(config):
+        return False
+    return not (is_split or may_not_wait)
+
+
+def must_wait_for_exchange(config: KitConfig, session: Session, *, has_loss_scale: bool) -> bool:
+    """Return whether the codec "auto" must avoid local and hidden steps, because a rank trains in fp16 by default."""
+    section = effective_precision(config, session)
+    is_default_fp16 = has_loss_scale and section.compute == "auto" and section.auto_fp16 and not section.emulate
+    return is_default_fp16 and _prefers_fp16(config)
+
+
+def _prefers_fp16(config: KitConfig) -> bool:
+    """Return whether fp16 takes precedence over local and hidden steps. It does for LoRA, whose gradients are small."""
+    return isinstance(config, Recipe) and config.lora.rank > 0 and config.sync.max_every in (None, 1)
 
 
 def _may_span_hosts(session: Session) -> bool:

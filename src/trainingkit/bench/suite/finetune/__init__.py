@@ -55,8 +55,8 @@ CASE, TRL_PACKAGES = "launches", ("trl", "peft")
 INSTALL = "pip install trl"
 POLL_S = 0.25
 REPORT_GPU_PEAK = (
-    "import atexit, torch; from trainingkit.cli import main; "
-    "atexit.register(lambda: print('peak GPU bytes', torch.accelerator.max_memory_allocated())); main()"
+    "import atexit, torch; from trainingkit.cli import main; from trainingkit.device import peak_allocated_bytes; "
+    "atexit.register(lambda: print('peak GPU bytes', peak_allocated_bytes(torch.device('cuda')))); main()"
 )
 GOALS = {"lora": ">= 2", "full": ">= 1.6"}
 """The required speedup in each case."""

@@ -128,7 +128,7 @@ def main(job: dict[str, Any]) -> None:
     for exchange in exchanges:
         exchange.close()
     if not settings["use_cpu"]:
-        sys.stdout.write(f"\npeak GPU bytes {torch.accelerator.max_memory_allocated()}\n")
+        sys.stdout.write(f"\npeak GPU bytes {torch.get_device_module().max_memory_allocated()}\n")
 
 
 def _write_step(path: Path, step: int, began_s: float, loss: float) -> None:
