@@ -4,13 +4,11 @@ import importlib
 import os
 import subprocess
 import sys
-import tomllib
 import warnings
 from pathlib import Path
 
 import pytest
 import torch
-from packaging.requirements import Requirement
 
 from ranks.cli import COMMAND, run_cli
 from support.families import tiny_checkpoint
@@ -80,11 +78,9 @@ def test_a_stale_torchvision_is_named(tmp_path):
 
 
 @pytest.mark.long
-def test_lora_trains_beside_the_old_torchao_of_colab(tmp_path):
-    dependencies = tomllib.loads((TESTS.parent / "pyproject.toml").read_text())["project"]["dependencies"]
-    peft = next(each for each in map(Requirement, dependencies) if each.name == "peft")
-    assert "0.21.2" not in peft.specifier  # That release raises an ImportError.
-    done = finetune(tmp_path, install(tmp_path / "site", "torchao", "0.10.0"))
+def test_lora_trains_beside_an_old_torchao(tmp_path):
+    """`make test-oldest` runs this with a peft that raises an ImportError for such a torchao."""
+    done = finetune(tmp_path, install(tmp_path / "site", "torchao", "0.3.1"))
     assert done.code == 0, done.stderr
 
 

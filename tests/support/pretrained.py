@@ -89,7 +89,8 @@ def tiny_seq2seq_model(folder: Path) -> Path:
 def tiny_image_model(folder: Path, *, dtype=torch.float32, **overrides) -> Path:
     """Save a ViT for five classes of 16 x 16 images, with an image processor that has ImageNet's statistics."""
     statistics = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225]}
-    processor = transformers.ViTImageProcessorPil(size={"height": 16, "width": 16}, **statistics)
+    kind = getattr(transformers, "ViTImageProcessorPil", None) or transformers.ViTImageProcessor
+    processor = kind(size={"height": 16, "width": 16}, **statistics)
     config = transformers.ViTConfig(image_size=16, patch_size=8, num_labels=5, **(SIZES | WIDE_INIT | overrides))
     return _save(folder, transformers.ViTForImageClassification, config, processor, dtype)
 

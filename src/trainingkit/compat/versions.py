@@ -6,6 +6,7 @@ that needs more has a `Requirement` here, which the feature checks and `training
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -30,6 +31,12 @@ def installed_version(package: str) -> str:
 def minor_release(version: str) -> tuple[int, ...]:
     """Return the first two numbers of a version, or none for a text such as "not installed"."""
     return tuple(map(int, re.findall(r"\d+", version)[:2]))
+
+
+@functools.cache
+def transposes_4bit_weights() -> bool:
+    """Return whether bitsandbytes' `matmul_4bit` takes the transpose of a packed weight, as it does before 0.50."""
+    return minor_release(installed_version("bitsandbytes")) < (0, 50)
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.compat.transformers import fp32_module_names
+from trainingkit.compat.versions import transposes_4bit_weights
 from trainingkit.core.errors import ModelError
 from trainingkit.models.deferred import DeferredTensor, stored_values, transform, values_of
 from trainingkit.models.forward_wrappers import FrozenMatmul
@@ -58,7 +59,7 @@ class QuantizedLinear(nn.Module):
         if torch.is_autocast_enabled(x.device.type):
             x = x.to(torch.get_autocast_dtype(x.device.type))
         bias = None if self.bias is None else self.bias.to(x.dtype)
-        return import_bitsandbytes().matmul_4bit(x, self.weight, bias=bias, quant_state=_as_dtype(self._state, x))
+        return _matmul_4bit(x, self.weight, self._state, bias)
 
     def packed_matmul(self) -> FrozenMatmul:
         """Return an object that multiplies by the 4-bit weight, for a fused layer that bypasses `forward`."""
@@ -88,11 +89,18 @@ class _PackedMatmul(NamedTuple):
 
     def forward(self, x: Tensor) -> Tensor:
         """Return `x @ weight.T`."""
-        return import_bitsandbytes().matmul_4bit(x, self.weight, quant_state=_as_dtype(self.state, x))
+        return _matmul_4bit(x, self.weight, self.state)
 
     def backward(self, gradient: Tensor) -> Tensor:
         """Return `gradient @ weight`."""
         return gradient @ import_bitsandbytes().functional.dequantize_4bit(self.weight, _as_dtype(self.state, gradient))
+
+
+def _matmul_4bit(x: Tensor, packed: Tensor, state: Any, bias: Tensor | None = None) -> Tensor:
+    """Return `x @ weight.T + bias` for a packed weight."""
+    if transposes_4bit_weights():
+        packed = packed.t()
+    return import_bitsandbytes().matmul_4bit(x, packed, bias=bias, quant_state=_as_dtype(state, x))
 
 
 def _as_dtype(state: Any, operand: Tensor) -> Any:

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from trainingkit.cluster.machine import available_memory
+from trainingkit.compat.transformers import allow_trainable_rows
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import hub
 from trainingkit.core.errors import ModelError
@@ -438,6 +439,7 @@ def _add_adapter(model: Any, adapter: Path, vocab_size: int | None) -> Any:
         _check_can_generate(None)
     if vocab_size and vocab_size > model.config.get_text_config().vocab_size:
         grow_vocabulary(model, vocab_size)
+    allow_trainable_rows(model.get_output_embeddings())
     # As in training, `requires_grad` then marks what the adapter changes.
     model = PeftModel.from_pretrained(model, str(adapter), is_trainable=True, torch_device="cpu").get_base_model()
     avoid_merged_weights(model)

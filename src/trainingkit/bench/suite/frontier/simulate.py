@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.utils import clip_grad_norm_
-from torch.optim import AdamW, Muon, Optimizer
+from torch.optim import AdamW, Optimizer
 
 from trainingkit.bench.suite.frontier.coders import Coder, Exact, TwoSided
 from trainingkit.bench.suite.frontier.forms import Bf16, as_bf16
@@ -242,7 +242,7 @@ class ScheduledOptimizers:
             momentum = 0.0 if scheme.momentum_correction else MUON_MOMENTUM
             rest = [p for name, p in named.items() if name not in carried]
             self._optimizers: list[Optimizer] = [
-                Muon(matrices, lr=task.muon_lr, momentum=momentum, weight_decay=task.weight_decay),
+                torch.optim.Muon(matrices, lr=task.muon_lr, momentum=momentum, weight_decay=task.weight_decay),
                 AdamW(rest, lr=task.lr, betas=(BETA1, task.beta2), weight_decay=0.0, fused=True),
             ]
         else:
