@@ -64,6 +64,8 @@ class Case:
     invited: bool = False
     is_open: bool = False
     pretrains: bool = False
+    has_host_names: bool = False
+    """Whether the hosts count as separate machines, among which owners are chosen."""
 
 
 CASES_2EC2C02 = {
@@ -99,8 +101,10 @@ CASES_83E14C14 = {
     "open": Case(settings=("sync.codec=all|int4", "run.steps=100000"), hosts=3, invited=True, is_open=True),
     "pipeline": Case("llama-2-layers", settings=(*GLOBAL_BATCH, "parallel.pipeline=2"), hosts=2, invited=True),
 }
-RELEASES = {"2ec2c02": CASES_2EC2C02, "7e1015a": CASES_7E1015A, "83e14c14": CASES_83E14C14}
-CASES = CASES_2EC2C02 | CASES_7E1015A | CASES_83E14C14
+LOOKAHEAD = ("sync.codec=hidden(2, lookahead=corrected)|all|int4", "sync.owners=auto", "model.hidden=32")
+CASES_615A225C = {"owners": Case(data="text.txt", settings=LOOKAHEAD, hosts=3, invited=True, has_host_names=True)}
+RELEASES = {"2ec2c02": CASES_2EC2C02, "7e1015a": CASES_7E1015A, "83e14c14": CASES_83E14C14, "615a225c": CASES_615A225C}
+CASES = CASES_2EC2C02 | CASES_7E1015A | CASES_83E14C14 | CASES_615A225C
 
 
 def arithmetic() -> str:
@@ -152,13 +156,16 @@ def _launch(root: Path, name: str, words: Sequence[str]) -> None:
     if not others:
         _succeed(first, words)
         return
+    if fresh := CASES[name].has_host_names:
+        for folder in (first, *others):
+            (folder / "sitecustomize.py").write_text(f"import socket\nsocket.gethostname = lambda: {folder.name!r}\n")
     with contextlib.ExitStack() as stack:
         options = ["--hosts", str(1 + len(others)), "--listen", "127.0.0.1:0", *["--invite"] * CASES[name].invited]
-        commands = [start_cli([*words, *options], cwd=first)]
+        commands = [start_cli([*words, *options], cwd=first, fresh=fresh)]
         stack.callback(commands[0].kill)
         address = _expect(commands[0], r"trainingkit join (\S+)\n")[1]
         for folder in others:
-            commands.append(start_cli(["join", address], cwd=folder))
+            commands.append(start_cli(["join", address], cwd=folder, fresh=fresh))
             stack.callback(commands[-1].kill)
             if CASES[name].is_open and folder != others[-1]:  # Such hosts get their ranks in order of arrival.
                 _expect(commands[0], rf"(?s)( is ready\..*){{{len(commands) - 1}}}")
@@ -223,7 +230,7 @@ def _train_command(root: Path, name: str) -> list[str]:
     words, settings = ["train", "text.toml"], [f"run.folder={name}", "run.threads=1", "run.tune=false"]
     if not any(setting.startswith("precision.") for setting in case.settings):
         settings.append("precision.compute=fp32")  # The default depends on the CPU.
-    if case.is_open:
+    if case.hosts > 1:
         words = ["train", str(root / "text.toml"), "--data", str(root / "text.txt")]
     if case.pretrains:
         words = ["train", "pretrain", "--data", str(root / case.data)]
@@ -290,7 +297,9 @@ def record(target: Path) -> None:
         _write_inputs(root)
         for name in cases:
             _train(root, name)
-        omitted = shutil.ignore_patterns("logs", "*.log", "timeline", "report.html", "*.lock", "speeds", *unused)
+        omitted = shutil.ignore_patterns(
+            "logs", "*.log", "timeline", "report.html", "*.lock", "speeds", "*.py", "__pycache__", *unused
+        )
         shutil.copytree(root, target, ignore=omitted)
     shutil.rmtree(target / "cache/trainingkit/runs", ignore_errors=True)
     expected = {}

@@ -11,8 +11,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from stored_runs import CASES, RELEASES, arithmetic, observe
+from stored_runs import CASES, DEADLINE_S, RELEASES, arithmetic, observe
 
+from ranks.cli import run_cli
 from trainingkit.cluster.tunnel.invitation import Invitation
 
 QUICK = ("lora", "lora-chunked-loss", "lora-reasoning", "separate-disks", "global-batch", "pretrain")
@@ -27,6 +28,7 @@ TOLERANCES = {
     "invited": 5e-3,
     "pretrain": 5e-3,
     "open": 5e-3,
+    "owners": 5e-3,
 }
 """Another CPU may compute in bf16 by default, and may round a 4-bit value the other way."""
 
@@ -49,6 +51,20 @@ def test_a_run_evaluates_exports_and_resumes_as_in_its_release(tmp_path: Path, n
     assert observed["losses"] == pytest.approx(expected["losses"], abs=tolerance)
     if is_same_machine:
         assert observed["losses"] == expected["losses"], "the resumed run is rounded differently than in its release"
+
+
+@pytest.mark.long
+def test_a_stopped_script_of_615a225c_resumes_to_the_plain_result(tmp_path: Path) -> None:
+    folder = shutil.copytree(Path(__file__).with_name("saved-615a225c") / "script", tmp_path / "copy")
+    record = folder / "run/script.json"
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"folder": str(folder)}))
+
+    ended = run_cli(["resume", "run"], cwd=folder, deadline_s=DEADLINE_S)
+
+    assert ended.code == 0, ended.stdout + ended.stderr
+    assert "STEP 2\n" not in ended.stdout and "STEP 10\n" in ended.stdout
+    expected = json.loads((folder / "plain.json").read_text())
+    assert json.loads((folder / "result.json").read_text()) == pytest.approx(expected, abs=1e-5)
 
 
 def test_an_invitation_of_format_1_can_be_read() -> None:
