@@ -34,10 +34,11 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks
 from trainingkit.trainer.callbacks.progress import Progress
 from trainingkit.trainer.callbacks.recording import Recorder, Timelines, Tracking, start_record
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
+from trainingkit.trainer.loop.accumulation import GradientSource
 from trainingkit.trainer.loop.build import build_state
 from trainingkit.trainer.loop.loop import Loop, is_plain_exit, script_exit_code
 from trainingkit.trainer.loop.notices import report_start, watch_compression
-from trainingkit.trainer.loop.passes import after_evaluation, compute_eval_metrics, iterate_batches
+from trainingkit.trainer.loop.passes import after_evaluation, compute_eval_metrics, iterate_batches, iterate_steps
 from trainingkit.trainer.loop.runtime import Runtime
 from trainingkit.trainer.loop.usage import REPLACED_EVENTS
 from trainingkit.trainer.loss import LossFn, call_model
@@ -46,6 +47,7 @@ from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import StopRequest
 from trainingkit.trainer.state.lr_schedule import LrSchedule, PlateauSchedule
 from trainingkit.trainer.state.rng import preserved_random_state
+from trainingkit.trainer.state.train_state import ATTACHED_DRIVER, RECIPE_DRIVER, Driver
 
 T = TypeVar("T")
 
@@ -63,6 +65,7 @@ class Kit:
         placed: The model's placement on a device mesh, with model parallelism.
         stop: The signal handler of a previous loop in this process, so that no request is lost in between.
         first_step: The steps that a new run counts as done, because the caller has loaded a checkpoint of its own.
+        driver: What the caller does itself. By default it is a recipe if `data` is given, and otherwise a script.
 
     Attributes:
         replayed: A summary of the steps that were replayed from the journal at the start, or None.
@@ -84,17 +87,22 @@ class Kit:
         placed: ParallelModel | None = None,
         stop: StopRequest | None = None,
         first_step: int = 0,
+        driver: Driver | None = None,
     ) -> None:
+        if driver is None:
+            driver = ATTACHED_DRIVER if data is None else RECIPE_DRIVER
         self._on_close = on_close
         self._stop = stop or StopRequest()
         self._progress = Progress(
-            lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync, has_trainer=session.has_trainer
+            lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync, is_quiet=driver.shows_progress
         )
         self._events = Dispatcher(self, session.run, attempt=session.attempt, show=self._progress.message)
         for event, text in (*session.notes, *notes):
-            is_summarized = data is not None and event in REPLACED_EVENTS and not text.startswith("Note:")
+            is_summarized = not driver.runs_user_code and event in REPLACED_EVENTS and not text.startswith("Note:")
             self._events.defer(event, text, show=not is_summarized)
-        build = partial(build_state, session, model, optimizer, config, rate=rate, data=data, parallel=placed)
+        build = partial(
+            build_state, session, model, optimizer, config, rate=rate, data=data, parallel=placed, driver=driver
+        )
         self._loop = Loop(session, self._events, self._stop, build)
         self._state = self._loop.state
         if session.joins is None:
@@ -301,7 +309,14 @@ class Kit:
         iterate = partial(iterate_batches, self._loop, loader)
         yield from iterate() if self._changes is None else self._changes.batches(loader, iterate)
 
-    @cpu_default_device()
+    def steps(self) -> Iterator[int]:
+        """Yield the next step's number until `finished`. This replaces `batches` for a source with its own data.
+
+        Internal, and not in the API reference.
+        """
+        iterate = partial(iterate_steps, self._loop)
+        return iterate() if self._changes is None else self._changes.iterate(iterate)
+
     def step(self, loss_fn: LossFn, batch: Any, *, weight: float | None = None) -> float:
         """Run forward and backward on one micro-batch, and update the model after every `step.accumulate` of them.
 
@@ -321,18 +336,33 @@ class Kit:
         """
         if self._loop.is_closed:
             raise _closed_error("step")
-        if self._changes is None:
-            return self._step(loss_fn, batch, weight)
-        return self._changes.step(partial(self._step, loss_fn, batch, weight))
+        source = self._runtime.engine.loss_source
+        source.submit(loss_fn, batch, weight)
+        return self.step_with(source)
 
-    def _step(self, loss_fn: LossFn, batch: Any, weight: float | None) -> float:
+    def step_with(self, source: GradientSource[Any]) -> float:
+        """Do what `step` does, with the gradient from any source. Internal, and not in the API reference."""
         loop = self._loop
-        loop.before_step()
-        step = loop.runtime.engine.run(loss_fn, batch, weight)
-        if step is None:
+        changes = self._changes
+        with cpu_default_device():
+            with contextlib.nullcontext() if changes is None else changes.attempting_step():
+                loop.before_step()
+                try:
+                    with loop.session.watched():
+                        step = loop.runtime.engine.run(source)
+                finally:
+                    source.release()
+                if step is None:
+                    return math.nan
+                loop.after_step(step)
+                return step.result.loss
+            assert changes is not None  # Only the loss of a worker leads here.
+            changes.recover_step()
             return math.nan
-        loop.after_step(step)
-        return step.result.loss
+
+    def mark_unsaved(self) -> None:
+        """Make `close` take a snapshot even if this step has one. Internal, and not in the API reference."""
+        self._runtime.saving.changed = True
 
     @cpu_default_device()
     def evaluate(

@@ -125,6 +125,15 @@ class StepWeights:
         """Whether `set_total` must also be called before the backward pass, because there is no previous total."""
         return self.weights_ranks and not self.previous_total
 
+    @property
+    def rank_share(self) -> float:
+        """The factor that weights this rank's mean gradient before the exchange."""
+        return self.total / self.previous_total if self.weights_ranks and self.total else 1.0
+
+    def scale_accumulated(self) -> None:
+        """Weight a complete mean gradient that was computed without `scale_loss`."""
+        self._scale_gradients(self.rank_share)
+
     def begin(self, weights: Sequence[float] = ()) -> None:
         """Start a step. To retry a step partway through, pass the weights of its completed micro-batches."""
         self.total = self._first = 0.0

@@ -39,6 +39,7 @@ from trainingkit.compat.ddp import (
     CustomReducerDDP,
     ddp_process_group,
     expect_gradients,
+    forget_used_parameters,
     has_python_comm_hook,
     rebuild_reducer,
 )
@@ -150,6 +151,17 @@ class StepDDP(VectorsLastDDP):
         missing = [parameter for parameter in trainable if parameter not in self._times_reached]
         if missing:
             self.ready(dict.fromkeys(missing, Event(missing[0].device)))
+        self._exchange_open = False
+
+    def accumulating(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context for a plain `Tensor.backward`, whose gradients `exchange` sends later."""
+        return self._views.accumulating()
+
+    def exchange(self) -> None:
+        """Exchange the gradients that the parameters hold now."""
+        forget_used_parameters(self)  # A discarded pass may have reached parameters that have no gradient now.
+        self.expect()
+        self.complete()
         self._exchange_open = False
 
     def send_nan(self) -> None:

@@ -299,6 +299,12 @@ class SpeedEstimate:
         pass_s = fitted.samples * sample_s
         return Speed(sample_s, fixed_s + pass_s, error, pass_s, fitted.label, fitted.attention)
 
+    def early_speed(self, steps: int) -> Speed | None:
+        """Return `speed`, or until that is known the best of the first timings, which may include warming up."""
+        if self.steps >= MIN_STEPS or not self._sample_s:
+            return self.speed(steps)
+        return Speed(max(min(self._sample_s), MIN_SECONDS))
+
     def phases(self, steps: int) -> tuple[float, ...]:
         """Return the seconds per sample in each phase of `SCALING_PHASES`."""
         seen = list(self._recent)[-self._steady_window(list(self._sample_s), steps)[0] :]

@@ -43,6 +43,7 @@ def make_balance(
     *,
     stages: StagePartition | None = None,
     may_idle: Collection[int] = (),
+    is_dealt: bool = False,
 ) -> LoadBalancer | Dealer:
     """Create the load balancer for this session. Every rank must call this.
 
@@ -50,11 +51,12 @@ def make_balance(
         notify: Called with (event, text) to show a message.
         stages: The stage partition, if the model is pipeline-parallel.
         may_idle: The result of `ranks_that_may_idle`.
+        is_dealt: Whether the gradient source deals the samples, so that no loader has to be balanced.
 
     Raises:
         ConfigError: If manual shares do not match the number of ranks. A resumed run uses equal shares instead.
     """
-    setting: str | Sequence[float] = NO_BALANCE if session.has_trainer else config.balance
+    setting: str | Sequence[float] = NO_BALANCE if is_dealt else config.balance
     ranks = session.world_size
     can_measure = is_adaptive_split(setting) and session.mesh is None and not session.data_per_host
     if config.membership.drop_slow and not can_measure:

@@ -85,11 +85,11 @@ class Progress(Callback):
     Args:
         local_rank: Returns this rank's index on its host.
         sync: Returns the synchronizer, for the compression ratio.
-        has_trainer: Whether a script's Trainer shows the steps. They then get lines only if `run.log_every` is given.
+        is_quiet: Whether the script shows the steps. They then get lines only if `run.log_every` is given.
     """
 
-    def __init__(self, local_rank: Callable[[], int], *, sync: Callable[[], Sync], has_trainer: bool = False) -> None:
-        self._has_trainer = has_trainer
+    def __init__(self, local_rank: Callable[[], int], *, sync: Callable[[], Sync], is_quiet: bool = False) -> None:
+        self._is_quiet = is_quiet
         self._local_rank = local_rank
         self._sync = sync
         self._display: LineProgress | BarProgress | None = None
@@ -104,7 +104,7 @@ class Progress(Callback):
             return
         described = self._sync().describe()
         self._plain_bytes, self._is_stage = int(described.get("fp32_bytes", 0)), "boundary" in described
-        if sys.stdout.isatty() and os.environ.get("TERM") not in ("dumb", "unknown") and not self._has_trainer:
+        if sys.stdout.isatty() and os.environ.get("TERM") not in ("dumb", "unknown") and not self._is_quiet:
             self._display = BarProgress(run.steps, start_step=kit.step_number, started_s=self._started_s)
         else:
             self._display = LineProgress(
@@ -119,7 +119,7 @@ class Progress(Callback):
 
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
         """Show the step."""
-        if self._has_trainer and "log_every" not in kit.config.run.model_fields_set:
+        if self._is_quiet and "log_every" not in kit.config.run.model_fields_set:
             return
         if self._display is not None:
             stall_s, sent = metrics.phases.get("stall", 0.0), metrics.wire_bytes

@@ -134,7 +134,8 @@ class SaveCoordinator:
     def after_evaluation(self, step: int, loss: float) -> None:
         """Save a new best model for `snapshot.keep_best`, or redo a script's snapshot taken before this evaluation."""
         state = self._state
-        is_script, is_stopped = state.data is None, state.stopped is not None
+        is_script = state.driver.runs_user_code
+        is_stopped = state.stopped is not None
         self._holds_records = self._holds_records or state.in_loop_body
         if is_script and is_stopped and not state.in_loop_body:  # a resumed script runs this code again
             return
@@ -154,7 +155,7 @@ class SaveCoordinator:
             with cpu_default_device():
                 if any_rank(before != self._summarize_state()):
                     self._due = partial(self.save, self._state.step, wait=True)
-        if self._journal is not None and not self._holds_records and self._state.data is None:
+        if self._journal is not None and not self._holds_records and self._state.driver.runs_user_code:
             self._holds_records = self._held_record is None and self._journal.has_random_state_changed()
         self.save_due()
 

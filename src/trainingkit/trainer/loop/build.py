@@ -48,7 +48,7 @@ from trainingkit.trainer.state.data_position import DataPosition
 from trainingkit.trainer.state.lr_schedule import LrSchedule, wrap_scheduler
 from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
-from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.state.train_state import RECIPE_DRIVER, Driver, TrainState
 from trainingkit.trainer.state.update import CLIPPERS
 from trainingkit.trainer.tuning.compute_dtype import effective_precision, must_wait_for_exchange
 
@@ -71,6 +71,7 @@ def build_state(
     rate: LrSchedule | None,
     data: DataInfo | None,
     parallel: ParallelModel | None,
+    driver: Driver,
 ) -> TrainState:
     """Build the state of a run before its first step. All ranks call it."""
     local_model, stages = (parallel.shards, parallel.stages) if parallel else (model, None)
@@ -85,8 +86,10 @@ def build_state(
         resumed=session.attempt > 1,
     )
     replicas = 0 if parallel else session.world_size
-    may_idle = ranks_that_may_idle(model, replicas, is_script=data is None)
-    balance = make_balance(session, config, events.defer, stages=stages, may_idle=may_idle)
+    may_idle = ranks_that_may_idle(model, replicas, is_script=driver.runs_user_code)
+    balance = make_balance(
+        session, config, events.defer, stages=stages, may_idle=may_idle, is_dealt=driver.deals_samples
+    )
     bf16_updates = make_updates(
         optimizer,
         parameter_names(local_model),
@@ -118,6 +121,7 @@ def build_state(
         position=position,
         balance=balance,
         clock=clock,
+        driver=driver,
     )
 
 
@@ -180,9 +184,8 @@ def make_replica_sync(
         config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
     make = partial(make_sync, model, optimizer, session, config, shard_two_ranks=state.shard_two_ranks)
     if parallel is None:
-        is_script = state.data is None  # `attach` has no dataset of its own
         must_wait = must_wait_for_exchange(config, session, has_loss_scale=state.scaler is not None)
-        sync = make(group=session.group, must_wait=must_wait, is_script=is_script, link=link, topology=topology)
+        sync = make(group=session.group, must_wait=must_wait, driver=state.driver, link=link, topology=topology)
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
@@ -201,7 +204,7 @@ def make_sync(
     *,
     group: dist.ProcessGroup | None,
     all_agree: AllAgree | None = None,
-    is_script: bool = False,
+    driver: Driver = RECIPE_DRIVER,
     must_wait: bool = False,
     link: Link | None = None,
     shard_two_ranks: bool = False,
@@ -213,8 +216,7 @@ def make_sync(
         all_agree: With model parallelism, reaches agreement among the ranks of one replica; `model` is then this
             rank's part. Codec "auto" does not use local steps in that case, as these ranks would have to switch
             together.
-        is_script: Whether a script's code runs between the steps. It may keep `.grad` tensors, so they are not views of
-            DDP's buckets. It may also read and write the weights, so "auto" does not hide the exchange.
+        driver: If it runs user code, which may read and write the weights, "auto" does not hide the exchange.
         must_wait: Whether "auto" must finish each exchange within its step, so that the step can be repeated.
         shard_two_ranks: See `agree_on_two_rank_exchange`.
     """
@@ -249,13 +251,15 @@ def make_sync(
             )
         else:
             assert group is not None
-            ddp = wrap_in_ddp(model, group, bucket_mb=section.bucket_mb, kind=StepDDP, bucket_views=not is_script)
+            ddp = wrap_in_ddp(
+                model, group, bucket_mb=section.bucket_mb, kind=StepDDP, bucket_views=not driver.keeps_gradients
+            )
             auto = AutoSettings(
                 max_ratio=section.max_ratio,
                 min_density=section.min_density,
                 max_every=section.max_every,
                 replay=Path(section.replay) if section.replay else None,
-                may_hide=config.memory.budget is None and not (is_script or must_wait),
+                may_hide=config.memory.budget is None and not (driver.runs_user_code or must_wait),
                 may_take_local_steps=not must_wait,
                 local_workers=session.place.local_world_size,
                 link=link,

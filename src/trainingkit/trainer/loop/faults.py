@@ -61,6 +61,8 @@ MAX_UNVERIFIED = 5
 MAX_GLITCHES, GLITCH_WINDOW = 3, 200
 """A host is also excluded after `MAX_GLITCHES` results in `GLITCH_WINDOW` steps that no repetition reproduces."""
 OUTLIER = "the gradient of one worker is far larger than expected"
+HARDWARE_ADVICE = "Test that host's GPUs, memory and drivers."
+FP16_ADVICE = "The model probably overflows fp16, which the script uses on that host. Set fp16=False there."
 
 
 class NormReport(NamedTuple):
@@ -70,6 +72,7 @@ class NormReport(NamedTuple):
         weight: The denominator of its mean loss, or 0 if its norm means nothing, as on an idle rank.
         usual_norm, usual_weight: The largest of its recent accepted norms and weights, or 0.
         may_overflow: Whether fp16 could explain a norm that is not finite.
+        in_fp16: Whether a script has chosen fp16 on this rank, so that no retry in fp32 is possible.
     """
 
     host_id: str
@@ -78,6 +81,7 @@ class NormReport(NamedTuple):
     usual_norm: float = 0.0
     usual_weight: float = 0.0
     may_overflow: bool = False
+    in_fp16: bool = False
 
 
 def expected_norm(norm: float, weight: float, own_weight: float) -> float:
@@ -146,7 +150,7 @@ class FaultGuard(StepGuard):
         self._host_id = self._roster.members[session.rank].host_id
         self.has_other_hosts = any(each.host_id != self._host_id for each in self._roster.members)
         needs_all_ranks = any(isinstance(each, nn.SyncBatchNorm) for each in state.model.modules())
-        is_repeatable = state.data is not None and not session.data_per_host and not needs_all_ranks
+        is_repeatable = not (state.driver.runs_user_code or session.data_per_host or needs_all_ranks)
         self.repeats_samples = self.has_other_hosts and is_repeatable
         self._mean_norms: deque[float] = deque(maxlen=JUMP_WINDOW)
         self._audits_due, self._is_flagged = 1, False
@@ -182,7 +186,7 @@ class FaultGuard(StepGuard):
         is_distrusted = self._is_flagged or self._session.rank in distrusted
         if own.weight and own.norm < math.inf and not is_distrusted:
             self._state.recent_norms.append((own.norm, own.weight))
-        if distrusted and self._session.has_trainer:
+        if distrusted and self._state.driver.deals_samples:
             return Retry(OUTLIER)
         if isinstance(verdict, Commit) and (is_distrusted if attempt.is_local else distrusted):
             return Skip(OUTLIER)
@@ -200,6 +204,7 @@ class FaultGuard(StepGuard):
             max((each for each, _ in recent), default=0.0),
             max((weight for _, weight in recent), default=0.0),
             self._state.scaler is not None and norm == math.inf and not attempt.is_retry,
+            attempt.in_fp16,
         )
 
     def _is_audit_due(self, attempt: Attempt) -> bool:
@@ -223,7 +228,8 @@ class FaultGuard(StepGuard):
         unverified, self._unverified = self._unverified, {}
         if not self.repeats_samples:  # A host's own data may explain a norm that has not jumped.
             suspects = {rank: limit for rank, limit in suspects.items() if _has_jumped(reports[rank])}
-        if self._session.has_trainer and unverified:  # A gradient that has moved to another host came with its samples.
+        if self._state.driver.deals_samples and unverified:
+            # A gradient that has moved to another host came with its samples.
             hosts = {reports[rank].host_id for rank in unverified}
             suspects = {rank: limit for rank, limit in suspects.items() if reports[rank].host_id in hosts}
         for rank, limit in suspects.items():
@@ -242,7 +248,8 @@ class FaultGuard(StepGuard):
             distrusted.add(rank)
             self.watch()
         if faulty:
-            self._exclude(faulty)
+            has_overflowed = all(reports[rank].in_fp16 and reports[rank].norm == math.inf for rank in faulty)
+            self._exclude(faulty, FP16_ADVICE if has_overflowed else HARDWARE_ADVICE)
         return distrusted
 
     def _count_glitch(self, rank: int, report: NormReport) -> bool:
@@ -304,7 +311,7 @@ class FaultGuard(StepGuard):
         norm = float(meter.take(device)) / scale
         return norm if math.isfinite(norm) else math.inf
 
-    def _exclude(self, faulty: dict[int, str]) -> None:
+    def _exclude(self, faulty: dict[int, str], advice: str) -> None:
         """Name the faulty hosts on all ranks, and then end this step with an error."""
         members, elastic = self._roster.members, self._membership.elastic
         reasons = {members[rank].host_id: reason for rank, reason in faulty.items()}
@@ -318,7 +325,6 @@ class FaultGuard(StepGuard):
         with contextlib.suppress(PeerLost):
             self._collectives.barrier()  # No rank may exit before all have the verdict.
         text = texts.get(self._host_id, " ".join(texts.values()))
-        advice = "Test that host's GPUs, memory and drivers."
         if elastic is None:
             raise StepError(text, next_step=f"{advice} Then resume the run, with other hosts if necessary.")
         if self._host_id not in reasons:

@@ -414,7 +414,7 @@ class RepeatedSpikeGuard(StepGuard):
 
 
 class OutOfMemoryCatcher:
-    """Runs forward and backward, and remembers whether they ran out of memory.
+    """A context for forward and backward, which suppresses an out-of-memory error and remembers it.
 
     Args:
         recoverable: Returns whether the step can be retried or skipped. If not, the error propagates.
@@ -433,14 +433,24 @@ class OutOfMemoryCatcher:
         """Return `function(*args)`, or None if this or an earlier call in the step ran out of memory."""
         if self.caught:
             return None
-        try:
+        with self:
             return function(*args)
-        except Exception as error:
-            if not is_out_of_memory(error) or not self._recoverable():
-                raise
-            self.caught = True
-        free_memory(self._device)  # outside the handler, because the traceback holds the activations
+        self.free_if_caught()
         return None
+
+    def free_if_caught(self) -> None:
+        """Free the memory of a failed pass. Call it after the context, because the traceback holds the activations."""
+        if self.caught:
+            free_memory(self._device)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if not (isinstance(error, Exception) and is_out_of_memory(error) and self._recoverable()):
+            return False
+        self.caught = True
+        return True
 
 
 def poison_gradients(sync: Sync, model: nn.Module, *, is_local: bool) -> None:

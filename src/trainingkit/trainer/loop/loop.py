@@ -110,7 +110,7 @@ class Loop:
         self._chunked_heads = chunked_heads(self.state.model)
         self._saves_on_request = False
         # A script's loss function may use its own autocast or compiler, which the loop cannot see.
-        self._usage = UsageReporter(self.state, session, events) if self.state.data is not None else None
+        self._usage = None if self.state.driver.runs_user_code else UsageReporter(self.state, session, events)
 
     def build_runtime(self, handover: Handover | None, backlog: Backlog | None) -> Runtime:
         """Build a runtime on the current session. All ranks call it."""
@@ -151,7 +151,7 @@ class Loop:
         self.agree_on_finish()
         if reason is not None:
             state.finish_request, state.finish_request_step = reason, step
-        if state.step and state.data is None:
+        if state.step and state.driver.runs_user_code:
             self._resumed_random_state = random_state()
 
     def rewind_random_state(self, *, is_final: bool) -> None:
@@ -196,7 +196,7 @@ class Loop:
         metrics = self._collect_step_metrics(attempt, result)
         if self.session.membership is not None:
             busy_s = metrics.seconds - metrics.phases.get("stall", 0.0) - metrics.phases.get("wire", 0.0)
-            is_idle = state.balance.is_idle or (self.session.has_trainer and not result.tokens)
+            is_idle = state.balance.is_idle or (state.driver.deals_samples and not result.tokens)
             self.timed_steps.append(TimedStep(metrics.seconds, busy_s, result.tokens, is_idle))
         runtime.engine.unreported = None
         if runtime.backlog is not None and not result.is_hidden:  # a hidden step is added when it is applied
@@ -490,7 +490,7 @@ class Loop:
         skipped = max(state.skipped_in_a_row, state.skipped_means_in_a_row)
         if skipped < state.config.step.max_aborts:
             return
-        fp32_untried = state.compute.uses_low_precision and not self.runtime.engine.keeps_inputs
+        fp32_untried = state.compute.uses_low_precision and not self.runtime.engine.loss_source.keeps_inputs
         advice = {
             NOT_FINITE: "Lower optimizer.lr, or lengthen the warm-up"
             + (", or set precision.compute = 'fp32'." if fp32_untried else "."),

@@ -28,7 +28,7 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
     loop.runtime.saving.save_due()
     if isinstance(state.rate, ScriptSchedule):
         state.rate.begin_pass(loop.session.data_ranks, state.config.step.accumulate, count_batches(loader))
-    if state.data is None:
+    if state.driver.runs_user_code:
         _compare_data(loop, loader)
     loader, shares = _apply_global_batch(loop, loader)
     with cpu_default_device():
@@ -37,8 +37,8 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
     for batch in loop.skipper.filter(state.position.batches(loader, loop.is_finished), partial(_next_step, loop)):
         for micro_batch in [batch] if shares is None else _iterate_share(loop, batch, shares):
             with state.clock.phase("input"):
-                on_device = loop.runtime.engine.load_batch(micro_batch)
-            state.in_loop_body = state.data is None
+                on_device = loop.runtime.engine.loss_source.load_batch(micro_batch)
+            state.in_loop_body = state.driver.runs_user_code
             try:
                 yield on_device
             finally:
@@ -48,8 +48,22 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
     if not loop.is_closed and loop.runtime.sync.hidden is not None:  # the code after the loop may use the weights
         with cpu_default_device(), loop.session.watched():
             loop.runtime.sync.finish_update()
-            if state.data is None and state.stopped is None and loop.runtime.sync.hidden.prefix.steps > 1:
+            if state.driver.runs_user_code and state.stopped is None and loop.runtime.sync.hidden.prefix.steps > 1:
                 loop.settle()
+
+
+def iterate_steps(loop: Loop) -> Generator[int]:
+    """Yield the step numbers of `Kit.steps` for one set of workers, and take the snapshots that fall between them."""
+    state = loop.state
+    loop.save_due()
+    state.clock.restart()
+    while not loop.is_finished():
+        state.in_loop_body = True
+        try:
+            yield state.step + 1
+        finally:
+            state.in_loop_body = False
+        loop.runtime.saving.end_loop_body(loop.runtime.collectives.any)
 
 
 def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
@@ -70,7 +84,7 @@ def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
 def _apply_global_batch(loop: Loop, loader: Iterable[Any]) -> tuple[Iterable[Any], GlobalBatchSampler | None]:
     """Make a script's DataLoader follow `batch.global`, if that is set. Also return the sampler of its shares."""
     config = loop.state.config
-    if config.batch.global_size is None or isinstance(config, Recipe) or loop.session.has_trainer:
+    if config.batch.global_size is None or not loop.state.driver.runs_user_code:
         return loader, None
     if config.step.accumulate > 1:
         raise ConfigError(
@@ -84,7 +98,7 @@ def _apply_global_batch(loop: Loop, loader: Iterable[Any]) -> tuple[Iterable[Any
 
 def _iterate_share(loop: Loop, micro_batches: list[Any], shares: GlobalBatchSampler) -> Generator[Any]:
     """Yield the micro-batches of one step under `batch.global`, and check that the script trains on all of them."""
-    loop.runtime.engine.expect_micro_batches(len(micro_batches), are_padding=shares.is_padding)
+    loop.runtime.engine.loss_source.expect_micro_batches(len(micro_batches), are_padding=shares.is_padding)
     yield from micro_batches
     if not (loop.is_closed or loop.runtime.engine.between_steps):
         raise StepError(
@@ -118,7 +132,7 @@ def compute_eval_metrics(
             on_skip=None if loop.fitter is None else partial(loop.events.notify, "memory"),
         )
         metrics, samples = measure(batches() if callable(batches) and not isinstance(batches, Iterable) else batches)
-        may_overflow = state.data is not None and state.parallel is None and state.compute.needs_scaling
+        may_overflow = not state.driver.runs_user_code and state.parallel is None and state.compute.needs_scaling
         if may_overflow and callable(batches) and not math.isfinite(metrics["loss"]):
             with state.compute.force_fp32():  # Training has not yet found every layer that overflows fp16.
                 metrics, samples = measure(batches())

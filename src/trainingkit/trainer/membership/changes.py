@@ -202,26 +202,37 @@ class MembershipChanges:
                 return completed[0]
         return otherwise()
 
-    def step(self, micro_batch: Callable[[], float]) -> float:
-        """Run one micro-batch. If it is interrupted, return NaN, and the next batch starts a step."""
+    @contextlib.contextmanager
+    def attempting_step(self) -> Iterator[None]:
+        """Suppress the error with which a lost worker interrupts a step. The caller must then call `recover_step`."""
         if self._has_old_runtime:
             self._free_old_runtime()
         try:
-            loss = micro_batch()
+            yield
         except Exception as error:
             self._check_recoverable(error)
         else:
             self._record_completed_step()
-            return loss
+
+    def recover_step(self) -> None:
+        """Regroup after an interrupted step. The next batch then starts a step."""
         self._recover()
-        return math.nan
 
     def batches(self, loader: Iterable[Any], open_pass: Callable[[], Generator[Any]]) -> Iterator[Any]:
         """Yield the batches of `open_pass()`, which is called again at the saved position after each change."""
         if self._worker_state == State.LEFT:
             return
+
+        def reshard_and_open() -> Generator[Any]:
+            self.reshard(loader)
+            return open_pass()
+
         self.reshard(loader)
         self._progress.position = self._state.position.opening(loader)
+        yield from self.iterate(reshard_and_open)
+
+    def iterate(self, open_pass: Callable[[], Generator[Any]]) -> Iterator[Any]:
+        """Yield the items of `open_pass()`, and let workers join and leave between them. Each change calls it again."""
         self._pass, batches = _Pass.OUTDATED, None
         try:
             while True:
@@ -233,7 +244,7 @@ class MembershipChanges:
                             batches.close()
                             return
                     if batches is None or self._pass != _Pass.OPEN:
-                        batches = self._reopen_loader(loader, batches, open_pass)
+                        batches = self._reopen_pass(batches, open_pass)
                         continue
                     batch = next(batches, _END)
                 except _BecameSpare as change:
@@ -295,12 +306,9 @@ class MembershipChanges:
                 if (history := read_history(session.run)).run != run_id:
                     write_history(session.run, dataclasses.replace(history, run=run_id))
 
-    def _reopen_loader(
-        self, loader: Iterable[Any], old: Generator[Any] | None, open_pass: Callable[[], Generator[Any]]
-    ) -> Generator[Any]:
+    def _reopen_pass(self, old: Generator[Any] | None, open_pass: Callable[[], Generator[Any]]) -> Generator[Any]:
         if old is not None:
             old.close()
-        self.reshard(loader)
         batches = open_pass()
         self._pass = _Pass.OPEN
         return batches

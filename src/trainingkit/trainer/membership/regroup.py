@@ -391,8 +391,8 @@ def resize_state(
     state, last, ranks = replica.state, merged.handover, session.world_size
     if isinstance(state.config, Recipe) and state.config.run.epochs is not None and state.data is not None:
         state.config = with_total_steps(state.config, state.data, session, step=state.step if was_current else -1)
-    may_idle = ranks_that_may_idle(state.model, ranks, is_script=state.data is None)
-    balance = make_balance(session, state.config, events.defer, may_idle=may_idle)
+    may_idle = ranks_that_may_idle(state.model, ranks, is_script=state.driver.runs_user_code)
+    balance = make_balance(session, state.config, events.defer, may_idle=may_idle, is_dealt=state.driver.deals_samples)
     codec = state.config.sync.codec  # one rank needs a state of local steps only for an outer step
     as_local_steps = ranks > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
     sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)

@@ -84,6 +84,29 @@ class _Pass(NamedTuple):
     peak: float
 
 
+class Regrowth:
+    """Decides when micro-batches that shrank after an out-of-memory error may grow again."""
+
+    def __init__(self) -> None:
+        self._wait = 0
+        self._grows_at = 0
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether any step has run out of memory."""
+        return self._wait > 0
+
+    def is_due(self, step: int) -> bool:
+        """Return whether the wait after the latest error has passed."""
+        return step >= self._grows_at
+
+    def record_failure(self, step: int) -> None:
+        """Restart the wait. It doubles if the previous one had passed."""
+        if self.is_due(step):
+            self._wait = min(2 * self._wait or FIRST_WAIT, MAX_WAIT)
+        self._grows_at = step + self._wait
+
+
 class MemoryFitter:
     """Chooses one rank's micro-batch sizes, activation checkpointing and weight streaming during a run.
 
@@ -113,7 +136,7 @@ class MemoryFitter:
         self._unexplained = 0 if is_gpu(self._device) else self._process_overhead()
         self._capacity, self._room, self._read_s = 0, 0, -math.inf
         self._ceiling, self._failed_capacity, self._released = math.inf, 0, 0
-        self._wait, self._grows_at = 0, 0
+        self._regrowth = Regrowth()
         self._latest = _Pass(BatchShape(1, 1), 0, 0.0)
         self._announced: str | None = None
         self._returns_freed_memory = False
@@ -126,10 +149,11 @@ class MemoryFitter:
         if is_gpu(self._device) or time.monotonic() - self._read_s >= READ_INTERVAL_S:
             self._update_activation_budget()
         self._release(-self._room)
-        if self._state.step >= self._grows_at and not self._recipe.run.deterministic:
+        if self._regrowth.is_due(self._state.step) and not self._recipe.run.deterministic:
             self._ceiling = math.inf
             if isinstance(balance := self._state.balance, Dealer):
-                balance.raise_token_limit(MAX_TOKENS if self._wait else 0)  # A snapshot's limit is out of date.
+                # A snapshot's limit is out of date.
+                balance.raise_token_limit(MAX_TOKENS if self._regrowth.has_failed else 0)
 
     def limit(self, limit: MicroBatchLimit) -> MicroBatchLimit:
         """Return the loader's micro-batch limit, further restricted to what fits in memory."""
@@ -188,9 +212,8 @@ class MemoryFitter:
         free_memory(self._device)
         balance, capacity, room = self._state.balance, self._capacity, self._room
         self._update_activation_budget()
-        if is_new := self._state.step >= self._grows_at:
-            self._wait = min(2 * self._wait or FIRST_WAIT, MAX_WAIT)
-        self._grows_at = self._state.step + self._wait
+        is_new = self._regrowth.is_due(self._state.step)
+        self._regrowth.record_failure(self._state.step)
         if self._capacity < capacity and self._room < peak <= room:
             change = f"{format_bytes(capacity - self._capacity)} less is free than before"
         elif is_new:  # The shortage may have passed, or the cache may have been fragmented.

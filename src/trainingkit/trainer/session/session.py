@@ -151,11 +151,6 @@ class Session:
         return self.data_rank, self.data_ranks
 
     @property
-    def has_trainer(self) -> bool:
-        """Whether an unchanged Trainer script drives the loop, whose samples `integrations.unchanged` deals."""
-        return bool(self.inputs)
-
-    @property
     def is_elastic(self) -> bool:
         """Whether the members may change while this process trains."""
         return self.membership is not None and self.membership.elastic is not None

@@ -37,6 +37,7 @@ class Attempt:
             spikes are detected by the norm alone.
         own_norm: The unscaled norm of this rank's gradient before the exchange, if `FaultGuard` needs it.
         denominators: The denominator of each micro-batch's mean loss.
+        in_fp16: Whether a script has computed the gradient under its own fp16 autocast.
     """
 
     step: int
@@ -51,6 +52,7 @@ class Attempt:
     global_loss: float = 0.0
     own_norm: float = 0.0
     denominators: Sequence[float] = ()
+    in_fp16: bool = False
 
 
 @dataclass(slots=True)

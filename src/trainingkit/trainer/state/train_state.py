@@ -50,6 +50,27 @@ class RestartReason(enum.Enum):
     ROLLBACK = "spikes in a row"
 
 
+@dataclass(frozen=True)
+class Driver:
+    """What the code that drives the loop does itself. The defaults describe a recipe.
+
+    Attributes:
+        runs_user_code: Whether a script runs between the steps. It may draw random numbers and change the weights.
+        keeps_gradients: Whether that script may keep `.grad` tensors, which therefore cannot be views of DDP's buckets.
+        deals_samples: Whether its `GradientSource` reads the whole batch on every rank, and divides it among them.
+        shows_progress: Whether it prints the steps.
+    """
+
+    runs_user_code: bool = False
+    keeps_gradients: bool = False
+    deals_samples: bool = False
+    shows_progress: bool = False
+
+
+RECIPE_DRIVER = Driver()
+ATTACHED_DRIVER = Driver(runs_user_code=True, keeps_gradients=True)
+
+
 @dataclass
 class TrainState:
     """The model, the optimizer and the progress of a run.
@@ -97,6 +118,7 @@ class TrainState:
     position: DataPosition
     balance: LoadBalancer | Dealer
     clock: PhaseClock
+    driver: Driver
     kept: ExtraState = field(default_factory=lambda: ExtraState(None))
     step: int = 0
     start_step: int = 0

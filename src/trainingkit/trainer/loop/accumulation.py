@@ -1,0 +1,246 @@
+"""Accumulate a step's gradient over micro-batches, whoever computes them.
+
+A `GradientSource` runs forward and backward. There are two: `loss_source.py` calls a loss function, and
+`integrations/unchanged/source.py` calls a Trainer's `training_step`. The `Accumulator` has the loop over their
+micro-batches, and starts it again on request. It also keeps the totals by which this rank is weighted in the exchange.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Protocol, TypeVar
+
+import torch
+
+from trainingkit.device import HostCopy
+from trainingkit.sync.contract import NULL_CONTEXT, Sync
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.script.loop_checks import check_weight
+from trainingkit.trainer.batch import batch_bytes
+from trainingkit.trainer.loop.faults import GradientNorm
+from trainingkit.trainer.loop.step_kinds import SynchronousStep
+from trainingkit.trainer.loss import StepWeights
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.state.buffers import ModelBuffers
+from trainingkit.trainer.state.control import Collectives
+from trainingkit.trainer.state.phases import GradientClock
+from trainingkit.trainer.state.step_result import MicroBatch
+from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.state.update import clear_gradients
+
+MAX_RETRY_BYTES = 256 << 20
+"""The limit on the micro-batches kept for a retry, not counting the last one, which the loop holds anyway."""
+
+Part = TypeVar("Part")
+
+
+class StartOver(Exception):
+    """Asks the `Accumulator` to discard this rank's gradient, none of which was sent, and to compute it again."""
+
+
+class GradientSource(Protocol[Part]):
+    """Computes one rank's gradient. It neither judges the step nor updates the model."""
+
+    def plan(self, accumulator: Accumulator) -> None:
+        """Decide what this rank computes. All ranks call it, so it may run collectives."""
+        ...
+
+    def micro_batches(self) -> Iterable[Part]:
+        """Return the planned work, in pieces that are expected to fit into memory."""
+        ...
+
+    def accumulate(self, part: Part, /) -> None:
+        """Run forward and backward on one piece, or raise `StartOver`."""
+        ...
+
+    def finish(self) -> bool:
+        """Return whether the step's gradient is complete, or raise `StartOver`."""
+        ...
+
+    def recover(self) -> None:
+        """Remove the cause of a `StartOver`, for example by making the pieces smaller."""
+        ...
+
+    def release(self) -> None:
+        """Drop what was held since `plan`, also after an error."""
+        ...
+
+
+@dataclass
+class StepTotals:
+    """What this rank has computed in the current step. The denominator of each mean loss is its weight in the step.
+
+    Attributes:
+        is_exchanged: Whether the last backward pass has already exchanged the gradients.
+        in_fp16: Whether the source has applied fp16 autocast of its own.
+        inputs: The micro-batches, if they are kept for a retry.
+    """
+
+    losses: list[torch.Tensor] = field(default_factory=list)
+    denominators: list[float] = field(default_factory=list)
+    tokens: int | torch.Tensor = 0
+    has_gradient: bool = False
+    is_exchanged: bool = False
+    in_fp16: bool = False
+    inputs: list[MicroBatch] = field(default_factory=list)
+    input_bytes: int = 0
+
+    def keep_for_retry(self, micro_batch: MicroBatch) -> None:
+        """Add a micro-batch to `inputs`, or drop them all once they exceed `MAX_RETRY_BYTES`."""
+        if self.input_bytes > MAX_RETRY_BYTES:
+            self.inputs.clear()
+            return
+        self.inputs.append(micro_batch)
+        self.input_bytes += batch_bytes(micro_batch.batch)
+
+
+class Accumulator:
+    """Holds one rank's gradient from the start of a step until it is exchanged.
+
+    Args:
+        start_control: Starts the step's control all-reduce, given the losses of all micro-batches.
+        measures_own_norm: Whether to measure this rank's gradient before the exchange overwrites it.
+
+    Attributes:
+        kind: Whether the current step is synchronous, local or hidden.
+        is_retry: Whether a guard has asked to compute the current step a final time.
+    """
+
+    def __init__(
+        self,
+        state: TrainState,
+        session: Session,
+        sync: Sync,
+        buffers: ModelBuffers,
+        collectives: Collectives,
+        *,
+        start_control: Callable[[list[torch.Tensor]], None],
+        measures_own_norm: bool,
+    ) -> None:
+        self.totals = StepTotals()
+        self.weighting = StepWeights(sync, state.model, state.config.step.accumulate)
+        self.kind = SynchronousStep(state, sync, buffers)
+        self.is_retry = False
+        self.buffers = buffers
+        self.clock = state.clock
+        self.start_control = start_control
+        self._state = state
+        self._session = session
+        self._sync = sync
+        self._collectives = collectives
+        self._own_norm = GradientNorm() if measures_own_norm else None
+        self._in_backward = False
+        self._is_last_backward = False
+        self._gradient_clock: GradientClock | None = None
+        if sync.ranks > 1:
+            on_gradient = self._on_gradient if session.is_elastic or measures_own_norm else None
+            self._gradient_clock = GradientClock(state.model, state.clock, on_gradient)
+
+    def run(self, source: GradientSource[Any]) -> bool:
+        """Accumulate the source's micro-batches, and return whether the step's gradient is complete."""
+        while True:
+            try:
+                for part in source.micro_batches():
+                    source.accumulate(part)
+                return source.finish()
+            except StartOver:
+                part = None  # Its inputs must not stay on the device.
+            # Recovery comes after the handler, whose traceback holds the activations.
+            self.discard()
+            source.recover()
+
+    def exchange(self) -> None:
+        """Average the accumulated gradient over the ranks, unless the last backward pass has done that."""
+        if self.totals.is_exchanged:
+            return
+        with detect_lost_peers():
+            self.set_rank_weight()
+            self.start_control(self.totals.losses)
+            self.weighting.scale_accumulated()
+            if self._own_norm is not None:
+                for parameter in self._state.model.parameters():
+                    self._own_norm.add(parameter)
+            if isinstance(self._sync.module, StepDDP):
+                with self.clock.phase("stall"), self._sync.micro_batch(last=True):
+                    self._sync.module.exchange()
+
+    def begin_step(self, kind: SynchronousStep, *, is_retry: bool) -> None:
+        """Start a step of this kind."""
+        self.kind = kind
+        self.is_retry = is_retry
+        if self._gradient_clock is not None:
+            self._gradient_clock.hook_new_parameters()
+
+    def add_weight(self, weight: float, tokens: int | torch.Tensor) -> None:
+        """Count the denominator and the tokens of one mean loss."""
+        self.totals.tokens = self.totals.tokens + tokens
+        self.totals.denominators.append(weight)
+        check_weight(weight)
+        self.weighting.add(weight)
+
+    def add_mean(self, loss: float, weight: float, tokens: int, *, in_fp16: bool) -> None:
+        """Record that `.grad` holds the gradient of this mean loss, which covers the rank's whole share."""
+        self.add_weight(weight, tokens)
+        self.totals.losses.append(torch.tensor(loss))
+        self.totals.has_gradient = True
+        self.totals.in_fp16 = in_fp16
+
+    def set_rank_weight(self) -> None:
+        """Set this rank's weight in the gradient average before the exchange starts."""
+        self._sync.weight = self.weighting.total
+        if self.weighting.lacks_previous_total:
+            with self.clock.phase("stall"):
+                self.weighting.set_total(self._collectives.sum(self.weighting.total)[0])
+
+    @contextlib.contextmanager
+    def watched_backward(self, *, is_last: bool) -> Iterator[None]:
+        """Time a backward pass. The time after its last gradient is spent waiting for other ranks."""
+        begin = self.clock.mark()
+        self._in_backward = True
+        self._is_last_backward = is_last
+        try:
+            yield
+        finally:
+            self._in_backward = False
+        end = self.clock.mark()
+        ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
+        self.clock.add(("backward", "stall"), begin, ready, end)
+
+    def external_backward(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context for code that calls `Tensor.backward` itself. Nothing is sent before `exchange`."""
+        module = self._sync.module
+        return module.accumulating() if isinstance(module, StepDDP) else NULL_CONTEXT
+
+    def start_reading_norm(self, loss_scale: float) -> HostCopy | None:
+        """Start copying the norm of this rank's mean gradient to the host, if the exchange has overwritten that."""
+        if self._own_norm is None or self.kind.is_local:
+            return None
+        return HostCopy(self._own_norm.take(self._session.device) / (loss_scale * self.weighting.rank_share))
+
+    def discard(self) -> None:
+        """Restore the buffers, and drop the gradient and its totals."""
+        self.buffers.restore()
+        clear_gradients(self._state.optimizer)
+        self.reset_totals()
+
+    def reset_totals(self) -> None:
+        """Forget the micro-batches that were counted."""
+        self.totals = StepTotals()
+        self.weighting.begin()
+
+    def close(self) -> None:
+        """Remove the gradient hooks."""
+        if self._gradient_clock is not None:
+            self._gradient_clock.close()
+
+    def _on_gradient(self, parameter: torch.Tensor) -> None:
+        """Measure a gradient before it is sent, and abort backward if a peer was lost. Local steps need neither."""
+        if not self._in_backward or self._sync.local_steps:
+            return
+        if self._own_norm is not None and self._is_last_backward and not self.kind.is_hidden:
+            self._own_norm.add(parameter)
+        if self._session.is_elastic:
+            self._session.raise_if_interrupted()
