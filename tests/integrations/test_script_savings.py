@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import copy
+import functools
 
 import pytest
 import torch
@@ -16,7 +18,7 @@ from support.families import FAMILIES, tiny_model
 from support.pretrained import chat, tiny_chat_model, tiny_encoder, tiny_image_model, tiny_seq2seq_model
 from support.tensor_meter import TensorMeter
 from trainingkit.config.sections import ScriptSection
-from trainingkit.integrations.unchanged import savings_memory
+from trainingkit.integrations.unchanged import savings_memory, user_code
 from trainingkit.integrations.unchanged.savings import Savings
 
 SHORT, LONG = (5, 8), (21, 4, 90, 13)
@@ -193,7 +195,8 @@ def test_a_loss_that_reads_padding_keeps_it_even_if_the_first_batch_has_none(len
 
 
 @pytest.mark.parametrize("scale", [1, 0])
-def test_a_wrong_fusion_is_dropped_despite_zero_adapters_or_a_zero_loss(scale):
+def test_a_wrong_fusion_is_dropped_despite_zero_adapters_or_a_zero_loss(scale, monkeypatch):
+    monkeypatch.setattr(user_code, "LIBRARIES", user_code.LIBRARIES | {__name__})  # User code is never fused.
     model = get_peft_model(tiny_model("llama"), LoraConfig(lora_alpha=64, **LORA))
     layer = model.get_base_model().model.layers[0].mlp.down_proj
 
@@ -207,6 +210,66 @@ def test_a_wrong_fusion_is_dropped_despite_zero_adapters_or_a_zero_loss(scale):
     with verified(trainer, tokens(SHORT), tokens(LONG)) as savings:
         assert used(savings) == EXACT - {"fuse"}
         assert "script.fuse is not used: it changes the first batch's" in savings.describe()[-1]
+
+
+@pytest.mark.parametrize("change", ["hook", "patch", "wrapped class"])
+def test_user_code_inside_the_backbone_turns_the_savings_off(change, monkeypatch):
+    model = tiny_model("llama").bfloat16()
+    mlp = model.model.layers[0].mlp
+    original = type(mlp).forward
+    if change == "hook":
+        mlp.register_forward_hook(lambda _module, _inputs, output: output / output.shape[1])
+    elif change == "patch":
+        mlp.forward = lambda x: original(mlp, x) / x.shape[1]
+    else:
+        monkeypatch.setattr(type(mlp), "forward", functools.wraps(original)(lambda *x: original(*x) / x[1].shape[1]))
+    with verified(plain_trainer(model), tokens(SHORT), tokens(LONG), tolerance=0) as savings:
+        assert not used(savings)
+        assert "own code or hook in model.model.layers.0.mlp" in savings.describe()[0]
+
+
+def test_bf16_weights_are_checked_in_fp32(monkeypatch):
+    model = tiny_model("llama").bfloat16()
+    with verified(plain_trainer(model), tokens(SHORT)) as savings:
+        assert used(savings) == EXACT
+
+    # This change is smaller than the rounding errors of bf16.
+    monkeypatch.setattr(user_code, "LIBRARIES", user_code.LIBRARIES | {__name__})
+    model.model.norm.register_forward_hook(lambda _module, _inputs, output: output * (1 + 0.03 * len(output)))
+    with verified(plain_trainer(model), tokens(SHORT)) as savings:
+        assert used(savings) == EXACT - {"unpad"}
+
+
+@pytest.mark.parametrize("left", [False, True])
+def test_a_later_gradient_on_padding_ends_unpadding(left):
+    weight = 0.0
+
+    def compute_loss(output, labels, **_):
+        return output.logits[labels != -100].exp().mean() + weight * output.logits.square().mean()
+
+    trainer = plain_trainer(tiny_model("llama"), compute_loss_func=compute_loss)
+    with verified(trainer, tokens(SHORT)) as savings:
+        backward(trainer, tokens(LONG, left=left))
+        assert savings.verify_step(has_other_results=False) and used(savings) == EXACT
+        weight = 1e-6
+        backward(trainer, tokens(LONG, left=left))
+        assert not savings.verify_step(has_other_results=False) and used(savings) == EXACT - {"unpad"}
+
+
+def test_a_callbacks_copy_of_the_model_computes_its_padding():
+    class Copier(transformers.TrainerCallback):
+        def on_step_end(self, *_, model, **__):
+            self.model = copy.deepcopy(model)
+
+    copier = Copier()
+    trainer = plain_trainer(tiny_model("llama"), callbacks=[copier])
+    trainer.remove_callback(transformers.ProgressCallback)
+    batch = tokens(LONG)
+    with verified(trainer, tokens(SHORT)):
+        trainer.callback_handler.on_step_end(trainer.args, trainer.state, trainer.control)
+        assert mlp_tokens(trainer, batch)[0] <= sum(LONG)
+    assert copier.model.config._attn_implementation == trainer.model.config._attn_implementation
+    torch.testing.assert_close(copier.model(**batch).logits, trainer.model(**batch).logits, rtol=1e-4, atol=1e-4)
 
 
 def test_dropout_passes_the_check_and_stays_independent_between_samples():

@@ -8,15 +8,20 @@ can be registered, but not listed.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 from torch import Tensor, nn, optim
+from torch.nn.modules import module as module_base
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 BatchNorm = _BatchNorm
 """The base class of all batch normalization layers."""
+CALL_WITH_HOOKS = "_call_impl"
+"""The method of a module that runs its hooks and its forward."""
 
 
 def parameter_table(module: nn.Module) -> dict[str, Any]:
@@ -65,6 +70,30 @@ def forward_hooks(module: nn.Module) -> list[Callable[..., Any]]:
 def forward_pre_hooks(module: nn.Module) -> list[Callable[..., Any]]:
     """Return the hooks that run before a module's forward."""
     return list(module._forward_pre_hooks.values())
+
+
+def hook_tables(module: nn.Module) -> list[dict[int, Any]]:
+    """Return the module's dicts (not copies) of forward and backward hooks."""
+    return [module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks]
+
+
+def global_hook_tables() -> list[dict[int, Any]]:
+    """Return the dicts (not copies) of the hooks that run for every module."""
+    return [
+        module_base._global_forward_pre_hooks,
+        module_base._global_forward_hooks,
+        module_base._global_backward_hooks,
+    ]
+
+
+def gradient_hooks(parameters: Sequence[Tensor]) -> tuple[list[Any], list[Any]]:
+    """Return the hooks that run before a gradient is added to these parameters' `.grad`, and those that run after."""
+
+    def collect(attribute: str) -> list[Any]:
+        tables = filter(None, map(attrgetter(attribute), parameters))
+        return list(chain.from_iterable(map(dict.values, tables)))
+
+    return collect("_backward_hooks"), collect("_post_accumulate_grad_hooks")
 
 
 def has_output_hooks(module: nn.Module) -> bool:

@@ -19,6 +19,13 @@ TOKEN_COUNT = "_total_train_tokens"
 START_COUNTERS = ("_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen", MICRO_STEP)
 """Attributes whose initial values depend on the checkpoint from which a Trainer resumes."""
 LOSS_METHODS = ("training_step", "compute_loss", "_compute_loss", PREPARE_INPUTS)
+LOSS_OBJECTS = ("compute_loss_func", "label_smoother", "compute_loss_context_manager", "_prepare_input")
+"""The other callables of a Trainer that run in a training pass."""
+LOSS_WORDS = ("loss", "forward", "logp", "log_prob", "entropy", "mask", "concatenated")
+"""Parts of the names of the methods that TRL's losses call."""
+METRICS = "_metrics"
+STEP_ATTRIBUTES = ("current_gradient_accumulation_steps", METRICS, TOKEN_COUNT, MICRO_STEP, ROLLOUTS)
+"""The attributes that the libraries change in every step."""
 
 NEEDED_NAMES = (
     *LOOP_METHODS,
@@ -92,6 +99,13 @@ def trl_names(trainer: Any) -> set[str]:
     """Return the names of TRL's public trainers among the trainer's classes, without importing TRL."""
     names = {each.__name__ for each in type(trainer).__mro__ if each.__module__.startswith("trl.")}
     return {name for name in names if not name.endswith("BaseTrainer")}
+
+
+def steps_at_end_of_stream() -> bool:
+    """Return whether the Trainer takes a step on a stream's last micro-batches. Older versions carry them over."""
+    from transformers import Trainer
+
+    return "do_sync_step = True" in inspect.getsource(getattr(Trainer, RUN_EPOCH))
 
 
 def running_loss(trainer: Any) -> Any:

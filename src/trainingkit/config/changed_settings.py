@@ -44,6 +44,7 @@ NEUTRAL = (
     "membership",
     "trackers",
     "memory",
+    "script.allow_lost_state",
     "sync.residuals",
     "sync.timeout_s",
     "sync.join_s",

@@ -44,6 +44,7 @@ HOST_KEYS = (
     "script.skip_recomputation",
     "script.fuse",
     "script.split_on_oom",
+    "script.allow_lost_state",
     "batch.threads",
     "batch.depth",
     "sync.timeout_s",

@@ -376,6 +376,9 @@ class ScriptSection(Section):
         default=True, description="for a Trainer script: split micro-batches after running out of memory"
     )
     int8: bool = Field(default=False, description="for a Trainer script: multiply by frozen weights in int8; not exact")
+    allow_lost_state: bool = Field(
+        default=False, description="for a Trainer script: continue although a variable of its loss cannot be restored"
+    )
 
 
 def is_adaptive_split(setting: str | Sequence[float]) -> bool:

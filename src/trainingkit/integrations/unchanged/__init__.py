@@ -6,8 +6,14 @@ repetition    predicts a second call of `train()`
 settings      refuses what cannot work, and opens a `Kit` for the rest
 epochs        replaces the Trainer's loop over steps
 batches       reads the plain run's micro-batches from any position
-step          deals a step's samples, and computes this worker's part of the gradient
-splitting     slices micro-batches, and checks whether the loss allows that
+source        computes this worker's part of a step's gradient, and verifies it
+step_plan     deals a step's samples, and fits them into memory
+script_pass   calls `training_step`, for training or as a check
+samples       counts and slices the samples of a micro-batch
+splitting     finds out whether the loss allows that
+split_guard   verifies it in every step, if the loss is the script's own
+user_code     finds the script's own code in a pass
+user_state    tracks the variables that this code changes
 probing       disables dropout and autocast to compare gradients
 rollouts      shares the generation of GRPO and RLOO
 evaluation    decides which workers evaluate

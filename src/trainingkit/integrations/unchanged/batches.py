@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch.utils.data import IterableDataset
 
+from trainingkit.compat.trainer import steps_at_end_of_stream
 from trainingkit.trainer.state import rng
 
 COMPARED_ROWS = 64
@@ -71,7 +72,8 @@ class StepReader:
         position.last_read, position.last_random = position.batches, rng.random_state()
         batches, items = self._trainer.get_batch_samples(self._iterator, wanted, args.device)
         position.batches += len(batches)
-        return [MicroBatch(each, items, len(batches)) for each in batches], 0 < len(batches) == wanted
+        is_complete = bool(batches) and (len(batches) == wanted or steps_at_end_of_stream())
+        return [MicroBatch(each, items, len(batches)) for each in batches], is_complete
 
     def _open(self) -> Iterator[Any]:
         position = self.position

@@ -7,8 +7,7 @@ same random numbers, so they read the same batches.
 from __future__ import annotations
 
 import contextlib
-import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,27 +18,12 @@ from trainingkit.integrations.unchanged.batches import MicroBatch, Position, Ste
 from trainingkit.integrations.unchanged.evaluation import SharedEvaluation
 from trainingkit.integrations.unchanged.outputs import Outputs
 from trainingkit.integrations.unchanged.parameters import ScriptParameters
+from trainingkit.integrations.unchanged.source import PartResult, TrainerSource
 from trainingkit.integrations.unchanged.state import TrainerCounters, as_json, find_tensor_attributes
-from trainingkit.integrations.unchanged.step import PartResult, SharedStep
 from trainingkit.integrations.unchanged.worker_group import StateReplaced, WorkerGroup
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.rng import preserved_random_state, random_state, set_random_state
-
-
-class _EndlessLoader:
-    """An endless loader for `Kit.batches`, which lets workers join and leave between two items."""
-
-    any_world_size = True
-
-    def __iter__(self) -> Iterator[None]:
-        return itertools.repeat(None)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        pass
 
 
 class TrainerLoop(Callback):
@@ -52,7 +36,7 @@ class TrainerLoop(Callback):
     def __init__(self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs) -> None:
         self._trainer, self._call, self._kit, self._outputs = trainer, call, kit, outputs
         self._group = WorkerGroup(kit)
-        self._step = SharedStep(trainer, call["model"], self._group)
+        self._source = TrainerSource(trainer, call["model"], self._group)
         self._counters = TrainerCounters(trainer)
         self._parameters = ScriptParameters(trainer, kit)
         position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
@@ -72,16 +56,17 @@ class TrainerLoop(Callback):
         kit.loop.events.add(self, kit.keep)
         if getattr(trainer.args, "sync_ref_model", False) and trainer.ref_model is not None:
             kit.keep("reference", trainer.ref_model)
-        with contextlib.closing(self._step):
+        with contextlib.closing(self._source):
             if self._is_outdated:
                 self._restore_progress()
                 if kit.rank == 0 and not self._has_ended:  # The final snapshot holds the best weights already.
                     self._outputs.recover_best_checkpoint(trainer, self._progress.get("output_dir"))
-            for _ in () if self._has_ended else kit.batches(_EndlessLoader()):
-                with contextlib.suppress(StateReplaced):
-                    self._advance()
-                if self._has_ended:
-                    break
+            if not self._has_ended:
+                for _ in kit.steps():
+                    with contextlib.suppress(StateReplaced):
+                        self._advance()
+                    if self._has_ended:
+                        break
             if not (self._has_ended or kit.stopped):  # The snapshot was taken before its step's callbacks had run.
                 self._advance()
         self._outputs.locate_best_checkpoint(trainer)
@@ -115,6 +100,7 @@ class TrainerLoop(Callback):
             "random": self._random,
             "counters": self._counters.read(),
             "has_ended": self._has_ended,
+            "variables": self._source.state_dict(),
             "trainable": self._parameters.read_flags(),
             "output_dir": str(Path(self._trainer.args.output_dir).absolute()),
         }
@@ -129,12 +115,11 @@ class TrainerLoop(Callback):
         self._reader.move_to(Position(**progress["position"]))
         self._counters.write(progress["counters"])
         self._random, self._has_ended = progress["random"], progress["has_ended"]
-        self._batches, self._step.results = [], []
+        self._batches = []
+        self._source.load_state_dict(progress.get("variables", {}))
         for name in find_tensor_attributes(self._trainer.callback_handler.callbacks):
             self._group.notify_once(f"Warning: a join or a resume does not restore {name}, so it misses earlier steps.")
         self._checkpoint = self._trainer.state.best_model_checkpoint = None
-        if self._step.rollouts is not None:
-            self._step.rollouts.end_step(is_current=False)
 
     def _load_checkpoint_random_state(self) -> None:
         private.load_random_state(self._trainer, self._checkpoint)
@@ -160,7 +145,7 @@ class TrainerLoop(Callback):
 
     def _begin_step(self) -> None:
         self._batches, is_complete = self._reader.read()
-        while not is_complete:  # As in the Trainer, the last micro-batches of a stream count toward the next step.
+        while not is_complete:  # An older Trainer counts the last micro-batches of a stream toward the next step.
             self._trainer.control.should_training_stop |= not self._reader.position.batches
             self._end_epoch()
             self._save_progress()
@@ -171,8 +156,6 @@ class TrainerLoop(Callback):
         if self._checkpoint:
             self._load_checkpoint_random_state()
         self._fire("on_step_begin")
-        for _ in self._batches[1:]:
-            self._fire("on_substep_end")
         self._parameters.store_unfrozen()
         self._random = random_state()
 
@@ -189,10 +172,12 @@ class TrainerLoop(Callback):
             kit.optimizer.register_step_pre_hook(partial(fire_unless_replayed, "on_pre_optimizer_step")),
             kit.optimizer.register_step_post_hook(partial(fire_unless_replayed, "on_optimizer_step")),
         ):
-            self._step.run(self._batches)
+            self._source.submit(self._batches)
+            kit.step_with(self._source)
         if self._is_outdated:
             raise StateReplaced
         if kit.step_number == self._trainer.state.global_step:
+            self._source.roll_back()
             self._counters.write(before)
             return False
         return True
@@ -202,15 +187,20 @@ class TrainerLoop(Callback):
         for batch in self._batches:
             private.count_inputs(trainer, batch.inputs)
         self._batches = []
-        if self._step.rollouts is not None:
-            self._step.rollouts.end_step(is_current=True)
-        trainer.model.zero_grad()
+        if self._source.rollouts is not None:
+            self._source.rollouts.end_step(is_current=True)
+        self._source.clear_gradients()
+        steps_since_log = private.steps_since_log(trainer)
+        known_results = self._source.all_results
+        if known_results is not None:  # What the passes have logged belongs before the step's callbacks.
+            self._source.record(known_results, steps_since_log)
         trainer.state.global_step += 1
         trainer.state.epoch = reader.position.epoch + reader.position.batches / reader.epoch_length
         self._fire("on_step_end")
-        own = list(map(list, self._step.results)), self._outputs.locate_best_checkpoint(trainer), group.own_seconds
+        own = list(map(list, self._source.results)), self._outputs.locate_best_checkpoint(trainer), group.own_seconds
         results, has_best, seconds = zip(*self._agree(own), strict=True)
-        self._step.record([PartResult(*each) for worker in results for each in worker])
+        if known_results is None:
+            self._source.record([PartResult(*each) for worker in results for each in worker], steps_since_log)
         group.record_shares([sum(PartResult(*each).fraction for each in worker) for worker in results], seconds)
         if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
             group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
@@ -238,13 +228,14 @@ class TrainerLoop(Callback):
         group.between_steps(
             partial(self._outputs.share_best_checkpoint if wants_best else self._outputs.choose_writers, trainer, group)
         )
-        self._step.close()
+        self._source.close()
         if wants_best and self._outputs.locate_best_checkpoint(trainer):
             private.load_best_model(trainer)
         elif wants_best:
             step = trainer.state.best_global_step
             group.notify_once(f"Warning: no host has the best checkpoint (step {step}), so the last model is kept.")
-        self._has_ended = self._kit.loop.runtime.saving.changed = True
+        self._has_ended = True
+        self._kit.mark_unsaved()
 
     def _agree(self, message: Any = None) -> list[Any]:
         """Adopt the first worker's requests to log, evaluate, save and stop. Return every worker's `message`."""
@@ -263,7 +254,7 @@ class TrainerLoop(Callback):
         with self._kit.loop.state.clock.excluded():
             if control.should_evaluate or control.should_save:
                 group.between_steps(partial(self._outputs.choose_writers, trainer, group))
-            evaluation = SharedEvaluation(trainer, group, self._step.pace, writes=self._outputs.writes)
+            evaluation = SharedEvaluation(trainer, group, self._source.pace, writes=self._outputs.writes)
             with private.replaced(trainer, "evaluation_loop", evaluation):
                 private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, self._norm, self._lr)
             first = self._agree(random_state() if sends_random else None)[0]

@@ -13,8 +13,8 @@ from typing import Any
 
 from trainingkit.compat import trainer as private
 from trainingkit.integrations.unchanged.batches import has_stored_rows
-from trainingkit.integrations.unchanged.splitting import is_library_code
 from trainingkit.integrations.unchanged.state import as_json
+from trainingkit.integrations.unchanged.user_code import UserCode, is_library_code
 from trainingkit.integrations.unchanged.worker_group import Pace, WorkerGroup
 from trainingkit.trainer.state.rng import random_state, set_random_state
 
@@ -69,7 +69,9 @@ def _has_side_effects(trainer: Any) -> bool:
     """Return whether an evaluation may write files, or change what the script saves."""
     if getattr(trainer.args, "predict_with_generate", False):  # This fills in the model's generation_config.
         return True
-    code = [trainer.compute_metrics, trainer.preprocess_logits_for_metrics, trainer.compute_loss]
+    if UserCode(trainer).reads_outputs:
+        return True
+    code = [trainer.compute_metrics, trainer.preprocess_logits_for_metrics]
     code += [trainer.evaluate, trainer.evaluation_loop, trainer.prediction_step]
     code += [getattr(each, "on_prediction_step", None) for each in trainer.callback_handler.callbacks]
     return not all(each is None or is_library_code(each) for each in code)

@@ -7,6 +7,7 @@ and micro-batches everywhere, so every way of normalizing rewards keeps its mean
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -65,11 +66,13 @@ class Rollouts:
         if images or fields:
             group.notify_once("Prompts with images are not divided, so one worker generates all completions.")
             size = len(prompts)
-        dealt = group.deal([size] * (len(prompts) // size), group.gather(self._pace.seconds_per_unit))
+        dealt = group.deal([size] * (len(prompts) // size), group.gather(self._pace.report()))
         shares = [[unit * size + offset for unit in units for offset in range(size)] for units in dealt]
         own = [prompts[index] for index in shares[group.kit.rank]]
-        with group.working(self._pace, len(own), (trainer.args.seed, getattr(trainer, private.MICRO_STEP))):
+        began_s = time.perf_counter()
+        with group.own_randomness((trainer.args.seed, getattr(trainer, private.MICRO_STEP))):
             result = generate(own, images, fields, *rest) if own else []
+        self._pace.record(time.perf_counter() - began_s, len(own))
         # GRPO returns the tokens together with values that only vLLM fills in. RLOO returns the tokens alone.
         results = group.gather(list(result) if isinstance(result, tuple) else [result])
         completions = {}

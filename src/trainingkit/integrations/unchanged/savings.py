@@ -2,10 +2,12 @@
 
 The savings are wrappers and hooks, so parameters, checkpoints and saved models are those of the plain run. All are
 checked together on the first batch, which takes two passes over two rows. If that fails, they are added one by one.
+Where user code takes part, `follow_user_code` and `verify_step` also guard every later step.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -14,11 +16,13 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.compat import trainer as private
 from trainingkit.compat import trl_head
 from trainingkit.compat.modules import is_compile_wrapper, is_compiled_in_place
 from trainingkit.config.sections import ScriptSection
-from trainingkit.core.errors import is_out_of_memory
+from trainingkit.core.errors import TrainingKitError, is_out_of_memory
 from trainingkit.core.logging import LOG
+from trainingkit.integrations.unchanged.probing import can_compute_in_fp32, trained_and_reference
 from trainingkit.integrations.unchanged.savings_check import GradientCheck, Probe
 from trainingkit.integrations.unchanged.savings_memory import ActivationKeeper, checkpointed_layers
 from trainingkit.integrations.unchanged.savings_padding import (
@@ -27,29 +31,55 @@ from trainingkit.integrations.unchanged.savings_padding import (
     padding_obstacle,
     transformers_model,
 )
+from trainingkit.integrations.unchanged.script_pass import ScriptPass
+from trainingkit.integrations.unchanged.user_code import find_user_callables, is_library_code
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward, wrap_forward
 from trainingkit.models.fused import FUSED, REFERENCE, find_fusions
 from trainingkit.models.packing import Form, packing_obstacle
 from trainingkit.models.streaming import WeightCache
 from trainingkit.precision.int8 import BACKWARD, FORWARD, MIN_VOCABULARY, Int8Matmul, matmul_shape, unsupported_reason
 from trainingkit.precision.int8_calibration import accurate_passes, calibrate
+from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.setup.packing_and_fusion import KernelChooser, select_attention_kernels
 
 UNPAD, KEEP, FUSE, INT8 = "unpad", "skip_recomputation", "fuse", "int8"
 """The savings, by the names of their settings."""
 INT8_TOLERANCE = 0.5
+DETACHING_NAMES = frozenset(("detach", "data", "no_grad", "inference_mode", "argmax", private.METRICS))
+"""With these, user code can read an output without leaving a gradient on it."""
+EVALUATION_METHODS = ("evaluate", "evaluation_loop", "prediction_step")
+READS_PADDING = "the loss depends on the padding"
+MAY_READ_PADDING = "the script computes values without a gradient, which may depend on the padding"
 
 Installer = Callable[[ExitStack], str]
 """Applies a saving, registers how to undo it, and returns its description."""
 
 
 class Savings:
-    """The savings of a Trainer's model and reference model. Nothing changes before `verify`."""
+    """The savings of a Trainer's model and reference model. Nothing changes before `verify`.
 
-    def __init__(self, trainer: Any, settings: ScriptSection) -> None:
-        self._trainer, self._device = trainer, trainer.args.device
+    Args:
+        script_pass: Knows the user code in the Trainer's passes.
+        chooser: Verifies and times each fused layer, as for a recipe. Without it, only `verify` decides.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        settings: ScriptSection,
+        script_pass: ScriptPass | None = None,
+        chooser: KernelChooser | None = None,
+    ) -> None:
+        script_pass = script_pass or ScriptPass(trainer, trainer.model, trainer.model)
+        self._trainer = trainer
+        self._device = trainer.args.device
+        self._code = script_pass.code
+        self._user_state = script_pass.state
+        self._checked_code = self._list_user_code()
+        self._chooser = chooser
+        self._is_rough = False
         self._wanted = [name for name in (UNPAD, KEEP, FUSE, INT8) if getattr(settings, name)]
-        models = dict.fromkeys((trainer.model, getattr(trainer, "ref_model", None)))
-        self._models: list[nn.Module] = [each for each in models if isinstance(each, nn.Module)]
+        self._models = trained_and_reference(trainer)
         self._undo = {name: ExitStack() for name in self._wanted}
         self._used: dict[str, str] = {}
         self._unused: dict[str, str] = {}
@@ -63,11 +93,16 @@ class Savings:
         Args:
             probe: Runs forward and backward on at most that many samples of the first batch, and returns the loss.
         """
-        self._unused = {name: reason for name in self._wanted if (reason := self._obstacle(name))}
+        for name in self._wanted:
+            if reason := self._obstacle(name) or self._user_code_obstacle(name):
+                self._unused[name] = reason
+        if self._candidates():
+            select_attention_kernels(self._device, skips_padding=False)
         if not self._candidates() or (check := self._record_reference(partial(probe, self._samples))) is None:
             return
+        self._is_rough = not check.in_fp32
         if check.reads_padding and UNPAD in self._candidates():
-            self._unused[UNPAD] = "the loss depends on the padding"
+            self._unused[UNPAD] = READS_PADDING
         exact = {name: self._installers(name) for name in self._candidates() if name != INT8}
         if exact and self._try({name: forms[0] for name, forms in exact.items()}, check, check.tolerance):
             for name, forms in exact.items():
@@ -77,6 +112,35 @@ class Savings:
         if INT8 in self._candidates():
             self._use_first(INT8, [partial(self._use_int8, check)], check, INT8_TOLERANCE)
 
+    def follow_user_code(self) -> None:
+        """Give up all savings if the script has added code since they were checked."""
+        if self._used and not self._list_user_code() <= self._checked_code:
+            self.give_up("the script has added its own code to the model or the loss during training")
+
+    def verify_step(self, *, has_other_results: bool) -> bool:
+        """Return whether the latest passes were exact. If not, the padding is computed from now on.
+
+        Args:
+            has_other_results: Whether they have logged values or changed variables, which no gradient reveals.
+        """
+        if UNPAD not in self._used:
+            return True
+        if self._removers[0].take_padding_gradient():
+            self._unused[UNPAD] = READS_PADDING
+        elif has_other_results and self._exposes_padding:
+            self._unused[UNPAD] = MAY_READ_PADDING
+        else:
+            return True
+        self._remove(UNPAD)
+        return False
+
+    def give_up(self, reason: str) -> bool:
+        """Restore the models for this reason, and return whether any saving was in use."""
+        used = list(self._used)
+        self.close()
+        self._unused |= dict.fromkeys(used, reason)
+        return bool(used)
+
     def describe(self) -> list[str]:
         """Return lines that tell the user which savings are used, and why the others are not."""
         lines = [f"script.{name}: {description}." for name, description in self._used.items()]
@@ -85,6 +149,8 @@ class Savings:
                 f"On the first batch, these savings change the loss and gradient by {self._error:.0e} (relative). "
                 f"To turn one off, add for example --set script.{next(iter(self._used))}=false."
             )
+            if self._is_rough:
+                lines.append("That figure includes rounding to 16 bits, because the check could not run in fp32.")
         return lines + [f"script.{name} is not used: {reason}." for name, reason in self._unused.items()]
 
     def reduce_memory(self) -> bool:
@@ -100,6 +166,26 @@ class Savings:
         for name in reversed(self._wanted):
             self._remove(name)
 
+    @property
+    def _exposes_padding(self) -> bool:
+        """Whether user code receives outputs for each token, as opposed to one for each sample."""
+        is_pooled = type(transformers_model(self._models[0])).__name__.endswith("ForSequenceClassification")
+        return bool(self._code.in_model or (self._code.loss and not is_pooled))
+
+    def _list_user_code(self) -> set[tuple[str, int]]:
+        places = {"loss": self._code.loss, "input hooks": self._code.input_hooks, **self._code.in_model}
+        return {(place, number) for place, callables in places.items() for number in range(len(callables))}
+
+    def _user_code_obstacle(self, name: str) -> str:
+        """Return why no guard could protect the script's own code from a saving, or ""."""
+        if self._user_state.side_effect:
+            return f"the script {self._user_state.side_effect} in its training passes, so a check cannot repeat them"
+        if self._code.changed_layer:
+            return f"the script runs its own code or hook in {self._code.changed_layer}"
+        if name == UNPAD and self._exposes_padding and self._user_state.names & DETACHING_NAMES:
+            return MAY_READ_PADDING
+        return ""
+
     def _candidates(self) -> list[str]:
         return [name for name in self._wanted if name not in self._unused]
 
@@ -111,10 +197,10 @@ class Savings:
         if args.n_gpu > 1:
             return "the script uses DataParallel"
         if name == UNPAD:
-            noise = "NEFTune's noise depends on the padded length" * bool(args.neftune_noise_alpha)
+            noise = "NEFTune's noise depends on the padded length" if args.neftune_noise_alpha else ""
             return next(filter(None, map(padding_obstacle, self._models)), noise)
         if name == KEEP:
-            offloading = "the script offloads its activations" * getattr(args, "activation_offloading", False)
+            offloading = "the script offloads its activations" if getattr(args, "activation_offloading", False) else ""
             return offloading if checkpointed_layers(model) else "the script recomputes no layer of transformers"
         if name == FUSE:
             return "" if find_fusions(model) else "no layer of this model has a fused form"
@@ -122,11 +208,15 @@ class Savings:
 
     def _record_reference(self, probe: Probe) -> GradientCheck | None:
         """Run the unmodified model, in fp32 if that works. Training will report any error of the script itself."""
-        is_fp32 = all(each.element_size() >= 4 for model in self._models for each in model.parameters())
-        failure = ""
-        for in_fp32 in (True, False) if is_fp32 else (False,):
+        precisions = [True] if can_compute_in_fp32(self._models) else []
+        if not self._code.reads_outputs:
+            precisions.append(False)
+        failure = "the script's own code cannot be checked in fp32 with this model's kernels"
+        for in_fp32 in precisions:
             try:
                 return GradientCheck(self._models, probe, self._device, in_fp32=in_fp32)
+            except TrainingKitError:
+                raise
             except Exception as error:
                 LOG.info("The script's own pass failed.", exc_info=True)
                 failure = _describe_failure(error)
@@ -139,7 +229,8 @@ class Savings:
             return [self._keep_activations if name == KEEP else self._fuse]
         inner = [transformers_model(each) for each in self._models]
         forms = [] if any(map(packing_obstacle, inner)) else [Form.SHARED, Form.PACKED]
-        forms = forms[1:] if inner[0].config.is_encoder_decoder else forms
+        if inner[0].config.is_encoder_decoder or self._code.in_model:  # Such code may alter equal tokens differently.
+            forms = forms[1:]
         return [partial(self._unpad, form) for form in (*forms, Form.SORTED)]
 
     def _use_first(self, name: str, forms: Sequence[Installer], check: GradientCheck, tolerance: float) -> None:
@@ -171,14 +262,35 @@ class Savings:
 
     def _unpad(self, form: Form, undo: ExitStack) -> str:
         self._removers = []
+        evaluates_itself = find_user_callables(*(getattr(type(self._trainer), name) for name in EVALUATION_METHODS))
+        reads_predictions = self._trainer.compute_metrics is not None or bool(evaluates_itself)
         for model in self._models:
-            has_metrics = model is self._models[0] and self._trainer.compute_metrics is not None
-            self._removers.append(remover := ScriptPaddingRemover(model, has_metrics=has_metrics))
+            has_metrics = model is self._models[0] and reads_predictions
+            remover = ScriptPaddingRemover(model, has_metrics=has_metrics, is_watched=self._exposes_padding)
+            self._removers.append(remover)
             undo.callback(remover.remove)
         for remover in self._removers:  # The models may share their configuration, which this changes.
             remover.set_form(form)
         trl_head.score_only_labels(undo)
+        handler = self._trainer.callback_handler
+        undo.enter_context(private.replaced(handler, "call_event", partial(self._call_padded, handler.call_event)))
         return "samples run in groups of similar length" if form is Form.SORTED else "padding is not computed"
+
+    def _call_padded(self, call_event: Callable[..., Any], event: str, *args: Any, **kwargs: Any) -> Any:
+        """Run the user's callbacks on the unmodified stack, because they may call, copy or hook the model."""
+        if all(is_library_code(getattr(each, event, None)) for each in self._trainer.callback_handler.callbacks):
+            return call_event(event, *args, **kwargs)
+        form = self._removers[0].form
+        for remover in self._removers:
+            remover.set_form(Form.PADDED)
+        try:
+            return call_event(event, *args, **kwargs)
+        finally:
+            self._code.refresh()
+            self.follow_user_code()
+            if UNPAD in self._used:
+                for remover in self._removers:
+                    remover.set_form(form)
 
     def _finish_unpadding(self) -> None:
         for remover in self._removers:
@@ -186,7 +298,9 @@ class Savings:
         if not self._removers[0].computed_tokens:
             self._remove(UNPAD)
             self._unused[UNPAD] = "the first batch has no padding that can be skipped"
-        elif self._removers[0].skips == {PREFIXES}:
+            return
+        select_attention_kernels(self._device, skips_padding=True)
+        if self._removers[0].skips == {PREFIXES}:
             self._used[UNPAD] = "only shared prompts are skipped, since the first batch has no padding to check"
         elif PREFIXES in self._removers[0].skips:
             self._used[UNPAD] += ", and a shared prompt is computed once"
@@ -197,12 +311,16 @@ class Savings:
 
     def _fuse(self, undo: ExitStack) -> str:
         fusions = [each for model in self._models for each in find_fusions(model, in_fp16=self._trainer.args.fp16)]
+        names = []
         for fusion in fusions:
+            implementation = FUSED if self._chooser is None else self._chooser.choose(fusion)
             undo.callback(fusion.install, REFERENCE)
-            fusion.install(FUSED)
+            fusion.install(implementation)
+            if implementation != REFERENCE:
+                names.append(fusion.name)
         if self._device.type == "cpu":
             trl_head.use_cpu_tiles(undo)
-        return ", ".join(dict.fromkeys(fusion.name for fusion in fusions))
+        return ", ".join(dict.fromkeys(names)) or "no layer, because the fused forms are slower or inexact here"
 
     def _use_int8(self, check: GradientCheck, undo: ExitStack) -> str:
         matmuls = {layer: Int8Matmul(layer, WeightCache()) for layer in _frozen_layers(self._models[0])}
@@ -224,6 +342,17 @@ class Savings:
 
         undo.enter_context(self._models[0].register_forward_pre_hook(requantize))
         return f"{len(chosen)} of {len(passes)} frozen matmuls use int8 in training, which is not exact"
+
+
+def make_kernel_chooser(trainer: Any, kit: Kit) -> KernelChooser:
+    """Return the recipes' chooser of fused layers, for the precision in which the script computes."""
+    dtypes = {each.dtype for each in trainer.model.parameters()}
+    compute = "fp32"
+    if trainer.args.fp16 or (torch.float16 in dtypes and not trainer.args.bf16):
+        compute = "fp16"
+    elif trainer.args.bf16 or torch.bfloat16 in dtypes:
+        compute = "bf16"
+    return KernelChooser(trainer.model, kit.config, dataclasses.replace(kit.session, compute=compute), None)
 
 
 def _frozen_layers(model: nn.Module) -> list[Any]:

@@ -1,6 +1,6 @@
 """Compare the loss and gradient of a few samples with those of the script's unmodified model.
 
-Rounding and noise would hide errors, so the comparison runs without dropout, and in fp32 if the weights are. Zeros
+Rounding and noise would hide errors, so the comparison runs without dropout, and in fp32 where possible. Zeros
 hide them too: LoRA's B matrices get random values, and so does a loss's gradient if it vanishes, as GRPO's can.
 """
 
@@ -28,7 +28,7 @@ class GradientCheck:
     """Records the script's own result on construction. The first of `models` is the one that is trained.
 
     Args:
-        in_fp32: Whether to disable autocast.
+        in_fp32: Whether to upcast the weights and disable autocast.
 
     Attributes:
         tolerance: The largest `error` of an exact computation.
@@ -37,9 +37,13 @@ class GradientCheck:
     """
 
     def __init__(self, models: Sequence[nn.Module], probe: Probe, device: torch.device, *, in_fp32: bool) -> None:
-        self._models, self._probe, self._device, self._in_fp32 = models, probe, device, in_fp32
-        self.tolerance = rounding_tolerance(device, in_fp32=in_fp32)
-        self.reads_padding, self.labels = False, 1
+        self._models = models
+        self._probe = probe
+        self._device = device
+        self.in_fp32 = in_fp32
+        self.tolerance = rounding_tolerance(models[0], device, in_fp32=in_fp32)
+        self.reads_padding = False
+        self.labels = 1
         self._loss, self._gradient = self.run()
         if not 0 < self._gradient.norm() < torch.inf:
             raise FloatingPointError("the gradient is zero, NaN or Inf")
@@ -70,7 +74,6 @@ class GradientCheck:
 
         with contextlib.ExitStack() as undo:
             undo.enter_context(self._models[0].register_forward_pre_hook(self._count_labels, with_kwargs=True))
-            undo.enter_context(without_noise(self._models, self._device, in_fp32=self._in_fp32))
             for module in (each for model in self._models for each in model.modules()):
                 if isinstance(module, PreTrainedModel):
                     undo.enter_context(module.register_forward_hook(self._watch_output, with_kwargs=True))
@@ -78,6 +81,8 @@ class GradientCheck:
                 if "lora_B" in name and weight.requires_grad and not weight.any():
                     undo.callback(weight.data.zero_)
                     weight.data.copy_(ADAPTER_SCALE * random_tensor(weight.shape, weight.device, seed))
+            # This comes last, because it copies the weights.
+            undo.enter_context(without_noise(self._models, self._device, in_fp32=self.in_fp32))
             yield
 
     def _count_labels(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:

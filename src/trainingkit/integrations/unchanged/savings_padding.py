@@ -2,11 +2,13 @@
 
 Unlike a recipe's loss, a script's may read any output. So every real token is computed, and only what the first batch
 has verified is skipped later. Any call that is not understood, such as one with a KV cache or an image, runs as it is.
+If user code reads the outputs, every backward pass is watched for a gradient on the padding that was skipped.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -21,7 +23,11 @@ from trainingkit.models.packing import CPU_STACK_COST, GPU_STACK_COST
 from trainingkit.models.packing.layout import Layout, last_positions, right_padded_lengths, shift_left
 from trainingkit.models.packing.stack import TOKEN_INPUTS, Form, PaddingRemover
 
-PADDING, LEFT_PADDING, PREFIXES = "padding", "left padding", "prefixes"
+PADDING = "padding"
+LEFT_PADDING = "left padding"
+PREFIXES = "prefixes"
+GPU_MIN_SKIPPED = 0.1
+"""The fraction of a batch's tokens that must be skipped to pay for the additional kernels on a GPU."""
 SHAPE_DEPENDENT = ("expert_capacity", "num_random_blocks", "lsh_attn_chunk_length")
 """Configuration keys of models whose results depend on the padded shape in ways that short samples do not show."""
 
@@ -38,7 +44,9 @@ def padding_obstacle(model: nn.Module) -> str:
     inner = transformers_model(model)
     if not isinstance(inner, PreTrainedModel) or inner.main_input_name != "input_ids":
         return "the model is not a text model of transformers"
-    return "the model depends on the padded length" * any(hasattr(inner.config, name) for name in SHAPE_DEPENDENT)
+    if any(hasattr(inner.config, name) for name in SHAPE_DEPENDENT):
+        return "the model depends on the padded length"
+    return ""
 
 
 class ScriptPaddingRemover(PaddingRemover):
@@ -46,16 +54,21 @@ class ScriptPaddingRemover(PaddingRemover):
 
     Args:
         has_metrics: Whether evaluation passes the logits to the script, which may read those of the padding.
+        is_watched: Whether user code reads the outputs. Calls without a backward pass then run as they are.
 
     Attributes:
         skips: What the calls before `finish_check` have skipped. Later calls skip nothing else.
     """
 
-    def __init__(self, model: nn.Module, *, has_metrics: bool) -> None:
+    def __init__(self, model: nn.Module, *, has_metrics: bool, is_watched: bool = False) -> None:
         inner = transformers_model(model)
         super().__init__(inner, caller=model)
         self.skips: set[str] = set()
-        self._is_checked, self._has_metrics = False, has_metrics
+        self._is_checked = False
+        self._has_metrics = has_metrics
+        self._is_watched = is_watched
+        self._min_skipped = 0.0
+        self._padding_gradients: list[Tensor] = []
         self._predicts_next = inner.can_generate()
         self._is_causal = {each.is_causal for each in inner.modules() if "is_causal" in vars(each)} == {True}
         self._is_rotary = bool(getattr(inner.config, "rope_parameters", None))
@@ -65,9 +78,17 @@ class ScriptPaddingRemover(PaddingRemover):
         """Limit later calls to what the calls so far have verified."""
         self._is_checked = True
         self.call_cost = GPU_STACK_COST if is_gpu(device) else CPU_STACK_COST
+        self._min_skipped = GPU_MIN_SKIPPED if is_gpu(device) else 0.0
+        self._padding_gradients.clear()
         self.varlen.verify(device)
         if self._is_rotary and PADDING in self.skips:  # Only relative positions matter.
             self.skips.add(LEFT_PADDING)
+
+    def take_padding_gradient(self) -> bool:
+        """Return whether skipped padding has received a gradient since the last call."""
+        flags = self._padding_gradients
+        self._padding_gradients = []
+        return bool(flags) and bool(torch.stack(flags).any())
 
     def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, Layout]:
         """Return the layouts for a call with these keyword arguments, or none if it must run as it is."""
@@ -75,7 +96,8 @@ class ScriptPaddingRemover(PaddingRemover):
         self._mask = inputs.get("attention_mask")
         if self.form is Form.PADDED or batch.get("use_cache") or not self._is_text(inputs):
             return {}
-        if self._has_metrics and not training and not batch.get(FUSED_HEAD):
+        reaches_metrics = self._has_metrics and not training and not batch.get(FUSED_HEAD)
+        if reaches_metrics or (self._is_watched and not torch.is_grad_enabled()):
             return {}
         if self._has_encoder:
             return super().layouts_of({name: inputs.get(name) for name in TOKEN_INPUTS}, training=training)
@@ -94,7 +116,8 @@ class ScriptPaddingRemover(PaddingRemover):
             self.skips |= skips | ({PADDING} if batch.get(FUSED_HEAD) else set())  # That head reads only its labels.
         if not skips or not skips <= self.skips:
             return {}
-        return {False: Layout(lengths, mask.shape[1], tokens.device, copies=copies, starts=starts)}
+        layout = Layout(lengths, mask.shape[1], tokens.device, copies=copies, starts=starts)
+        return {False: layout} if len(layout.batch_indices) <= (1 - self._min_skipped) * mask.size else {}
 
     def _is_text(self, inputs: Mapping[str, Any]) -> bool:
         return (
@@ -121,7 +144,17 @@ class ScriptPaddingRemover(PaddingRemover):
     ) -> Any:
         if not self._running and not reads_labels and kwargs.get("attention_mask") is not self._mask:
             self._layouts = {}  # The model has changed its batch, as prompt tuning does.
-        return super()._run_stack(stack, names, reads_labels, forward, *args, **kwargs)
+        computed_before = self.computed_tokens
+        output = super()._run_stack(stack, names, reads_labels, forward, *args, **kwargs)
+        if self._is_watched and self.computed_tokens > computed_before:
+            hidden = output["last_hidden_state"].requires_grad_()  # A frozen backbone would get no gradient.
+            layout = self._layouts[reads_labels]
+            hidden.register_hook(partial(self._watch_gradient, layout.index(layout.is_skipped)))
+        return output
+
+    def _watch_gradient(self, is_skipped: Tensor, gradient: Tensor) -> None:
+        # NaN does not count, because an overflow also spreads to positions that the loss multiplies by zero.
+        self._padding_gradients.append(((gradient.abs().amax(-1) > 0) & is_skipped).any())
 
 
 def _is_scalar(value: object) -> bool:

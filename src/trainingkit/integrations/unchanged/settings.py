@@ -24,14 +24,16 @@ from trainingkit.integrations.unchanged.libraries import check_libraries, check_
 from trainingkit.integrations.unchanged.parameters import trained_module
 from trainingkit.integrations.unchanged.probing import COMPARED_ELEMENTS
 from trainingkit.integrations.unchanged.rollouts import is_online
-from trainingkit.integrations.unchanged.splitting import is_library_code
 from trainingkit.integrations.unchanged.state import TrainerSchedule
+from trainingkit.integrations.unchanged.user_code import UserCode, is_library_code
+from trainingkit.integrations.unchanged.user_state import UserState
 from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure
 from trainingkit.recovery.pretrained import mark_pretrained
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.agreement import check_ranks_agree
 from trainingkit.trainer.session.session import open_session
+from trainingkit.trainer.state.train_state import Driver
 
 REFUSED_ARGUMENTS = {
     "deepspeed": "DeepSpeed",
@@ -146,11 +148,24 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
     try:
         check_ranks_agree(inputs | {"the step of resume_from_checkpoint": step}, session.control_group)
         rate = TrainerSchedule(trainer.lr_scheduler, optimizer)
-        return Kit(session, module, optimizer, config, rate=rate, first_step=step, on_close=print_run_and_report)
+        keeps_gradients = _may_keep_gradients(trainer, optimizer)
+        driver = Driver(runs_user_code=True, keeps_gradients=keeps_gradients, deals_samples=True, shows_progress=True)
+        return Kit(
+            session, module, optimizer, config, rate=rate, first_step=step, on_close=print_run_and_report, driver=driver
+        )
     except BaseException as error:
         outcome.write_failure(session.run, session.rank, 0, error)
         session.fail()
         raise
+
+
+def _may_keep_gradients(trainer: Any, optimizer: Optimizer) -> bool:
+    """Return whether user code sees the `.grad` tensors, and so may keep them beyond their step."""
+    events = "on_pre_optimizer_step", "on_optimizer_step"
+    observers = [getattr(each, event, None) for each in trainer.callback_handler.callbacks for event in events]
+    if not all(map(is_library_code, [type(optimizer), *observers])):
+        return True
+    return bool(UserState(trainer, UserCode(trainer)).side_effect)
 
 
 def _describe_labels(id2label: dict[Any, Any]) -> str:

@@ -12,8 +12,7 @@ from typing import Any, TypeVar
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.sections import AUTO_BALANCE
 from trainingkit.core.records import HOSTS_EVENT
-from trainingkit.device.streams import synchronize
-from trainingkit.trainer.balance.batch_split import Speed
+from trainingkit.trainer.balance.batch_split import MIN_STEPS, Speed, SpeedEstimate, StepTiming, Work
 from trainingkit.trainer.balance.deal import deal
 from trainingkit.trainer.batch import to_device
 from trainingkit.trainer.kit import Kit
@@ -21,8 +20,6 @@ from trainingkit.trainer.membership.regroup import send_value
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
 T = TypeVar("T")
-DECAY = 0.7
-"""The weight that earlier timings keep at each new one."""
 IDLE_DECAY = 0.98
 """An idle worker is assumed to get faster by this factor per step, so that it is eventually measured again."""
 SHARES_EVERY = 64
@@ -34,22 +31,33 @@ class StateReplaced(BaseException):
 
 
 class Pace:
-    """One worker's speed at one kind of work."""
+    """One worker's `SpeedEstimate` for one kind of work, which it reports to the others."""
 
     def __init__(self) -> None:
-        self._seconds = self._work = 0.0
+        self._estimate = SpeedEstimate()
+        self._idle_steps = 0
 
     @property
     def seconds_per_unit(self) -> float:
-        """The recent average, or 0 before the first measurement."""
-        return self._work and self._seconds / self._work
+        """The time for one more unit of work, or 0 before the first measurement."""
+        return self.report()[0]
+
+    def report(self) -> tuple[float, float]:
+        """Return the seconds per unit of work and the fixed seconds of a pass, or zeros."""
+        if (speed := self._estimate.early_speed(MIN_STEPS)) is None:
+            return 0.0, 0.0
+        optimism = IDLE_DECAY**self._idle_steps
+        return optimism * speed.sample_s, optimism * speed.pass_s
 
     def record(self, seconds: float, work: float) -> None:
         """Add the timing of one step."""
-        if work:
-            self._seconds, self._work = DECAY * self._seconds + seconds, DECAY * self._work + work
-        else:
-            self._seconds *= IDLE_DECAY
+        if not work:
+            self._idle_steps += 1
+            return
+        if self._idle_steps > MIN_STEPS:  # The earlier timings are out of date.
+            self._estimate = SpeedEstimate()
+        self._idle_steps = 0
+        self._estimate.add(StepTiming(step=0, samples=1, growing_s=(seconds,), fixed_s=0.0, dealt=Work(work)))
 
 
 class WorkerGroup:
@@ -116,16 +124,17 @@ class WorkerGroup:
         value = self.send(value, source, receivers)
         return to_device(value, self.kit.device) if self.kit.rank in receivers else value, bool(receivers)
 
-    def deal(self, costs: Sequence[float], paces: Sequence[float]) -> list[list[int]]:
-        """Return each worker's indices into `costs`, given each worker's `Pace.seconds_per_unit`."""
+    def deal(self, costs: Sequence[float], paces: Sequence[Sequence[float]]) -> list[list[int]]:
+        """Return each worker's indices into `costs`, given each worker's `Pace.report`."""
         if not isinstance(self._balance, str) and len(self._balance) == len(paces):
-            paces = [1 / share for share in self._balance]
-        elif self._balance != AUTO_BALANCE:
+            return deal(costs, [Speed(1 / share) for share in self._balance])
+        if self._balance != AUTO_BALANCE:
             self.notify_once(f"`balance` gives no shares for {len(paces)} workers, so they get equal ones.")
-            paces = [1.0] * len(paces)
-        usual = statistics.median([pace for pace in paces if pace] or [1.0])
-        unmeasured = [rank for rank, pace in enumerate(paces) if not pace]
-        return deal(costs, [Speed(pace or usual) for pace in paces], required=unmeasured)
+            return deal(costs, [Speed(1.0)] * len(paces))
+        usual_s = statistics.median([unit_s for unit_s, _ in paces if unit_s] or [1.0])
+        speeds = [Speed(unit_s or usual_s, fixed_s=pass_s, pass_s=pass_s) for unit_s, pass_s in paces]
+        unmeasured = [rank for rank, (unit_s, _) in enumerate(paces) if not unit_s]
+        return deal(costs, speeds, required=unmeasured)
 
     def record_shares(self, shares: Sequence[float], seconds: Sequence[Sequence[float]]) -> None:
         """Record each worker's fraction of the latest step and its `own_seconds`, for `status`."""
@@ -141,14 +150,11 @@ class WorkerGroup:
             loop.events.event(loop.state.step, HOSTS_EVENT, text, show=False, detail=detail)
 
     @contextlib.contextmanager
-    def working(self, pace: Pace, work: float, seed: tuple[int, ...]) -> Iterator[None]:
-        """Time this worker's own part, and keep its random draws out of the sequence that all workers share."""
+    def own_randomness(self, seed: tuple[int, ...]) -> Iterator[None]:
+        """Keep the random draws for this worker's own samples out of the sequence that all workers share."""
         if self.is_alone:
             yield
             return
-        began = time.perf_counter()
         with preserved_random_state():
             seed_all(hash((*seed, self.kit.step_number, self.kit.rank)) % 2**63)
             yield
-        synchronize(self.kit.device)
-        pace.record(time.perf_counter() - began, work)

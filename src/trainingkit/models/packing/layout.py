@@ -31,6 +31,7 @@ class Layout:
         batch_indices: For each token of the row, its index in the flattened batch.
         sources: For each position [samples, width], the token of the row that holds its value. Padding maps to token 0.
         padded_sources: The same for the positions of the batch as it is padded.
+        is_skipped: For each of those positions, whether it is padding, whose value is not computed.
     """
 
     def __init__(
@@ -53,7 +54,9 @@ class Layout:
         for sample, (original, count) in enumerate(copies):
             self.sources[sample, :count] = self.sources[original, :count]
         self.padded_sources = self.sources
+        self.is_skipped = np.arange(width) >= lengths[:, None]
         if starts is not None:
+            self.is_skipped = shift_left(self.is_skipped, -starts)
             self.batch_indices += starts[self.batch_indices // width]
             self.padded_sources = shift_left(self.sources, -starts)
 

@@ -84,6 +84,13 @@ def fuses_loss(config: KitConfig) -> bool:
     return wants_fused_kernels(config) and not (is_pipeline and _mesh_obstacle(config))
 
 
+def select_attention_kernels(device: torch.device, *, skips_padding: bool) -> None:
+    """Rule out the attention kernels that would be slow or large on this device, for a recipe or a script."""
+    avoid_math_attention(device)
+    if skips_padding:
+        disable_cudnn_attention(device)
+
+
 def apply_packing(
     model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, *, unused: dict[str, str] | None = None
 ) -> str | None:
@@ -143,7 +150,7 @@ def _prepare_packing(
 ) -> Any:
     """Select the attention kernels, and return a batch for the check, or None if there is no padding to remove."""
     if is_supported := _is_transformers_model(model):
-        avoid_math_attention(device)
+        select_attention_kernels(device, skips_padding=False)
     if recipe.batch.packing == "off" or not is_supported:
         unused[PACKING] = "batch.packing is 'off'" if is_supported else "it needs a transformers model"
         return None
@@ -151,7 +158,7 @@ def _prepare_packing(
     if "input_ids" not in batch or not (corpus.info.variable_length or "attention_mask" in batch):
         unused[PACKING] = "the samples have no padding"
         return None
-    disable_cudnn_attention(device)
+    select_attention_kernels(device, skips_padding=True)
     return batch
 
 
@@ -199,7 +206,7 @@ def apply_fused_kernels(
     if obstacle := _fusion_obstacle(model, config):
         session.unused[FUSED_KERNELS] = obstacle
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
-    chooser = _KernelChooser(model, config, session, corpus)
+    chooser = KernelChooser(model, config, session, corpus)
     fusions = find_fusions(model, config.run.fused_version, in_fp16=session.compute == "fp16")
     has_layer_formats = bool(format_features(config, session)) and config.precision.compute == "auto"
     has_layer_formats |= Feature.FP8 in features_of(config, 1)
@@ -286,7 +293,7 @@ def _fusion_obstacle(model: nn.Module, config: KitConfig) -> str | None:
     return None
 
 
-class _KernelChooser:
+class KernelChooser:
     """Chooses a layer's fastest verified implementation. A resumed run reuses its saved choices."""
 
     def __init__(self, model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> None:

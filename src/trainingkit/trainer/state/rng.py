@@ -74,9 +74,11 @@ def set_random_state(state: dict[str, Any]) -> None:
 def preserved_random_state() -> Generator[None]:
     """Undo what the enclosed code draws from the global generators."""
     before = generator_states()
-    yield
-    if generator_states() != before:
-        set_random_state({part: rng_state_to_json(part, value) for part, value in before.items()})
+    try:
+        yield
+    finally:
+        if generator_states() != before:
+            set_random_state({part: rng_state_to_json(part, value) for part, value in before.items()})
 
 
 def seed_all(seed: int) -> None:

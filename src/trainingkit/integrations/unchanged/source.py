@@ -1,0 +1,435 @@
+"""The `GradientSource` of a Trainer script, which runs `training_step` on this worker's share of a step.
+
+It leaves the mean gradient of the share in `.grad`. The step (`trainer/loop/step.py`) then averages over the workers,
+clips and updates. If user code has taken part, the workers first verify that savings and splits did not affect it.
+Otherwise they give those up, and start over.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from trainingkit.cluster.default_device import script_default_device
+from trainingkit.compat import trainer as private
+from trainingkit.compat.tensors import multiply
+from trainingkit.core.errors import ConfigError, OutOfMemory, is_out_of_memory
+from trainingkit.integrations.unchanged.batches import MicroBatch
+from trainingkit.integrations.unchanged.rollouts import Rollouts, is_online
+from trainingkit.integrations.unchanged.samples import Part, Samples, read_samples
+from trainingkit.integrations.unchanged.savings import Savings, make_kernel_chooser
+from trainingkit.integrations.unchanged.script_pass import ScriptPass
+from trainingkit.integrations.unchanged.split_guard import OutputRecorder, RecordedPart, find_split_obstacle
+from trainingkit.integrations.unchanged.splitting import Splitter
+from trainingkit.integrations.unchanged.state import as_json, diverted_metrics, record_metrics
+from trainingkit.integrations.unchanged.step_plan import StepPlan, StepPlanner
+from trainingkit.integrations.unchanged.user_state import short_name
+from trainingkit.integrations.unchanged.worker_group import WorkerGroup
+from trainingkit.trainer.balance.balancer import free_memory
+from trainingkit.trainer.loop.accumulation import Accumulator, StartOver
+
+
+class PartResult(NamedTuple):
+    """What a part of micro-batch `number` adds to the Trainer's log.
+
+    Attributes:
+        fraction: Its fraction of the step's samples.
+        loss: Its term of the step's loss.
+        metrics: TRL's metrics, each with its weight.
+        logs: The arguments of the calls of `Trainer.log` during its pass.
+    """
+
+    number: int
+    fraction: float
+    loss: float
+    metrics: dict[str, Sequence[float]]
+    logs: list[dict[str, Any]]
+
+
+class _Report(NamedTuple):
+    """What a worker tells the others about its passes over user code, as JSON values.
+
+    Attributes:
+        results: Its `PartResult`s.
+        splits: Each of its parts that is not a whole micro-batch, with the recorded calls of the model.
+        obstacle: Why one of those should have stayed whole, or "".
+        changes: The paths of the script's variables that its passes have changed.
+        variables: Their values, in a sequential step.
+    """
+
+    results: list[Any]
+    splits: list[Any]
+    obstacle: str
+    changes: list[str]
+    variables: dict[str, str | None]
+
+
+class TrainerSource:
+    """Computes the gradients of one Trainer.
+
+    Attributes:
+        results: This worker's parts of the latest step.
+        all_results: Those of all workers, if this worker already knows them.
+    """
+
+    _accumulator: Accumulator
+    _plan: StepPlan
+
+    def __init__(self, trainer: Any, model: nn.Module, group: WorkerGroup) -> None:
+        self._trainer = trainer
+        self._group = group
+        self._kit = group.kit
+        self._pass = ScriptPass(trainer, model, self._kit.local_model)
+        self._splitter = Splitter(self._pass)
+        self._planner = StepPlanner(self._pass, self._splitter, group)
+        self._savings: Savings | None = None
+        self._batches: list[MicroBatch] = []
+        self._pieces: list[Part] = []
+        self._losses: list[tuple[float, Tensor]] = []
+        self._recorders: list[tuple[Part, OutputRecorder]] = []
+        self._pending_weight = 1.0
+        self._own_randomness = contextlib.ExitStack()
+        self._remedy: Callable[[], object] | None = None
+        self._has_backup = False
+        self._lost_variables: list[str] = []
+        self._step_began_s = time.perf_counter()
+        self._passes_began_s = 0.0
+        self.pace = self._planner.pace
+        self.rollouts = Rollouts(trainer, group) if is_online(trainer) else None
+        self.results: list[PartResult] = []
+        self.all_results: list[PartResult] | None = None
+
+    def submit(self, batches: list[MicroBatch]) -> None:
+        """Set the micro-batches of the next step."""
+        self._batches = batches
+        self._has_backup = False
+        self._step_began_s = time.perf_counter()
+        self.results = []
+        self.all_results = None
+
+    def plan(self, accumulator: Accumulator) -> None:
+        """Generate any completions, update the savings, and divide the samples among the workers."""
+        self._accumulator = accumulator
+        self._refuse_fp16_parameters()
+        if self._kit.rank == 0:  # While a variable cannot be shared, no other worker computes.
+            self._refuse_lost_variables()
+        if not self._pass.model.training:  # TRL chooses its metrics by this mode, also on an idle worker.
+            self._pass.model.train()
+        with self._timed():
+            batches = self._batches
+            if self.rollouts is not None:
+                prompts, _ = self._planner.agree(batches, None)
+                with script_default_device():
+                    batches = self.rollouts.prepare(prompts)
+            micro_batches = read_samples(self._trainer, batches)
+            self._pass.code.refresh()
+            self._pass.state.back_up()
+            self._has_backup = True
+            self._update_savings(micro_batches[0])
+            self._plan = self._planner.deal(micro_batches)
+
+    def micro_batches(self) -> list[Part]:
+        """Begin this worker's passes, and return their parts."""
+        self._pieces = self._planner.fit(self._plan)
+        self.results = []
+        self._losses = []
+        self._recorders = []
+        self._pending_weight = 1.0
+        self._own_randomness.enter_context(self._group.own_randomness((self._trainer.args.seed,)))
+        self._passes_began_s = time.perf_counter()
+        return self._pieces
+
+    def accumulate(self, part: Part) -> None:
+        """Add a part's weighted gradient. The script calls backward itself, so the sum so far is rescaled instead."""
+        self._kit.session.raise_if_interrupted()
+        samples = self._plan.micro_batches[part.number]
+        weight = samples.weight(part.rule, part.indices)
+        try:
+            if not part.indices:
+                self._pass.update_batch_norm(samples.select(range(samples.size)))
+                return
+            batch = samples.select(part.indices)
+            with self._observed(part, batch):
+                if weight:
+                    self._scale_gradients(self._pending_weight / weight)
+                    self._pending_weight = weight
+                    loss = self._pass.run(batch)
+                else:  # A mean over no labels would be NaN.
+                    loss = torch.zeros((), device=self._trainer.args.device)
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+            failure = str(error).partition("\n")[0] or type(error).__name__
+            self._start_over(partial(self._reduce_memory, samples, part, failure))
+        self._losses.append((weight, loss))
+        self._end_substep(part)
+
+    def finish(self) -> bool:
+        """Verify the passes, and turn their summed gradient into the mean over this worker's share."""
+        plan = self._plan
+        scaler = self._trainer.accelerator.scaler
+        loss_scale = 1.0 if scaler is None else scaler.get_scale()
+        self._trainer.accelerator.sync_gradients = True
+        self._read_losses()
+        self._own_randomness.close()
+        samples = sum(len(part.indices) for part in plan.parts)
+        tokens = sum(plan.micro_batches[part.number].cost(part.indices) for part in plan.parts)
+        if not self._group.is_alone:
+            self.pace.record(time.perf_counter() - self._passes_began_s, tokens)
+        if scaler is not None:
+            self._adapt_loss_scale(scaler, loss_scale)
+        if plan.is_guarded:
+            with self._timed():
+                self._verify_user_code()
+        share = max(1, samples) / sum(each.size for each in plan.micro_batches)
+        self._scale_gradients(self._pending_weight / share / loss_scale)
+        if self._splitter.has_batch_norm:
+            self._accumulator.buffers.align()
+        finite = [each.loss for each in self.results if math.isfinite(each.loss)]
+        loss = sum(finite) / share if finite or not self.results else math.nan
+        self._accumulator.add_mean(loss, float(samples), tokens, in_fp16=self._trainer.args.fp16)
+        return True
+
+    def recover(self) -> None:
+        """Undo the passes, and remove the reason for starting over."""
+        self._own_randomness.close()
+        self.roll_back()
+        if self._remedy is not None:
+            self._remedy()
+
+    def release(self) -> None:
+        """Return to the random sequence that all workers share."""
+        self._own_randomness.close()
+        self._remedy = None
+        self._recorders = []
+
+    def clear_gradients(self) -> None:
+        """Set all gradients to None, including those of parameters that the optimizer does not hold."""
+        self._pass.clear_gradients()
+
+    def roll_back(self) -> None:
+        """Undo what the passes of an uncommitted step have done to the gradients and to the script's variables."""
+        self._pass.clear_gradients()
+        if self._has_backup:
+            self._pass.state.restore()
+
+    def record(self, results: Sequence[PartResult], steps_since_log: int) -> None:
+        """Give the Trainer each micro-batch's loss, metrics and log entries. A lost worker's loss is extrapolated."""
+        trainer = self._trainer
+        running = private.running_loss(trainer)
+        if not results:
+            running += running / max(1, steps_since_log)
+        known_fraction = math.fsum(each.fraction for each in results)
+        for number in sorted({each.number for each in results}):
+            parts = [each for each in results if each.number == number]
+            loss = sum(each.loss for each in parts) / known_fraction
+            if math.isfinite(loss) or not trainer.args.logging_nan_inf_filter:
+                running += loss
+            else:  # This is the Trainer's own substitute.
+                running += running / (1 + steps_since_log)
+            record_metrics(trainer, [each.metrics for each in parts])
+            for entry in (entry for each in parts for entry in each.logs):
+                trainer.log(entry)
+        if self.rollouts is not None:
+            private.pending_metrics(trainer)["step_time"].append(time.perf_counter() - self._step_began_s)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the script's variables that have changed during training."""
+        return self._pass.state.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Continue from the variables of a snapshot or another worker, and forget the step in progress."""
+        self.submit([])
+        if self.rollouts is not None:
+            self.rollouts.end_step(is_current=False)
+        self._lost_variables = self._pass.state.load_state_dict(state_dict)
+
+    def close(self) -> None:
+        """Restore the model."""
+        if self._savings is not None:
+            self._savings.close()
+
+    def _start_over(self, remedy: Callable[[], object] | None) -> NoReturn:
+        self._remedy = remedy
+        raise StartOver
+
+    @contextlib.contextmanager
+    def _timed(self) -> Iterator[None]:
+        """Time a block as part of the forward pass, apart from its waits for other workers."""
+        clock = self._accumulator.clock
+        waited_s = self._group.waited_s
+        with clock.phase("forward"):
+            yield
+        clock.move("forward", "stall", self._group.waited_s - waited_s)
+
+    @contextlib.contextmanager
+    def _observed(self, part: Part, batch: MicroBatch) -> Iterator[None]:
+        """Time a pass, and add what it logs to `results`. Only a committed step may reach the Trainer's log."""
+        trainer = self._trainer
+        micro_batches = self._plan.micro_batches
+        samples = micro_batches[part.number]
+        logs: list[dict[str, Any]] = []
+        trainer.accelerator.sync_gradients = part.number == len(micro_batches) - 1
+        timed_backward = self._accumulator.clock.nested("forward", "backward")(trainer.accelerator.backward)
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(self._timed())
+            stack.enter_context(self._accumulator.external_backward())
+            stack.enter_context(private.replaced(trainer.accelerator, "backward", timed_backward))
+            metrics = stack.enter_context(diverted_metrics(trainer))
+            if self._plan.is_guarded:
+                stack.enter_context(private.replaced(trainer, "log", partial(_defer_log, logs)))
+            if self._plan.is_guarded and len(part.indices) < samples.size:
+                has_user_loss = bool(self._pass.code.loss)
+                recorder = OutputRecorder(trainer.model, batch.inputs, len(part.indices), has_user_loss=has_user_loss)
+                stack.enter_context(recorder.watching())
+                self._recorders.append((part, recorder))
+            yield
+        metrics.pop("step_time", None)
+        weighted: Any = {name: (value, samples.metric_weight(name, part.indices)) for name, value in metrics.items()}
+        fraction = len(part.indices) / sum(each.size for each in micro_batches)
+        self.results.append(PartResult(part.number, fraction, math.nan, weighted, logs))
+
+    def _end_substep(self, part: Part) -> None:
+        """Call the callbacks after this worker's last part of a micro-batch, unless that ends the step."""
+        trainer = self._trainer
+        is_last_part = part is [each for each in self._pieces if each.number == part.number][-1]
+        if is_last_part and part.number < len(self._plan.micro_batches) - 1:
+            with script_default_device():
+                trainer.control = trainer.callback_handler.on_substep_end(trainer.args, trainer.state, trainer.control)
+
+    def _read_losses(self) -> None:
+        """Fill in the losses of `results`, with a single wait for the device."""
+        if not self._losses:
+            return
+        weights, tensors = zip(*self._losses, strict=True)
+        losses = torch.stack(tensors).flatten().tolist()
+        self.results = [
+            result._replace(loss=weight * loss)
+            for result, weight, loss in zip(self.results, weights, losses, strict=True)
+        ]
+
+    def _verify_user_code(self) -> None:
+        """Start over if a saving or the division of the step may have affected user code. All workers call it."""
+        state = self._pass.state
+        plan = self._plan
+        changes = state.find_changes()
+        has_logged = any(each.logs for each in self.results)
+        assert self._savings is not None
+        if not self._savings.verify_step(has_other_results=bool(changes) or has_logged):
+            self._start_over(self._announce_savings)
+        # From here on, all workers have the same reports, and so start over together.
+        reports = [_Report(*each) for each in self._group.gather(list(self._make_report(changes)))]
+        is_split = any(each.splits for each in reports)
+        if changed := [path for each in reports for path in each.changes]:
+            self._splitter.record_change(changed[0])
+            if is_split or not (plan.is_sequential or self._group.is_alone):
+                self._start_over(self._deal_again)
+        if is_split and (obstacle := self._find_split_obstacle(reports)):
+            self._splitter.keep_whole(obstacle)
+            self._start_over(self._deal_again)
+        if self._kit.rank > 0 and reports[0].variables:
+            self._lost_variables = state.load_state_dict(reports[0].variables)
+        self.all_results = [PartResult(*result) for each in reports for result in each.results]
+
+    def _make_report(self, changes: list[str]) -> _Report:
+        splits = [[[part.number, list(part.indices), part.rule], each.calls] for part, each in self._recorders]
+        obstacle = max((each.obstacle for _, each in self._recorders), default="")
+        if splits and any(each.logs for each in self.results):
+            obstacle = "the script logs values for each of them"
+        shares_variables = self._kit.rank == 0 and self._plan.is_sequential and not self._group.is_alone
+        variables = self._pass.state.state_dict() if shares_variables else {}
+        return _Report(list(map(list, self.results)), splits, obstacle, changes, variables)
+
+    def _find_split_obstacle(self, reports: Sequence[_Report]) -> str:
+        obstacle = max(each.obstacle for each in reports)
+        recorded = [RecordedPart(Part(*part), calls) for each in reports for part, calls in each.splits if calls]
+        if obstacle or not recorded:
+            return obstacle
+        if self._kit.rank == 0:  # Other hardware could round a close case differently.
+            for number in sorted({each.part.number for each in recorded}):
+                parts = [each for each in recorded if each.part.number == number]
+                obstacle = obstacle or find_split_obstacle(self._pass, self._plan.micro_batches[number], parts)
+        return self._group.gather(obstacle)[0]
+
+    def _deal_again(self) -> None:
+        self._plan = self._planner.deal(self._plan.micro_batches)
+
+    def _update_savings(self, samples: Samples) -> None:
+        if self._savings is None:
+            chooser = make_kernel_chooser(self._trainer, self._kit)
+            self._savings = Savings(self._trainer, self._kit.config.script, self._pass, chooser)
+            self._savings.verify(lambda count: self._pass.probe(samples.select_short(count)))
+            self._pass.clear_gradients()
+        self._savings.follow_user_code()
+        self._announce_savings()
+
+    def _announce_savings(self) -> None:
+        assert self._savings is not None
+        for line in self._savings.describe():
+            self._group.notify_once(line)
+
+    def _reduce_memory(self, samples: Samples, part: Part, failure: str) -> None:
+        free_memory(self._kit.device)
+        if self._savings is not None and self._savings.reduce_memory():
+            self._announce_savings()
+            return
+        try:
+            self._planner.shrink(samples, part, failure)
+        except OutOfMemory:
+            if self._savings is None or not self._savings.give_up("a step ran out of memory"):
+                raise
+            self._announce_savings()  # The last attempt needs exactly the memory of the plain run.
+
+    def _scale_gradients(self, factor: float) -> None:
+        if factor != 1.0:
+            gradients = self._pass.gradients
+            multiply(gradients, [factor] * len(gradients))
+
+    def _adapt_loss_scale(self, scaler: Any, loss_scale: float) -> None:
+        """Adapt this worker's own fp16 loss scale, and start over if its gradient has overflowed."""
+        gradients = self._pass.gradients
+        if not gradients or not all(math.isfinite(each.loss) for each in self.results):
+            return
+        if loss_scale > 1 and not torch.nn.utils.get_total_norm(gradients).isfinite():
+            scaler.update(loss_scale * scaler.get_backoff_factor())
+            self._start_over(None)
+        if (self._kit.step_number + 1) % scaler.get_growth_interval() == 0:
+            scaler.update(loss_scale * scaler.get_growth_factor())
+
+    def _refuse_lost_variables(self) -> None:
+        """Raise if this worker would continue from another's passes without one of their variables."""
+        for name in map(short_name, self._lost_variables):
+            problem = f"a resume or a change of the first host does not restore `{name}`, which training changes"
+            if not self._kit.config.script.allow_lost_state:
+                raise ConfigError(
+                    f"The run cannot continue exactly, because {problem}.",
+                    field="script.allow_lost_state",
+                    next_step="To continue from its initial value, resume with --set script.allow_lost_state=true.",
+                )
+            self._group.notify_once(f"Warning: {problem}.")
+
+    def _refuse_fp16_parameters(self) -> None:
+        """Raise where PyTorch's `GradScaler` would, whose unscaling this class replaces."""
+        scaler = self._trainer.accelerator.scaler
+        if scaler is None or not scaler.is_enabled():
+            return
+        optimized = [each for group in self._kit.optimizer.param_groups for each in group["params"]]
+        if [each for each in optimized if each.requires_grad and each.dtype == torch.float16]:
+            raise ConfigError(
+                "Parameters in fp16 cannot be trained with fp16=True, because PyTorch cannot unscale FP16 gradients.",
+                field="fp16",
+                found="trainable parameters in fp16",
+                expected="trainable parameters in fp32",
+                next_step="Load the model with dtype=torch.float32. fp16=True already computes in half precision.",
+            )
+
+
+def _defer_log(entries: list[dict[str, Any]], logs: dict[str, Any], *_args: Any, **_kwargs: Any) -> None:
+    entries.append(as_json(logs))

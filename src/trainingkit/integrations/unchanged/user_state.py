@@ -1,0 +1,472 @@
+"""Track the variables that user code can change in a training pass, such as a counter or a queue of features.
+
+They are found by following the names in that code through its globals, closures and objects. Tracking them serves to:
+
+- undo a check or a failed attempt, so that each pass counts once;
+- notice that passes depend on each other, so that one worker runs all of them in order;
+- give the values to the other workers, and keep them in snapshots.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dis
+import functools
+import io
+import random
+import sys
+import sysconfig
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from trainingkit.compat import trainer as private
+from trainingkit.compat.modules import buffer_table, child_table
+from trainingkit.compat.tensors import version
+from trainingkit.core.errors import CheckpointError, StepError
+from trainingkit.integrations.unchanged.user_code import LIBRARIES, UserCode, find_user_callables, package_of
+from trainingkit.recovery import jsonstate
+
+MAX_COPIED_BYTES = 64 << 20
+"""A larger array is watched, but cannot be restored."""
+MAX_COPIED_ITEMS = 10_000
+"""Of a longer container, only the length is watched."""
+MAX_FOLLOWED_ITEMS = 256
+"""The items of a longer container are not examined."""
+MAX_DEPTH = 4
+MAX_SHARED_BYTES = 256 << 10
+"""A larger variable stays on the worker that has changed it."""
+
+GRADIENT_NAMES = frozenset(("grad", "zero_grad", "clip_grad_norm_", "clip_grad_value_"))
+WEIGHT_NAMES = frozenset(("data", "parameters", "named_parameters", "state_dict", "weight"))
+IN_PLACE_NAMES = frozenset(("add_", "sub_", "mul_", "div_", "copy_", "lerp_", "clamp_", "zero_", "load_state_dict"))
+HOOK_NAMES = frozenset(("register_forward_hook", "register_forward_pre_hook", "register_full_backward_hook"))
+OUTPUT_NAMES = frozenset(("open", "write_text", "writerow", "add_scalar", "wandb", "mlflow"))
+
+_MISSING: Any = object()
+_CONTAINERS = list, tuple, dict, set, deque
+_GENERATORS = torch.Generator, random.Random, np.random.Generator, np.random.RandomState
+_NAMESPACES = nn.Module, SimpleNamespace, argparse.Namespace
+_UNWATCHED = frozenset(("train", "training", "log", *private.STEP_ATTRIBUTES))
+"""Attributes that the Trainer or the loop maintains, and methods whose names tensors and modules also have."""
+
+
+class Variable(NamedTuple):
+    """An entry of a dict, an attribute of a class, or the contents of a closure's cell."""
+
+    owner: Any
+    name: str
+
+    def read(self) -> Any:
+        """Return the value, or `_MISSING`."""
+        if isinstance(self.owner, CellType):
+            try:
+                return self.owner.cell_contents
+            except ValueError:
+                return _MISSING
+        table = vars(self.owner) if isinstance(self.owner, type) else self.owner
+        return table.get(self.name, _MISSING)
+
+    def write(self, value: Any) -> None:
+        """Set the value, or delete it if it is `_MISSING`."""
+        if value is self.read():
+            return
+        attribute = "cell_contents" if isinstance(self.owner, CellType) else self.name
+        if isinstance(self.owner, dict) and value is _MISSING:
+            del self.owner[self.name]
+        elif isinstance(self.owner, dict):
+            self.owner[self.name] = value
+        elif value is _MISSING:
+            delattr(self.owner, attribute)
+        else:
+            setattr(self.owner, attribute, value)
+
+
+class UserState:
+    """The variables of a script's training passes, with their values at the latest `back_up`.
+
+    Attributes:
+        names: The global and attribute names that the loss and the model use.
+        side_effect: What the code does that cannot be undone, so that no check may run it, or "".
+        has_other_model: Whether the code can reach a model beside the trained one, such as a teacher.
+        unshared: The path of a variable that the latest `state_dict` could not hold, or "".
+    """
+
+    def __init__(self, trainer: Any, code: UserCode) -> None:
+        self.names: frozenset[str] = frozenset()
+        self.side_effect = ""
+        self.has_other_model = False
+        self.unshared = ""
+        self._trainer = trainer
+        self._code = code
+        self._variables: dict[str, Variable] = {}
+        self._backups: dict[str, _Backup] = {}
+        self._ever_changed: set[str] = set()
+        self._streams: list[str] = []
+        self.back_up()
+
+    def back_up(self) -> None:
+        """Find the variables, and copy their values."""
+        code = self._code
+        changed = self.find_changes()
+        search = _VariableSearch(self._trainer)
+        search.follow({"loss": code.loss, **code.in_model, "callback": code.substep_callbacks})
+        self.names = frozenset(search.names)
+        search.follow({"hook": code.input_hooks})
+        self.side_effect = self._find_side_effect(search)
+        self.has_other_model = search.has_other_model
+        self._variables = search.variables
+        self._streams = search.streams
+        current = {path: backup for path, backup in self._backups.items() if path not in changed}
+        self._backups = {}
+        for path, variable in self._variables.items():
+            value = variable.read()
+            is_current = path in current and current[path].value is value
+            self._backups[path] = current[path] if is_current else _Backup(value)
+
+    def find_changes(self) -> list[str]:
+        """Return the paths of the variables that have changed since `back_up`."""
+        changed = [path for path, backup in self._backups.items() if backup.differs(self._variables[path].read())]
+        self._ever_changed.update(changed)
+        return changed
+
+    def restore(self) -> None:
+        """Undo the changes since `back_up`.
+
+        Raises:
+            StepError: If a changed value was too large to copy.
+        """
+        for path in self.find_changes():
+            backup = self._backups[path]
+            self._variables[path].write(backup.value)
+            if not backup.restore():
+                raise StepError(
+                    f"A training pass cannot be repeated, because it changes `{short_name(path)}`, which is too large.",
+                    next_step="Run the script with `trainingkit launch`, which never repeats a pass.",
+                )
+
+    def state_dict(self) -> dict[str, str | None]:
+        """Return each variable that has changed during training as JSON text, or None if it cannot be stored."""
+        self.find_changes()
+        values = {path: self._variables[path].read() for path in sorted(self._ever_changed & self._variables.keys())}
+        encoded = {path: _encode(value) for path, value in values.items() if value is not _MISSING}
+        encoded = {path: text for path, text in encoded.items() if text or not _is_rebuilt(values[path])}
+        self.unshared = next((path for path, text in encoded.items() if text is None), "")
+        return encoded | dict.fromkeys(self._streams)
+
+    def load_state_dict(self, state_dict: Mapping[str, str | None]) -> list[str]:
+        """Adopt the result of `state_dict`, and return the paths that it could not set."""
+        omitted = []
+        for path, text in state_dict.items():
+            self._ever_changed.add(path)
+            if text is None or path not in self._variables:
+                omitted.append(path)
+                continue
+            variable = self._variables[path]
+            variable.write(_assign(variable.read(), _decode(text, self._trainer.args.device)))
+        return omitted
+
+    def _find_side_effect(self, search: _VariableSearch) -> str:
+        if search.names & GRADIENT_NAMES or self._code.hooks_summed_gradients:
+            return "reads or changes gradients"
+        if "data" in search.assigned or (search.names & IN_PLACE_NAMES and search.names & WEIGHT_NAMES):
+            return "may change weights in place"
+        if search.names & HOOK_NAMES:
+            return "registers hooks"
+        if self.names & OUTPUT_NAMES or search.has_open_file:
+            return "writes to a file or a tracker"
+        if advanced := search.streams + search.generators:
+            return f"advances `{short_name(advanced[0])}`"
+        return ""
+
+
+def short_name(path: str) -> str:
+    """Return the name by which the script knows the variable at this path."""
+    return path.rpartition("/")[2]
+
+
+class _Names(NamedTuple):
+    """The names in a function and its inner functions."""
+
+    used: frozenset[str]
+    assigned: frozenset[str]
+    globals: frozenset[str]
+
+
+@functools.cache
+def _read_names(code: CodeType) -> _Names:
+    instructions = list(dis.get_instructions(code))
+    used = set(code.co_names)
+    assigned = {each.argval for each in instructions if each.opname == "STORE_ATTR"}
+    global_names = {each.argval for each in instructions if each.opname.endswith("_GLOBAL")}
+    if used & {"getattr", "setattr", "__dict__"}:
+        assigned |= {each for each in code.co_consts if isinstance(each, str) and each.isidentifier()}
+    for inner in (_read_names(each) for each in code.co_consts if isinstance(each, CodeType)):
+        used |= inner.used
+        assigned |= inner.assigned
+        global_names |= inner.globals
+    return _Names(frozenset(used | assigned), frozenset(assigned), frozenset(global_names))
+
+
+@functools.cache
+def _is_installed(package: str) -> bool:
+    """Return whether a package belongs to Python or to the environment, as opposed to the user's project."""
+    path = getattr(sys.modules.get(package), "__file__", None)
+    if path is None:
+        return package in sys.stdlib_module_names
+    return "-packages" in path or path.startswith(sysconfig.get_path("stdlib"))
+
+
+class _VariableSearch:
+    """Follows names from user code to variables. Equal programs get equal paths, whatever their process.
+
+    Attributes:
+        names, assigned: The names that the followed functions use, and the attributes that they assign.
+        streams, generators: The paths of iterators, and of random generators.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self.variables: dict[str, Variable] = {}
+        self.names = {"forward", "backward", "__call__"}
+        self.assigned: set[str] = set()
+        self.streams: list[str] = []
+        self.generators: list[str] = []
+        self.has_open_file = False
+        self.has_other_model = False
+        self._trainer = trainer
+        self._packages = {"__main__"}
+        self._visited: dict[int, Any] = {}
+        self._owners: list[tuple[str, Any]] = []
+        self._waiting: deque[tuple[str, Any]] = deque()
+
+    def follow(self, roots: Mapping[str, list[Any]]) -> None:
+        """Add what these callables can reach."""
+        if not any(roots.values()):
+            return
+        self._waiting.append(("trainer", self._trainer))
+        self._waiting.append(("model", self._trainer.model))
+        for label, callables in roots.items():
+            for number, root in enumerate(callables):
+                code = root.__func__ if isinstance(root, MethodType) else root
+                self._packages.add(package_of(code if isinstance(code, FunctionType | type) else type(code)))
+                self._waiting.append((f"{label}/{number}", root))
+        while self._waiting:
+            while self._waiting:
+                self._visit(*self._waiting.popleft())
+            for path, owner in self._owners:  # New functions may have named further attributes.
+                self._add_attributes(path, owner)
+
+    @functools.cached_property
+    def _trained_modules(self) -> set[nn.Module]:
+        return set(self._trainer.model.modules())
+
+    def _is_followed(self, package: str) -> bool:
+        return package not in LIBRARIES and (package in self._packages or not _is_installed(package))
+
+    def _add(self, path: str, owner: Any, name: str) -> None:
+        path = f"{path}/{name}"
+        if path not in self.variables:
+            self.variables[path] = Variable(owner, name)
+            self._waiting.append((path, self.variables[path].read()))
+
+    def _visit(self, path: str, value: Any) -> None:
+        if isinstance(value, Tensor | str | int | float | None) or id(value) in self._visited:
+            return
+        self._visited[id(value)] = value
+        parts: list[Any] = []
+        if isinstance(value, FunctionType):
+            parts = self._visit_function(path, value)
+        elif isinstance(value, MethodType):
+            parts = [value.__func__, value.__self__]
+        elif isinstance(value, functools.partial):
+            parts = [value.func]
+            for name, argument in {**dict(enumerate(value.args)), **value.keywords}.items():
+                self._add(path, {f"argument {name}": argument}, f"argument {name}")
+        elif isinstance(value, property | staticmethod | classmethod):
+            parts = [value.fget if isinstance(value, property) else value.__func__]
+        elif isinstance(value, _CONTAINERS):
+            parts = _items(value) if len(value) <= MAX_FOLLOWED_ITEMS else []
+        else:
+            self._visit_object(path, value)
+        self._waiting += ((f"{path}[{number}]", part) for number, part in enumerate(parts))
+
+    def _visit_function(self, path: str, function: FunctionType) -> list[Any]:
+        """Add a function's variables, and return the user code inside it if it is a library's decorator."""
+        if not self._is_followed(package_of(function)):
+            return find_user_callables(getattr(function, "__wrapped__", None))
+        names = _read_names(function.__code__)
+        self.names |= names.used
+        self.assigned |= names.assigned
+        self._owners.append((path, function))
+        for name in sorted(names.globals):
+            self._add(str(function.__globals__.get("__name__")), function.__globals__, name)
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            self._add(path, cell, name)
+        self._add(path, {"default arguments": function.__defaults__}, "default arguments")
+        return []
+
+    def _visit_object(self, path: str, value: Any) -> None:
+        if isinstance(value, io.IOBase):
+            self.has_open_file = True
+        elif isinstance(value, Iterator):
+            self.streams.append(path)
+        elif isinstance(value, _GENERATORS):
+            self.generators.append(path)
+        elif isinstance(value, ModuleType):
+            if self._is_followed(value.__name__.partition(".")[0]):
+                self._owners.append((value.__name__, value))
+        elif hasattr(value, "__dict__"):
+            self._visit_instance_or_class(path, value)
+
+    def _visit_instance_or_class(self, path: str, value: Any) -> None:
+        classes = (value if isinstance(value, type) else type(value)).__mro__
+        followed = [kind for kind in classes if self._is_followed(package_of(kind))]
+        self._waiting += ((f"{kind.__module__}.{kind.__qualname__}", kind) for kind in followed)
+        if followed or not isinstance(value, type):
+            self._owners.append((path, value))
+        if isinstance(value, nn.Module) and value not in self._trained_modules:
+            self.has_other_model |= any(each.dim() > 1 for each in value.parameters())
+            self._waiting += ((f"{path}/{name}", child) for name, child in value.named_children())
+
+    def _add_attributes(self, path: str, owner: Any) -> None:
+        """Add the attributes that user code assigns and, on the script's own objects, those that it reads."""
+        table = owner if isinstance(owner, type) else vars(owner)
+        is_own = owner is self._trainer or isinstance(owner, (*_NAMESPACES, type, ModuleType, FunctionType))
+        names = set(self.assigned)
+        if is_own or self._is_followed(package_of(type(owner))):
+            names |= self.names & vars(owner).keys()
+        if isinstance(owner, nn.Module):
+            for name in sorted(self.names.intersection(child_table(owner).keys())):
+                self._add(path, child_table(owner), name)
+            if package_of(type(owner)) not in LIBRARIES:  # For example, a metric's `update` changes its tensors.
+                names |= {name for name, value in vars(owner).items() if isinstance(value, Tensor | list)}
+            for name in buffer_table(owner):
+                if name in self.names or package_of(type(owner)) not in LIBRARIES:
+                    self._add(path, buffer_table(owner), name)
+        for name in sorted(names - _UNWATCHED):
+            self._add(path, table, name)
+
+
+def _items(container: Any) -> list[Any]:
+    return list(container.values() if isinstance(container, dict) else container)
+
+
+def _is_same(value: Any, other: Any) -> bool:
+    return value is other or (isinstance(value, str | int | float) and type(other) is type(value) and value == other)
+
+
+def _refill(container: Any, contents: Any) -> None:
+    container.clear()
+    if isinstance(container, dict):
+        for key, value in contents.items():
+            container[key] = value
+    elif isinstance(container, set):
+        container.update(contents)
+    else:
+        container.extend(contents)
+
+
+class _Backup:
+    """A value, with a copy of whatever can change in place."""
+
+    def __init__(self, value: Any, depth: int = 0) -> None:
+        self.value = value
+        self._mark = self._read_mark()
+        self._copy: Any = None
+        self._children: list[_Backup] = []
+        if isinstance(value, Tensor) and self._mark is not None and value.nbytes <= MAX_COPIED_BYTES:
+            self._copy = value.detach().clone()
+        elif isinstance(value, np.ndarray) and value.nbytes <= MAX_COPIED_BYTES:
+            self._copy = value.copy()
+        elif isinstance(value, _CONTAINERS) and len(value) <= MAX_COPIED_ITEMS:
+            self._copy = dict(value) if isinstance(value, dict) else list(value)
+            if len(value) <= MAX_FOLLOWED_ITEMS and depth < MAX_DEPTH:
+                self._children = [_Backup(each, depth + 1) for each in _items(value)]
+
+    def differs(self, value: Any) -> bool:
+        """Return whether `value` is another one than that of the backup, or has changed in place."""
+        if not _is_same(value, self.value) or self._has_changed():
+            return True
+        return any(child.differs(child.value) for child in self._children)
+
+    def restore(self) -> bool:
+        """Undo the changes in place, and return whether that was possible."""
+        value = self.value
+        if self._has_changed():
+            if isinstance(value, list) and self._copy is None and len(value) > self._mark:
+                del value[self._mark :]
+            elif self._copy is None:
+                return False
+            elif isinstance(value, Tensor | np.ndarray):
+                with torch.no_grad():
+                    value[...] = self._copy
+            else:
+                _refill(value, self._copy)
+            self._mark = self._read_mark()
+        return all(child.restore() for child in self._children)
+
+    def _read_mark(self) -> Any:
+        """Return a tensor's version or a container's length. The optimizer's tensors are not watched."""
+        value = self.value
+        if type(value) is Tensor and not (value.requires_grad or value.is_inference() or value.is_sparse):
+            return version(value)
+        return len(value) if isinstance(value, _CONTAINERS) else None
+
+    def _has_changed(self) -> bool:
+        if self._read_mark() != self._mark:
+            return True
+        if isinstance(self._copy, np.ndarray):
+            return self.value.tobytes() != self._copy.tobytes()
+        return isinstance(self._copy, list | dict) and not all(map(_is_same, _items(self.value), _items(self._copy)))
+
+
+def _is_rebuilt(value: Any) -> bool:
+    """Return whether the script computes a value anew instead of carrying it between steps.
+
+    That holds for activations, whose graph is gone after backward, and for a criterion without parameters.
+    """
+    if isinstance(value, _CONTAINERS):
+        return 0 < len(value) <= MAX_FOLLOWED_ITEMS and all(getattr(each, "grad_fn", None) for each in _items(value))
+    if isinstance(value, nn.Module):
+        return not list(value.parameters())
+    return isinstance(value, Tensor) and value.grad_fn is not None
+
+
+def _encode(value: Any) -> str | None:
+    """Return a value as JSON text, or None if it is too large or holds objects."""
+    if isinstance(value, _CONTAINERS) and len(value) > MAX_COPIED_ITEMS:
+        return None
+    contents = list(value) if isinstance(value, set | deque) else value
+    leaves: list[Any] = []
+    try:
+        jsonstate.map_leaves(lambda leaf, _: leaves.append(leaf), contents)
+        if sum(leaf.nbytes if isinstance(leaf, Tensor | np.ndarray) else 8 for leaf in leaves) > MAX_SHARED_BYTES:
+            return None
+        is_on_device = any(isinstance(leaf, Tensor) and not leaf.is_cpu for leaf in leaves)
+        return jsonstate.dumps([jsonstate.encode_arrays(contents), is_on_device], where="variable")
+    except (CheckpointError, RecursionError):
+        return None
+
+
+def _decode(text: str, device: torch.device) -> Any:
+    contents, is_on_device = jsonstate.decode_arrays(jsonstate.loads(text, where="variable"))
+    if not is_on_device:
+        return contents
+    return jsonstate.map_leaves(lambda leaf, _: leaf.to(device) if isinstance(leaf, Tensor) else leaf, contents)
+
+
+def _assign(current: Any, value: Any) -> Any:
+    """Return `value`, in the container `current` if there is one, since the script may hold other references to it."""
+    if isinstance(current, dict) and isinstance(value, dict):
+        look_up = current.__getitem__ if isinstance(current, defaultdict) else current.get
+        _refill(current, {key: _assign(look_up(key), each) for key, each in value.items()})
+        return current
+    if isinstance(current, list | set | deque) and isinstance(value, list):
+        _refill(current, value)
+        return current
+    return value

@@ -1,0 +1,183 @@
+"""Scripts composed of common habits give their plain result: alone, with a late join, and across a stop and resume."""
+
+import contextlib
+import json
+import random
+import re
+import shutil
+import signal
+import statistics
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from ranks import cli
+from support import habits_script
+from support.elastic_runs import DEADLINE_S, Hosts
+from support.habits_script import HABITS, HELD_STEP, TASKS
+from support.open_runs import INVITATION
+
+SCRIPT = "script.py"
+TRAIN = ("train", SCRIPT, "--set", "run.folder=runs/job", "--set", "sync.codec=none", "--set", "balance=off")
+PLAIN, ALONE, FIRST, JOINER, RESUMED = range(5)
+REFUSED_RESUMES = {"second_iterator": "`targets`"}
+"""The habits whose state no snapshot can hold, with the name that the refusal must give."""
+
+
+def compose(seed):
+    """Return a task and two to five habits. The seeds take each habit in turn, and draw the others."""
+    draw = random.Random(seed)
+    first = list(HABITS)[seed % len(HABITS)]
+    task = HABITS[first].task or draw.choice(TASKS)
+    # Noise weakens the comparison, so it is never added to an exact habit.
+    others = [name for name, each in HABITS.items() if each.task in (None, task) and not each.noise]
+    by_group = {HABITS[name].group: name for name in [*draw.sample(others, draw.randint(2, 4)), first]}
+    return task, *by_group.values()
+
+
+class HabitRuns(Hosts):
+    """Runs one composed script in several ways, each in its own folder."""
+
+    def __init__(self, root, stack, words):
+        super().__init__(root, stack)
+        self.words = words
+
+    def folder(self, host):
+        return self.run(host).root.parents[1]
+
+    def launch(self, host, *words, controls=(), **options):
+        folder = self.folder(host)
+        folder.mkdir(exist_ok=True)
+        shutil.copy(habits_script.__file__, folder / SCRIPT)
+        for name in controls:
+            (folder / name).touch()
+        self.start(host, *words, env={"CONTROL": str(folder), "XDG_CACHE_HOME": str(folder / "cache")}, **options)
+
+    def end(self, host, code=0):
+        finished = self.commands[host].wait(DEADLINE_S)
+        output = finished.stdout + finished.stderr
+        assert finished.code == code, output[-4000:]
+        return output
+
+    def run_plain(self):
+        self.launch(PLAIN, *self.words, command=(sys.executable, SCRIPT))
+        self.end(PLAIN)
+
+    def check_one_host(self, *options):
+        self.launch(ALONE, *TRAIN, *options, "--", *self.words)
+        output = self.end(ALONE)
+        self.assert_plain_result(ALONE)
+        return output
+
+    def check_late_join(self):
+        invite = "--invite", "--listen", "127.0.0.1:0"
+        self.launch(FIRST, *TRAIN, *invite, "--", *self.words, controls=("hold", "await_join"))
+        self.expect(FIRST, f"took step {HELD_STEP}")
+        self.launch(JOINER, "join", self.expect(FIRST, INVITATION)[1], "--allow-code")
+        self.expect(JOINER, "The script is ready")
+        (self.folder(FIRST) / "hold").unlink()
+        self.expect(JOINER, "took step")
+        (self.folder(FIRST) / "await_join").unlink()
+        self.end(FIRST)
+        self.end(JOINER)
+        self.assert_plain_result(FIRST)
+        torch.testing.assert_close(self.read(JOINER)[0], self.read(FIRST)[0], rtol=0, atol=0)
+
+    def check_resume(self):
+        self.launch(RESUMED, *TRAIN, "--", *self.words, controls=("hold",))
+        self.expect(RESUMED, f"took step {HELD_STEP}")
+        self.signal(RESUMED, signal.SIGTERM)
+        (self.folder(RESUMED) / "hold").unlink()
+        self.end(RESUMED, 75)
+        self.launch(RESUMED, "resume", "runs/job")
+        if names := [REFUSED_RESUMES[each] for each in self.words if each in REFUSED_RESUMES]:
+            assert names[0] in self.end(RESUMED, 2)
+            self.launch(RESUMED, "resume", "runs/job", "--set", "script.allow_lost_state=true")
+            assert f"does not restore {names[0]}" in self.end(RESUMED)
+            return
+        assert f"took step {HELD_STEP}." not in self.end(RESUMED)
+        self.assert_plain_result(RESUMED)
+
+    def read(self, host):
+        result = torch.load(self.folder(host) / "result.pt")
+        log = [
+            {key: value for key, value in each.items() if not re.search("time|second", key)} for each in result["log"]
+        ]
+        return result["weights"], log
+
+    def files(self, host):
+        return sorted(path.relative_to(self.folder(host)) for path in (self.folder(host) / "out").rglob("*"))
+
+    def assert_plain_result(self, host):
+        weights, log = self.read(host)
+        plain_weights, plain_log = self.read(PLAIN)
+        assert [(each["step"], sorted(each)) for each in log] == [(each["step"], sorted(each)) for each in plain_log]
+        if any(HABITS[name].noise for name in self.words[1:]):
+            assert {each.name for each in self.files(host) if each.suffix} == {
+                each.name for each in self.files(PLAIN) if each.suffix
+            }
+            for key, tolerance in {"loss": 0.1, "eval_loss": 0.1, "grad_norm": 0.25}.items():
+                means = [statistics.fmean(each[key] for each in rows if key in each) for rows in (log, plain_log)]
+                assert means[0] == pytest.approx(means[1], rel=tolerance), key
+            return
+        assert self.files(host) == self.files(PLAIN)
+        for entry, expected in zip(log, plain_log, strict=True):
+            assert entry == pytest.approx(expected, rel=1e-3, abs=1e-4, nan_ok=True), entry["step"]
+        torch.testing.assert_close(weights, plain_weights, rtol=1e-4, atol=5e-5)
+        if (metrics := Path("out/metrics.json")) in self.files(PLAIN):
+            written, expected = (json.loads((self.folder(each) / metrics).read_text()) for each in (host, PLAIN))
+            assert written == pytest.approx(expected, rel=1e-3)
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Return a function that runs a composition with plain Python, and returns its `HabitRuns`."""
+    monkeypatch.setattr(
+        cli, "PRELOAD", (*cli.PRELOAD, "transformers.trainer", "transformers.models.bert.modeling_bert")
+    )
+    with contextlib.ExitStack() as stack:
+
+        def run_plain(*words):
+            runs = HabitRuns(tmp_path, stack, words)
+            runs.run_plain()
+            return runs
+
+        yield run_plain
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=pytest.mark.long if seed in (16, 32, 35) else pytest.mark.slow) for seed in range(100)],
+)
+def test_composed_script_matches_plain_python(start, seed):
+    print("The composition:", *compose(seed))
+    runs = start(*compose(seed))
+
+    runs.check_one_host()
+    runs.check_late_join()
+    runs.check_resume()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("words", "notice"),
+    [
+        ("language distillation_on_padding", "script.unpad is not used: the loss depends on the padding"),
+        ("language late_hook", "has added its own code"),
+        ("classifier late_summed_term", "do not add up"),
+        ("classifier two_dropout_passes", "do not add up"),
+        ("classifier logging_in_loss accumulation", "logs values"),
+        ("classifier global_counter accumulation", "`passes_so_far` depends on earlier passes"),
+        ("classifier clipping_each_pass accumulation", "reads or changes gradients"),
+        ("classifier focal_term weight_penalty", None),
+    ],
+)
+def test_user_code_is_guarded_in_every_step_on_two_workers(start, words, notice):
+    output = start(*words.split()).check_one_host("--workers", "2")
+
+    if notice is None:
+        assert "stay whole" not in output and "computes alone" not in output and "script.unpad: " in output
+    else:
+        assert notice in output
