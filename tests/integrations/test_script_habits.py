@@ -22,6 +22,8 @@ from support.open_runs import INVITATION
 SCRIPT = "script.py"
 TRAIN = ("train", SCRIPT, "--set", "run.folder=runs/job", "--set", "sync.codec=none", "--set", "balance=off")
 PLAIN, ALONE, FIRST, JOINER, RESUMED = range(5)
+RESEEDED = range(10, 17)
+"""Further plain runs of a random script, whose spread shows what its noise can explain."""
 REFUSED_RESUMES = {"second_iterator": "`targets`"}
 """The habits whose state no snapshot can hold, with the name that the refusal must give."""
 
@@ -43,6 +45,7 @@ class HabitRuns(Hosts):
     def __init__(self, root, stack, words):
         super().__init__(root, stack)
         self.words = words
+        self.is_random = any(HABITS[name].noise for name in words[1:])
 
     def folder(self, host):
         return self.run(host).root.parents[1]
@@ -53,7 +56,10 @@ class HabitRuns(Hosts):
         shutil.copy(habits_script.__file__, folder / SCRIPT)
         for name in controls:
             (folder / name).touch()
-        self.start(host, *words, env={"CONTROL": str(folder), "XDG_CACHE_HOME": str(folder / "cache")}, **options)
+        environment = {"CONTROL": str(folder), "XDG_CACHE_HOME": str(folder / "cache")}
+        if host in RESEEDED:
+            environment["NOISE_SEED"] = str(host)
+        self.start(host, *words, env=environment, **options)
 
     def end(self, host, code=0):
         finished = self.commands[host].wait(DEADLINE_S)
@@ -62,8 +68,9 @@ class HabitRuns(Hosts):
         return output
 
     def run_plain(self):
-        self.launch(PLAIN, *self.words, command=(sys.executable, SCRIPT))
-        self.end(PLAIN)
+        for host in [PLAIN, *RESEEDED] if self.is_random else [PLAIN]:
+            self.launch(host, *self.words, command=(sys.executable, SCRIPT))
+            self.end(host)
 
     def check_one_host(self, *options):
         self.launch(ALONE, *TRAIN, *options, "--", *self.words)
@@ -110,17 +117,22 @@ class HabitRuns(Hosts):
     def files(self, host):
         return sorted(path.relative_to(self.folder(host)) for path in (self.folder(host) / "out").rglob("*"))
 
+    def assert_plain_statistics(self, host):
+        # Another checkpoint may be the best, so only the names of the files are compared.
+        names, plain_names = ({path.name for path in self.files(each) if path.suffix} for each in (host, PLAIN))
+        assert names == plain_names
+        logs = [self.read(each)[1] for each in (host, PLAIN, *RESEEDED)]
+        for key in ("loss", "eval_loss", "grad_norm"):
+            own, *plain = (statistics.fmean(entry[key] for entry in log if key in entry) for log in logs)
+            print(key, own, "against", plain)
+            assert own == pytest.approx(statistics.fmean(plain), abs=5 * statistics.stdev(plain), rel=0.01), key
+
     def assert_plain_result(self, host):
         weights, log = self.read(host)
         plain_weights, plain_log = self.read(PLAIN)
         assert [(each["step"], sorted(each)) for each in log] == [(each["step"], sorted(each)) for each in plain_log]
-        if any(HABITS[name].noise for name in self.words[1:]):
-            assert {each.name for each in self.files(host) if each.suffix} == {
-                each.name for each in self.files(PLAIN) if each.suffix
-            }
-            for key, tolerance in {"loss": 0.1, "eval_loss": 0.1, "grad_norm": 0.25}.items():
-                means = [statistics.fmean(each[key] for each in rows if key in each) for rows in (log, plain_log)]
-                assert means[0] == pytest.approx(means[1], rel=tolerance), key
+        if self.is_random:
+            self.assert_plain_statistics(host)
             return
         assert self.files(host) == self.files(PLAIN)
         for entry, expected in zip(log, plain_log, strict=True):

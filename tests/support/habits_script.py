@@ -402,6 +402,7 @@ def main(task, *names):
         before_training=[],
     )
     job.arguments |= {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "save_total_limit": 2}
+    job.arguments |= {"data_seed": 0, "seed": int(os.environ.get("NOISE_SEED", "0"))}
     for name, each in HABITS.items():
         if name in names:
             each.apply(job)
