@@ -325,7 +325,7 @@ class TrainerSource:
         if not self._savings.verify_step(has_other_results=bool(changes) or has_logged):
             self._start_over(self._announce_savings)
         # From here on, all workers have the same reports, and so start over together.
-        reports = [_Report(*each) for each in self._group.gather(list(self._make_report(changes)))]
+        reports = [_Report._make(each) for each in self._group.gather(list(self._make_report(changes)))]
         is_split = any(each.splits for each in reports)
         if changed := [path for each in reports for path in each.changes]:
             self._splitter.record_change(changed[0])
