@@ -24,7 +24,7 @@ TRAIN = ("train", SCRIPT, "--set", "run.folder=runs/job", "--set", "sync.codec=n
 PLAIN, ALONE, FIRST, JOINER, RESUMED = range(5)
 RESEEDED = range(10, 17)
 """Further plain runs of a random script, whose spread shows what its noise can explain."""
-REFUSED_RESUMES = {"second_iterator": "`targets`"}
+REFUSED_RESUMES = {"second_iterator": "`targets`", "hook_at_one_step": "the hook or patch in model."}
 """The habits whose state no snapshot can hold, with the name that the refusal must give."""
 
 
@@ -99,7 +99,7 @@ class HabitRuns(Hosts):
         (self.folder(RESUMED) / "hold").unlink()
         self.end(RESUMED, 75)
         self.launch(RESUMED, "resume", "runs/job")
-        if names := [REFUSED_RESUMES[each] for each in self.words if each in REFUSED_RESUMES]:
+        if names := [name for habit, name in REFUSED_RESUMES.items() if habit in self.words]:
             assert names[0] in self.end(RESUMED, 2)
             self.launch(RESUMED, "resume", "runs/job", "--set", "script.allow_lost_state=true")
             assert f"does not restore {names[0]}" in self.end(RESUMED)
@@ -161,7 +161,7 @@ def start(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(seed, marks=pytest.mark.long if seed in (16, 32, 35) else pytest.mark.slow) for seed in range(100)],
+    [pytest.param(seed, marks=pytest.mark.long if seed in (16, 19, 34) else pytest.mark.slow) for seed in range(100)],
 )
 def test_composed_script_matches_plain_python(start, seed):
     print("The composition:", *compose(seed))

@@ -155,6 +155,26 @@ def late_hook(job):
 
 
 @habit()
+def hook_at_one_step(job):
+    def register_once(state, model):
+        if state.global_step == 2:
+            layer = next(each for name, each in model.named_modules() if name.endswith((".norm", "pooler")))
+            layer.register_forward_hook(lambda _, __, output: 0.5 * output)
+
+    on(job, "on_step_end", register_once)
+
+
+@habit()
+def attribute_set_by_callback(job):
+    def sharpen_attention(state, model):
+        for module in model.modules():
+            if state.global_step == 2 and isinstance(getattr(module, "scaling", None), float):
+                module.scaling *= 3
+
+    on(job, "on_step_end", sharpen_attention)
+
+
+@habit()
 def captured_features(job):
     features = {}
     job.model.get_input_embeddings().register_forward_hook(lambda _, __, output: features.update(last=output))

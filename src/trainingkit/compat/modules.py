@@ -7,7 +7,8 @@ can be registered, but not listed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import Any
@@ -94,6 +95,22 @@ def gradient_hooks(parameters: Sequence[Tensor]) -> tuple[list[Any], list[Any]]:
         return list(chain.from_iterable(map(dict.values, tables)))
 
     return collect("_backward_hooks"), collect("_post_accumulate_grad_hooks")
+
+
+@contextlib.contextmanager
+def suspended_gradient_hooks(parameters: Iterable[Tensor], keep: Callable[[Any], bool]) -> Iterator[None]:
+    """Remove the hooks that `gradient_hooks` lists inside this context, except those that `keep` selects."""
+    tables = chain.from_iterable(map(attrgetter("_backward_hooks", "_post_accumulate_grad_hooks"), parameters))
+    suspended = [(table, dict(table)) for table in tables if table and not all(map(keep, table.values()))]
+    for table, hooks in suspended:
+        table.clear()
+        table.update({key: hook for key, hook in hooks.items() if keep(hook)})
+    try:
+        yield
+    finally:
+        for table, hooks in suspended:
+            table.clear()  # Hooks run in the order of their insertion.
+            table.update(hooks)
 
 
 def has_output_hooks(module: nn.Module) -> bool:

@@ -100,7 +100,7 @@ class TrainerLoop(Callback):
             "random": self._random,
             "counters": self._counters.read(),
             "has_ended": self._has_ended,
-            "variables": self._source.state_dict(),
+            "user_code": self._source.state_dict(),
             "trainable": self._parameters.read_flags(),
             "output_dir": str(Path(self._trainer.args.output_dir).absolute()),
         }
@@ -116,7 +116,7 @@ class TrainerLoop(Callback):
         self._counters.write(progress["counters"])
         self._random, self._has_ended = progress["random"], progress["has_ended"]
         self._batches = []
-        self._source.load_state_dict(progress.get("variables", {}))
+        self._source.load_state_dict(progress.get("user_code", {}))
         for name in find_tensor_attributes(self._trainer.callback_handler.callbacks):
             self._group.notify_once(f"Warning: a join or a resume does not restore {name}, so it misses earlier steps.")
         self._checkpoint = self._trainer.state.best_model_checkpoint = None

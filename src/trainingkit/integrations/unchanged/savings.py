@@ -75,7 +75,7 @@ class Savings:
         self._device = trainer.args.device
         self._code = script_pass.code
         self._user_state = script_pass.state
-        self._checked_code = self._list_user_code()
+        self._checked_code = self._code.places
         self._chooser = chooser
         self._is_rough = False
         self._wanted = [name for name in (UNPAD, KEEP, FUSE, INT8) if getattr(settings, name)]
@@ -114,7 +114,7 @@ class Savings:
 
     def follow_user_code(self) -> None:
         """Give up all savings if the script has added code since they were checked."""
-        if self._used and not self._list_user_code() <= self._checked_code:
+        if self._used and not self._code.places.items() <= self._checked_code.items():
             self.give_up("the script has added its own code to the model or the loss during training")
 
     def verify_step(self, *, has_other_results: bool) -> bool:
@@ -171,10 +171,6 @@ class Savings:
         """Whether user code receives outputs for each token, as opposed to one for each sample."""
         is_pooled = type(transformers_model(self._models[0])).__name__.endswith("ForSequenceClassification")
         return bool(self._code.in_model or (self._code.loss and not is_pooled))
-
-    def _list_user_code(self) -> set[tuple[str, int]]:
-        places = {"loss": self._code.loss, "input hooks": self._code.input_hooks, **self._code.in_model}
-        return {(place, number) for place, callables in places.items() for number in range(len(callables))}
 
     def _user_code_obstacle(self, name: str) -> str:
         """Return why no guard could protect the script's own code from a saving, or ""."""

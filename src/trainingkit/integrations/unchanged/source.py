@@ -99,6 +99,7 @@ class TrainerSource:
         self._remedy: Callable[[], object] | None = None
         self._has_backup = False
         self._lost_variables: list[str] = []
+        self._lost_places: list[str] = []
         self._step_began_s = time.perf_counter()
         self._passes_began_s = 0.0
         self.pace = self._planner.pace
@@ -118,8 +119,6 @@ class TrainerSource:
         """Generate any completions, update the savings, and divide the samples among the workers."""
         self._accumulator = accumulator
         self._refuse_fp16_parameters()
-        if self._kit.rank == 0:  # While a variable cannot be shared, no other worker computes.
-            self._refuse_lost_variables()
         if not self._pass.model.training:  # TRL chooses its metrics by this mode, also on an idle worker.
             self._pass.model.train()
         with self._timed():
@@ -130,6 +129,7 @@ class TrainerSource:
                     batches = self.rollouts.prepare(prompts)
             micro_batches = read_samples(self._trainer, batches)
             self._pass.code.refresh()
+            self._refuse_lost_state()
             self._pass.state.back_up()
             self._has_backup = True
             self._update_savings(micro_batches[0])
@@ -241,15 +241,17 @@ class TrainerSource:
             private.pending_metrics(trainer)["step_time"].append(time.perf_counter() - self._step_began_s)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the script's variables that have changed during training."""
-        return self._pass.state.state_dict()
+        """Return the script's variables that have changed during training, and the places that run its code."""
+        self._pass.code.refresh()
+        return {"variables": self._pass.state.state_dict(), "places": list(self._pass.code.places)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue from the variables of a snapshot or another worker, and forget the step in progress."""
         self.submit([])
         if self.rollouts is not None:
             self.rollouts.end_step(is_current=False)
-        self._lost_variables = self._pass.state.load_state_dict(state_dict)
+        self._lost_variables = self._pass.state.load_state_dict(state_dict.get("variables", {}))
+        self._lost_places = state_dict.get("places", [])
 
     def close(self) -> None:
         """Restore the model."""
@@ -403,15 +405,20 @@ class TrainerSource:
         if (self._kit.step_number + 1) % scaler.get_growth_interval() == 0:
             scaler.update(loss_scale * scaler.get_growth_factor())
 
-    def _refuse_lost_variables(self) -> None:
-        """Raise if this worker would continue from another's passes without one of their variables."""
-        for name in map(short_name, self._lost_variables):
-            problem = f"a resume or a change of the first host does not restore `{name}`, which training changes"
+    def _refuse_lost_state(self) -> None:
+        """Raise if this worker would continue from another's passes without one of their variables or hooks."""
+        self._lost_places = [each for each in self._lost_places if each not in self._pass.code.places]
+        if self._kit.rank > 0:  # While something cannot be shared, only the first worker computes.
+            return
+        names = [f"`{short_name(path)}`" for path in self._lost_variables]
+        names += [f"the hook or patch in {place}" for place in self._lost_places]
+        for name in names:
+            problem = f"a resume or a change of the first host does not restore {name}"
             if not self._kit.config.script.allow_lost_state:
                 raise ConfigError(
                     f"The run cannot continue exactly, because {problem}.",
                     field="script.allow_lost_state",
-                    next_step="To continue from its initial value, resume with --set script.allow_lost_state=true.",
+                    next_step="To continue without it, resume with --set script.allow_lost_state=true.",
                 )
             self._group.notify_once(f"Warning: {problem}.")
 

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from trainingkit.compat import trainer as private
+from trainingkit.integrations.unchanged.user_state import find_adjusted_objects
 from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 from trainingkit.trainer.checkpoint.replay import set_learning_rate
 
@@ -50,7 +51,7 @@ class TrainerCounters:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._owners: dict[str, Any] = {"trainer": trainer}
+        self._owners: dict[str, Any] = {"trainer": trainer, **find_adjusted_objects(trainer)}
         for callback in trainer.callback_handler.callbacks:
             kind = type(callback)
             if hasattr(callback, "state") or not kind.__module__.startswith("transformers."):  # not bars or trackers
@@ -90,8 +91,9 @@ class TrainerCounters:
 
 
 def numeric_attributes(owner: object) -> dict[str, Any]:
-    """Return an object's numeric attributes."""
-    return {name: as_json(value) for name, value in vars(owner).items() if isinstance(value, int | float)}
+    """Return an object's numeric attributes, apart from a module's mode."""
+    numbers = [(name, value) for name, value in vars(owner).items() if isinstance(value, int | float)]
+    return {name: as_json(value) for name, value in numbers if name != "training"}
 
 
 def find_tensor_attributes(callbacks: Sequence[object]) -> Iterator[str]:

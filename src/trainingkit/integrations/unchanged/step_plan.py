@@ -81,10 +81,16 @@ class StepPlanner:
             return StepPlan(micro_batches, everything, bool(self._splitter.dependency), self._code.takes_part)
         is_first = self._kit.rank == 0
         batches = [each.batch for each in micro_batches]
-        message = self.pace.report(), list(self._decide(micro_batches)) if is_first else None
+        message = (
+            self.pace.report(),
+            fingerprint(list(self._code.places.items()))[0],
+            list(self._decide(micro_batches)) if is_first else None,
+        )
         agreed, messages = self.agree(batches, message, warns=not is_online(self._trainer))
-        paces, decisions = zip(*messages, strict=True)
+        paces, code_checksums, decisions = zip(*messages, strict=True)
         decision = _Decision(*decisions[0])
+        if len(set(code_checksums)) > 1:  # For example, a callback has registered a hook before a worker joined.
+            decision = decision._replace(dependency="the workers' models have different hooks or patches")
         if agreed is not batches:
             micro_batches = read_samples(self._trainer, agreed)
         if decision.dependency:

@@ -114,6 +114,12 @@ class UserCode:
         """Whether user code receives anything that the model computes."""
         return bool(self.loss or self.in_model)
 
+    @property
+    def places(self) -> dict[str, int]:
+        """The number of user callables in each place that has any."""
+        by_place = {"the loss": self.loss, "the model's inputs": self.input_hooks, **self.in_model}
+        return {place: len(callables) for place, callables in by_place.items() if callables}
+
     def refresh(self) -> None:
         """Find the code that the script has added or removed, as a callback may do in any step."""
         trainer = self._trainer

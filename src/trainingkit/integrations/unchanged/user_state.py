@@ -190,6 +190,18 @@ def short_name(path: str) -> str:
     return path.rpartition("/")[2]
 
 
+def find_adjusted_objects(trainer: Any) -> dict[str, Any]:
+    """Return the modules and other objects with an attribute that a user's callback may set, such as a dropout rate."""
+    classes = [kind for each in trainer.callback_handler.callbacks for kind in type(each).__mro__]
+    methods = [each for kind in classes if package_of(kind) not in LIBRARIES for each in vars(kind).values()]
+    search = _VariableSearch(trainer)
+    search.follow({"callback": [each for each in methods if isinstance(each, FunctionType)]})
+    assigned = search.assigned - _UNWATCHED
+    candidates = {name: getattr(trainer, name) for name in ("data_collator", "train_dataset", "label_smoother")}
+    candidates |= dict(trainer.model.named_modules(prefix="model"))
+    return {name: each for name, each in candidates.items() if not assigned.isdisjoint(getattr(each, "__dict__", ()))}
+
+
 class _Names(NamedTuple):
     """The names in a function and its inner functions."""
 

@@ -43,6 +43,7 @@ from trainingkit.compat.ddp import (
     has_python_comm_hook,
     rebuild_reducer,
 )
+from trainingkit.compat.modules import suspended_gradient_hooks
 from trainingkit.device import Event, record_stream
 from trainingkit.sync.alignment import align_model, align_tensors
 from trainingkit.sync.footprint import bucket_size_mb
@@ -161,7 +162,8 @@ class StepDDP(VectorsLastDDP):
         """Exchange the gradients that the parameters hold now."""
         forget_used_parameters(self)  # A discarded pass may have reached parameters that have no gradient now.
         self.expect()
-        self.complete()
+        with suspended_gradient_hooks(self._nodes, keep=_is_own_hook):  # A script's hooks have already run.
+            self.complete()
         self._exchange_open = False
 
     def send_nan(self) -> None:
@@ -369,6 +371,11 @@ class PythonWarnings(torch.autograd.Function):
 def _backward_if_requires_grad(loss: torch.Tensor) -> None:
     if loss.requires_grad:
         loss.backward()
+
+
+def _is_own_hook(hook: Any) -> bool:
+    function = hook.func if isinstance(hook, partial) else hook
+    return str(getattr(function, "__module__", "")).startswith("trainingkit.")
 
 
 def _wait_for(event: Event, parameter: nn.Parameter, _gradients: object) -> None:

@@ -1,0 +1,117 @@
+"""A Trainer script takes its steps through the same function as a recipe, and gets the same safeguards."""
+
+import json
+import sys
+import traceback
+from pathlib import Path
+
+import pytest
+import torch
+
+import trainingkit
+from ranks.cli import run_cli
+from trainingkit.trainer.memory.fitting import FIRST_WAIT
+
+MAX_FRAMES = 8
+SCRIPT = """
+import json, pathlib, traceback, torch, transformers as hf
+
+hf.set_seed(0)
+sizes = dict(vocab_size=12, hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=2)
+model = hf.BertForMaskedLM(hf.BertConfig(**sizes, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0))
+rows = [dict(input_ids=each, labels=each.clone()) for each in torch.randint(1, 12, (8, 6))]
+settings = dict(max_steps=4, logging_steps=2, use_cpu=True, disable_tqdm=True)
+result = None
+{changes}
+trainer = hf.Trainer(model, hf.TrainingArguments("out", **settings), train_dataset=rows)
+trainer.train()
+pathlib.Path("result.json").write_text(json.dumps(result or [each["loss"] for each in trainer.state.log_history[:-1]]))
+"""
+
+
+def run(folder, changes, *options, plain=False):
+    """Return the script's result and its output."""
+    (folder / "script.py").write_text(SCRIPT.format(changes=changes))
+    if plain:
+        finished = run_cli([], cwd=folder, command=(sys.executable, "script.py"))
+    else:
+        finished = run_cli(["train", "script.py", "--set", "sync.codec=none", *options], cwd=folder)
+    assert finished.code == 0, finished.stderr
+    return json.loads((folder / "result.json").read_text()), finished.stdout
+
+
+def own_files(paths):
+    package = Path(trainingkit.__file__).parent
+    return [str(Path(path).relative_to(package)) for path in paths if Path(path).is_relative_to(package)]
+
+
+def test_a_loss_function_reaches_backward_in_few_frames(tmp_path):
+    model = torch.nn.Linear(2, 1)
+    stack = []
+    model.weight.register_hook(lambda _: stack.extend(frame.filename for frame in traceback.extract_stack()))
+    config = {"run": {"folder": str(tmp_path), "device": "cpu"}}
+
+    with trainingkit.attach(model, torch.optim.SGD(model.parameters()), config) as kit:
+        kit.step(lambda model, batch: model(batch).mean(), torch.ones(3, 2))
+
+    files = own_files(stack)
+    assert "trainer/loop/step.py" in files
+    assert len(files) + 1 <= MAX_FRAMES  # A recipe's loop adds one.
+
+
+@pytest.mark.long
+def test_a_trainer_reaches_backward_in_few_frames(tmp_path):
+    changes = """
+def backward(loss, original=torch.Tensor.backward):
+    global result
+    if loss.item():  # The exchange signals DDP with a zero.
+        result = [frame.filename for frame in traceback.extract_stack()]
+    original(loss)
+torch.Tensor.backward = backward
+"""
+    files = own_files(run(tmp_path, changes, "--workers", "2")[0])
+
+    from_loop = files[files.index("integrations/unchanged/epochs.py") :]
+    assert "trainer/loop/step.py" in from_loop
+    assert len(from_loop) <= MAX_FRAMES
+
+
+@pytest.mark.long
+def test_micro_batches_grow_again_after_a_passing_shortage(tmp_path):
+    changes = f"""
+def limit_memory(_model, _args, inputs):
+    if trainer.state.global_step == 1 and len(inputs["input_ids"]) > 4:
+        raise torch.OutOfMemoryError("CUDA out of memory.")
+    print("step", trainer.state.global_step, "has", len(inputs["input_ids"]), "rows")
+model.register_forward_pre_hook(limit_memory, with_kwargs=True)
+settings["max_steps"] = {FIRST_WAIT + 2}
+"""
+    _, output = run(tmp_path, changes)
+
+    assert f"step {FIRST_WAIT} has 4 rows" in output
+    assert f"step {FIRST_WAIT + 1} has 8 rows" in output
+
+
+@pytest.mark.long
+def test_a_micro_batch_without_labels_is_logged_as_in_the_plain_run(tmp_path):
+    changes = """
+rows[0]["labels"].fill_(-100)
+settings |= dict(per_device_train_batch_size=1, gradient_accumulation_steps=8)
+"""
+    losses, _ = run(tmp_path, changes, "--workers", "2")
+
+    assert losses == pytest.approx(run(tmp_path, changes, plain=True)[0], rel=1e-4)
+
+
+@pytest.mark.long
+def test_spec_augment_does_not_prevent_splitting(tmp_path):
+    changes = """
+convolutions = dict(conv_dim=(8, 8), conv_stride=(8, 8), conv_kernel=(8, 8))
+model = hf.Wav2Vec2ForCTC(hf.Wav2Vec2Config(**sizes, **convolutions, ctc_loss_reduction="mean"))
+rows = [dict(input_values=torch.randn(4000), labels=torch.randint(1, 12, (5,))) for _ in range(8)]
+model.register_forward_pre_hook(lambda _, __, inputs: print(len(inputs["labels"]), "rows"), with_kwargs=True)
+"""
+    _, output = run(tmp_path, changes, "--workers", "2", "--set", "balance=off")
+
+    assert "stay whole" not in output
+    assert "4 rows" in output
