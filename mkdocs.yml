@@ -78,6 +78,7 @@ nav:
       - reference/loops.md
       - Compatibility: reference/compatibility.md
       - Every pair of features: pairs.md
+      - reference/versions.md
       - Wire format: reference/wire-format.md
       - Glossary: reference/glossary.md
       - Changelog: CHANGELOG.md

@@ -2,6 +2,9 @@
 
 `make test-versions` runs this script. It uses only the standard library, because it runs before anything is installed.
 Packages are installed with uv, which ignores the constraints and local wheels that a machine may configure for pip.
+
+`make test-oldest` asks for "oldest-stack" instead, which takes seconds. That environment has the oldest Hugging Face
+libraries, and links to all other packages of the environment that runs this script, including PyTorch.
 """
 
 from __future__ import annotations
@@ -10,12 +13,16 @@ import argparse
 import re
 import subprocess
 import sys
+import sysconfig
 import tomllib
 import venv
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 TEST_TOOLS = ["pytest", "pytest-timeout", "pytest-xdist", "hypothesis"]
+STACK = ("peft", "huggingface-hub", "safetensors")
+CONTEMPORARIES = ["transformers==4.57.1", "tokenizers==0.22.1", "trl==0.23.0", "accelerate==1.10.0", "datasets==4.1.1"]
+"""What users had with the floors of `STACK`. transformers 4.57.0 was withdrawn."""
 _REQUIREMENT = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,[^;]+)?(?P<marker>;.*)?")
 
 
@@ -34,23 +41,41 @@ def pin_to_floor(requirement: str) -> str:
     return f"{match['name']}=={match['floor']}{match['marker'] or ''}"
 
 
+def install_oldest_stack(folder: Path, pip_args: list[str]) -> int:
+    """Create an environment like the running one, but with the oldest Hugging Face libraries."""
+    venv.create(folder, clear=(folder / "pyvenv.cfg").exists(), symlinks=True)
+    source = Path(sysconfig.get_path("purelib"))
+    target = folder / source.relative_to(sys.prefix)
+    floors = [pin for pin in map(pin_to_floor, user_requirements()) if pin.partition("==")[0] in STACK]
+    options = ["--quiet", "--disable-pip-version-check", "--no-deps", "--no-compile", "--target", str(target)]
+    if code := subprocess.call([sys.executable, "-m", "pip", "install", *options, *pip_args, *floors, *CONTEMPORARIES]):
+        return code
+    replaced = {"kernels", *(path.name for path in target.iterdir())}  # `kernels` needs a new huggingface-hub.
+    for path in source.iterdir():
+        if path.name.partition("-")[0] not in replaced:
+            (target / path.name).symlink_to(path)
+    return 0
+
+
 def main() -> int:
     """Install the project with its oldest or newest dependencies in a virtual environment."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("versions", choices=["oldest", "newest"])
+    parser.add_argument("versions", choices=["oldest", "newest", "oldest-stack"])
     parser.add_argument("folder", type=Path, help="the environment; an existing one is updated")
     parser.add_argument("pip_args", nargs=argparse.REMAINDER, help="further arguments for uv pip install")
     args = parser.parse_args()
 
+    if args.versions == "oldest-stack":
+        return install_oldest_stack(args.folder, args.pip_args)
     requirements = user_requirements()
-    pins = [pin_to_floor(requirement) for requirement in requirements]
+    floors_by_name = {pin.partition("==")[0]: pin for pin in [*map(pin_to_floor, requirements), *CONTEMPORARIES]}
+    del floors_by_name["torchao"]  # It needs a newer PyTorch than the oldest.
+    pins = list(floors_by_name.values())
     if not (args.folder / "bin/pip").exists():
         venv.create(args.folder, with_pip=True, symlinks=True)
     pip = [str(args.folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
     uv = [str(args.folder / "bin/python"), "-m", "uv"]
-    floors = args.folder / "floors.txt"  # The oldest TRL asks for a newer `datasets` than this project does.
-    floors.write_text("\n".join(pins))
-    wanted = ["--override", str(floors), *pins] if args.versions == "oldest" else ["--upgrade", *requirements]
+    wanted = pins if args.versions == "oldest" else ["--upgrade", *requirements]
     install = [*uv, "pip", "install", "--python", uv[0], *args.pip_args, *wanted, *TEST_TOOLS, "--editable", str(ROOT)]
     if code := subprocess.call([*pip, "install", "--quiet", "uv"]) or subprocess.call(install):
         return code

@@ -1,5 +1,6 @@
 """A GPU without bf16 fine-tunes in fp16 by default, with the losses of fp32."""
 
+import contextlib
 import math
 import re
 from collections import Counter
@@ -8,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from support.elastic_runs import Hosts
 from support.families import tiny_checkpoint
 from support.pretrained import write_chats
 from trainingkit.config.recipe import load_recipe
@@ -131,3 +133,20 @@ def test_runs_that_cannot_retry_a_step_start_from_fp32(setting):
 def test_several_hosts_start_from_fp32_if_auto_may_hide_their_exchange():
     assert not starts_in_fp16(load_recipe("default", ["sync.codec=auto"]), GPU, several_hosts=True)
     assert starts_in_fp16(load_recipe("default", ["sync.codec=all|int4"]), GPU, several_hosts=True)
+
+
+def test_lora_on_two_invited_t4s_has_the_precision_of_one(tmp_path):
+    write_base(tmp_path, OVERFLOWS["activations"])
+    common = ("run.steps=4", "batch.global=4", "eval.samples=2", "eval.answers=0")
+    alone = finetune(tmp_path, "alone", *common)
+    words = ["train", "finetune", "--model", str(tmp_path / "base"), "--data", str(tmp_path / "chats.jsonl")]
+    words += [word for each in (*common, "run.folder=runs/job") for word in ("--set", each)]
+    t4 = {"SIMULATED_CUDA_CAPABILITY": "7.5"}
+    with contextlib.ExitStack() as stack:
+        hosts = Hosts(tmp_path, stack)
+        hosts.start(0, *words, "--hosts", "2", "--invite", "--listen", "127.0.0.1:0", env=t4)
+        hosts.start(1, "join", hosts.expect(0, r"trainingkit join (\S+)\s")[1], env=t4)
+        hosts.finish(0, 0, 1)
+    uses = read_run(hosts.run(0)).uses
+    assert uses["Precision"].startswith("fp16 with loss scaling")
+    assert (uses["Precision"], uses["Fused kernels"]) == (alone.uses["Precision"], alone.uses["Fused kernels"])

@@ -34,9 +34,9 @@ def read_control(name, default):
 
 class Host(hf.TrainerCallback):
     def on_train_begin(self, args, state, control, model, **kwargs):
-        def before_forward(module, _, inputs):
+        def before_forward(module, positional, inputs):
             if module.training and torch.is_grad_enabled():
-                rows = len(inputs.get("input_ids", inputs.get("pixel_values")))
+                rows = len(positional[0] if positional else inputs.get("input_ids", inputs.get("pixel_values")))
                 if rows > read_control("memory", rows):
                     raise torch.OutOfMemoryError("CUDA out of memory.")
                 with open(CONTROL / f"rows-{os.getpid()}", "a") as file:

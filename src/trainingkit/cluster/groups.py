@@ -32,6 +32,7 @@ from trainingkit.cluster.gloo_batch import GlooBatch
 from trainingkit.cluster.network import borrowed_socket, connect_default_group, connect_group, open_sockets
 from trainingkit.compat.distributed import (
     Store,
+    connect_timeout_s,
     naming_group,
     nccl_backends,
     nccl_group_call,
@@ -227,7 +228,7 @@ def _create_tracked_group(connect: Callable[..., dist.ProcessGroup], timeout_s: 
     has_other_timeout = bool(_CONNECT_S or _CONNECTED)
     try:
         with GROUP_SOCKETS.recording(), reusing_gloo_backends(_CONNECTED) if _CONNECTED else contextlib.nullcontext():
-            group = connect(timeout_s=min([timeout_s, *_CONNECT_S]))
+            group = connect(timeout_s=connect_timeout_s(min([timeout_s, *_CONNECT_S]), timeout_s))
     except RuntimeError as error:  # Gloo has no error class for a failed connection.
         if _CONNECT_S:
             raise _not_connected_error(error) from error

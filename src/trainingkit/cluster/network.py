@@ -261,9 +261,10 @@ def connect_mesh(
 
 def connect_detached_group(store: Store, rank: int, ranks: int, *, connect_s: float, timeout_s: float) -> ProcessGroup:
     """Create a Gloo group that is independent of the default group, and can include processes outside of it."""
-    from trainingkit.compat.distributed import ProcessGroupGloo, gloo_as_group
+    from trainingkit.compat.distributed import ProcessGroupGloo, connect_timeout_s, gloo_as_group
 
     use_tunnel()
+    connect_s = connect_timeout_s(connect_s, timeout_s)
     return gloo_as_group(ProcessGroupGloo(store, rank, ranks, datetime.timedelta(seconds=connect_s)), timeout_s)
 
 

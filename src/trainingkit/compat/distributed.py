@@ -1,6 +1,6 @@
 """The private parts of torch.distributed: stores, process groups, meshes and torchrun's launcher.
 
-TrainingKit supports PyTorch 2.11 and later, so some wrappers have a fallback for the versions that lack a name.
+TrainingKit supports PyTorch 2.8 and later, so some wrappers have a fallback for the versions that lack a name.
 """
 
 from __future__ import annotations
@@ -69,6 +69,16 @@ def set_group_timeout(group: ProcessGroup, timeout_s: float) -> None:
 
     set_timeout = getattr(distributed_c10d, "set_timeout", None) or distributed_c10d._set_pg_timeout
     set_timeout(datetime.timedelta(seconds=timeout_s), group)
+
+
+def connect_timeout_s(connect_s: float, timeout_s: float) -> float:
+    """Return the timeout with which to create a group whose collectives will later get `timeout_s`.
+
+    In PyTorch 2.8, Gloo keeps its first timeout for good, so a short one would make slow steps fail.
+    """
+    if torch.__version__ < "2.9":
+        return max(connect_s, timeout_s)
+    return connect_s
 
 
 def gloo_as_group(backend: ProcessGroupGloo, timeout_s: float) -> ProcessGroup:

@@ -20,6 +20,7 @@ NEWEST_TESTED = {"transformers": "5.27", "peft": "0.22", "trl": "1.20", "acceler
 USE_LAUNCH = "run the script with `trainingkit launch`, which leaves the Trainer's loop as it is"
 
 
+@functools.cache
 def installed_version(package: str) -> str:
     """Return a package's version, or "" if it is not installed."""
     try:
@@ -74,7 +75,8 @@ ONLINE_TRAINERS = Requirement("`trainingkit train` for a GRPO or RLOO script", "
 PARALLEL_PLANS = Requirement(
     "Tensor or expert parallelism", "transformers", "5.23", "split the model with parallel.shard or parallel.pipeline"
 )
-REQUIREMENTS = (TRAINER_SCRIPTS, ONLINE_TRAINERS, PARALLEL_PLANS)
+MODEL_PARALLELISM = Requirement("Model parallelism", "torch", "2.11", "keep the whole model on each device")
+REQUIREMENTS = (TRAINER_SCRIPTS, ONLINE_TRAINERS, MODEL_PARALLELISM, PARALLEL_PLANS)
 
 
 def untested_notice(versions: Mapping[str, str]) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from trainingkit.compat.versions import PARALLEL_PLANS, installed_version
+from trainingkit.compat.versions import MODEL_PARALLELISM, PARALLEL_PLANS, Requirement, installed_version
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.rules import (
     BUDGET_OVERRIDES_RECOMPUTE,
@@ -77,23 +77,25 @@ def check_compatibility(config: KitConfig, *, world_size: int, observed: Collect
     """
     if isinstance(config, Recipe):
         config.degrees(world_size)
-        if _needs_parallel_plans(config.parallel):
-            PARALLEL_PLANS.check()
+        for requirement in _requirements(config.parallel):
+            requirement.check()
     return check_features({*features_of(config, world_size), *observed})
 
 
 def allows_layout(recipe: Recipe, layout: Mapping[str, Any], observed: Collection[Feature] = ()) -> bool:
     """Return whether the compatibility rules allow the recipe with `layout` as its `[parallel]` overrides."""
     parallel = recipe.parallel.model_copy(update=layout)
-    if _needs_parallel_plans(parallel) and PARALLEL_PLANS.rules_out(installed_version(PARALLEL_PLANS.package)):
+    if any(each.rules_out(installed_version(each.package)) for each in _requirements(parallel)):
         return False
     ranks = (parallel.replicate or 1) * parallel.shard * parallel.tensor * parallel.pipeline
     used = {*features_of(recipe.model_copy(update={"parallel": parallel}), ranks), *observed}
     return not any(rule.status is Status.REFUSED and rule.matches(used) for rule in RULES)
 
 
-def _needs_parallel_plans(parallel: ParallelSection) -> bool:
-    return parallel.tensor > 1 or parallel.expert > 1
+def _requirements(parallel: ParallelSection) -> list[Requirement]:
+    if parallel.tensor > 1 or parallel.expert > 1:
+        return [MODEL_PARALLELISM, PARALLEL_PLANS]
+    return [MODEL_PARALLELISM] if parallel.spreads else []
 
 
 def checkpointing_mode(config: KitConfig) -> str:

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.system import pidfd_open
 from trainingkit.netlab import linux, wire
 from trainingkit.netlab.capture import open_packet_socket
 from trainingkit.netlab.network import Network, build_network, connect_link, enter_host, shape_link
@@ -41,7 +42,7 @@ def main() -> int:
     """Create the namespaces, fork their PID 1, and wait for it to exit."""
     end = socket.socket(fileno=int(sys.argv[1]))
     try:
-        creator = os.pidfd_open(int(sys.argv[2]))
+        creator = pidfd_open(int(sys.argv[2]))
     except ProcessLookupError:
         return 1
     first = wire.receive(end)

@@ -12,6 +12,7 @@ from trainingkit.cluster.backends import GLOO, backends_in_use
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.network import connect_mesh
 from trainingkit.compat.distributed import forget_meshes
+from trainingkit.compat.versions import MODEL_PARALLELISM
 from trainingkit.parallel.section import AXES, Degrees
 
 EXPERT_AXES = ("replicate", "pipeline", "expert_shard", "expert")
@@ -30,6 +31,7 @@ class Mesh:
     """
 
     def __init__(self, degrees: Degrees, device_type: str, *, timeout_s: float = 300.0) -> None:
+        MODEL_PARALLELISM.check()
         forget_meshes()
         self.degrees = degrees
         self._timeout_s = timeout_s

@@ -67,6 +67,10 @@ def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["gpu-report.json"]
     assert "nccl" in checks["steps"]["details"]["backend"]
     assert checks["steps"]["details"]["contenders"]["int4"]["gradient_error"] > 0.01
+    for script in ("default", "tuned"):
+        compared = checks["scripts"]["details"][script]
+        assert compared["speedup"]["value"] > 0 and compared["memory_ratio"] > 0
+        assert compared["plain"]["losses"][-1] < 0.95 * compared["plain"]["losses"][0]
     losses = checks["training"]["details"]["fp32"]["losses"]
     assert losses[-1] < 0.9 * losses[0], "a GPU that does not learn must exceed the tolerances"
 

@@ -11,7 +11,6 @@ import collections
 import contextlib
 import datetime
 import errno
-import os
 import socket
 import ssl
 import struct
@@ -23,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from trainingkit.cluster.tunnel.protocol import MAX_MESSAGE_BYTES, REFUSED, connection_error, decode, encode
+from trainingkit.core.system import memfd_create
 
 HANDSHAKE_S = 10.0
 MAX_HANDSHAKES = 256
@@ -283,7 +283,7 @@ def tls_context(secret: bytes, *, is_server: bool) -> ssl.SSLContext:
     context.load_verify_locations(cadata=certificate.decode())
     if is_server:
         context.num_tickets = 0
-    with open(os.memfd_create("key"), "wb", buffering=0) as file:  # ssl reads keys only from paths
+    with open(memfd_create("key"), "wb", buffering=0) as file:  # ssl reads keys only from paths
         file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     return context

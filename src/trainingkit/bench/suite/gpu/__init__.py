@@ -41,7 +41,7 @@ class GpuSettings(Settings):
 
     only: tuple[Annotated[str, one_of(CHECKS)], ...] | None = Field(default=None, min_length=1)
     """Comma-separated checks: devices, training, precision, kernels, bandwidth, int8, steps, memory, shortage,
-    resume, sharding, compile, finetune."""
+    resume, sharding, compile, scripts, finetune."""
     quick: Flag = False
     """Use one codec and tiny tensors. The timings are then meaningless."""
     minutes: float = Field(default=9.0, gt=0, le=24 * 60)

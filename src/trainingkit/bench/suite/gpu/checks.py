@@ -30,6 +30,7 @@ from trainingkit.bench.result import describe_aa
 from trainingkit.bench.suite import codec, finetune
 from trainingkit.bench.suite.gpu.memory_checks import check_memory
 from trainingkit.bench.suite.gpu.report import FULL, INT4, QUICK, CheckResult, Workload, make_check_result
+from trainingkit.bench.suite.gpu.script_checks import compare_scripts
 from trainingkit.cluster.devices import try_device
 from trainingkit.cluster.rank import find_place
 from trainingkit.codec.kernel_checks import check_kernels
@@ -97,6 +98,7 @@ def run_named_check(name: str, folder: Path, *, quick: bool) -> CheckResult:
         "shortage": lambda: check_shortage(folder),
         "resume": lambda: check_resume(folder),
         "sharding": lambda: check_sharding(folder),
+        "scripts": lambda: compare_scripts(workload, folder),
         "finetune": lambda: compare_with_trl(quick=quick),
     }
     return checks[name]()

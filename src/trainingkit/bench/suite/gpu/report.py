@@ -47,6 +47,7 @@ CHECKS = {
     "resume": CheckSpec(3, ranks=2),
     "sharding": CheckSpec(2, ranks=2, min_gpus=2),
     "compile": CheckSpec(8),
+    "scripts": CheckSpec(8),
     "finetune": CheckSpec(6),
 }
 

@@ -1,0 +1,40 @@
+"""A step of `trainingkit train SCRIPT` does no more work on a GPU than a step of the plain script."""
+
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from ranks.cli import start_cli
+
+DEADLINE_S = 600
+pytestmark = [pytest.mark.gpu(1, simulated=True), pytest.mark.timeout(2 * DEADLINE_S)]
+SCRIPT = Path(__file__).parents[1] / "support/measured_script.py"
+NOTHING_TO_SAVE = ("full-liger", "one-sample")
+OTHERS = ("lora", "lora-hub-kernels", "lora-flash", "lora-one-batch", "qlora-long", "qlora-dpo", "qlora-tuned")
+
+
+def measure(folder, words, **options):
+    folder.mkdir()
+    shutil.copy(SCRIPT, folder)
+    done = start_cli(words, cwd=folder, **options).wait(DEADLINE_S)
+    assert done.code == 0, done.stdout + done.stderr
+    return json.loads((folder / "work.json").read_text())
+
+
+@pytest.mark.parametrize("names", [NOTHING_TO_SAVE, pytest.param(OTHERS, marks=pytest.mark.slow)], ids="+".join)
+def test_a_step_does_no_more_work_than_the_plain_one(tmp_path, names):
+    plain_runs = measure(tmp_path / "plain", names, command=(sys.executable, SCRIPT.name))
+    our_runs = measure(tmp_path / "ours", ["train", SCRIPT.name, "--", *names])
+    for name in names:
+        ours, plain = our_runs[name], plain_runs[name]
+        print(name, plain, ours, sep="\n")
+        assert ours["loss"] == pytest.approx(plain["loss"], rel=1e-3)
+        assert ours["kernels"] >= plain["kernels"]
+        assert 0 < ours["operators"] <= 1.05 * plain["operators"]
+        assert 0 < ours["traffic"] <= 1.05 * plain["traffic"]
+        assert sum(ours["synchronizations"].values()) <= sum(plain["synchronizations"].values()) + 2
+        if name == "one-sample":
+            assert ours["calls"] <= 1.1 * plain["calls"]
