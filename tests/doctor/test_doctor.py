@@ -112,6 +112,7 @@ def test_differences_between_hosts_are_named(host):
     found = {finding.kind: finding for finding in diagnose_hosts([host, other])}
     assert {kind: each.fatal for kind, each in found.items()} == {
         "disk_space": False,
+        "old_version": False,
         "versions": False,
         "devices": True,
     }

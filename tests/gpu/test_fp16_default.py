@@ -135,6 +135,7 @@ def test_several_hosts_start_from_fp32_if_auto_may_hide_their_exchange():
     assert starts_in_fp16(load_recipe("default", ["sync.codec=all|int4"]), GPU, several_hosts=True)
 
 
+@pytest.mark.gpu(2, simulated=True)
 def test_lora_on_two_invited_t4s_has_the_precision_of_one(tmp_path):
     write_base(tmp_path, OVERFLOWS["activations"])
     common = ("run.steps=4", "batch.global=4", "eval.samples=2", "eval.answers=0")

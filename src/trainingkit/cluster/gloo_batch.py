@@ -18,10 +18,12 @@ from functools import partial
 from torch.distributed import ProcessGroup
 
 from trainingkit.cluster.network import connect_detached_group
-from trainingkit.compat.distributed import Store
+from trainingkit.compat.distributed import Store, connect_timeout_s
 from trainingkit.core.background import in_background
 
 MAX_ADDRESS_BYTES = 1 << 20
+UNCHANGEABLE_TIMEOUT_S = 1800.0
+"""PyTorch's default, for the version in which a group cannot set the timeout of a backend that it takes over."""
 
 AllGather = Callable[[str], Sequence[str]]
 """Takes this rank's text, and returns the texts of all ranks."""
@@ -40,12 +42,13 @@ class GlooBatch:
     """
 
     def __init__(self, count: int, rank: int, ranks: int, all_gather: AllGather, *, timeout_s: float) -> None:
+        connect_s = connect_timeout_s(timeout_s, UNCHANGEABLE_TIMEOUT_S)
         table = _AddressTable(count, all_gather)
         self._stores = [_AddressStore(table, str(number)) for number in range(count)]
 
         def connect(store: Store) -> ProcessGroup:
             try:
-                return connect_detached_group(store, rank, ranks, connect_s=timeout_s, timeout_s=timeout_s)
+                return connect_detached_group(store, rank, ranks, connect_s=connect_s, timeout_s=timeout_s)
             except threading.BrokenBarrierError:
                 raise RuntimeError("Another process group of the batch could not be connected") from table.error
             except BaseException as error:

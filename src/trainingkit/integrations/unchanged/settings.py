@@ -149,7 +149,13 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
         check_ranks_agree(inputs | {"the step of resume_from_checkpoint": step}, session.control_group)
         rate = TrainerSchedule(trainer.lr_scheduler, optimizer)
         keeps_gradients = _may_keep_gradients(trainer, optimizer)
-        driver = Driver(runs_user_code=True, keeps_gradients=keeps_gradients, deals_samples=True, shows_progress=True)
+        driver = Driver(
+            runs_user_code=True,
+            keeps_gradients=keeps_gradients,
+            deals_samples=True,
+            shows_progress=True,
+            accumulates=trainer.args.gradient_accumulation_steps > 1,
+        )
         return Kit(
             session, module, optimizer, config, rate=rate, first_step=step, on_close=print_run_and_report, driver=driver
         )

@@ -21,6 +21,7 @@ from trainingkit.cluster.default_device import script_default_device
 from trainingkit.compat import trainer as private
 from trainingkit.compat.tensors import multiply
 from trainingkit.core.errors import ConfigError, OutOfMemory, is_out_of_memory
+from trainingkit.device import reset_peak_allocated
 from trainingkit.integrations.unchanged.batches import MicroBatch
 from trainingkit.integrations.unchanged.rollouts import Rollouts, is_online
 from trainingkit.integrations.unchanged.samples import Part, Samples, read_samples
@@ -379,6 +380,7 @@ class TrainerSource:
 
     def _reduce_memory(self, samples: Samples, part: Part, failure: str) -> None:
         free_memory(self._kit.device)
+        reset_peak_allocated(self._kit.device)  # The peak of the failed pass would turn joining hosts away.
         if self._savings is not None and self._savings.reduce_memory():
             self._announce_savings()
             return

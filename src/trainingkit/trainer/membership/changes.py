@@ -61,6 +61,7 @@ from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
 from trainingkit.trainer.loop.runtime import Runtime
 from trainingkit.trainer.membership import download, leaving
 from trainingkit.trainer.membership.donor import Donor
+from trainingkit.trainer.membership.join_memory import MISSING_BYTES, JoinMemory, wait_for_room
 from trainingkit.trainer.membership.lost_hub import HubLost, is_hub_lost, save_alone, writes_alone
 from trainingkit.trainer.membership.regroup import (
     CONNECT_S,
@@ -138,6 +139,7 @@ class MembershipChanges:
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
         self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
         self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
+        self._join_memory = JoinMemory(loop.state)
         self._standby = Standby(loop, membership)
         self._progress = LoopProgress(0, state.position.state_dict(), is_current=False)
         self._handover: RunHandover | None = None
@@ -334,6 +336,7 @@ class MembershipChanges:
             self._progress = LoopProgress(state.step, state.position.state_dict())
             self._failures = 0
             self._donor.hello |= download.describe_trained(state, self._pretrained)
+            self._donor.hello[MISSING_BYTES] = self._join_memory.missing_bytes(self._loop.session)
             if time.monotonic() - self._reported_at > REPORT_S:
                 self._report_status()
             if state.step <= state.start_step + 2:  # a hidden step updates the optimizer one step late
@@ -591,7 +594,7 @@ class MembershipChanges:
         members = download.choose_donors(self._membership.running_members(), self._membership.member)
         incoming = download.Download(self._membership, members, timeout_s=self._timeout_s)
         stack.callback(incoming.close)
-        hello = incoming.hello()
+        hello = wait_for_room(incoming.hello, self._stop.poll)
         download.check_and_prepare(hello, members[0], self._state, self._loop.session)
         adopt_precision(self._state, self._loop.session, self._loop.collectives, self._events, hello["formats"])
         self._pretrained = replica.omitted = hello[PRETRAINED]
@@ -706,7 +709,8 @@ class MembershipChanges:
 
     def _offer_downloads(self, runtime: Runtime) -> None:
         self._save_handover_values(runtime)
-        self._donor.hello = download.describe_run(self._state, runtime, self._pretrained)
+        memory = {MISSING_BYTES: self._join_memory.missing_bytes(runtime.session)}
+        self._donor.hello = download.describe_run(self._state, runtime, self._pretrained) | memory
         self._membership.on_download = lambda joiner: self._donor.start(joiner, self._membership.member)
 
     def _notify(self, text: str) -> None:

@@ -161,7 +161,8 @@ class Donor:
     def _reply_to(self, request: Mapping[str, Any], joiner: _Joiner) -> Any:
         kind, copy, joiner.copy = request["kind"], joiner.copy, None
         if kind == "hello":
-            return self.hello | {"can_follow": self._is_waiting or self._backlog.expects_entries}
+            can_follow = self._is_waiting or self._backlog.expects_entries
+            return self.hello | {"can_follow": can_follow, "is_waiting": self._is_waiting}
         if kind == "probe":
             return {"bytes_per_s": self._backlog.bytes_per_s()}
         if kind == "step":

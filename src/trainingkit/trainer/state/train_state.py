@@ -59,12 +59,14 @@ class Driver:
         keeps_gradients: Whether that script may keep `.grad` tensors, which therefore cannot be views of DDP's buckets.
         deals_samples: Whether its `GradientSource` reads the whole batch on every rank, and divides it among them.
         shows_progress: Whether it prints the steps.
+        accumulates: Whether its `GradientSource` always runs several micro-batches per step on a single worker.
     """
 
     runs_user_code: bool = False
     keeps_gradients: bool = False
     deals_samples: bool = False
     shows_progress: bool = False
+    accumulates: bool = False
 
 
 RECIPE_DRIVER = Driver()

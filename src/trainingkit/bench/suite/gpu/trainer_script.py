@@ -14,11 +14,9 @@ import sys
 import time
 from itertools import pairwise
 from pathlib import Path
-from types import MethodType
 from typing import Any
 
 import torch
-from torch.nn.functional import rms_norm
 from torch.nn.utils.rnn import pad_sequence
 
 from trainingkit.device import gpu_supports, peak_allocated_bytes, reset_peak_allocated, synchronize
@@ -89,14 +87,10 @@ def _build_model(sizes: dict[str, int], *, is_tuned: bool) -> Any:
     model = LlamaForCausalLM(config)
     if not is_tuned:
         return get_peft_model(model, LoraConfig(lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM"))
-    for module in model.modules():
+    for name, module in list(model.named_modules()):
         if type(module).__name__ == "LlamaRMSNorm":
-            module.forward = MethodType(_norm_kernel, module)
+            model.set_submodule(name, torch.nn.RMSNorm(config.hidden_size, config.rms_norm_eps))
     return model
-
-
-def _norm_kernel(norm: Any, x: torch.Tensor) -> torch.Tensor:
-    return rms_norm(x, norm.weight.shape, norm.weight, norm.variance_epsilon)
 
 
 def _sample(length: int) -> dict[str, torch.Tensor]:
