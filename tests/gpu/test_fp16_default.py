@@ -145,8 +145,10 @@ def test_lora_on_two_invited_t4s_has_the_precision_of_one(tmp_path):
     t4 = {"SIMULATED_CUDA_CAPABILITY": "7.5"}
     with contextlib.ExitStack() as stack:
         hosts = Hosts(tmp_path, stack)
-        hosts.start(0, *words, "--hosts", "2", "--invite", "--listen", "127.0.0.1:0", env=t4)
-        hosts.start(1, "join", hosts.expect(0, r"trainingkit join (\S+)\s")[1], env=t4)
+        hosts.start(
+            0, *words, "--hosts", "2", "--invite", "--listen", "127.0.0.1:0", env=t4 | {"CUDA_VISIBLE_DEVICES": "0"}
+        )
+        hosts.start(1, "join", hosts.expect(0, r"trainingkit join (\S+)\s")[1], env=t4 | {"CUDA_VISIBLE_DEVICES": "1"})
         hosts.finish(0, 0, 1)
     uses = read_run(hosts.run(0)).uses
     assert uses["Precision"].startswith("fp16 with loss scaling")

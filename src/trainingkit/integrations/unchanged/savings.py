@@ -267,7 +267,8 @@ class Savings:
             undo.callback(remover.remove)
         for remover in self._removers:  # The models may share their configuration, which this changes.
             remover.set_form(form)
-        trl_head.score_only_labels(undo)
+        if self._device.type == "cpu":  # On a GPU, TRL does this itself where it is worth the synchronizations.
+            trl_head.score_only_labels(undo)
         handler = self._trainer.callback_handler
         undo.enter_context(private.replaced(handler, "call_event", partial(self._call_padded, handler.call_event)))
         return "samples run in groups of similar length" if form is Form.SORTED else "padding is not computed"

@@ -14,6 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from trainingkit.cluster.machine import available_memory
+from trainingkit.device import is_gpu
 from trainingkit.integrations.unchanged.probing import rounding_tolerance, sample_gradient, without_noise
 from trainingkit.models.fused import random_tensor
 from trainingkit.models.masking import IGNORED
@@ -22,6 +24,8 @@ Probe = Callable[[], Any]
 """Runs the script's forward and backward on a few samples of the first batch, and returns the loss."""
 
 ADAPTER_SCALE = 0.003
+HOST_MEMORY_SHARE = 0.1
+"""The share of the free host memory that may hold the activations of a check on a GPU."""
 
 
 class GradientCheck:
@@ -81,6 +85,8 @@ class GradientCheck:
                 if "lora_B" in name and weight.requires_grad and not weight.any():
                     undo.callback(weight.data.zero_)
                     weight.data.copy_(ADAPTER_SCALE * random_tensor(weight.shape, weight.device, seed))
+            if self.in_fp32 and is_gpu(self._device):
+                undo.enter_context(_activations_on_host(self._models[0]))
             # This comes last, because it copies the weights.
             undo.enter_context(without_noise(self._models, self._device, in_fp32=self.in_fp32))
             yield
@@ -100,3 +106,23 @@ class GradientCheck:
         if gradient.any():
             return gradient
         return random_tensor(gradient.shape, gradient.device).to(gradient.dtype).masked_fill(is_padding[..., None], 0)
+
+
+def _activations_on_host(model: nn.Module) -> contextlib.AbstractContextManager[None]:
+    """Save activations in host memory while it has room. In fp32, they could exceed those of the script's own step."""
+    room_bytes = HOST_MEMORY_SHARE * available_memory()
+    weight_shapes = {shape for each in model.parameters() for shape in (each.shape, each.shape[::-1])}
+
+    def pack(tensor: Tensor) -> tuple[Tensor, torch.device | None]:
+        nonlocal room_bytes
+        is_activation = type(tensor) is Tensor and tensor.requires_grad and tensor.shape not in weight_shapes
+        if not is_activation or tensor.is_sparse or tensor.nbytes > room_bytes:
+            return tensor.detach(), None
+        room_bytes -= tensor.nbytes
+        return tensor.detach().cpu(), tensor.device
+
+    def unpack(packed: tuple[Tensor, torch.device | None]) -> Tensor:
+        tensor, device = packed
+        return tensor if device is None else tensor.to(device)
+
+    return torch.autograd.graph.saved_tensors_hooks(pack, unpack)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from trainingkit.compat import trainer as private
+from trainingkit.device import host_values, keep_host_values
 from trainingkit.integrations.unchanged.user_state import find_adjusted_objects
 from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 from trainingkit.trainer.checkpoint.replay import set_learning_rate
@@ -75,7 +76,7 @@ class TrainerCounters:
             "numbers": changed,
             "state": {name: as_json(getattr(trainer.state, name)) for name in SHARED_FIELDS},
             "log": self._log,
-            "loss": float(private.running_loss(trainer)),
+            "loss": _read_scalar(private.running_loss(trainer)),
             "metrics": as_json(private.pending_metrics(trainer)),
         }
 
@@ -88,6 +89,13 @@ class TrainerCounters:
         private.running_loss(trainer).fill_(progress["loss"])
         private.pending_metrics(trainer).clear()
         private.pending_metrics(trainer).update(as_json(progress["metrics"]))
+
+
+def _read_scalar(tensor: Any) -> float:
+    """Return a tensor's value, and wait for a GPU only if it has changed since the last call."""
+    value = host_values(tensor)
+    keep_host_values(tensor, value)
+    return float(value)
 
 
 def numeric_attributes(owner: object) -> dict[str, Any]:
