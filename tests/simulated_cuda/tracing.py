@@ -66,6 +66,7 @@ class Trace:
     aborts: list[Record] = field(default_factory=list)
     device_to_host_bytes: int = 0
     host_to_device_bytes: int = 0
+    wants_operations: bool = True
 
     def add(self, kind: Kind, record: Record, size: int) -> None:
         """Record one event that the device reported."""
@@ -86,9 +87,9 @@ _open_traces: list[Trace] = []
 
 
 @contextlib.contextmanager
-def trace() -> Iterator[Trace]:
-    """Record the device's activity during the block. Traces may overlap."""
-    result = Trace()
+def trace(*, operations: bool = True) -> Iterator[Trace]:
+    """Record the device's activity during the block. Traces may overlap. Omitting `operations` is much faster."""
+    result = Trace(wants_operations=operations)
     _open_traces.append(result)
     native().add_open_traces(1)
     try:
@@ -115,6 +116,8 @@ def start_listening() -> None:
 @ctypes.CFUNCTYPE(None, c_int, c_char_p, c_bool, c_int64, POINTER(c_int64), c_int64, c_int64)
 def _receive(kind: int, name: bytes, training: bool, stream: int, clock: Sequence[int], length: int, size: int) -> None:
     """Add an event from the native library to all open traces, with its Python stack, and log it if it is a hazard."""
+    if kind == Kind.OPERATION and not any(each.wants_operations for each in _open_traces):
+        return
     frames = list(traceback.walk_stack(sys._getframe()))[1:]
     stack = tuple(f"{_short_path(frame.f_code.co_filename)}:{line} {frame.f_code.co_name}" for frame, line in frames)
     location = next((entry.rpartition(" ")[0] for entry in stack if not _INTERNAL.match(entry)), "torch")

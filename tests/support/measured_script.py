@@ -164,7 +164,7 @@ def counting_operators(result):
 
 @contextlib.contextmanager
 def counting_synchronizations(result):
-    with trace() as traced:
+    with trace(operations=False) as traced:
         yield
     result["synchronizations"] = Counter(each.location for each in traced.synchronizations)
 

@@ -19,6 +19,7 @@ import torch
 from trainingkit.compat.trainer import replaced
 from trainingkit.config.script_settings import NEEDS_ALL_GPUS
 from trainingkit.core.errors import ConfigError, OutOfMemory
+from trainingkit.device import find_cuda
 from trainingkit.integrations.patching import wrapped
 from trainingkit.trainer.session.session import OWN_GPU_VARIABLE
 
@@ -91,7 +92,7 @@ class LocalWorkers:
             time.sleep(POLL_S)
 
     def _check_device_map(self, device_map: dict[str, Any]) -> None:
-        self._has_device_map = torch.cuda.is_available()
+        self._has_device_map = find_cuda().count > 0
         if self._has_device_map and {"cpu", "disk"} & set(device_map.values()):
             raise _needs_all_gpus()
 
