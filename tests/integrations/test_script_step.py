@@ -115,3 +115,18 @@ model.register_forward_pre_hook(lambda _, __, inputs: print(len(inputs["labels"]
 
     assert "stay whole" not in output
     assert "4 rows" in output
+
+
+@pytest.mark.long
+def test_state_that_cannot_be_tracked_is_announced(tmp_path):
+    changes = """
+passes = bytearray()
+def scale_by_age(_module, _inputs, output):
+    passes.append(0)
+    return output * len(passes)
+model.cls.register_forward_hook(scale_by_age)
+"""
+    _, output = run(tmp_path, changes, "--workers", "2")
+
+    assert "two equal passes gave different losses" in output
+    assert "the first worker computes alone" in output

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import io
 from collections.abc import Iterator
 from typing import Any
@@ -33,6 +34,7 @@ class ScriptPass:
 
     Attributes:
         code, state: The user code in a pass, and its variables.
+        is_repeatable: Whether a repeated probe gave the same loss, or None before the first probe of user code.
     """
 
     def __init__(self, trainer: Any, model: nn.Module, trained: nn.Module) -> None:
@@ -40,6 +42,7 @@ class ScriptPass:
         self.model = model
         self.code = UserCode(trainer)
         self.state = UserState(trainer, self.code)
+        self.is_repeatable: bool | None = None
         self._trained = ModuleCache(trained)
         self._is_online = is_online(trainer)
 
@@ -96,6 +99,16 @@ class ScriptPass:
 
     def probe(self, batch: MicroBatch) -> Tensor:
         """Run a pass before the step's first, with no effect except on the gradients. Return its loss."""
+        if self.is_repeatable is not None or not self.code.reads_outputs:
+            return self._run_and_undo(batch)
+        # The first probe runs twice, to reveal any state that `UserState` has not found.
+        first = self._run_and_undo(copy.deepcopy(batch))
+        self.clear_gradients()
+        second = self._run_and_undo(batch)
+        self.is_repeatable = torch.allclose(first, second, rtol=1e-4, equal_nan=True)
+        return second
+
+    def _run_and_undo(self, batch: MicroBatch) -> Tensor:
         buffers = ModelBuffers(self._trained.model, None)
         buffers.back_up()
         try:

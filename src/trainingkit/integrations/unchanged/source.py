@@ -36,6 +36,11 @@ from trainingkit.integrations.unchanged.worker_group import WorkerGroup
 from trainingkit.trainer.balance.balancer import free_memory
 from trainingkit.trainer.loop.accumulation import Accumulator, StartOver
 
+HIDDEN_STATE = (
+    "Warning: two equal passes gave different losses, so the script has a state that TrainingKit cannot restore. "
+    "The checks on the first batch have advanced that state. `trainingkit launch` runs no such checks."
+)
+
 
 class PartResult(NamedTuple):
     """What a part of micro-batch `number` adds to the Trainer's log.
@@ -135,6 +140,8 @@ class TrainerSource:
             self._has_backup = True
             self._update_savings(micro_batches[0])
             self._plan = self._planner.deal(micro_batches)
+        if self._pass.is_repeatable is False:
+            self._group.notify_once(HIDDEN_STATE)
 
     def micro_batches(self) -> list[Part]:
         """Begin this worker's passes, and return their parts."""

@@ -49,6 +49,7 @@ class Splitter:
         self._obstacle = self._known_obstacle()
         self._rules: list[str] = []
         self._in_fp32 = can_compute_in_fp32(self._models)
+        self._has_probed = False
         self._changed_variable = ""
         self._stateless_at = 0
 
@@ -75,9 +76,24 @@ class Splitter:
             return f"the script {side_effect} in its training passes"
         if self._trainer.state.global_step < self._stateless_at:
             return f"the script's `{short_name(self._changed_variable)}` depends on earlier passes"
+        if self._pass.is_repeatable is False:
+            return "the loss depends on earlier passes"
         if unshared := self._pass.state.unshared:
             return f"the script has changed `{short_name(unshared)}`, which cannot be sent"
         return ""
+
+    def check_repeatable(self, samples: Samples) -> None:
+        """Probe user code once before workers share its passes, even if they keep its micro-batches whole."""
+        if self._has_probed or self.dependency or not self._pass.code.reads_outputs:
+            return
+        self._has_probed = True
+        try:
+            if self._pass.is_repeatable is None:
+                self._pass.probe(samples.select(range(samples.size)))
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+        self._pass.clear_gradients()
 
     def keep_whole(self, obstacle: str) -> None:
         """Split no further micro-batch, for this reason."""

@@ -137,6 +137,7 @@ class StepPlanner:
 
     def _decide(self, micro_batches: list[Samples]) -> _Decision:
         splitter = self._splitter
+        splitter.check_repeatable(micro_batches[0])
         rules = [splitter.rule(each) for each in micro_batches]
         obstacle = splitter.obstacle
         # Later, a single row may just be the end of an epoch.

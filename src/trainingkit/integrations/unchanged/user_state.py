@@ -253,6 +253,7 @@ class _VariableSearch:
         self._trainer = trainer
         self._packages = {"__main__"}
         self._visited: dict[int, Any] = {}
+        self._added: set[tuple[int, str]] = set()
         self._owners: list[tuple[str, Any]] = []
         self._waiting: deque[tuple[str, Any]] = deque()
 
@@ -281,10 +282,14 @@ class _VariableSearch:
         return package not in LIBRARIES and (package in self._packages or not _is_installed(package))
 
     def _add(self, path: str, owner: Any, name: str) -> None:
-        path = f"{path}/{name}"
-        if path not in self.variables:
-            self.variables[path] = Variable(owner, name)
-            self._waiting.append((path, self.variables[path].read()))
+        if (id(owner), name) in self._added:
+            return
+        self._added.add((id(owner), name))
+        while f"{path}/{name}" in self.variables:  # Two classes can have the same name.
+            path += "'"
+        variable = Variable(owner, name)
+        self.variables[f"{path}/{name}"] = variable
+        self._waiting.append((f"{path}/{name}", variable.read()))
 
     def _visit(self, path: str, value: Any) -> None:
         if isinstance(value, Tensor | str | int | float | None) or id(value) in self._visited:
