@@ -6,6 +6,7 @@ It imports the synchronizers and nothing of the trainer, so that a script pays o
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from trainingkit.parallel.sharded_script import Replicas
+
+BEFORE_COMPRESS: list[Callable[[], None]] = []
+"""Called by `compress`, so that a worker of `launch` removes its own compression."""
 
 
 @cpu_default_device()
@@ -90,6 +94,8 @@ def compress(
         model = DistributedDataParallel(model)
         sync = trainingkit.compress(model, "all|int4(block=64)")
     """
+    for hook in BEFORE_COMPRESS:
+        hook()
     if optimizer is not None:
         optimizer = unwrap_optimizer(optimizer)
     check_residuals(residuals)

@@ -131,6 +131,14 @@ class LabLauncher:
         for host in sorted(self.alive - {0}):
             self.join(host, wrap=wraps[host])
 
+    def launch_script(self, arguments: Sequence[str], wraps: Sequence[CommandWrapper] | None = None) -> None:
+        """Start `launch --hosts N --invite` on host 0, and let the others join and receive the script."""
+        wraps = wraps or [list] * len(self.alive)
+        options = ["--hosts", str(len(self.alive)), "--invite"]
+        self._start_hub(wraps[0]([*TRAININGKIT, "launch", *options]), arguments)
+        for host in sorted(self.alive - {0}):
+            self.join(host, wrap=lambda argv, host=host: wraps[host]([*argv, "--allow-code"]))
+
     def restart_hub(self) -> None:
         """Start a killed hub or relay again, under the same invitation."""
         if self._route == RELAY:
@@ -175,9 +183,9 @@ class LabLauncher:
             next_step="Fix the cause, and run the command again. --json keeps the finished measurements.",
         )
 
-    def _start_hub(self, argv: Sequence[str]) -> None:
+    def _start_hub(self, argv: Sequence[str], last: Sequence[str] = ()) -> None:
         """Start the command that accepts the other hosts, and read the invitation that it prints."""
-        self.start(self.hub, [*argv, *self._hub_options()])
+        self.start(self.hub, [*argv, *self._hub_options(), *last])
         with self._translate_startup_hang():
             printed = self.until(
                 lambda: INVITATION.findall(self.output(self.hub)), "invitation", deadline_s=START_S, hosts=[self.hub]

@@ -112,6 +112,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """
     _exit_unless_linux()
     from trainingkit.cli.host_options import hide_invitation
+    from trainingkit.cli.launch import separate_script
     from trainingkit.cli.output import exit_on_closed_pipe, full_message, one_line, prints_full_message, show_reading
     from trainingkit.cluster.garbage_collection import defer_full_collections
     from trainingkit.compat.transformers import hide_torchao_import_warnings
@@ -120,7 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     from trainingkit.core.units import listen_for_readings
     from trainingkit.launch.console import report_error
 
-    if arguments is None and sys.argv[1:2] in (["train"], ["resume"], ["join"]):
+    if arguments is None and sys.argv[1:2] in (["train"], ["resume"], ["join"], ["launch"]):
         defer_full_collections()  # a trainer resumes them once it has built the model; a launcher needs few
     hide_torchao_import_warnings()
     for stream in (sys.stdout, sys.stderr):
@@ -132,6 +133,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
             listen_for_readings(show_reading),
             hide_invitation(sys.argv[1:] if arguments is None else arguments) as words,
         ):
+            if words[:1] == ["launch"]:
+                words[1:] = separate_script(words[1:])
             code = make_app()(
                 words,
                 exit_on_error=False,

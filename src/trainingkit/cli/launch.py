@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -18,89 +19,248 @@ from trainingkit.cli.host_options import (
     parse_join_target,
     prepare_multi_host,
 )
-from trainingkit.cli.train import run_launcher
+from trainingkit.cli.options import Flag
+from trainingkit.cli.recipe_options import DataPaths
+from trainingkit.cli.train import Detach, run_launcher
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import print_line
 from trainingkit.core.units import parse_seconds
+from trainingkit.launch import console
+from trainingkit.launch.program import MODULE_OPTION, find_program
 
 USAGE = "Run `trainingkit launch --hosts N --invite SCRIPT` on the first machine. It prints the command for the others."
+_FLAGS = ("--invite", "--detach", "--standalone", "--allow-differences", "--help", "-h", "--version")
+_VALUED = ("--hosts", "--invite-file", "--join", "--listen", "--public", "--workers", "--start-wait")
+_MAY_FOLLOW_SCRIPT = (*_VALUED, "--invite", "--help", "-h")
+"""Earlier releases had only these options, and accepted them after the script too."""
+_RENDEZVOUS_OPTIONS = ("--rdzv", "--master", "--node-rank", "--local-addr")
 
 
 def launch(
     *script: Annotated[str, Parameter(allow_leading_hyphen=True)],
-    hosts: int | str = 1,
+    hosts: Annotated[int | str, Parameter(name=["--hosts", "--nnodes"])] = 1,
     invite: Invite = False,
+    share: DataPaths = None,
+    codec: str | None = None,
+    max_restarts: int = 0,
+    workers: int | None = None,
+    nproc_per_node: str | None = None,
+    standalone: Flag = False,
+    allow_differences: Flag = False,
+    detach: Detach = False,
     invite_file: InviteFile = None,
     join: str | None = None,
     listen: str | None = None,
     public: Public = None,
-    workers: int | None = None,
     start_wait: str | None = None,
 ) -> int:
-    """Run your own script, which calls `trainingkit.attach`, on several machines, also across the internet.
+    """Run an unchanged DDP, Accelerate or Lightning script as torchrun does, also across the internet.
 
-    Each machine needs the script and its data. The ranks get the variables that torchrun sets, and never see the
-    invitation. The exit code is the script's. With --invite and no --hosts, it trains at once, and machines come and
-    go. For a Trainer or TRL script, or to send the files, use `trainingkit train SCRIPT`.
+    With --invite, the other machines may be behind NAT, they receive the script, and DDP's gradients are compressed.
+    The script keeps its own loop and checkpoints, and each worker adds its own batch. For a Trainer or TRL script that
+    you would start with `python`, use `trainingkit train SCRIPT`, which lets machines come and go.
 
     Examples:
-      trainingkit launch --invite train.py --lr 0.001                (first machine; prints the next line)
-      trainingkit launch --join INVITE train.py --lr 0.001           (each other machine)
-      trainingkit launch --hosts 2:4 --invite -- train.py --workers 8
+      trainingkit launch --hosts 2 --invite --share data/ train.py --lr 0.001
+      trainingkit join INVITE --allow-code                           (each other machine)
+      trainingkit launch --hosts 3 --invite --max-restarts 5 --share out/ -m project.train --resume
+      trainingkit launch --join INVITE train.py --lr 0.001           (a machine with its own copy)
+      trainingkit launch --nproc-per-node 2 train.py                 (this machine alone)
+      trainingkit launch --invite uses_attach.py                     (machines come and go)
+
+    The exit code is the script's, or 1 if another machine failed, 2 if the script was refused, and 75 after
+    `trainingkit stop`.
 
     Parameters
     ----------
     script
-        A Python file and its arguments. Put "--" before it if it has options with the same names as these.
+        A Python file or "-m MODULE", and its arguments. Put "--" before it if it has options with the same names as
+        these.
     hosts
-        On the first machine: the number of machines, including this one. With a range such as 2:4, the script continues
-        when machines fail, down to two, and others can join at any time.
+        On the first machine: the number of machines, including this one. A script that calls `trainingkit.attach` may
+        have a range such as 2:4, or --invite alone. It then continues when machines fail, and others can join later.
+    share
+        With --invite, a file or folder below the current one that the other machines receive at each start, such as
+        the data or the script's checkpoints. May be repeated. The script and its modules are always sent.
+    codec
+        How DDP's gradients are compressed: auto, none, or a codec such as "all|int4". Default: auto with --invite,
+        and otherwise none.
+    max_restarts
+        How often the script starts again on all machines after a failure. The others wait for a lost machine or a
+        replacement. The script must find its own checkpoint, in a folder that --share names.
+    workers
+        Copies of the script on this machine. Default: one per GPU, or one without a GPU.
+    nproc_per_node
+        torchrun's name for --workers. It also accepts gpu, cpu and auto.
+    standalone
+        Use only this machine.
+    allow_differences
+        Only warn if the ranks have different weights, optimizer states or dataset lengths.
     join
-        On the other machines: the invitation, a file that holds it, or the address that the first machine printed.
+        On a machine with its own copy of the script and the data: the invitation, a file that holds it, or the address
+        that the first machine printed.
     listen
         The [IP]:PORT on which this machine listens. Default: port 29400 on the first machine, and as for `join` on
         the others.
-    workers
-        Copies of the script on this machine. Default: one per GPU, or one without a GPU.
     start_wait
         With --hosts MIN:MAX, how long MIN machines wait for another one before they start. Default: 60s.
     """
-    if script and script[0].startswith("--"):
-        option = script[0].partition("=")[0]
-        raise ConfigError(
-            f"`launch` has no option `{option}`.",
-            field=option,
-            next_step="Put the script's options after it. "
-            "To send files, use `trainingkit train SCRIPT --invite --share PATH`.",
-        )
+    _check_script(script)
     if start_wait is not None and ":" not in str(hosts):
         raise ConfigError("`--start-wait` needs `--hosts MIN:MAX`.", field="--start-wait", next_step="Remove it.")
     start_s = parse_seconds(start_wait or "60s", field="--start-wait")
-    if not script or not os.access(script[0], os.R_OK):
-        found = repr(script[0]) if script else "nothing"
-        raise ConfigError("The script cannot be read.", field="SCRIPT", found=found, next_step=USAGE)
-    if workers is not None and workers < 1:
-        raise ConfigError("`--workers` must be at least 1.", field="--workers", found=workers, next_step="Remove it.")
-    is_first = str(hosts) != "1" or invite or invite_file is not None
-    if is_first == (join is not None or (has_invitation() and not is_first)):
+    is_invited = invite or invite_file is not None
+    is_first = str(hosts) != "1" or is_invited
+    is_joining = join is not None or (has_invitation() and not (is_first or standalone))
+    has_count = workers is not None or nproc_per_node is not None
+    is_alone = standalone or (has_count and not (is_first or is_joining))
+    if is_first + is_joining + is_alone != 1:
         raise ConfigError(
-            "`launch` needs either `--hosts` or `--join`, or `--invite` alone.", field="--hosts", next_step=USAGE
+            "`launch` needs either `--hosts` or `--join`, or `--invite` alone, or `--standalone`.",
+            field="--hosts",
+            next_step=USAGE,
         )
     prepare_multi_host("launch")
     options = None
-    if is_first:
+    if not is_joining:
         options = parse_host_options(
             hosts, listen, invite=invite, invite_file=invite_file, public=public, may_be_open=True
         )
-        if options is None:
-            raise ConfigError("`--hosts` must be at least 2.", field="--hosts", found=hosts, next_step=USAGE)
-    from trainingkit.device import find_cuda
+    if is_joining:
+        advice = "Pass it to `launch` on the first machine."
+        _refuse_given(advice, share=share, codec=codec, max_restarts=max_restarts, allow_differences=allow_differences)
+    elif options is not None and (options.is_open or options.min_hosts):
+        advice = "Pass a fixed number of machines, as in --hosts 2."
+        _refuse_given(advice, share=share, max_restarts=max_restarts, detach=detach and not options.is_open)
+        if options.is_open:
+            _refuse_given(advice, codec=codec, allow_differences=allow_differences)
+    if share and not is_invited:
+        raise ConfigError("`--share` needs `--invite`.", field="--share", next_step="Add --invite.")
+    if max_restarts < 0:
+        raise ConfigError("`--max-restarts` is negative.", field="--max-restarts", next_step="Remove it.")
+    find_program(script, Path.cwd())
+    if options is None or not options.min_hosts:
+        console.outlive_terminal("launch", detach=detach)
     from trainingkit.launch.host_record import ScriptRecord
-    from trainingkit.launch.script import coordinate_script, join_script, start_script
+    from trainingkit.launch.job_reports import JobOptions
+    from trainingkit.launch.script import coordinate_range, join_script, start_job, start_script
 
-    count = workers or max(1, find_cuda().count)
-    record = ScriptRecord(list(script), str(Path.cwd()), overrides=[f"workers={count}"], is_launched=True)
-    if options is None:
-        return run_launcher(partial(join_script, record, parse_join_target(join, listen, public), count))
-    if options.is_open:
+    overrides = [f"workers={_count_workers(workers, nproc_per_node)}"]
+    record = ScriptRecord(list(script), str(Path.cwd()), share or [], overrides, is_launched=True)
+    if is_joining:
+        return run_launcher(partial(join_script, record, parse_join_target(join, listen, public)))
+    if options is not None and options.is_open:
         return run_launcher(partial(start_script, record, options))
-    return coordinate_script(script, options, count, start_s)
+    job = JobOptions(_choose_codec(codec, is_invited=is_invited), max_restarts, allow_differences)
+    if options is not None and options.min_hosts:
+        return coordinate_range(record, options, job, start_s)
+    return run_launcher(partial(start_job, record, options, job))
+
+
+def separate_script(words: Sequence[str]) -> list[str]:
+    """Put "--" before the script in the arguments of `launch`, so that the script gets all that follows it.
+
+    A command that earlier releases accepted keeps its meaning: its options of `launch` may also follow the script.
+
+    >>> separate_script(["--nproc_per_node=2", "-m", "pkg", "--workers", "4"])
+    ['--nproc-per-node=2', '--', '-m', 'pkg', '--workers', '4']
+    """
+    rest = list(words)
+    options: list[str] = []
+    is_earlier_form = True
+    while rest and rest[0].startswith("-") and rest[0] not in ("--", MODULE_OPTION, "--module"):
+        is_earlier_form &= _option_name(rest[0]) in _MAY_FOLLOW_SCRIPT
+        options += _take_option(rest)
+    if not rest or rest[0] == "--":
+        return [*options, *rest]
+    if rest[0].startswith("-"):
+        return [*options, "--", MODULE_OPTION, *rest[1:]]
+    script = [rest.pop(0)]
+    while is_earlier_form and rest and rest[0] != "--":
+        name = _option_name(rest[0])
+        if name in _MAY_FOLLOW_SCRIPT and name not in map(_option_name, options):
+            if name == "--workers":
+                print_line(
+                    'Note: --workers counts the copies of the script. To pass it on, put "--" before the script.'
+                )
+            options += _take_option(rest)
+        else:
+            script.append(rest.pop(0))
+    if rest[:1] == ["--"]:
+        del rest[0]
+    return [*options, "--", *script, *rest]
+
+
+def _option_name(word: str) -> str:
+    return word.partition("=")[0].replace("_", "-")
+
+
+def _take_option(words: list[str]) -> list[str]:
+    """Remove the first option and its value from `words`, and return them with hyphens in the option's name."""
+    word = words.pop(0)
+    name = _option_name(word)
+    if "=" in word or name in _FLAGS or not words:
+        return [name + word[len(name) :]]
+    return [name, words.pop(0)]
+
+
+def _check_script(script: Sequence[str]) -> None:
+    if not script:
+        raise ConfigError("The script cannot be read.", field="SCRIPT", found="nothing", next_step=USAGE)
+    if script[0].startswith("-") and script[0] != MODULE_OPTION:
+        option = _option_name(script[0])
+        advice = "Put the script's options after it. To send files, use --share PATH."
+        if option.startswith(_RENDEZVOUS_OPTIONS):
+            advice = f"Remove it. {USAGE}"
+        raise ConfigError(f"`launch` has no option `{option}`.", field=option, next_step=advice)
+
+
+def _refuse_given(advice: str, **options: object) -> None:
+    for name, value in options.items():
+        if value:
+            option = "--" + name.replace("_", "-")
+            raise ConfigError(f"`{option}` applies to `launch --hosts N`.", field=option, next_step=advice)
+
+
+def _count_workers(workers: int | None, nproc_per_node: str | None) -> int:
+    from trainingkit.device import find_cuda
+
+    if nproc_per_node is None:
+        return max(1, find_cuda().count) if workers is None else workers
+    if workers is not None:
+        raise ConfigError("`--nproc-per-node` repeats `--workers`.", field="--workers", next_step="Remove one of them.")
+    gpus = find_cuda().count
+    cores = len(os.sched_getaffinity(0))
+    counts = {"gpu": gpus, "cpu": cores, "auto": gpus or cores}
+    if count := int(nproc_per_node) if nproc_per_node.isdecimal() else counts.get(nproc_per_node):
+        return count
+    raise ConfigError(
+        "`--nproc-per-node` selects no worker.",
+        field="--nproc-per-node",
+        found=nproc_per_node,
+        expected="a positive number, cpu, auto, or gpu on a machine that has one",
+        next_step="Remove it.",
+    )
+
+
+def _choose_codec(given: str | None, *, is_invited: bool) -> str:
+    from trainingkit.codec.spec import parse, split_flags
+    from trainingkit.sync.auto.policy import check_auto_settings
+    from trainingkit.sync.every import split_hidden, takes_local_steps
+    from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
+
+    if given is None:
+        return AUTO_CODEC if is_invited else NO_CODEC
+    codec, flags = split_flags(given.lower())
+    if takes_local_steps(codec) or split_hidden(codec)[1]:
+        raise ConfigError(
+            "Local steps and the hidden exchange need a change to the script.",
+            field="--codec",
+            found=given,
+            next_step="Choose a codec without that prefix, or call trainingkit.compress with the optimizer.",
+        )
+    if codec == AUTO_CODEC:
+        check_auto_settings(codec, None, normalise="normalise" in flags, auto=None)
+    elif codec != NO_CODEC:
+        parse(codec, field="--codec")
+    return given.lower()

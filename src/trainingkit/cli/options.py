@@ -51,6 +51,13 @@ def run_folder(path: Path) -> RunFolder:
     run = RunFolder(path.resolve())
     if run.recipe.is_file() or run.script.is_file():
         return run
+    if run.job.is_file():
+        raise RunFolderError(
+            "This is a job of `launch`, whose script keeps its own checkpoints and metrics.",
+            field="RUN",
+            found=str(run.root),
+            next_step="See it with `trainingkit status`. To continue it, run its `launch` and `join` commands again.",
+        )
     if run.hosts.is_file() and run.is_in_use():
         raise RunFolderError(
             "This run has not started training: it is waiting for its hosts.",

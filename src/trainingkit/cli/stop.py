@@ -22,6 +22,7 @@ def stop(run: Path, *, wait: str = "10min") -> int:
     """Stop a run on all its machines after the current step, with a snapshot (checkpoint) from which it can resume.
 
     Run it on any machine that is training, with that machine's run folder. It also stops a script that uses `attach`.
+    The workers of `launch --hosts N` get SIGTERM instead, as under torchrun, and only the script saves checkpoints.
     In a run with --invite, Ctrl-C and SIGTERM make only one machine leave.
 
     Examples:
@@ -39,23 +40,24 @@ def stop(run: Path, *, wait: str = "10min") -> int:
     """
     wait_s = parse_seconds(wait, field="--wait")
     folder = RunFolder(run.resolve())
+    is_job = folder.job.is_file()
     if not folder.is_in_use():
         raise RunFolderError(
             "No job on this machine is using this run folder.",
             field="RUN",
-            found=str(run_folder(run).root),
+            found=str(folder.root if is_job else run_folder(run).root),
             expected="the folder of a run that is training",
             next_step="Training may have ended: see `trainingkit status`. If it continues elsewhere, stop it there.",
         )
     with folder.written():
         folder.stop.touch()
-    print_line("Asked all hosts to finish their step, save and stop.")
+    print_line("Asked all hosts to stop." if is_job else "Asked all hosts to finish their step, save and stop.")
     if not wait_s:
         return exitcodes.DONE
     _wait_until_stopped(folder, wait_s)
     with contextlib.suppress(OSError):  # a run that has ended for another reason must not stop when it is resumed
         folder.stop.unlink()
-    return _report_end(folder)
+    return _report_job_end(folder) if is_job else _report_end(folder)
 
 
 def _wait_until_stopped(folder: RunFolder, wait_s: float) -> None:
@@ -71,6 +73,16 @@ def _wait_until_stopped(folder: RunFolder, wait_s: float) -> None:
             reminded_s = time.monotonic()
             print_line("Still waiting. A run that is loading or waiting for hosts stops after its first step.")
         time.sleep(POLL_S)
+
+
+def _report_job_end(folder: RunFolder) -> int:
+    from trainingkit.launch.job_reports import JobStatus
+
+    status = JobStatus.read(folder)
+    if status is None or status.state not in ("stopped", "finished"):
+        raise ClusterError("The job failed before it could stop.", next_step=f"See {short_path(folder.output)}.")
+    print_line(status.message or "The job finished before it could stop.")
+    return exitcodes.DONE
 
 
 def _report_end(folder: RunFolder) -> int:

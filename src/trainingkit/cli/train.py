@@ -443,7 +443,10 @@ def _refuse_recipe_options(**options: object) -> None:
             'Remove it. If it is an option of the script, put it after "--".',
         )
         if name == "hosts":
-            advice = "Use --invite alone. The script then trains at once, and machines join at any time."
+            advice = (
+                "Use --invite alone. The script then trains at once, and machines join at any time. "
+                "For a torchrun script, use `trainingkit launch --hosts N --invite SCRIPT`."
+            )
         elif name.startswith("share"):
             advice = "Name each file or folder with `train SCRIPT --share PATH`."
         raise ConfigError(f"`{option}` applies to recipes, and not to a script.", field=option, next_step=advice)

@@ -20,6 +20,8 @@ from trainingkit.compat.tensors import current_backward
 
 GradBucket = _distributed_c10d.GradBucket
 """This class has a public name in `torch.distributed`, which type checkers do not find."""
+HOOK_METHODS = ("register_comm_hook", "_register_builtin_comm_hook")
+"""The methods of DDP that install its only communication hook."""
 
 
 class CustomReducerDDP(DistributedDataParallel):
@@ -170,6 +172,13 @@ def rebuild_reducer(ddp: DistributedDataParallel, known: Collection[nn.Parameter
         ddp.reducer._set_static_graph()
     for hook, state in ddp._comm_hooks:
         _distributed_c10d._register_comm_hook(ddp.reducer, state, hook)
+
+
+def remove_comm_hook(ddp: DistributedDataParallel) -> None:
+    """Make DDP accept another communication hook, and undo `replace_buffer_broadcast`. All ranks must call this."""
+    ddp._comm_hooks.clear()
+    vars(ddp).pop("_default_broadcast_coalesced", None)
+    rebuild_reducer(ddp, ())
 
 
 def lightning_ddp_arguments(strategy: object) -> dict[str, Any]:

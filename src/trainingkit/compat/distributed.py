@@ -131,6 +131,13 @@ def choose_gloo_devices(choose: Callable[[Store, int, int, datetime.timedelta], 
     gloo.__init__ = construct_on_device
 
 
+def modules_that_create_groups() -> list[Any]:
+    """Return the modules that each hold their own reference to `init_process_group` and `new_group`."""
+    from torch.distributed import device_mesh, distributed_c10d
+
+    return [torch.distributed, distributed_c10d, device_mesh]
+
+
 def reset_group_names() -> None:
     """Reset the counter that names process groups, which even a failed `init_process_group` increments."""
     from torch.distributed.distributed_c10d import _world

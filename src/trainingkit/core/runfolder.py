@@ -18,6 +18,7 @@ history.json            run ID and rollbacks             compared between hosts 
 branches.json           the branches of an open run      written by each disk's first rank, compared at a join
 hosts.json              this host's place in the run     written by the launcher, read by resume and join
 script.json             the command of a script          written by the launcher, read by resume and join
+job.json                the state of a `launch` job      written by the launcher, read by status and stop
 work/                   a received script, its outputs   written by join and by the script
 precision.json          number format of each layer      written by rank 0, read by another run's precision.policy
 preprocessing/          tokenizer or image processor     written at the start, read by export
@@ -100,6 +101,11 @@ class RunFolder:
     def script(self) -> Path:
         """The file that records the command of a script that the launcher runs."""
         return self.root / "script.json"
+
+    @property
+    def job(self) -> Path:
+        """The file that records the state of a job of `launch --hosts N`."""
+        return self.root / "job.json"
 
     @property
     def work(self) -> Path:

@@ -5,6 +5,8 @@ lightning       `Compress`, a callback for Lightning
 accelerate      `compress`, for a loop that uses Accelerate
 rank_files      the files in which these store each rank's state
 unchanged       the worker of `trainingkit train SCRIPT`, which needs no change to a Trainer script
+launched        the worker of `trainingkit launch`, which needs no change to a torchrun script
+patching        how those two workers change libraries
 """
 
 from trainingkit.core.system import require_linux

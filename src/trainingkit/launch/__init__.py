@@ -13,6 +13,8 @@
     workload, script_workload  what a host trains: a recipe or a user's script
     script, script_worker      start a script, and run one of its ranks
     script_files               find a script's modules and packages, and copy its files on a joining host
+    job, job_reports           run one host of `launch --hosts N`, and exchange its progress with workers and hosts
+    job_files                  bring that job's shared paths up to date at each start
     policy                     decide with whom the workers train, and whether they restart
     supervisor                 launch the workers as a policy says, and judge how they ended
     pool, fork_server          start the worker processes, and forward signals to them

@@ -102,8 +102,20 @@ class Access:
         return self._lobby
 
     def open_lobby(self) -> None:
-        """Start listening, so that a port in use is reported before anything slow begins."""
-        self._lobby = Lobby(self._address, print_line)
+        """Start listening, so that a port in use is reported before anything slow begins.
+
+        A later call closes the previous lobby's connections. Hosts that join by address find the same port again.
+        """
+        address = self._address
+        if self._lobby is not None:
+            self._lobby.close()
+            if not self.invited:
+                address = self._lobby.address
+        self._lobby = Lobby(address, print_line, invited=self.invited)
+
+    def show_join_with_code(self) -> None:
+        """From now on, print the command with which a host receives the script."""
+        self._join_line = "trainingkit join {} --allow-code"
 
     def wait_for_hosts(
         self, hosts: int, offer: Any, *, min_hosts: int = 0, last_call_s: float = 0.0, timeout_s: float = math.inf
@@ -230,10 +242,6 @@ class InvitedAccess(Access):
         self._tunnel.activate()
         self.has_relay = self._tunnel.invitation.is_relay
         super().__init__(Address(self._tunnel.ip, 0), command, arguments, timeout_s=timeout_s)
-
-    def open_lobby(self) -> None:
-        """Start listening inside the tunnel. Other hosts find the lobby once `wait_for_hosts` announces it."""
-        self._lobby = Lobby(self._address, print_line, invited=True)
 
     def wait_for_hosts(
         self, hosts: int, offer: Any, *, min_hosts: int = 0, last_call_s: float = 0.0, timeout_s: float = math.inf

@@ -1,9 +1,10 @@
 """The launchers of a running job, and the check that their hosts can reach each other.
 
-Launchers keep their connections to the coordinator (see `lobby`), and send two kinds of messages in both directions:
+Launchers keep their connections to the coordinator (see `lobby`), and send three kinds of messages in both directions:
 
     gather    worker counts before each launch, outcomes after it
     abort     a host's workers have failed
+    report    under `launch`, each host's progress, which also shows that it is alive
 
 Workers do not use these connections; they communicate through torch.distributed. Before they start, `require_reachable`
 checks that every host can connect to every other on the interface that its workers will use, and explains failures.
@@ -64,6 +65,8 @@ class HostGroup:
         self._disconnected_at: dict[Channel, float] = {}
         self._silent_since: dict[Channel, float] = {}
         self._aborted_at = math.inf
+        self._reports: dict[Channel, Any] = {}
+        self._reported_at: dict[Channel, float] = {}
 
     @staticmethod
     def alone(ip: str = LOOPBACK) -> HostGroup:
@@ -97,6 +100,33 @@ class HostGroup:
                 next_step="Check that host's output and the network, then start again on all hosts.",
             )
         return values
+
+    def publish(self, report: Any, lost_after_s: float) -> list[tuple[Any, float]]:
+        """Send this host's report without waiting. Return each host's latest one or None, and its age in seconds.
+
+        The age is infinite if the host has disconnected, or was dropped after `lost_after_s` without a report.
+        """
+        while self._receive(0.0):
+            pass
+        now = time.monotonic()
+        ages_s = {each: now - self._reported_at.setdefault(each, now) for each in self._channels}
+        for channel, age_s in ages_s.items():
+            if age_s > lost_after_s or channel in self._disconnected_at:
+                self._disconnected_at.setdefault(channel, now)
+                channel.close()
+                ages_s[channel] = math.inf
+        if self.index == 0:
+            table = [(report, 0.0), *((self._reports.get(each), age_s) for each, age_s in ages_s.items())]
+            for channel, age_s in ages_s.items():
+                if age_s < ABORT_DELAY_S:  # Sending to a silent host would block once the buffers are full.
+                    channel.send("report", table)
+            return table
+        self._send("report", report)
+        (coordinator,) = self._channels
+        table = parse_body(list[tuple[Any, float]], self._reports.get(coordinator, [(None, 0.0)] * len(self.names)))
+        table[0] = (table[0][0], ages_s[coordinator])
+        table[self.index] = (report, 0.0)
+        return table
 
     def abort(self) -> None:
         """Tell all hosts that the current launch has failed, so that their workers do not wait for a timeout."""
@@ -145,6 +175,9 @@ class HostGroup:
             return True
         if kind == "gather":
             self._values[sender] = body
+        elif kind == "report":
+            self._reports[sender] = body
+            self._reported_at[sender] = time.monotonic()
         elif kind == "abort":
             self._aborted_at = min(self._aborted_at, time.monotonic())
             if self.index == 0:

@@ -46,8 +46,10 @@ from trainingkit.launch.fork_server import preload_workers
 from trainingkit.launch.group_start import gather_and_train, join_late, train_with_group
 from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord, ScriptRecord
 from trainingkit.launch.invitations import InviteOptions, saved_path
+from trainingkit.launch.job import Job, check_job_settings
+from trainingkit.launch.job_files import replacing_shared
 from trainingkit.launch.layout import check_or_postpone, chosen_settings
-from trainingkit.launch.lobby import LobbyClient
+from trainingkit.launch.lobby import LAUNCH, LobbyClient
 from trainingkit.launch.lost_stage import StageWait, check_own_shards, check_worker_count, with_requirements
 from trainingkit.launch.offer import (
     Download,
@@ -64,7 +66,8 @@ from trainingkit.launch.offer import (
 )
 from trainingkit.launch.open_run import SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
 from trainingkit.launch.retry import JoinRetry, is_network_failure
-from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script
+from trainingkit.launch.script_worker import TRAIN_ADVICE
+from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script, require_consent
 from trainingkit.launch.supervisor import DISCONNECTED, LOST_STAGE, REJOINING, Conclude, interruptible
 from trainingkit.launch.worker_count import with_host_workers
 from trainingkit.launch.workload import RecipeWorkload, Workload
@@ -73,12 +76,16 @@ from trainingkit.trainer.session.agreement import compare_fingerprints
 
 
 class Meeting(NamedTuple):
-    """The result of one iteration of `run_host`, in which a host connects to the others and trains."""
+    """The result of one iteration of `run_host`, in which a host connects to the others and trains.
+
+    `is_reported` says that the verdict has been printed already.
+    """
 
     run: RunFolder
     access: Access
     config: KitConfig
     verdict: Verdict
+    is_reported: bool = False
 
 
 class Host(abc.ABC):
@@ -96,10 +103,44 @@ class Host(abc.ABC):
         """Wait until another attempt is due, or raise the error if none can help."""
         raise error
 
+    def lifetime(self) -> contextlib.AbstractContextManager[object]:
+        """Return the context that holds what must last from one meeting to the next."""
+        return contextlib.nullcontext()
+
+
+class JobMember(Host):
+    """A joining host, which retries after network failures and may take part in a job of `launch --hosts N`."""
+
+    def __init__(self, retry: JoinRetry) -> None:
+        self._retry = retry
+        self._job: Job | None = None
+        self._lifetime = contextlib.ExitStack()
+
+    def open_job(self, offer: Offer, folder: Path | None) -> Job:
+        """Return this host's part of the offered job. Raise `ConfigError` if the job admits no host."""
+        if offer.refusal:
+            raise ConfigError(printable(offer.refusal), next_step=TRAIN_ADVICE)
+        if self._job is None:
+            self._job = self._lifetime.enter_context(Job(local_run_folder(offer, folder).root))
+        return self._job
+
+    def prepare_return(self, meeting: Meeting) -> Host:
+        """Start the retries afresh."""
+        self._retry = JoinRetry(meeting.config.membership.wait_s)
+        return self
+
+    def wait_or_raise(self, error: TrainingKitError) -> None:
+        """Wait after a network failure, and raise any other error."""
+        self._retry.wait_or_raise(error)
+
+    def lifetime(self) -> contextlib.AbstractContextManager[object]:
+        """Return the context that holds the job's run folder."""
+        return self._lifetime
+
 
 def run_host(host: Host, conclude: Conclude) -> int:
     """Take part in a run until it is over for this host, and return the exit code."""
-    with StageWait(conclude) as wait:
+    with StageWait(conclude) as wait, host.lifetime():
         while True:
             try:
                 with contextlib.ExitStack() as stack:
@@ -243,7 +284,7 @@ class OpenHost(Host):
         return Meeting(run, access, workload.config, verdict)
 
 
-class _JoiningHost(Host):
+class _JoiningHost(JobMember):
     """Receives the workload from another host, and retries after network failures. See `join_run`."""
 
     def __init__(
@@ -262,7 +303,7 @@ class _JoiningHost(Host):
         self._invite = target if isinstance(target, InviteOptions) else None
         self._download = download if self._invite else None
         self._folders: dict[str, Path] = {}
-        self._retry = JoinRetry.from_overrides(overrides)
+        super().__init__(JoinRetry.from_overrides(overrides))
         limit = format_seconds(self._retry.limit_s)
         print_line(f"If the run does not answer or the network fails, this host retries for {limit}.")
 
@@ -280,6 +321,8 @@ class _JoiningHost(Host):
         lobby = stack.enter_context(contextlib.closing(access.connect()))
         offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
         print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")
+        if offer.command == LAUNCH:
+            return self._join_job(access, lobby, offer)
         with _reporting_failure(lobby):
             if offer.run_name not in self._folders:
                 self._folders[offer.run_name] = joining_folder(offer, self._invite, self._folder).root
@@ -296,12 +339,18 @@ class _JoiningHost(Host):
             return join_open_run(RecipeWorkload(recipe), run, access, offer, stack)
         return Meeting(run, access, recipe, _prepare_and_train(recipe, run, access, lobby, offer, stack, wait))
 
-    def prepare_return(self, meeting: Meeting) -> Host:
-        self._retry = JoinRetry(meeting.config.membership.wait_s)
-        return self
-
-    def wait_or_raise(self, error: TrainingKitError) -> None:
-        self._retry.wait_or_raise(error)
+    def _join_job(self, access: Access, lobby: LobbyClient, offer: Offer) -> Meeting:
+        assert offer.script is not None
+        with _reporting_failure(lobby):
+            if not self._allow_code:
+                require_consent(offer.script, allow_code=False)
+            check_job_settings(self._overrides)
+            job = self.open_job(offer, self._folder or joining_folder(offer, self._invite, None).root)
+            with replacing_shared(job.run, offer.shared, offer.script.digests):
+                script = receive_script(offer, job.run, self._overrides, allow_code=True, download=self._download)
+        script.announce_open_run()
+        verdict = job.train(script, lobby.wait_for_start(), offer)
+        return Meeting(job.run, access, script.config, verdict, is_reported=True)
 
     def _local_recipe(self, offer: Offer, run: RunFolder) -> Recipe:
         recipe = local_recipe(offer, run, self._overrides, allow_code=self._allow_code, download=self._download)
@@ -414,6 +463,8 @@ def _reporting_failure(lobby: LobbyClient) -> Iterator[None]:
 def conclude_meeting(meeting: Meeting, conclude: Conclude) -> int:
     """Report the end of a launch. The invitation of a finished run is deleted, so that it is never used again."""
     run, verdict = meeting.run, meeting.verdict
+    if meeting.is_reported:
+        return verdict.exit_code
     if verdict.exit_code == exitcodes.DONE:
         _forget_invitation(run)
     with interruptible(run):

@@ -36,7 +36,7 @@ from trainingkit.core.version import __version__
 from trainingkit.launch import console
 from trainingkit.launch.host_group import HostGroup
 
-VERSION = f"{__version__} (protocol 3)"
+VERSION = f"{__version__} (protocol 4)"
 """What hosts compare. Raise the number when hosts of the same package version can no longer train together."""
 POLL_S = 0.1
 RETRY_S = 1.0
@@ -51,6 +51,7 @@ DOCTOR = "doctor"
 LAUNCH = "launch"
 JOIN_COMMANDS = {"train": "join", DOCTOR: DOCTOR, LAUNCH: "launch --join"}
 """The commands of a first host, and the command that joins each."""
+_TASKS = {"train": "load the model and data", DOCTOR: "answer", LAUNCH: "get ready"}
 NAT_ADVICE = "If either machine is behind NAT or in a container, add --invite on the first machine."
 
 Notify = Callable[[str], None]
@@ -114,11 +115,10 @@ class Lobby:
                 active_at = time.monotonic()
             elif time.monotonic() - active_at >= last_call_s and may_start():
                 break
-            are_loading = _command_of(offer) == "train" and len(self._names) >= hosts - 1
+            are_loading = _command_of(offer) != DOCTOR and len(self._names) >= hosts - 1
             if time.monotonic() > deadline and not are_loading:
                 raise self._timeout_error(hosts)
-            task = "load the model and data" if _command_of(offer) == "train" else "answer"
-            status = self._waiting_message(hosts, task)
+            status = self._waiting_message(hosts, _TASKS[_command_of(offer)])
             if is_enough:
                 status += f" Training starts without them after {format_seconds(last_call_s)}; they can join later."
             if len(self._ready) < hosts - 1 and (status != shown or time.monotonic() - shown_at > REMINDER_S):
@@ -138,6 +138,11 @@ class Lobby:
         for index, channel in enumerate(self._ready, start=1):
             channel.send("start", [index, names])
         return HostGroup(0, names, self._ready, self._inbox, self.address.host)
+
+    def refuse_all(self, reason: str) -> None:
+        """Tell the waiting hosts that there will be no start, so that they do not try again."""
+        for channel in self._names:
+            channel.send("refused", reason)
 
     def close(self) -> None:
         """Stop listening and close all connections, including those of the `HostGroup`."""
@@ -252,7 +257,9 @@ class LobbyClient:
         name, version, offer = parse_body(tuple[str, str, Any], body)
         if version != VERSION:
             raise _version_mismatch(name if self._invited else f"{name} ({self._channel.peer_ip})", version)
-        if (running := _command_of(offer)) != self._command:
+        running = _command_of(offer)
+        sends_script = self._invited and isinstance(offer, dict) and offer.get("script") is not None
+        if running != self._command and not (self._command == "train" and sends_script):
             wanted = f"{JOIN_COMMANDS[running]} {'INVITE' if self._invited else self.address}"
             raise ConfigError(
                 f"The command on {self.peer} is `trainingkit {running}`.",

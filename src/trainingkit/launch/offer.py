@@ -35,6 +35,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.launch.checks import folder_taken, has_snapshots
 from trainingkit.launch.invitations import InviteOptions
+from trainingkit.launch.job_reports import JobOptions
 from trainingkit.launch.shared_data import (
     DATA_SETTINGS,
     MODEL_SETTINGS,
@@ -102,8 +103,10 @@ class Offer:
         fingerprint, status_port: In an open run, what must be equal on all hosts, and this host's status port.
         split_snapshots: The times of the snapshots of which a joining host must bring a part, if it must.
         worker_counts: While a run waits for a lost stage, the numbers of workers that a joining host may have.
-        script: Replaces the recipe under `train SCRIPT`.
+        script: Replaces the recipe under `train SCRIPT`, and under `launch --hosts N --invite`.
         refusal: Why a running job admits no host, or "".
+        job, attempt: The options of `launch`, and the number of restarts so far.
+        shared: The `--share` paths of `launch`, and whether each is a folder.
     """
 
     recipe: dict[str, Any]
@@ -123,6 +126,9 @@ class Offer:
     worker_counts: list[int] = field(default_factory=list)
     script: ScriptOffer | None = None
     refusal: str = ""
+    job: JobOptions = field(default_factory=JobOptions)
+    attempt: int = 0
+    shared: dict[str, bool] = field(default_factory=dict)
 
 
 Download = Callable[[Address, Sequence[str]], Mapping[str, Path]]

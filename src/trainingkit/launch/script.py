@@ -1,31 +1,29 @@
 """Start a user's script: what `train SCRIPT` and `launch` do after parsing their options.
 
-With `--invite` alone, a script is an open run like a recipe's (see `hosts`). `launch --hosts` is a plain job without a
-run folder: the launchers meet, and each host runs its own copy of the script once. The ranks get torchrun's variables
-and the tunnel's address. They never see the invitation, so their trackers cannot record it.
+With `--invite` alone, a script is an open run like a recipe's (see `hosts`). `launch --hosts N` is a `Job`, whose ranks
+start and end together. `launch --hosts MIN:MAX` has no run folder: the launchers meet once, and the script's kit
+handles the hosts that come and go. The ranks never see the invitation, so their trackers cannot record it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import importlib
+import math
 import os
-import shlex
-import signal
-import time
+import socket
+import sys
 import uuid
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, replace
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.garbage_collection import freeze_imports, resume_full_collections
-from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.cluster.membership.membership import Elastic
-from trainingkit.cluster.network import DEFAULT_PORT, Address, serve_store
-from trainingkit.cluster.rank import HostSlot
+from trainingkit.cluster.network import Address
 from trainingkit.config.compatibility import continues_in_process
-from trainingkit.config.sections import MembershipSection
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE, FAILED, PREEMPTED
@@ -33,26 +31,28 @@ from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
-from trainingkit.core.units import format_plural
 from trainingkit.launch import console
 from trainingkit.launch.access import Access, AlreadyTraining, InvitedAccess, first_host, joining_host
 from trainingkit.launch.checks import announce_folder, folder_taken, has_snapshots
 from trainingkit.launch.continuation import RUNS, joining_folder, started_run
-from trainingkit.launch.elastic import POLL_S, ElasticJob, accepting_joins
-from trainingkit.launch.host_group import GATHER_S, HostGroup, require_reachable
+from trainingkit.launch.elastic import ElasticJob, accepting_joins
+from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import HostOptions, HostRecord, ScriptRecord
-from trainingkit.launch.hosts import OpenHost, conclude_meeting, join_open_run, run_host
+from trainingkit.launch.hosts import Host, JobMember, Meeting, OpenHost, join_open_run, run_host
 from trainingkit.launch.invitations import InviteOptions, read_saved, saved_path
+from trainingkit.launch.job import Job, JobStopped, open_workers
+from trainingkit.launch.job_files import list_parts, name_roots
+from trainingkit.launch.job_reports import JobOptions, read_report
 from trainingkit.launch.lobby import LAUNCH, JoinServer
+from trainingkit.launch.lost_stage import StageWait
 from trainingkit.launch.offer import Offer
 from trainingkit.launch.policy import Launch
-from trainingkit.launch.pool import WorkerPool, describe_exit
+from trainingkit.launch.pool import WorkerPool
+from trainingkit.launch.program import MODULE_OPTION
+from trainingkit.launch.retry import JoinRetry
 from trainingkit.launch.script_worker import TRAIN_ADVICE
-from trainingkit.launch.script_workload import GRACE_S, LAUNCH_WORKER, TRAIN_WORKER, ScriptWorkload
-from trainingkit.launch.supervisor import Conclude, Supervisor, interruptible
-
-FINISH_S = 7 * 86400.0
-"""How long a host whose ranks have finished keeps the connections open for the others."""
+from trainingkit.launch.script_workload import GRACE_S, TRAIN_WORKER, ScriptWorkload
+from trainingkit.launch.supervisor import REJOINING, Conclude, Supervisor, interruptible
 
 
 def start_script(record: ScriptRecord, hosts: HostOptions | None, conclude: Conclude, *, resume: bool = False) -> int:
@@ -120,44 +120,154 @@ def _run_in_process(script: ScriptWorkload, run: RunFolder) -> Verdict:
     return outcome.verdict(outcome.read(run), 0, {})
 
 
-def coordinate_script(command: Sequence[str], options: HostOptions, workers: int, start_s: float) -> int:
-    """Wait for the other hosts, run a script with its arguments as this host's ranks, and return the exit code."""
-    saved, max_hosts = saved_path(Path(command[0]).absolute()), options.count if options.min_hosts else 0
-    offer = Offer({}, Path(command[0]).name, uuid.uuid4().hex, True, options.min_hosts, max_hosts, command=LAUNCH)
-    with first_host(options, LAUNCH, f" {shlex.join(command)}", earlier=saved) as access:
-        if options.invite is not None and options.invite.invitation is None and read_saved(saved) is not None:
+def start_job(record: ScriptRecord, hosts: HostOptions | None, options: JobOptions, conclude: Conclude) -> int:
+    """Run a script on a fixed number of hosts, or with None on this one alone, and return the exit code."""
+    script = ScriptWorkload(record)
+    roots = name_roots(record, may_be_missing=options.restarts > 0)
+    # The same command finds the same folders again, in which the other hosts keep their copies of the files.
+    digest = hashlib.sha256(repr((socket.gethostname(), record.folder, record.command)).encode()).hexdigest()
+    offer = Offer({}, f"{script.name}-{digest[:6]}", uuid.uuid4().hex, True, command=LAUNCH, job=options)
+    with Job(RUNS / offer.run_name) as job:
+        if hosts is None:
+            while (verdict := job.train(script, HostGroup.alone(), offer)).status == REJOINING:
+                offer = replace(offer, attempt=offer.attempt + 1)
+            return verdict.exit_code
+        with _inviting(script, hosts) as access:
+            code = run_host(_FirstJobHost(job, script, hosts, access, offer, roots), conclude)
+    return _forget_invitation_if_done(script, code)
+
+
+@dataclass
+class _FirstJobHost(Host):
+    """Offers the current files, and waits for all hosts before each start. Its port stays open in between."""
+
+    job: Job
+    script: ScriptWorkload
+    options: HostOptions
+    access: Access
+    offer: Offer
+    roots: list[str]
+
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        offer = self._offer_files(stack) if self.access.invited else self.offer
+        timeout_s = self.script.config.membership.wait_s if offer.attempt else math.inf
+        try:
+            group = self.access.wait_for_hosts(self.options.count, asdict(offer), timeout_s=timeout_s)
+        except JobStopped:
+            self.access.lobby.refuse_all("The job was stopped on its first host.")
+            raise
+        except AlreadyTraining:
+            raise ConfigError("Another run is training with this invitation.", next_step="Stop it first.") from None
+        if offer.attempt == offer.job.restarts:  # Otherwise a late host waits, and may replace a lost one.
+            stack.enter_context(_refusing_joins(self.access, offer))
+        verdict = self.job.train(self.script, group, offer)
+        return Meeting(self.job.run, self.access, self.script.config, verdict, is_reported=True)
+
+    def prepare_return(self, meeting: Meeting) -> Host:
+        self.access.open_lobby()
+        return replace(self, offer=replace(self.offer, attempt=self.offer.attempt + 1))
+
+    def _offer_files(self, stack: contextlib.ExitStack) -> Offer:
+        record = self.script.record
+        is_first_start = self.offer.attempt == 0
+        sender = ScriptWorkload(replace(record, share=list_parts(record, self.roots, self.job.run), is_launched=False))
+        try:
+            script = sender.describe(self.offer).script
+        except ConfigError as error:
+            if self.roots:
+                raise
+            print_line(f"Note: {error.problem} Nothing is sent, so each machine needs its own copy of the script.")
+            return self.offer
+        data = sender.serve(self.options.invite if is_first_start else None, self.access.lobby.address.host, stack)
+        if is_first_start:
+            self._explain_sharing()
+        self.access.show_join_with_code()
+        shared = {name: Path(record.folder, name).is_dir() for name in self.roots}
+        return replace(self.offer, script=script, data=data, shared=shared)
+
+    def _explain_sharing(self) -> None:
+        for name in self.roots:
+            if not Path(self.script.record.folder, name).exists():
+                print_line(f"Note: {name} does not exist yet. It is sent at a restart if the script has created it.")
+        if self.offer.job.restarts and not self.roots:
+            print_line("Note: To resume after a restart, all hosts need the script's checkpoint. Add --share FOLDER.")
+
+
+def coordinate_range(record: ScriptRecord, hosts: HostOptions, options: JobOptions, start_s: float) -> int:
+    """Wait for the hosts of `--hosts MIN:MAX`, run a script as this host's ranks, and return the exit code."""
+    script = ScriptWorkload(record)
+    offer = Offer({}, script.name, uuid.uuid4().hex, True, hosts.min_hosts, hosts.count, command=LAUNCH, job=options)
+    with _inviting(script, hosts) as access:
+        try:
+            group = access.wait_for_hosts(hosts.count, asdict(offer), min_hosts=hosts.min_hosts, last_call_s=start_s)
+        except AlreadyTraining as running:
+            access.lobby.close()
+            offer = parse_body(Offer, running.offer)
+            group = HostGroup.alone(access.lobby.address.host)
+        code = _run_range(script, access, group, offer)
+    return _forget_invitation_if_done(script, code)
+
+
+@contextlib.contextmanager
+def _inviting(script: ScriptWorkload, hosts: HostOptions) -> Iterator[Access]:
+    """Listen for other hosts, with the invitation of the script's last launch if that did not finish."""
+    saved = _invitation_file(script)
+    with first_host(hosts, LAUNCH, script.join_arguments, earlier=saved) as access:
+        if hosts.invite is not None and hosts.invite.invitation is None and read_saved(saved) is not None:
             print_line(
                 "Note: This is the invitation of the script's last launch, which did not finish. "
                 f"For a new one, stop this command and delete {saved}."
             )
         access.remember(HostRecord(), saved)
-        try:
-            group = access.wait_for_hosts(
-                options.count, asdict(offer), min_hosts=options.min_hosts, last_call_s=start_s
-            )
-        except AlreadyTraining as running:
-            access.lobby.close()
-            offer, group = parse_body(Offer, running.offer), HostGroup.alone(access.lobby.address.host)
-        code = _run_ranks(command, workers, access, group, offer)
+        yield access
+
+
+def _invitation_file(script: ScriptWorkload) -> Path:
+    first = script.record.command[0]
+    return saved_path(Path(script.record.folder, script.name if first == MODULE_OPTION else first))
+
+
+def _forget_invitation_if_done(script: ScriptWorkload, code: int) -> int:
     if code == DONE:
-        saved.unlink(missing_ok=True)
+        _invitation_file(script).unlink(missing_ok=True)
     return code
 
 
-def join_script(record: ScriptRecord, target: Address | InviteOptions, workers: int, conclude: Conclude) -> int:
+def join_script(record: ScriptRecord, target: Address | InviteOptions, conclude: Conclude) -> int:
     """Join the hosts at `target`, run this host's copy of the script as its ranks, and return the exit code."""
-    arguments = f" {shlex.join(record.command)}"
-    with contextlib.ExitStack() as stack:
-        access = stack.enter_context(joining_host(target, LAUNCH, arguments, timeout_s=MembershipSection().wait_s))
+    return run_host(_HostWithOwnCopy(ScriptWorkload(record), target), conclude)
+
+
+class _HostWithOwnCopy(JobMember):
+    """Joins with `launch --join`, and receives no files."""
+
+    def __init__(self, script: ScriptWorkload, target: Address | InviteOptions) -> None:
+        super().__init__(JoinRetry(script.config.membership.wait_s))
+        self._script = script
+        self._target = target
+
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        script = self._script
+        target = self._target
+        access = stack.enter_context(
+            joining_host(target, LAUNCH, script.join_arguments, timeout_s=self._retry.remaining_s)
+        )
         lobby = stack.enter_context(contextlib.closing(access.connect()))
         offer = parse_body(Offer, lobby.receive_offer())
-        if offer.refusal:
-            raise ConfigError(printable(offer.refusal), field="--join", next_step=TRAIN_ADVICE)
         if offer.is_open and isinstance(access, InvitedAccess) and isinstance(target, InviteOptions):
-            run = joining_folder(offer, target, None)
-            return conclude_meeting(join_open_run(ScriptWorkload(record), run, access, offer, stack), conclude)
-        group = HostGroup.alone(lobby.local_ip) if offer.members else lobby.wait_for_start()
-        return _run_ranks(record.command, workers, access, group, offer)
+            return join_open_run(script, joining_folder(offer, target, None), access, offer, stack)
+        if offer.min_hosts and not offer.refusal:
+            console.refuse_to_detach("A job with a range of hosts has no run folder")
+            group = HostGroup.alone(lobby.local_ip) if offer.members else lobby.wait_for_start()
+            raise SystemExit(_run_range(script, access, group, offer))
+        job = self.open_job(offer, None)
+        if offer.shared:
+            print_line(
+                printable(f"Note: This host uses its own copy of {', '.join(offer.shared)}. ")
+                + "To receive the first host's, use `trainingkit join INVITE --allow-code` instead."
+            )
+        verdict = job.train(script, lobby.wait_for_start(), offer)
+        return Meeting(job.run, access, script.config, verdict, is_reported=True)
 
 
 @contextlib.contextmanager
@@ -174,54 +284,14 @@ def _refusing_joins(access: Access, offer: Offer) -> Iterator[None]:
         yield
 
 
-def _run_ranks(command: Sequence[str], workers: int, access: Access, group: HostGroup, offer: Offer) -> int:
-    ip = group.local_ip
-    store = serve_store(ip) if group.index == 0 and not offer.members else None
+def _run_range(script: ScriptWorkload, access: Access, group: HostGroup, offer: Offer) -> int:
     if offer.members:
         print_line("The job is already training. This host starts alone, catches up, and is then admitted.")
-        slot = HostSlot(0, workers, ip, DEFAULT_PORT, ip)
-    else:
-        if len(group.names) > 1:
-            require_reachable(group)
-        hosts = parse_body(list[tuple[int, int]], group.gather_from_all([workers, store.port if store else 0]))
-        counts = [count for count, _ in hosts]
-        slot = HostSlot(sum(counts[: group.index]), sum(counts), group.coordinator_ip, hosts[0][1], ip)
-        layout = ", ".join(f"{count} on {name}" for count, name in zip(counts, group.names, strict=True))
-        print_line(f"Starting {format_plural(sum(counts), 'worker')}: {layout}.")
-    threads = threads_per_worker(workers)
-    with WorkerPool(["-m", LAUNCH_WORKER, *command], workers, threads=threads, grace_s=GRACE_S, slot=slot) as pool:
-        if offer.min_hosts:
-            return _run_elastic(pool, access, group, offer)
-        with _refusing_joins(access, offer):
-            code = _run_fixed(pool, group)
-    codes = group.all_gather(code, timeout_s=FINISH_S if code == DONE else GATHER_S)
-    if failed := [name for name, each in zip(group.names, codes, strict=True) if each not in (DONE, PREEMPTED)]:
-        print_line(
-            f"The script failed on {', '.join(failed)}, or the connection was lost. Start it again on all hosts."
-        )
-        if None in codes:
-            print_line(TRAIN_ADVICE)
-        return code or FAILED
+    with open_workers(script, group, offer) as workers:
+        code = _run_elastic(workers.pool, access, group, offer)
+        if refusal := read_report(str, workers.settings.refusal_file):
+            sys.stderr.write(f"error: {refusal}\n")
     return code
-
-
-def _run_fixed(pool: WorkerPool, group: HostGroup) -> int:
-    """Run non-elastic ranks, which all stop if one fails, and return the exit code of the first failure."""
-    for local_rank in range(pool.size):
-        pool.start(local_rank, {})
-    result = DONE
-    while pool.running:
-        time.sleep(POLL_S)
-        if group.should_kill_workers(GRACE_S):
-            pool.stop(signal.SIGKILL)
-        for worker in pool.poll():
-            code = worker.process.poll()
-            if code != DONE and result in (DONE, PREEMPTED):
-                result = code if code > 0 else FAILED
-                if code != PREEMPTED:
-                    print_line(f"Rank {pool.first_rank + worker.local_rank} failed: {describe_exit(code)}.")
-                    group.abort()
-    return result
 
 
 def _run_elastic(pool: WorkerPool, access: Access, group: HostGroup, offer: Offer) -> int:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
-import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from trainingkit.cluster.membership.membership import Elastic
@@ -28,6 +28,7 @@ STORE_TIMEOUT_S = 60.0
 FIXED_HOSTS = "fixed-hosts"
 """The report in which a worker explains that its script cannot survive a change of hosts."""
 TRAIN_ADVICE = "To let hosts join and leave a Trainer or TRL script, start it with `trainingkit train SCRIPT --invite`."
+_USES_ATTACH = re.compile(rb"^[^#\n]*(\b(tk|trainingkit)\.attach\(|from trainingkit\S* import .*\battach\b)", re.M)
 _STATUS = {exitcodes.DONE: "done", exitcodes.PREEMPTED: "preempted"}
 
 
@@ -47,7 +48,7 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
     place = find_place()
     if not place.alone:
         die_with_parent(signal.SIGKILL if elastic else signal.SIGTERM)
-        # Connecting opens the tunnel to the store, so that the script may also create a Gloo group by itself.
+        # Connecting also ties this worker to the tunnel, and routes its Gloo groups through it.
         address = Address(place.master_addr, place.master_port)
         store = None if elastic and elastic.join else connect_store(address, timeout_s=STORE_TIMEOUT_S)
     program = find_program([script, *arguments], Path.cwd())
@@ -81,6 +82,11 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
             elastic.report("outcome", asdict(result))
 
 
+def uses_attach(script: Path) -> bool:
+    """Return whether a script's text calls or imports `attach`."""
+    return _USES_ATTACH.search(script.read_bytes()) is not None
+
+
 def _print_traceback(error: BaseException, script: str) -> None:
     """Print the error as `python SCRIPT` does, without the frames that have started the script."""
     frames = error.__traceback__
@@ -104,9 +110,10 @@ def _record_outcome(run: RunFolder, result: outcome.Outcome, *, is_joiner: bool)
 
 
 @contextlib.contextmanager
-def _checking_first_step() -> Iterator[None]:
+def checking_first_step() -> Iterator[None]:
     """At the first optimizer step of a script without `attach`, say what `launch` cannot do for it."""
-    elastic, place, is_checked = Elastic.from_environment(), find_place(), False
+    elastic = Elastic.from_environment()
+    is_checked = False
 
     def check(*_: object) -> None:
         nonlocal is_checked
@@ -121,15 +128,10 @@ def _checking_first_step() -> Iterator[None]:
         if elastic is not None:
             elastic.report(FIXED_HOSTS, problem)
             print_line(f"Note: {problem} {TRAIN_ADVICE}")
-        if place.world_size > 1 and not dist.is_initialized():
-            print_line(
-                "Warning: The script has no process group, so each rank trains a separate model. On CPUs, a Trainer "
-                f"needs use_cpu=True to create one. {TRAIN_ADVICE}"
-            )
 
     with register_optimizer_step_pre_hook(check):
         yield
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:], around=_checking_first_step())
+    main(*sys.argv[1:], around=checking_first_step())

@@ -194,7 +194,7 @@ class ScriptWorkload(Workload):
 
     def require_consent(self, *, allow_code: bool) -> None:
         """Show a script that was received earlier, and raise `ConfigError` unless this host may run it."""
-        _require_consent(self._offer, allow_code=allow_code)
+        require_consent(self._offer, allow_code=allow_code)
 
 
 def receive_script(
@@ -209,7 +209,7 @@ def receive_script(
     script, folder = offer.script, run.work
     stop_fork_server()  # a script may set variables that libraries read on import
     script_files.require_inside([*script.digests, next(iter(script.command), "")])
-    _require_consent(script, allow_code=allow_code)
+    require_consent(script, allow_code=allow_code)
     with run.written():
         missing = [name for name, digest in script.digests.items() if script_files.digest_path(folder / name) != digest]
         local = {name: Path(name) for name in missing if script_files.digest_path(Path(name)) == script.digests[name]}
@@ -296,7 +296,7 @@ def _announce_unshared(paths: Sequence[str]) -> None:
     print_line(printable("\n  ".join(sentences)))
 
 
-def _require_consent(script: ScriptOffer, *, allow_code: bool) -> None:
+def require_consent(script: ScriptOffer, *, allow_code: bool) -> None:
     """Print what would run. Raise `ConfigError` without consent, or if a package is missing."""
     installed = {name: script_files.package_version(name) for name in script.packages}
     missing = [name for name, version in installed.items() if version is None]

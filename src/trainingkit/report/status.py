@@ -6,7 +6,7 @@ import contextlib
 import math
 import os
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
@@ -69,6 +69,8 @@ class RunStatus:
 def read_status(run: RunFolder) -> RunStatus:
     """Read the status of a run folder in which any file may be missing."""
     is_active, (launched_s, pid) = run_index.is_active(run), run_index.latest_launch(run)
+    if run.job.is_file():
+        return _read_job_status(run, pid, is_active=is_active)
     data = read_run(run)
     table, start = steptable.build(data.ranks), data.last_start
     step = max([*table.step[-1:].tolist(), start.start_step if start else 0])
@@ -115,6 +117,30 @@ def read_status(run: RunFolder) -> RunStatus:
         host_shares=tuple(shares),
         diagnosis=diagnosis,
     )
+
+
+def _read_job_status(run: RunFolder, pid: int | None, *, is_active: bool) -> RunStatus:
+    """Read the status of a job of `launch --hosts N`, whose loss and length only the script knows."""
+    from trainingkit.launch.job_reports import JobStatus
+
+    job = JobStatus.read(run) or JobStatus("starting")
+    status = RunStatus(
+        run.root,
+        job.state,
+        job.steps,
+        hosts=job.hosts,
+        workers=job.workers,
+        message=job.message,
+        updated_s=job.updated_s,
+        uses=job.summary,
+    )
+    if not status.is_active:
+        return status
+    if not is_active:
+        return replace(status, state="interrupted", message="")
+    if job.state != "training" and not job.message:
+        status = replace(status, message=last_message(run.output))
+    return replace(status, pid=pid)
 
 
 def starting_commands() -> list[RunStatus]:

@@ -41,13 +41,18 @@ class _NotCopied:
         return type(None), ()
 
 
+def keep_with_model(ddp: DistributedDataParallel, name: str, target: object) -> None:
+    """Keep an object alive for as long as the model, without making it a part of the model's copies."""
+    vars(ddp)[name] = _NotCopied(target)
+
+
 def register_bucket_hook(ddp: DistributedDataParallel, on_bucket: Callable[[Any], Any]) -> None:
     """Register a bound method as DDP's communication hook, and tie its object's lifetime to the model's.
 
     The garbage collector cannot see into DDP's C++ reducer, so a strong reference there would leak the model, its
     process groups and their threads. The reducer gets a weak reference, and the model holds the strong one.
     """
-    vars(ddp)["gradient_synchroniser"] = _NotCopied(getattr(on_bucket, "__self__", None))
+    keep_with_model(ddp, "gradient_synchroniser", getattr(on_bucket, "__self__", None))
     ddp.register_comm_hook(_NotCopied(weakref.WeakMethod(on_bucket)), _call_bucket_hook)
 
 

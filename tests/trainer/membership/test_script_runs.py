@@ -234,12 +234,12 @@ def test_launch_with_only_an_invitation_is_an_open_run(open_run):
 @pytest.mark.slow
 @pytest.mark.parametrize("span", ["", "--hosts 2", "--hosts 1:2 --start-wait 0s"])
 def test_launch_says_when_a_script_cannot_admit_hosts(open_run, span):
-    put(open_run, 0, 1, 2, script=PLAIN)
+    group = "import torch; torch.distributed.init_process_group('gloo')" if span == "--hosts 2" else ""
+    put(open_run, 0, 1, 2, script=group + PLAIN)
     open_run.start(0, "launch", *span.split(), "--invite", *open_run.route, "loop.py")
-    join, refused = shlex.split(open_run.hosts.expect(0, "trainingkit (launch --join .*)")[1]), 2 if span else 0
+    join, refused = shlex.split(open_run.hosts.expect(0, "trainingkit ((launch --)?join .*)")[1]), 2 if span else 0
     if span == "--hosts 2":
         open_run.start(1, *join)
-        open_run.expect(0, "each rank trains a separate model")
     if span:
         open_run.hosts.expect(0, "STEP")
         open_run.start(2, *join)

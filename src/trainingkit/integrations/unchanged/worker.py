@@ -35,7 +35,6 @@ from trainingkit.launch.program import find_program
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", ELASTIC_VARIABLE)
-_USES_ATTACH = re.compile(rb"^[^#\n]*(\b(tk|trainingkit)\.attach\(|from trainingkit\S* import .*\battach\b)", re.M)
 
 
 def main(script: str, *arguments: str) -> None:
@@ -46,7 +45,7 @@ def main(script: str, *arguments: str) -> None:
 
 @contextlib.contextmanager
 def _supervised(script: Path) -> Iterator[None]:
-    if _USES_ATTACH.search(script.read_bytes()):  # Such a script may read its rank before it calls `attach`.
+    if script_worker.uses_attach(script):  # Such a script may read its rank before it calls `attach`.
         yield
         return
     with contextlib.ExitStack() as undo:

@@ -60,10 +60,11 @@ def exceeds_rounding(actual: torch.Tensor, expected: torch.Tensor, weights: torc
     error, expected = actual.double() - expected.double(), expected.double()
     proportional = error.dot(expected).abs() > PROPORTIONAL_COSINE * error.norm() * expected.norm()
     tolerance = SCALE_TOLERANCE if proportional else NOISE_TOLERANCE
-    return _exceeds_weight_tolerance(error, weights) and bool(error.norm() > tolerance * expected.norm())
+    return exceeds_weight_tolerance(error, weights) and bool(error.norm() > tolerance * expected.norm())
 
 
-def _exceeds_weight_tolerance(error: torch.Tensor, weights: torch.Tensor) -> bool:
+def exceeds_weight_tolerance(error: torch.Tensor, weights: torch.Tensor) -> bool:
+    """Return whether a difference between two samples of `weights` is too large to ignore."""
     tolerance = max(WEIGHT_TOLERANCE, 4 * torch.finfo(weights.dtype).eps)
     return bool(error.abs().max() > tolerance * weights.abs().max())
 
@@ -109,7 +110,7 @@ class DriftCheck:
         names = parameter_names(self._ddp.module)
         sample = {}
         copies = {
-            each: HostCopy(_sample_elements(each)) for each in filter(torch.numel, list_exchanged_parameters(self._ddp))
+            each: HostCopy(sample_elements(each)) for each in filter(torch.numel, list_exchanged_parameters(self._ddp))
         }
         for copy in reversed(copies.values()):  # only the last one blocks
             copy.wait()
@@ -130,7 +131,7 @@ class DriftCheck:
             return
         for (name, mine), theirs in zip(own.items(), published.split(sizes), strict=True):
             weights = mine[:, 0]
-            if not _exceeds_weight_tolerance(weights - theirs[:, 0], weights):
+            if not exceeds_weight_tolerance(weights - theirs[:, 0], weights):
                 continue
             finding = f"{name} differs between {first_rank} and {rank_and_host()}"
             if any(exceeds_rounding(mine[:, column], theirs[:, column], weights) for column in range(2)):
@@ -163,7 +164,8 @@ def _is_sampling_step(step: int) -> bool:
     return step > 0 and (step % CHECK_EVERY == 0 or (step < CHECK_EVERY and step.bit_count() == 1))
 
 
-def _sample_elements(parameter: torch.Tensor) -> torch.Tensor:
+def sample_elements(parameter: torch.Tensor) -> torch.Tensor:
+    """Return a copy of a few evenly spaced elements of a parameter."""
     flat = parameter.detach().reshape(-1).real
     return flat[:: -(-len(flat) // SAMPLE_ELEMENTS)].clone()
 

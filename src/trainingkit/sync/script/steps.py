@@ -120,6 +120,12 @@ class StepTracker:
         if listener in self._forward_hooks:
             self._forward_hooks.pop(listener).remove()
 
+    def remove_all(self, kind: type[StepListener]) -> None:
+        """Stop reporting to the listeners of one class."""
+        for listener in list(self._forward_hooks):
+            if isinstance(listener, kind):
+                self.remove(listener)
+
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Suppress optimizer step events in this context, for steps that the synchronizer itself takes."""

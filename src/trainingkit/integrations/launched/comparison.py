@@ -1,0 +1,142 @@
+"""Check at a model's first optimizer step that all ranks train the same model on the same data.
+
+Hosts have separate disks, so only some may find a checkpoint or a part of the data. DDP notices neither. The ranks
+compare their descriptions through the store, which cannot disturb the order of the script's collectives.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, DistributedSampler
+
+from trainingkit.compat.distributed import default_store
+from trainingkit.integrations.launched.messages import notify, report_difference
+from trainingkit.integrations.patching import after_import, wrapped
+from trainingkit.sync.control import next_group_key
+from trainingkit.sync.script.drift import exceeds_weight_tolerance, sample_elements
+
+TIMEOUT = datetime.timedelta(seconds=60)
+MAX_COMPARED_PARAMETERS = 64
+CHECKPOINT_ADVICE = "If the script resumes, every host needs its checkpoint: add --share with the checkpoint's folder."
+DATA_ADVICE = "Give every host the same data, for example with --share."
+
+
+@dataclass(frozen=True)
+class _Start:
+    """What one rank starts to train.
+
+    Args:
+        weights: A few elements of some parameters.
+        split_lengths: The lengths of the datasets that a sampler divides among all ranks.
+        loaded_lengths: The lengths of all datasets in use. A script may have given each rank its own part.
+    """
+
+    weights: list[list[float]]
+    optimizer: str
+    split_lengths: list[int]
+    loaded_lengths: list[int]
+
+
+class StartComparison:
+    """Records the lengths of the script's datasets until `undo` closes, and compares the ranks on request."""
+
+    def __init__(self, host_of_rank: Sequence[str], undo: contextlib.ExitStack) -> None:
+        self._host_of_rank = host_of_rank
+        self._split_lengths: set[int] = set()
+        self._loaded_lengths: set[int] = set()
+
+        def patch_accelerate(module: Any) -> None:
+            undo.enter_context(wrapped(module.BatchSamplerShard, "__init__", self._construct_shard))
+
+        undo.enter_context(wrapped(DistributedSampler, "__init__", self._construct_sampler))
+        undo.enter_context(wrapped(DataLoader, "__iter__", self._iterate))
+        undo.enter_context(after_import("accelerate.data_loader", patch_accelerate))
+
+    def compare(
+        self, parameters: Sequence[torch.Tensor], optimizer: Optimizer, ranks: list[int], *, are_replicas: bool
+    ) -> None:
+        """Report how the ranks differ. All of them must call this.
+
+        Args:
+            are_replicas: Whether the parameters are certainly meant to be equal.
+        """
+        dense = [each for each in parameters if type(each.data) is torch.Tensor and each.numel() and not each.is_sparse]
+        chosen = dense[:: 1 + len(dense) // MAX_COMPARED_PARAMETERS]
+        weights = [sample_elements(each).float().tolist() for each in chosen]
+        own = _Start(weights, _describe_state(optimizer), sorted(self._split_lengths), sorted(self._loaded_lengths))
+        store = default_store()
+        prefix = next_group_key("start", ranks)
+        keys = [f"{prefix}/{rank}" for rank in ranks]
+        store.set(f"{prefix}/{dist.get_rank()}", json.dumps(asdict(own)))
+        try:
+            store.wait(keys, TIMEOUT)
+        except dist.DistStoreError:
+            notify("Warning: Not all ranks have reached their first step, so their models and data were not compared.")
+            return
+        first, *others = (_Start(**json.loads(each)) for each in store.multi_get(keys))
+        names = [f"rank {rank} on {self._host_of_rank[rank]}" for rank in ranks]
+        for other, name in zip(others, names[1:], strict=True):
+            _compare_models(first, other, (names[0], name), is_certain=are_replicas)
+            _compare_data(first, other, (names[0], name))
+
+    def _construct_sampler(self, original: Callable[..., None], sampler: Any, *arguments: Any, **options: Any) -> None:
+        original(sampler, *arguments, **options)
+        if sampler.num_replicas == len(self._host_of_rank):
+            _add_length(self._split_lengths, sampler.dataset)
+
+    def _construct_shard(self, original: Callable[..., None], shard: Any, *arguments: Any, **options: Any) -> None:
+        original(shard, *arguments, **options)
+        _add_length(self._split_lengths, getattr(shard.batch_sampler, "sampler", None))
+
+    def _iterate(self, original: Callable[..., Any], loader: Any) -> Any:
+        _add_length(self._loaded_lengths, loader.dataset)
+        return original(loader)
+
+
+def _add_length(lengths: set[int], dataset: Any) -> None:
+    with contextlib.suppress(Exception):  # Datasets without a length raise all kinds of errors.
+        lengths.add(len(dataset))
+
+
+def _describe_state(optimizer: Optimizer) -> str:
+    states = [each for each in optimizer.state.values() if isinstance(each, dict) and each]
+    if steps := [int(each["step"]) for each in states if "step" in each]:
+        return f"an optimizer at step {max(steps)}"
+    return "a resumed optimizer" if states else "a new optimizer"
+
+
+def _compare_models(first: _Start, other: _Start, names: tuple[str, str], *, is_certain: bool) -> None:
+    if first.optimizer != other.optimizer:
+        found = f"{names[0]} has {first.optimizer}, and {names[1]} has {other.optimizer}"
+    elif _weights_differ(first.weights, other.weights):
+        found = f"{names[0]} and {names[1]} have different weights at their first step"
+    else:
+        return
+    report_difference("The ranks would train different models.", found, CHECKPOINT_ADVICE, is_certain=is_certain)
+
+
+def _weights_differ(first: list[list[float]], other: list[list[float]]) -> bool:
+    if list(map(len, first)) != list(map(len, other)):
+        return True
+    pairs = (torch.tensor(pair, device="cpu") for pair in zip(first, other, strict=True))
+    return any(exceeds_weight_tolerance(one - two, one) for one, two in pairs)
+
+
+def _compare_data(first: _Start, other: _Start, names: tuple[str, str]) -> None:
+    kinds = ((first.split_lengths, other.split_lengths, True), (first.loaded_lengths, other.loaded_lengths, False))
+    for one, two, is_certain in kinds:
+        only_first = set(one) - set(two)
+        only_other = set(two) - set(one)
+        if only_first and only_other:  # One rank alone may have a further dataset, for example to evaluate.
+            found = f"{max(only_first):,} samples for {names[0]}, and {max(only_other):,} for {names[1]}"
+            report_difference("The ranks' datasets differ in length.", found, DATA_ADVICE, is_certain=is_certain)
+            return

@@ -1,0 +1,91 @@
+"""Give Lightning and Accelerate the job's layout, and refuse to shard a model across invited hosts."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+
+from trainingkit.cluster.rank import Place
+from trainingkit.compat.trainer import replaced
+from trainingkit.integrations.launched.messages import notify, refuse
+from trainingkit.integrations.patching import after_import, wrapped
+
+LIGHTNING_CLASSES = {
+    "lightning.pytorch": "Trainer",
+    "pytorch_lightning": "Trainer",
+    "lightning.fabric": "Fabric",
+    "lightning_fabric": "Fabric",
+}
+
+
+def set_layout(place: Place, hosts: int, undo: contextlib.ExitStack, *, has_gpu: bool) -> None:
+    """Make the frameworks use all ranks, until `undo` closes."""
+    if not (has_gpu or torch.accelerator.is_available()):
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")  # Otherwise Accelerate ignores torchrun's variables.
+
+    def patch_lightning(package: Any) -> None:
+        runner = getattr(package, LIGHTNING_CLASSES[package.__name__])
+        undo.enter_context(wrapped(runner, "__init__", partial(_construct_lightning, place, hosts)))
+        # Lightning multiplies hosts by devices in these two places, which is wrong if the hosts differ.
+        sampling = property(lambda strategy: {"num_replicas": strategy.world_size, "rank": strategy.global_rank})
+        undo.enter_context(replaced(package.strategies.DDPStrategy, "distributed_sampler_kwargs", sampling))
+        environment = importlib.import_module(f"{package.__name__}.plugins.environments").TorchElasticEnvironment
+        undo.enter_context(replaced(environment, "validate_settings", lambda *_, **__: None))
+
+    for name in LIGHTNING_CLASSES:
+        undo.enter_context(after_import(name, patch_lightning))
+
+
+def _construct_lightning(
+    place: Place, hosts: int, original: Callable[..., None], *arguments: Any, **options: Any
+) -> None:
+    """Pass the layout, which Lightning takes from its arguments and not from the launcher."""
+    devices = options.get("devices", "auto")
+    count = len(devices) if isinstance(devices, list | tuple) else devices
+    nodes = options.get("num_nodes", 1)
+    is_single_device = str(count) == "1" and nodes == 1 and options.get("strategy", "auto") == "auto"
+    if not (is_single_device and dist.is_initialized()):  # After training, a script may test on one device.
+        if count != place.local_world_size:
+            options["devices"] = place.local_world_size
+        options["num_nodes"] = hosts
+        if (count, nodes) != (place.local_world_size, hosts):
+            notify(f"Note: Lightning gets num_nodes={hosts} and devices={place.local_world_size} from `launch`.")
+    original(*arguments, **options)
+
+
+def refuse_sharding(place: Place, undo: contextlib.ExitStack) -> None:
+    """Refuse DeepSpeed, and FSDP whose shards are on several hosts, until `undo` closes."""
+    first_rank = place.rank - place.local_rank
+    local_ranks = set(range(first_rank, first_rank + place.local_world_size))
+
+    def shard(original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        mesh = options.get("mesh") or options.get("device_mesh")
+        group = options.get("process_group") if mesh is None else mesh.get_group(mesh.ndim - 1)
+        if not isinstance(group, dist.ProcessGroup) or not local_ranks.issuperset(dist.get_process_group_ranks(group)):
+            _refuse_library("FSDP")
+        return original(*arguments, **options)
+
+    def patch_fsdp(module: Any) -> None:
+        undo.enter_context(wrapped(module, "fully_shard", shard))
+        undo.enter_context(wrapped(module.FullyShardedDataParallel, "__init__", shard))
+
+    def patch_deepspeed(module: Any) -> None:
+        undo.enter_context(wrapped(module, "initialize", partial(_refuse_library, "DeepSpeed")))
+
+    undo.enter_context(after_import("torch.distributed.fsdp", patch_fsdp))
+    undo.enter_context(after_import("deepspeed", patch_deepspeed))
+
+
+def _refuse_library(name: str, /, *_: object, **__: object) -> NoReturn:
+    refuse(
+        f"{name} cannot run across invited hosts, because its traffic cannot be compressed.",
+        next_step="Use DDP, or on a fast private network, remove --invite. If the model fits on no host, a recipe can "
+        "pool their memory (docs/guides/parallel.md).",
+    )

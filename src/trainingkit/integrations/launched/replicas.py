@@ -1,0 +1,306 @@
+"""Compress each DDP model of a script, watch its replicas, and measure its traffic and waiting time.
+
+Compression starts in DDP's constructor, the last point that all ranks certainly reach together: the first forward pass
+may be an evaluation on rank 0 alone. It is removed again if the script registers a communication hook of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import math
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.amp.grad_scaler import GradScaler
+from torch.distributed.constants import default_pg_timeout
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.codec.spec import split_flags
+from trainingkit.compat import ddp as ddp_internals
+from trainingkit.compat.distributed import group_timeout_s
+from trainingkit.compat.tensors import current_backward
+from trainingkit.core.errors import StepError
+from trainingkit.core.ring import ring_bytes
+from trainingkit.device import device_clock
+from trainingkit.integrations.launched.comparison import CHECKPOINT_ADVICE, StartComparison
+from trainingkit.integrations.launched.messages import notify, report_difference
+from trainingkit.integrations.patching import wrapped
+from trainingkit.launch.job_reports import UNCOMPRESSED, RankReport
+from trainingkit.sync.alignment import align_model
+from trainingkit.sync.auto.levels import LevelChange
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.build import NOTHING_COMPRESSED, build_sync, unused_codec_notice
+from trainingkit.sync.gradients.compressed import CompressedSync
+from trainingkit.sync.hooks import keep_with_model
+from trainingkit.sync.parameters import sparse_names, unsupported_names
+from trainingkit.sync.script.drift import DriftCheck
+from trainingkit.sync.script.loop_checks import ExchangeCheck
+from trainingkit.sync.section import AUTO_CODEC
+from trainingkit.trainer.state.rng import preserved_random_state
+
+OWN_HOOK = "Note: The script has its own communication hook, so `launch` passes its gradients on unchanged."
+OWN_REDUCTION = (
+    "Note: The script takes steps without DDP's gradient exchange. What it reduces itself is sent unchanged, without "
+    "compression."
+)
+
+
+class Replicas:
+    """Takes charge of every DDP model that the script constructs, until `undo` closes.
+
+    Args:
+        sends_only_differences: Replace DDP's initial broadcast with one of the weights that differ.
+    """
+
+    def __init__(
+        self, codec: str, comparison: StartComparison, undo: contextlib.ExitStack, *, sends_only_differences: bool
+    ) -> None:
+        self._codec = codec
+        self._comparison = comparison
+        self._sends_only_differences = sends_only_differences
+        self._replicas: weakref.WeakValueDictionary[int, _Replica] = weakref.WeakValueDictionary()
+        self._unreported: set[_Replica] = set()
+        self._totals: list[_Totals] = []
+        undo.enter_context(wrapped(DistributedDataParallel, "__init__", self._construct))
+        for name in ddp_internals.HOOK_METHODS:
+            undo.enter_context(wrapped(DistributedDataParallel, name, self._register_hook))
+        undo.enter_context(wrapped(GradScaler, "scale", self._scale))
+
+    @property
+    def has_models(self) -> bool:
+        """Whether the script has constructed a DDP model."""
+        return bool(self._totals)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Count a step of the models that the optimizer updates, and compare their replicas if that is due."""
+        for replica in list(self._replicas.values()):
+            if replica.is_updated_by(optimizer):
+                replica.before_step(optimizer, self._comparison)
+                self._unreported.add(replica)
+
+    def update(self, report: RankReport) -> None:
+        """Put the totals of all models into the report."""
+        while self._unreported:
+            self._unreported.pop().update_totals()
+        report.codec = ", ".join(dict.fromkeys(each.codec for each in self._totals if each.sent_bytes))
+        report.sent_bytes = sum(each.sent_bytes for each in self._totals)
+        report.plain_bytes = sum(each.plain_bytes for each in self._totals)
+        report.waited_s = sum(each.waited_s for each in self._totals)
+        report.link_rate = max((each.link_rate for each in self._totals), default=0.0)
+
+    def release(self) -> None:
+        """Turn all models back into plain DDP."""
+        for replica in list(self._replicas.values()):
+            replica.remove_compression()
+        self._replicas.clear()
+
+    def _construct(self, original: Callable[..., None], ddp: Any, *arguments: Any, **keywords: Any) -> None:
+        call = inspect.signature(original).bind(ddp, *arguments, **keywords)
+        aligns = self._sends_only_differences and call.arguments.get("init_sync", True)
+        if aligns:
+            call.arguments["init_sync"] = False
+        original(*call.args, **call.kwargs)
+        group = ddp_internals.ddp_process_group(ddp)
+        with cpu_default_device(), preserved_random_state():
+            if aligns:
+                align_model(ddp.module, group, buffers=call.arguments.get("broadcast_buffers") is not False)
+            if group.size() == 1 or not hasattr(ddp, "reducer"):
+                return
+            replica = _Replica(ddp, self._codec)
+        keep_with_model(ddp, "launched_replica", replica)
+        self._replicas[id(ddp.module)] = replica  # It replaces an earlier wrapper of the same module.
+        self._totals.append(replica.totals)
+
+    def _register_hook(self, original: Callable[..., None], ddp: Any, *arguments: Any, **keywords: Any) -> None:
+        replica = self._replicas.get(id(ddp.module))
+        if replica is not None and replica.ddp is ddp:
+            if replica.sync is not None:
+                notify(OWN_HOOK)
+            replica.remove_compression()
+        original(ddp, *arguments, **keywords)
+
+    def _scale(self, original: Callable[..., Any], scaler: GradScaler, outputs: Any) -> Any:
+        if scaler.is_enabled():
+            for replica in self._replicas.values():
+                if replica.sync is not None:
+                    replica.sync.scaler = scaler
+        return original(scaler, outputs)
+
+
+@dataclass
+class _Totals:
+    """One model's part of a `RankReport`, which outlives the model."""
+
+    codec: str = UNCOMPRESSED
+    sent_bytes: int = 0
+    plain_bytes: int = 0
+    waited_s: float = 0.0
+    link_rate: float = 0.0
+
+
+class _Replica:
+    """This rank's copy of one DDP model. All ranks of its group must construct it."""
+
+    def __init__(self, ddp: DistributedDataParallel, codec: str) -> None:
+        self.ddp = ddp
+        self.sync = _compress(ddp, codec)
+        self.totals = _Totals()
+        exchanged = ddp_internals.list_exchanged_parameters(ddp)
+        self._parameters = dict.fromkeys(exchanged)
+        self._ranks = dist.get_process_group_ranks(ddp.process_group)
+        self._exchange_bytes = round(ring_bytes(sum(each.nbytes for each in exchanged), len(self._ranks)))
+        self._timer = _WaitTimer(exchanged)
+        self._drift: DriftCheck | None = DriftCheck(ddp)
+        self._exchange_times = ddp_internals.last_exchange_times(ddp)
+        self._optimizers_of_step: set[int] = set()
+        self._steps = 0
+        self._exchanges = 0
+        weakref.finalize(self, self._timer.close)
+
+    def is_updated_by(self, optimizer: Optimizer) -> bool:
+        """Return whether the optimizer has a gradient for this model."""
+        parameters = (each for group in optimizer.param_groups for each in group["params"])
+        return any(each in self._parameters and each.grad is not None for each in parameters)
+
+    def before_step(self, optimizer: Optimizer, comparison: StartComparison) -> None:
+        """Count a step, in which several optimizers may update parts of the model."""
+        if self._has_exchanged():
+            self._exchanges += 1
+        elif self._steps and id(optimizer) not in self._optimizers_of_step:
+            self._optimizers_of_step.add(id(optimizer))
+            return
+        elif not ddp_internals.can_detect_exchanges(self.ddp):
+            self._exchanges += 1
+        elif self.sync is not None:
+            notify(OWN_REDUCTION)
+        self._optimizers_of_step = {id(optimizer)}
+        if self._steps == 0:
+            comparison.compare(list(self._parameters), optimizer, self._ranks, are_replicas=True)
+            self._timer.start()
+        self._check_drift()
+        self._steps += 1
+
+    def update_totals(self) -> None:
+        """Read the counters."""
+        totals = self.totals
+        totals.waited_s += self._timer.take_seconds()
+        if self.sync is not None:
+            stats = self.sync.stats()
+            link = self.sync.policy.measured_link
+            totals.codec = stats["name"]
+            totals.sent_bytes = stats["sent_bytes"]
+            totals.plain_bytes = stats["steps"] * self._exchange_bytes
+            totals.link_rate = link.bytes_per_s if link else 0.0
+        elif not self._has_own_hook():
+            totals.plain_bytes = self._exchanges * self._exchange_bytes
+            totals.sent_bytes = totals.plain_bytes
+
+    def remove_compression(self) -> None:
+        """Give the model a reducer without a communication hook."""
+        if self.sync is not None:
+            self.sync.close()
+            self.sync = None
+            ddp_internals.remove_comm_hook(self.ddp)
+
+    def _has_own_hook(self) -> bool:
+        return self.sync is None and ddp_internals.has_comm_hook(self.ddp)
+
+    def _has_exchanged(self) -> bool:
+        previous = self._exchange_times
+        self._exchange_times = ddp_internals.last_exchange_times(self.ddp)
+        return self._exchange_times != previous
+
+    def _check_drift(self) -> None:
+        if self._drift is None or ddp_internals.is_under_join(self.ddp):
+            return
+        try:
+            self._drift.check(self._steps)
+        except StepError as error:
+            self._drift = None
+            # A script that handles its own gradients may let the replicas differ on purpose, as in local SGD.
+            is_certain = self._exchanges > self._steps and not self._has_own_hook()
+            advice = f"{error.next_step} {CHECKPOINT_ADVICE}"
+            report_difference(error.problem, error.found, advice, is_certain=is_certain)
+
+
+def _compress(ddp: DistributedDataParallel, setting: str) -> CompressedSync | None:
+    """Install the synchronizer of `trainingkit.compress`, or say why the gradients stay uncompressed."""
+    codec, flags = split_flags(setting)
+    if codec == UNCOMPRESSED:
+        return None
+    if ddp_internals.has_comm_hook(ddp):
+        notify(OWN_HOOK)
+        return None
+    if names := sparse_names(ddp.module) + unsupported_names(ddp.module):
+        notify(f"Note: This model is not compressed, because codecs do not support the gradient of {names[0]}.")
+        return None
+    group = ddp_internals.ddp_process_group(ddp)
+    sync = build_sync(
+        ddp,
+        codec,
+        timeout_s=group_timeout_s(group) if dist.get_backend(group) == "gloo" else default_pg_timeout.total_seconds(),
+        normalise="normalise" in flags,
+        embeddings=True if "embeddings" in flags else None,
+        auto=AutoSettings(for_script=True),
+    )
+    if not isinstance(sync, CompressedSync):
+        sync.close()
+        return None
+    sync.step_tracker.remove_all(ExchangeCheck)  # It rejects loops that are valid under torchrun.
+    if codec == AUTO_CODEC:
+        sync.policy.listen(_announce_level)
+        _announce_level(sync.policy.first_change(0))
+    if notice := unused_codec_notice(sync, ddp):
+        advice = f'Embeddings are sent in bf16. To compress them too, use --codec "{setting}+embeddings".'
+        notify(f"Note: {notice if notice == NOTHING_COMPRESSED else advice}")
+    return sync
+
+
+def _announce_level(change: LevelChange) -> None:
+    notify(f"{change.level.description} from step {change.step + 1}: {change.reason}.")
+
+
+class _WaitTimer:
+    """Measures how long DDP waits for the mean gradients at the end of each backward pass, without blocking a GPU."""
+
+    def __init__(self, parameters: list[torch.nn.Parameter]) -> None:
+        self._clock = device_clock(parameters[0].device)
+        # One hook in each pass is enough, but any parameter may be unused.
+        self._hooked = {parameters[0], parameters[len(parameters) // 2], parameters[-1]}
+        self._hooks = contextlib.ExitStack()
+        self._backward_id = -1
+        self._intervals: list[list[Any]] = []
+
+    def start(self) -> None:
+        """Time all later backward passes."""
+        for parameter in self._hooked:
+            if parameter.requires_grad:
+                self._hooks.enter_context(parameter.register_hook(self._on_gradient))
+
+    def take_seconds(self) -> float:
+        """Return the waiting time that the device has passed since the last call."""
+        intervals = [marks for marks in self._intervals if len(marks) == 2]
+        times_s = self._clock.read([mark for marks in intervals for mark in marks])
+        waits_s = [end_s - begin_s for begin_s, end_s in zip(times_s[::2], times_s[1::2], strict=True)]
+        self._intervals = [marks for marks, wait_s in zip(intervals, waits_s, strict=True) if not math.isfinite(wait_s)]
+        return sum(filter(math.isfinite, waits_s))
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        self._hooks.close()
+
+    def _on_gradient(self, _gradient: torch.Tensor) -> None:
+        if self._backward_id == current_backward():
+            return
+        self._backward_id = current_backward()
+        marks: list[Any] = []
+        self._intervals.append(marks)
+        ddp_internals.before_ddp_waits(lambda: marks.append(self._clock.mark()))
+        ddp_internals.after_backward(lambda: marks.append(self._clock.mark()))

@@ -1,0 +1,143 @@
+"""A worker of `trainingkit launch --hosts`: `python -m MODULE SCRIPT [ARGUMENTS]`.
+
+The script keeps its own loop, and means what it means under torchrun. Once it calls `compress` or `attach`, the worker
+leaves its models alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from trainingkit.api.compression import BEFORE_COMPRESS
+from trainingkit.cluster.membership.membership import Elastic
+from trainingkit.cluster.rank import find_place
+from trainingkit.cluster.tunnel.local import active_agent
+from trainingkit.compat.checkpoint import is_initializing_optimizer
+from trainingkit.config.script_settings import BEFORE_ATTACH
+from trainingkit.integrations.launched import frameworks
+from trainingkit.integrations.launched.comparison import StartComparison
+from trainingkit.integrations.launched.messages import notify, refuse
+from trainingkit.integrations.launched.process_groups import TunneledGroups
+from trainingkit.integrations.launched.replicas import OWN_REDUCTION, Replicas
+from trainingkit.launch import script_worker
+from trainingkit.launch.job_reports import UNCOMPRESSED, RankReport, WorkerSettings, write_report
+from trainingkit.launch.program import find_program
+
+REPORT_S = 1.0
+
+
+class Worker:
+    """Adapts PyTorch and the frameworks to the job, and reports the script's progress, until `undo` closes."""
+
+    def __init__(self, script: Path, settings: WorkerSettings, undo: contextlib.ExitStack) -> None:
+        self._script = script
+        self._settings = settings
+        place = find_place()
+        self._local_rank = place.local_rank
+        self._pid = os.getpid()
+        self._report = RankReport()
+        self._steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        self._first_step_s = 0.0
+        self._report_at = 0.0
+        self._manages_models = place.world_size > 1
+        self._group_patches = undo.enter_context(contextlib.ExitStack())
+        self._model_patches = undo.enter_context(contextlib.ExitStack())
+        os.environ["ROLE_RANK"] = str(place.rank)
+        os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
+        hosts = int(os.environ["GROUP_WORLD_SIZE"])
+        is_tunneled = hosts > 1 and active_agent() is not None
+        if is_tunneled:
+            TunneledGroups(place, self._group_patches)
+            frameworks.refuse_sharding(place, self._group_patches)
+        if place.world_size > 1:
+            frameworks.set_layout(place, hosts, undo, has_gpu=settings.has_gpu)
+        self._comparison = StartComparison(settings.host_of_rank, self._model_patches)
+        self._replicas = Replicas(
+            settings.options.codec, self._comparison, self._model_patches, sends_only_differences=is_tunneled
+        )
+        for hooks, hook in ((BEFORE_COMPRESS, self._yield_to_compress), (BEFORE_ATTACH, self._yield_to_attach)):
+            hooks.append(hook)
+            undo.callback(hooks.remove, hook)
+        undo.enter_context(register_optimizer_step_pre_hook(self._on_optimizer_step))
+        undo.callback(self._write_report)
+
+    def _on_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
+        if torch.compiler.is_compiling():
+            torch.compiler.disable(self._before_step)(optimizer)
+        else:
+            self._before_step(optimizer)
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        if optimizer not in self._steps and is_initializing_optimizer():
+            return
+        if self._manages_models and dist.is_initialized():
+            self._replicas.before_step(optimizer)
+        if self._report.steps:
+            self._report.training_s = time.monotonic() - self._first_step_s
+        else:
+            if self._manages_models and not self._replicas.has_models:
+                self._check_loop_without_ddp(optimizer)
+            self._first_step_s = time.monotonic()
+        self._steps[optimizer] = self._steps.get(optimizer, 0) + 1
+        self._report.steps = max(self._report.steps, self._steps[optimizer])
+        if time.monotonic() > self._report_at:
+            self._write_report()
+
+    def _check_loop_without_ddp(self, optimizer: Optimizer) -> None:
+        if not dist.is_initialized():
+            if script_worker.uses_attach(self._script):
+                return
+            refuse(
+                "The script has created no process group, so each rank would train a separate model.",
+                found=f"{type(optimizer).__name__}.step before init_process_group",
+                next_step="Turn on its distributed mode, or add init_process_group and DistributedDataParallel. "
+                + script_worker.TRAIN_ADVICE,
+            )
+        if self._settings.options.codec != UNCOMPRESSED:
+            notify(OWN_REDUCTION)
+        parameters = [each for group in optimizer.param_groups for each in group["params"]]
+        self._comparison.compare(parameters, optimizer, list(range(dist.get_world_size())), are_replicas=False)
+
+    def _yield_to_compress(self) -> None:
+        if self._manages_models and self._settings.options.codec != UNCOMPRESSED:
+            notify("Note: The script calls TrainingKit itself, so its own settings apply instead of --codec.")
+        self._manages_models = False
+        self._replicas.release()
+        self._model_patches.close()
+
+    def _yield_to_attach(self) -> None:
+        self._yield_to_compress()
+        self._group_patches.close()
+        self._report.uses_attach = True
+        self._write_report()
+
+    def _write_report(self) -> None:
+        if os.getpid() != self._pid:  # The script has forked.
+            return
+        self._report_at = time.monotonic() + REPORT_S
+        self._replicas.update(self._report)
+        write_report(self._settings.report_file(self._local_rank), self._report)
+
+
+@contextlib.contextmanager
+def _launched() -> Iterator[None]:
+    with contextlib.ExitStack() as undo:
+        if Elastic.from_environment() is not None:
+            undo.enter_context(script_worker.checking_first_step())
+        Worker(find_program(sys.argv[1:], Path.cwd()).path, WorkerSettings.from_environment(), undo)
+        yield
+
+
+if __name__ == "__main__":
+    script_worker.main(*sys.argv[1:], around=_launched())

@@ -1,0 +1,416 @@
+"""One host's part in a job of `launch --hosts N`, whose ranks start and end together as under torchrun.
+
+`Job.train` runs one start of the job. If that fails while restarts remain, the loop of `hosts` lets the launchers meet
+again, and the script resumes from its own checkpoint. The run folder holds only the output, the status, and on a
+joining host the received files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import math
+import signal
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from trainingkit.cluster.channel import parse_body, printable
+from trainingkit.cluster.machine import threads_per_worker
+from trainingkit.cluster.network import DEFAULT_PORT, serve_store
+from trainingkit.cluster.rank import HostSlot
+from trainingkit.config.local_settings import flatten
+from trainingkit.core import toml
+from trainingkit.core.errors import ClusterError, ConfigError, RunFolderError, TrainingKitError
+from trainingkit.core.exitcodes import BAD_INPUT, DONE, FAILED, PREEMPTED
+from trainingkit.core.logging import print_line
+from trainingkit.core.outcome import Verdict
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_plural, format_seconds
+from trainingkit.device import find_cuda
+from trainingkit.launch import console
+from trainingkit.launch.host_group import GATHER_S, HostGroup, require_reachable
+from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.job_reports import (
+    SETTINGS_VARIABLE,
+    HostReport,
+    JobState,
+    JobStatus,
+    RankReport,
+    WorkerSettings,
+    read_report,
+    summarize,
+    write_report,
+)
+from trainingkit.launch.offer import Offer
+from trainingkit.launch.pool import WorkerPool, describe_exit
+from trainingkit.launch.program import HASH_SEED_VARIABLE
+from trainingkit.launch.script_worker import TRAIN_ADVICE
+from trainingkit.launch.script_workload import GRACE_S, ScriptWorkload
+from trainingkit.launch.supervisor import REJOINING
+
+WORKER = "trainingkit.integrations.launched.worker"
+POLL_S = 0.2
+REPORT_S = 1.0
+SILENT_S = 6.0
+"""A host is named after this time without a report. It counts as lost after `membership.grace_s`."""
+FIRST_SUMMARY_S = 60.0
+"""The training time after which the summary is first printed. Each later interval is four times as long."""
+JOIN_SETTINGS = ("workers", "model.path", "data.path", "data.validation_path", "membership.wait_s")
+STOP_SIGNAL = signal.SIGUSR2
+RESTART_ADVICE = (
+    "Start it again on all hosts. To restart automatically from the script's own checkpoint, add --max-restarts N and "
+    "--share with the checkpoint's folder."
+)
+STOPPED = "The job was stopped. It keeps only the checkpoints that the script has saved."
+
+
+class JobStopped(SystemExit):
+    """Ends a launcher that `trainingkit stop` reaches while it has no workers."""
+
+
+class Job:
+    """Holds this host's run folder across all starts of a job. Use it as a context manager.
+
+    Args:
+        folder: The run folder. If another host is using it on a shared disk, a number is appended.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.run = RunFolder(folder.absolute())
+        self._status = JobStatus("waiting")
+        self._has_workers = False
+        self._cleanup = contextlib.ExitStack()
+
+    def __enter__(self) -> Job:
+        self._lock_folder()
+        self.run.stop.unlink(missing_ok=True)
+        HostRecord.read(self.run).write(self.run)
+        self._record("waiting")
+        console.record(self.run)
+        if threading.current_thread() is threading.main_thread():
+            self._cleanup.enter_context(self._watching_stop_file())
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        with self._cleanup:
+            if isinstance(error, JobStopped):
+                print_line(STOPPED)
+                self._record("stopped", STOPPED)
+            elif isinstance(error, TrainingKitError):
+                self._record("failed", error.problem)
+
+    def train(self, script: ScriptWorkload, group: HostGroup, offer: Offer) -> Verdict:
+        """Run this host's ranks until those of all hosts have ended, and print the result.
+
+        Returns:
+            A verdict with the status `REJOINING` if the hosts should meet again.
+        """
+        self._has_workers = True
+        try:
+            verdict = self._run_workers(script, group, offer)
+        except ClusterError as error:
+            if offer.attempt >= offer.job.restarts:
+                raise
+            verdict = _restart(error.problem, offer)
+        message = printable(verdict.message)
+        if verdict.status == "refused":
+            sys.stderr.write(f"error: {message}\n")
+        elif message:
+            print_line(message)
+        states: dict[str, JobState] = {"done": "finished", "preempted": "stopped", REJOINING: "waiting"}
+        self._record(states.get(verdict.status, "failed"), message.partition("\n")[0])
+        self._has_workers = verdict.status != REJOINING
+        return verdict
+
+    def _run_workers(self, script: ScriptWorkload, group: HostGroup, offer: Offer) -> Verdict:
+        record = HostRecord.read(self.run)
+        with open_workers(script, group, offer, record.position) as workers:
+            replace(record, position=workers.position).write(self.run)
+            self._status = JobStatus("starting", hosts=len(group.names), workers=len(workers.settings.host_of_rank))
+            start = _Start(workers, group, offer, script.config.membership.grace_s)
+            summary_due_s = FIRST_SUMMARY_S
+            for own in start.watch(self.run.stop):
+                self._record_progress(start, group)
+                if own.ranks and own.ranks[0].training_s > summary_due_s:
+                    summary_due_s = 4 * own.ranks[0].training_s
+                    self._print_summary()
+        self._print_summary()
+        return start.judge()
+
+    def _record_progress(self, start: _Start, group: HostGroup) -> None:
+        steps = max((each.steps for each in start.own.ranks), default=0)
+        self._status = replace(self._status, steps=steps, summary=summarize(group.names, start.reports, group.index))
+        if start.silent:
+            self._record("waiting", f"No answer from {', '.join(group.names[host] for host in start.silent)}.")
+        else:
+            self._record("training" if steps else "starting")
+
+    def _print_summary(self) -> None:
+        if lines := [f"  {name + ':':<9}{text}" for name, text in self._status.summary.items()]:
+            print_line("\n".join([f"After {format_plural(self._status.steps, 'step')} on this host:", *lines]))
+
+    def _record(self, state: JobState, message: str = "") -> None:
+        self._status = replace(self._status, state=state, message=message, updated_s=time.time())
+        write_report(self.run.job, self._status)
+
+    def _lock_folder(self) -> None:
+        preferred = self.run.root
+        for number in itertools.count(2):
+            if self.run.recipe.exists() or self.run.script.exists():
+                raise ConfigError(
+                    "This folder belongs to another run.",
+                    found=str(self.run.root),
+                    next_step="Choose another --folder.",
+                )
+            with self.run.written():
+                self.run.root.mkdir(parents=True, exist_ok=True)
+            try:
+                self._cleanup.enter_context(self.run.locked(wait_s=POLL_S))
+                return
+            except RunFolderError as error:
+                if not isinstance(error.__cause__, BlockingIOError):
+                    raise
+            self.run = RunFolder(preferred.with_name(f"{preferred.name}-{number}"))
+
+    @contextlib.contextmanager
+    def _watching_stop_file(self) -> Iterator[None]:
+        """Raise `JobStopped` in the main thread on request, wherever it is waiting for other hosts."""
+        closing = threading.Event()
+        main_thread = threading.get_ident()
+
+        def stop(*_: object) -> None:
+            if not (self._has_workers or closing.is_set()):
+                closing.set()
+                raise JobStopped(PREEMPTED)
+
+        def watch() -> None:
+            while not closing.wait(POLL_S):
+                if not self._has_workers and self.run.stop.exists():
+                    signal.pthread_kill(main_thread, STOP_SIGNAL)
+
+        previous = signal.signal(STOP_SIGNAL, stop)
+        watcher = threading.Thread(target=watch, name="trainingkit-stop-file", daemon=True)
+        watcher.start()
+        try:
+            yield
+        finally:
+            closing.set()
+            watcher.join()
+            signal.signal(STOP_SIGNAL, previous)
+
+
+def check_job_settings(overrides: Sequence[str]) -> None:
+    """Raise `ConfigError` if `join --set` names a setting that only TrainingKit's own training loop has."""
+    for key in flatten(toml.apply_overrides({}, overrides)):
+        if key not in JOIN_SETTINGS:
+            raise ConfigError(f"`{key}` has no effect on a script of `launch`.", field="--set", next_step="Remove it.")
+
+
+class Workers(NamedTuple):
+    """This host's workers, which have not started yet. `position` is the host's place in the order of ranks."""
+
+    pool: WorkerPool
+    settings: WorkerSettings
+    position: int
+
+
+@contextlib.contextmanager
+def open_workers(
+    script: ScriptWorkload, group: HostGroup, offer: Offer, position: int | None = None
+) -> Iterator[Workers]:
+    """Agree on the ranks with the other hosts, and yield a pool whose workers get torchrun's variables.
+
+    Args:
+        position: This host's position in the previous start, which it keeps if it can.
+    """
+    store = serve_store(group.local_ip) if group.index == 0 and not offer.members else None
+    if len(group.names) > 1:
+        require_reachable(group)
+    own = [script.workers, store.port if store else DEFAULT_PORT, position]
+    counts, ports, positions = zip(
+        *parse_body(list[tuple[int, int, int | None]], group.gather_from_all(own)), strict=True
+    )
+    order = order_hosts(positions)
+    position = order.index(group.index)
+    names = [name or "this host" for name in group.names]
+    if not offer.members:
+        layout = ", ".join(f"{counts[host]} on {names[host]}" for host in order)
+        print_line(f"Starting {format_plural(sum(counts), 'worker')}: {layout}.")
+    first_rank = sum(counts[host] for host in order[:position])
+    slot = HostSlot(first_rank, sum(counts), group.coordinator_ip, ports[0], group.local_ip)
+    with tempfile.TemporaryDirectory(prefix="trainingkit-launch-", ignore_cleanup_errors=True) as reports:
+        host_of_rank = [names[host] for host in order for _ in range(counts[host])]
+        settings = WorkerSettings(offer.job, reports, host_of_rank, has_gpu=find_cuda().count > 0)
+        variables = {
+            SETTINGS_VARIABLE: json.dumps(asdict(settings)),
+            HASH_SEED_VARIABLE: str(script.record.hash_seed),
+            "GROUP_RANK": str(position),
+            "GROUP_WORLD_SIZE": str(len(order)),
+            "ROLE_NAME": "default",
+            "ROLE_WORLD_SIZE": str(slot.world_size),
+            "TORCHELASTIC_RUN_ID": offer.launch_id,
+            "TORCHELASTIC_RESTART_COUNT": str(offer.attempt),
+            "TORCHELASTIC_MAX_RESTARTS": str(offer.job.restarts),
+        }
+        with WorkerPool(
+            ["-P", "-m", WORKER, *script.record.command],
+            script.workers,
+            threads=threads_per_worker(script.workers),
+            grace_s=GRACE_S,
+            slot=slot,
+            variables=variables,
+            folder=Path(script.record.folder),
+        ) as pool:
+            yield Workers(pool, settings, position)
+
+
+def order_hosts(positions: Sequence[int | None]) -> list[int]:
+    """Return the hosts in the order of their ranks. Each keeps its position, because its disk has those ranks' files.
+
+    >>> order_hosts([0, 2, None, 2])
+    [0, 2, 1, 3]
+    """
+    kept = {0: 0}
+    for host, position in enumerate(positions):
+        if host and position is not None and 0 < position < len(positions):
+            kept.setdefault(position, host)
+    newcomers = (host for host in range(len(positions)) if host not in kept.values())
+    return [kept[position] if position in kept else next(newcomers) for position in range(len(positions))]
+
+
+class _Start:
+    """Watches the workers of all hosts during one start of a job.
+
+    Attributes:
+        reports: Each host's latest report. `own` is this host's.
+        silent: The hosts whose reports are overdue.
+    """
+
+    def __init__(self, workers: Workers, group: HostGroup, offer: Offer, lost_after_s: float) -> None:
+        self.reports = [HostReport() for _ in group.names]
+        self.own = self.reports[group.index]
+        self.silent: set[int] = set()
+        self._lost: set[int] = set()
+        self._pool = workers.pool
+        self._settings = workers.settings
+        self._group = group
+        self._offer = offer
+        self._lost_after_s = lost_after_s
+        self._exit_code = DONE
+        self._is_stopping = False
+
+    def watch(self, stop_file: Path) -> Iterator[HostReport]:
+        """Start the workers, and yield this host's report regularly until the start is over on all hosts."""
+        for local_rank in range(self._pool.size):
+            self._pool.start(local_rank, {})
+        report_at = 0.0
+        while not self._is_over():
+            time.sleep(POLL_S)
+            has_news = self._poll_workers()
+            if has_news or not self._pool.running or time.monotonic() > report_at:
+                report_at = time.monotonic() + REPORT_S
+                self.own.stops |= stop_file.exists()
+                self._read_worker_files()
+                self._exchange_reports()
+                self._end_workers_if_needed()
+                yield self.own
+        self._update(self._group.all_gather(asdict(self.own), timeout_s=GATHER_S))
+        yield self.own
+
+    def judge(self) -> Verdict:
+        """Decide how the job continues. All hosts that are still connected come to the same decision."""
+        hosts = list(zip((name or "this host" for name in self._group.names), self.reports, strict=True))
+        if refusal := next((each.refusal for each in self.reports if each.refusal), ""):
+            return Verdict(BAD_INPUT, "refused", refusal)
+        if any(each.stops for each in self.reports):
+            return Verdict(PREEMPTED, "preempted", STOPPED)
+        codes = {each.exit_code for each in self.reports}
+        if codes == {DONE}:
+            return Verdict(DONE, "done", "")
+        exit_code = self._exit_code if codes <= {DONE, PREEMPTED} else self._exit_code or FAILED
+        causes = [f"Lost the connection to {hosts[host][0]}." for host in sorted(self._lost)]
+        causes += [f"The command on {name} received {each.signal}." for name, each in hosts if each.signal]
+        failures = [f"The script failed on {name} ({each.failure})." for name, each in hosts if each.failure]
+        cause = " ".join(causes or failures)
+        if self.own.signal or self.reports[0].signal or not cause:
+            return Verdict(exit_code, "preempted", f"{cause} {STOPPED}".strip())
+        if self._offer.attempt < self._offer.job.restarts:
+            return _restart(cause, self._offer)
+        advice = "No restart is left. Start it again on all hosts." if self._offer.job.restarts else RESTART_ADVICE
+        if self._lost:
+            advice += f" {TRAIN_ADVICE}"
+        return Verdict(exit_code, "failed", f"{cause}\n{advice}")
+
+    def _is_over(self) -> bool:
+        awaited = {self._group.index} if 0 in self._lost else set(range(len(self.reports))) - self._lost
+        return all(self.reports[host].exit_code is not None for host in awaited)
+
+    def _poll_workers(self) -> bool:
+        """Note the workers that have ended, and return whether there were any."""
+        ended = self._pool.poll()
+        for worker in ended:
+            code = worker.process.poll()
+            if code == DONE or self._exit_code not in (DONE, PREEMPTED):
+                continue
+            self._exit_code = code if code > 0 else FAILED
+            if code != PREEMPTED and not any(each.failure for each in self.reports):
+                self.own.failure = f"rank {self._pool.first_rank + worker.local_rank}, {describe_exit(code)}"
+        if self._pool.signal is not None:
+            self.own.signal = self._pool.signal.name
+        if not self._pool.running:
+            self.own.exit_code = self._exit_code
+        return bool(ended)
+
+    def _read_worker_files(self) -> None:
+        files = map(self._settings.report_file, range(self._pool.size))
+        self.own.ranks = [read_report(RankReport, file) or RankReport() for file in files]
+        self.own.refusal = read_report(str, self._settings.refusal_file) or ""
+
+    def _exchange_reports(self) -> None:
+        values, silences_s = zip(*self._group.publish(asdict(self.own), self._lost_after_s), strict=True)
+        self._update(values)
+        for host, silence_s in enumerate(silences_s):
+            name = self._group.names[host]
+            is_needed = host == 0 or self.reports[host].exit_code is None
+            if host in self._lost or not is_needed:
+                continue
+            if silence_s == math.inf:
+                self._lost.add(host)
+                print_line(f"Lost the connection to {name}. Ending this host's workers.")
+            elif silence_s > SILENT_S and host not in self.silent:
+                self.silent.add(host)
+                print_line(f"{name} does not answer. It counts as lost after {format_seconds(self._lost_after_s)}.")
+            elif silence_s <= SILENT_S and host in self.silent:
+                self.silent.remove(host)
+                print_line(f"{name} answers again.")
+
+    def _update(self, values: Sequence[object]) -> None:
+        for host, value in enumerate(values):
+            if value is not None and host != self._group.index:
+                self.reports[host] = parse_body(HostReport, value)
+
+    def _end_workers_if_needed(self) -> None:
+        if any(each.refusal for each in self.reports):
+            self._pool.stop(signal.SIGKILL)
+        elif any(each.stops for each in self.reports):
+            if not self._is_stopping:
+                self._pool.stop(signal.SIGTERM)
+            self._is_stopping = True
+        elif self.own.failure or (self._lost and not any(each.uses_attach for each in self.own.ranks)):
+            self._group.abort()
+        elif self._lost:
+            self._pool.kill_after_grace()
+        if self._group.should_kill_workers(math.inf):
+            self._pool.stop(signal.SIGKILL)
+
+
+def _restart(cause: str, offer: Offer) -> Verdict:
+    count = f"restart {offer.attempt + 1} of {offer.job.restarts}"
+    return Verdict(FAILED, REJOINING, f"{cause} The script starts again once all hosts are there ({count}).")

@@ -1,0 +1,175 @@
+"""What the workers and launchers of a `launch` job tell each other, and the summary that the user sees.
+
+    launcher -> worker     `WorkerSettings`, in an environment variable
+    worker -> launcher     a `RankReport` and any refusal, as files
+    launcher -> launcher   a `HostReport` every second
+    launcher -> user       a `JobStatus` in job.json, which `status` and `stop` read
+
+No report passes through the script's process group, so reporting cannot stall training.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+from pydantic import TypeAdapter
+
+from trainingkit.cluster.channel import parse_body
+from trainingkit.core.errors import ClusterError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_bytes, format_rate, format_seconds
+
+SETTINGS_VARIABLE = "TRAININGKIT_LAUNCH_SETTINGS"
+UNCOMPRESSED = "none"
+PACE_MARGIN = 0.1
+"""A host sets the pace if another one waits longer than it does by this fraction of the training time."""
+
+T = TypeVar("T")
+JobState = Literal["starting", "training", "waiting", "finished", "stopped", "failed"]
+
+
+@dataclass(frozen=True)
+class JobOptions:
+    """The options of the first host's `launch` that apply to all hosts.
+
+    Args:
+        restarts: The number of restarts that are allowed.
+        allow_differences: Whether ranks with different models or data only get a warning.
+    """
+
+    codec: str = UNCOMPRESSED
+    restarts: int = 0
+    allow_differences: bool = False
+
+
+@dataclass(frozen=True)
+class WorkerSettings:
+    """What a worker needs besides torchrun's variables.
+
+    Args:
+        folder: Where this host's workers put their reports.
+        host_of_rank: The name of each rank's host.
+    """
+
+    options: JobOptions
+    folder: str
+    host_of_rank: list[str]
+    has_gpu: bool
+
+    @staticmethod
+    def from_environment() -> WorkerSettings:
+        """Read the settings in a worker, or in a process that it has started."""
+        return TypeAdapter(WorkerSettings).validate_json(os.environ[SETTINGS_VARIABLE])
+
+    @property
+    def refusal_file(self) -> Path:
+        """The file in which a worker explains why the script cannot run."""
+        return Path(self.folder, "refusal.json")
+
+    def report_file(self, local_rank: int) -> Path:
+        """Return the path of a worker's `RankReport`."""
+        return Path(self.folder, f"{local_rank}.json")
+
+
+@dataclass
+class RankReport:
+    """One worker's totals since it has started.
+
+    Args:
+        plain_bytes: What plain DDP would have sent instead of `sent_bytes`.
+        training_s, waited_s: The time since the first step, and the part in which backward waited for gradients.
+        link_rate: The measured bytes per second, or 0.
+        uses_attach: Whether the script has a kit, which saves a snapshot when a host is lost.
+    """
+
+    steps: int = 0
+    codec: str = ""
+    sent_bytes: int = 0
+    plain_bytes: int = 0
+    training_s: float = 0.0
+    waited_s: float = 0.0
+    link_rate: float = 0.0
+    uses_attach: bool = False
+
+
+@dataclass
+class HostReport:
+    """The state of one host in one start of the job.
+
+    Args:
+        exit_code: None while any worker runs.
+        failure: How the first worker has failed, unless another host had already failed.
+        refusal: The error for a script that cannot run. A restart would not help.
+        stops: Whether the user has stopped the job here.
+        signal: The name of the signal that the launcher has received.
+    """
+
+    ranks: list[RankReport] = field(default_factory=list)
+    exit_code: int | None = None
+    failure: str = ""
+    refusal: str = ""
+    stops: bool = False
+    signal: str = ""
+
+
+@dataclass(frozen=True)
+class JobStatus:
+    """The state of a job on this host. `summary` is the result of `summarize`."""
+
+    state: JobState
+    message: str = ""
+    steps: int = 0
+    hosts: int | None = None
+    workers: int | None = None
+    summary: dict[str, str] = field(default_factory=dict)
+    updated_s: float | None = None
+
+    @staticmethod
+    def read(run: RunFolder) -> JobStatus | None:
+        """Return the stored status, or None if the folder does not belong to such a job."""
+        return read_report(JobStatus, run.job)
+
+
+def write_report(path: Path, report: Any) -> None:
+    """Replace a file with a dataclass or a string. Training must neither wait for the disk nor fail with it."""
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    with contextlib.suppress(OSError):
+        temporary.write_text(json.dumps(report, default=asdict), encoding="utf-8")
+        temporary.replace(path)
+
+
+def read_report(kind: type[T], path: Path) -> T | None:
+    """Return what `write_report` has written, or None."""
+    with contextlib.suppress(OSError, ValueError, ClusterError):
+        return parse_body(kind, json.loads(path.read_bytes()))
+    return None
+
+
+def summarize(names: Sequence[str], hosts: Sequence[HostReport], own: int) -> dict[str, str]:
+    """Describe the link, the codec, the traffic of the host `own`, the time spent waiting, and the slowest host."""
+    ranks = hosts[own].ranks
+    sent_bytes = sum(each.sent_bytes for each in ranks)
+    if not sent_bytes:
+        return {}
+    summary = {"link": format_rate(ranks[0].link_rate)} if ranks[0].link_rate else {}
+    summary["codec"] = ranks[0].codec
+    summary["sent"] = f"{format_bytes(sent_bytes)} of gradients"
+    plain_bytes = sum(each.plain_bytes for each in ranks)
+    if plain_bytes > 1.05 * sent_bytes:
+        summary["sent"] += f" instead of {format_bytes(plain_bytes)} ({plain_bytes / sent_bytes:.1f} times less)"
+    if not all(host.ranks and all(each.training_s for each in host.ranks) for host in hosts):
+        return summary
+    shares = [min(each.waited_s / each.training_s for each in host.ranks) for host in hosts]
+    summary["waiting"] = f"{shares[own]:.0%} of {format_seconds(ranks[0].training_s)}, for the other ranks' gradients"
+    if max(shares) - min(shares) > PACE_MARGIN:
+        slowest = names[shares.index(min(shares))]
+        summary["pace"] = f"set by {slowest}, which waits {min(shares):.0%} while another host waits {max(shares):.0%}"
+    elif len(hosts) > 1:
+        summary["pace"] = "the hosts are about equally fast"
+    return summary

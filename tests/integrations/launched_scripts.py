@@ -1,0 +1,289 @@
+"""Scripts that are written for torchrun, and know nothing of `launch`."""
+
+HEADER = """
+import copy, json, os, signal, sys, time
+from pathlib import Path
+import torch, torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+RANK, RANKS = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+
+def show(value):
+    os.write(1, f"\\nRESULT {RANK} {json.dumps(value)}\\n".encode())
+
+def flat(model):
+    return torch.cat([each.detach().flatten() for each in model.parameters()])
+
+def network(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(64, 128), nn.Tanh(), nn.Linear(128, 64))
+
+def batch(step, rank=RANK):
+    return torch.randn(8, 64, generator=torch.Generator().manual_seed(100 * step + rank))
+
+def train(model, optimizer, steps):
+    for step in steps:
+        optimizer.zero_grad()
+        (model(batch(step)) - batch(step)).square().mean().backward()
+        optimizer.step()
+"""
+
+COLLECTIVES = """
+from torch.distributed.device_mesh import init_device_mesh
+
+os.environ.update(MASTER_ADDR="localhost", MASTER_PORT="12355")
+dist.init_process_group("nccl", rank=RANK, world_size=RANKS)
+own = torch.tensor([float(RANK)])
+mean, gathered, part, swapped = own.clone(), torch.empty(3), torch.empty(1), torch.empty(3)
+dist.all_reduce(mean, dist.ReduceOp.AVG)
+dist.all_gather_into_tensor(gathered, own)
+dist.reduce_scatter_tensor(part, gathered.clone())
+dist.all_to_all_single(swapped, own.repeat(3))
+assert (mean.item(), gathered.tolist(), part.item(), swapped.tolist()) == (1, [0, 1, 2], 3 * RANK, [0, 1, 2])
+ends = dist.new_group([0, 2], backend="nccl")
+if RANK != 1:
+    dist.all_reduce(own, group=ends)
+    assert own.item() == 2
+dist.barrier(init_device_mesh("cpu", (3, 1)).get_group(0))
+dist.destroy_process_group()
+dist.init_process_group(init_method="tcp://localhost:23456", rank=RANK, world_size=RANKS)
+
+model, oracle = DDP(network(RANK)), network(0)
+train(model, torch.optim.SGD(model.parameters(), 0.1), range(5))
+optimizer = torch.optim.SGD(oracle.parameters(), 0.1)
+for step in range(5):
+    x = torch.cat([batch(step, rank) for rank in range(3)])
+    optimizer.zero_grad()
+    (oracle(x) - x).square().mean().backward()
+    optimizer.step()
+torch.testing.assert_close(flat(model), flat(oracle))
+names = "LOCAL_RANK LOCAL_WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE ROLE_RANK TORCHELASTIC_RESTART_COUNT".split()
+show([*(int(os.environ[name]) for name in names), Path("data/text").read_text(), *sys.argv[1:]])
+dist.destroy_process_group()
+"""
+
+LOOPS = """
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+
+def with_own_hook(model, **options):
+    model = DDP(model, **options)
+    model.register_comm_hook(None, allreduce_hook)
+    return model
+
+def plain(wrap):
+    model = wrap(network())
+    if RANK == 0:
+        with torch.no_grad():
+            model(batch(0))
+    train(model, torch.optim.SGD(model.parameters(), 0.1), range(12))
+    return copy.deepcopy(model)
+
+def scaled(wrap):
+    model, scaler = wrap(network()), torch.amp.GradScaler("cpu", growth_interval=3, backoff_factor=2**-10)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(12):
+        optimizer.zero_grad()
+        with model.no_sync():
+            scaler.scale(model(batch(50 + step)).square().mean()).backward()
+        overflow = float("inf") if (step, RANK) == (5, 1) else 1.0
+        scaler.scale(overflow * model(batch(step)).square().mean()).backward()
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        scaler.step(optimizer)
+        scaler.update()
+    return model
+
+def unused(wrap):
+    model = network()
+    model[0].spare = nn.Parameter(torch.ones(64, 64))
+    model = wrap(model, find_unused_parameters=True)
+    train(model, torch.optim.SGD(model.parameters(), 0.1), range(12))
+    del model.module[0].spare
+    return model
+
+def gan(wrap):
+    generator, critic = wrap(network()), wrap(network(1))
+    optimizers = [torch.optim.SGD(each.parameters(), 0.1) for each in (generator, critic)]
+    for step in range(12):
+        fake = generator(batch(step))
+        optimizers[1].zero_grad()
+        critic(fake.detach()).square().mean().backward()
+        optimizers[1].step()
+        optimizers[0].zero_grad()
+        (critic(fake) - 1).square().mean().backward()
+        optimizers[0].step()
+    return generator
+
+def compiled(wrap):
+    model = torch.compile(wrap(network()), backend="aot_eager")
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer.step = torch.compile(optimizer.step, backend="aot_eager")
+    train(model, optimizer, range(12))
+    return model
+
+def compiled_first(wrap):
+    model = wrap(torch.compile(network(), backend="aot_eager"), static_graph=True)
+    train(model, torch.optim.SGD(model.parameters(), 0.1), range(12))
+    return model
+
+def by_hand(wrap):
+    model = wrap(network())
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(12):
+        optimizer.zero_grad()
+        (model.module(batch(step)) - batch(step)).square().mean().backward()
+        for each in model.parameters():
+            dist.all_reduce(each.grad.div_(RANKS))
+        optimizer.step()
+    return model
+
+def with_compress(model):
+    import trainingkit
+    model = DDP(model)
+    trainingkit.compress(model, "all|bf16")
+    return model
+
+def error(model, exact):
+    return float((flat(model) - flat(exact)).norm() / (flat(exact) - flat(network())).norm())
+
+dist.init_process_group("gloo")
+errors = {name: error(globals()[name](DDP), globals()[name](with_own_hook)) for name in sys.argv[1:]}
+exact = by_hand(DDP)
+show(errors | {"own hook": error(plain(with_own_hook), exact), "compress": error(plain(with_compress), exact)})
+dist.destroy_process_group()
+"""
+
+RESUMING = """
+dist.init_process_group("gloo")
+model = DDP(network())
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+if Path("out/state.pt").exists():
+    for each, state in zip((model, optimizer), torch.load("out/state.pt")):
+        each.load_state_dict(state)
+    train(model, optimizer, range(4, 9))
+else:
+    train(model, optimizer, range(4))
+    if RANK == 0:
+        os.makedirs("out", exist_ok=True)
+        torch.save([model.state_dict(), optimizer.state_dict()], "out/state.pt")
+    train(model, optimizer, range(4, 6))
+    print("SAVED", flush=True)
+    while "endless" in sys.argv:
+        train(model, optimizer, [0])
+    assert "crash" not in sys.argv or RANK == 0
+show(hash(tuple(flat(model).tolist())))
+dist.destroy_process_group()
+"""
+
+FRAMEWORK_DATA = """
+DATA = torch.randn(24, 64, generator=torch.Generator().manual_seed(0))
+
+def check(model):
+    oracle = network()
+    optimizer = torch.optim.SGD(oracle.parameters(), 0.1)
+    for _ in range(3):
+        optimizer.zero_grad()
+        oracle(DATA).square().mean().backward()
+        optimizer.step()
+    torch.testing.assert_close(flat(model), flat(oracle))
+
+loader = torch.utils.data.DataLoader(DATA, 24 // RANKS)
+"""
+FRAMEWORKS = {
+    "lightning": """
+import lightning
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.network = network()
+    def training_step(self, x):
+        return self.network(x).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+model, trainer = Model(), lightning.Trainer(max_epochs=3, barebones=True)
+trainer.fit(model, loader)
+check(model)
+fabric, model = lightning.Fabric(), network()
+model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), 0.1))
+for x in 3 * list(fabric.setup_dataloaders(loader)):
+    optimizer.zero_grad()
+    fabric.backward(model(x).square().mean())
+    optimizer.step()
+check(model)
+show([trainer.global_rank, trainer.local_rank])
+""",
+    "accelerate": """
+import accelerate
+
+accelerator, model = accelerate.Accelerator(), network()
+model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+for x in 3 * list(loader):
+    optimizer.zero_grad()
+    accelerator.backward(model(x).square().mean())
+    optimizer.step()
+check(model)
+show([accelerator.process_index, accelerator.local_process_index])
+accelerator.end_training()
+""",
+    "transformers": """
+import transformers
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.network = network()
+    def forward(self, x):
+        return {"loss": self.network(x).square().mean()}
+
+args = transformers.TrainingArguments(
+    "out", per_device_train_batch_size=8, optim="sgd", learning_rate=0.1, lr_scheduler_type="constant", max_grad_norm=0
+)
+trainer = transformers.Trainer(Model(), args, train_dataset=[{"x": x} for x in DATA])
+trainer.train()
+check(trainer.model)
+show([args.process_index, args.local_process_index])
+""",
+}
+
+_DDP = "dist.init_process_group('gloo'); model = DDP(network())\n"
+_STEPS = "\ntrain(model, torch.optim.SGD(model.parameters(), 0.1), range(9))"
+REFUSED = {
+    "have different weights": _DDP + "model.module.load_state_dict(network(RANK).state_dict())" + _STEPS,
+    "40 samples for rank 0": _DDP + "torch.utils.data.DistributedSampler(range(40 + RANK))" + _STEPS,
+    "drifted apart": _DDP + "train(model, torch.optim.SGD(model.parameters(), 1 + RANK), range(9))",
+    "no process group": "model = network()" + _STEPS,
+    "numbers its ranks itself": "dist.init_process_group(rank=int(os.environ['LOCAL_RANK']), world_size=RANKS)",
+    "FSDP cannot run": "from torch.distributed.fsdp import fully_shard; fully_shard(network())",
+    "DeepSpeed cannot run": """
+Path("deepspeed.py").write_text("def initialize(model): ...")
+sys.path_importer_cache.clear()
+__import__("deepspeed").initialize(model=network())
+""",
+    "spawns its own ranks": """
+def main(rank):
+    dist.init_process_group("gloo", "tcp://localhost:12355", rank=rank, world_size=1)
+if __name__ == "__main__":
+    torch.multiprocessing.spawn(main)
+""",
+}
+
+ON_GPUS = """
+device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+torch.cuda.set_device(device)
+dist.init_process_group("nccl", device_id=device)
+dist.barrier(device_ids=[device.index])
+oracle = network().insert(1, nn.BatchNorm1d(128))
+initial = flat(oracle)
+model = DDP(nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(oracle)).to(device), device_ids=[device.index])
+optimizer = torch.optim.SGD([*model.parameters(), *oracle.parameters()], 0.1)
+for step in range(6):
+    optimizer.zero_grad()
+    model(batch(step).to(device)).square().mean().backward()
+    oracle(torch.cat([batch(step, rank) for rank in range(RANKS)])).square().mean().backward()
+    optimizer.step()
+show(float((flat(model).cpu() - flat(oracle)).norm() / (flat(oracle) - initial).norm()))
+dist.destroy_process_group()
+"""

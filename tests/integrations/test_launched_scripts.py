@@ -1,0 +1,209 @@
+"""torchrun scripts under `launch`, on hosts with their own networks and disks, each behind NAT."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from dataclasses import replace
+
+import launched_scripts as scripts
+import pytest
+
+from support.system import require_program
+from trainingkit.bench.launcher import HUB, RUN_FOLDER, TRAININGKIT, LabLauncher, lab_spec
+from trainingkit.netlab import Lab
+
+DEADLINE_S = 300.0
+INT4 = "all|int4(block=64)+embeddings"
+
+
+class Job(LabLauncher):
+    def run(self, script, *options, command=("train.py",)):
+        self.put("train.py", scripts.HEADER + script)
+        self.launch_script([*options, *command])
+
+    def put(self, name, text, host=0):
+        path = self.lab.disk(host).work / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
+
+    def expect(self, host, pattern):
+        return self.until(lambda: re.search(pattern, self.output(host)), pattern, deadline_s=DEADLINE_S, hosts=[host])
+
+    def finish(self, code=0):
+        """Check the exit codes, and return what the ranks have shown last."""
+        for host in self.alive:
+            self.processes[host].wait(DEADLINE_S)
+        assert set(self.exit_codes()) == {code}
+        return results("".join(map(self.output, self.alive)))
+
+    def command(self, host, *words):
+        process = self.lab.run(host, [*TRAININGKIT, *words], stdout=subprocess.PIPE)
+        output = process.stdout.read().decode()
+        assert process.wait(DEADLINE_S) == 0
+        process.close()
+        return output
+
+    def status(self, host):
+        return json.loads(self.command(host, "status", "--json"))[0]
+
+
+def results(output):
+    return [json.loads(text) for _, text in sorted(dict(re.findall(r"RESULT (\d) (.*)", output)).items())]
+
+
+@pytest.fixture
+def job(can_lab, tmp_path, request):
+    require_program("nft")
+    spec = replace(lab_spec(HUB, getattr(request, "param", ["unshaped"] * 2)), disks=tmp_path / "disks")
+    with Lab(spec) as lab:
+        job = Job(lab, tmp_path, "test", HUB, os.environ | {"OMP_NUM_THREADS": "1"})
+        yield job
+        for host in lab.hosts:
+            with contextlib.suppress(OSError):
+                sys.stdout.write(f"--- host {host}\n{job.output(host)[-5000:]}")
+
+
+@pytest.mark.long
+def test_module_with_nccl_groups_runs_on_unequal_hosts(job):
+    job.put("data/text", "shared")
+    options = ("--nproc_per_node=2", "--codec", "none", "--share", "data")
+    job.run(scripts.COLLECTIVES, *options, command=("-m", "train", "--workers", "7"))
+    layouts = [[0, 2, 0, 2, 0, 0], [1, 2, 0, 2, 1, 0], [0, 1, 1, 2, 2, 0]]
+    assert job.finish() == [[*each, "shared", "--workers", "7"] for each in layouts]
+    assert "Invited hosts use Gloo" in job.output(1)
+
+
+@pytest.mark.parametrize(
+    "loops",
+    [
+        pytest.param("plain scaled unused gan", marks=pytest.mark.long),
+        pytest.param("compiled compiled_first", marks=pytest.mark.slow),
+    ],
+)
+def test_ddp_is_compressed_unless_the_script_handles_its_gradients(job, loops):
+    job.run(scripts.LOOPS, "--codec", INT4, command=("train.py", *loops.split()))
+    errors, others = job.finish()
+    assert errors == others
+    assert errors.pop("own hook") == 0 and 0 < errors.pop("compress") < 0.003
+    assert all(0.003 < each < 0.1 for each in errors.values()), errors
+    for notice in ("own communication hook", "reduces itself", "calls TrainingKit itself", "times less"):
+        assert notice in job.output(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", scripts.FRAMEWORKS)
+def test_framework_splits_the_data_among_unequal_hosts(job, name):
+    job.run(scripts.FRAMEWORK_DATA + scripts.FRAMEWORKS[name], "--workers", "2", "--codec", "none")
+    assert job.finish() == [[0, 0], [1, 1], [2, 0]]
+
+
+@pytest.mark.slow
+@pytest.mark.gpu
+def test_sync_batch_norm_and_compression_work_on_gpus(job):
+    job.put("train.py", scripts.HEADER + scripts.ON_GPUS)
+    job.launch_script(["--workers", "1", "--codec", INT4, "train.py"], [list, lambda argv: [*argv, "--workers", "1"]])
+    first, second = job.finish()
+    assert first == second < 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reason", scripts.REFUSED)
+def test_refusal_reaches_all_hosts_without_a_restart(job, reason):
+    job.run(scripts.REFUSED[reason], "--max-restarts", "1")
+    job.finish(2)
+    assert all(reason in job.output(host) and "restart 1" not in job.output(host) for host in job.alive)
+
+
+@pytest.mark.slow
+def test_differences_can_be_allowed(job):
+    job.run(scripts.REFUSED["have different weights"], "--allow-differences")
+    job.finish()
+    assert "Warning: The ranks would train different models" in job.output(0)
+
+
+def run_with_torchrun(folder):
+    (folder / "train.py").write_text(scripts.HEADER + scripts.RESUMING)
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "train.py"]
+    return results(subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout)
+
+
+@pytest.mark.slow
+def test_checkpoint_on_the_first_host_alone_is_refused(job):
+    run_with_torchrun(job.lab.disk(0).work)
+    job.run(scripts.RESUMING)
+    job.finish(2)
+    assert re.search("(?s)an optimizer at step 4, and rank 1 on .* a new optimizer.*--share", job.output(1))
+
+
+@pytest.mark.parametrize("victim", [pytest.param(1, marks=pytest.mark.long), pytest.param(0, marks=pytest.mark.slow)])
+def test_killed_host_returns_and_the_script_resumes_as_under_torchrun(job, victim):
+    options = ("--max-restarts", "1", "--share", "out", "--codec", "none")
+    job.run(scripts.RESUMING, *options, command=("train.py", "endless"))
+    job.expect(1, "SAVED")
+    job.lab.signal_host(victim, signal.SIGKILL)
+    job.expect(1 - victim, rf"Lost the connection to \S*{victim}\. .*restart 1 of 1")
+    job.repeat_command(victim)
+    assert job.finish() == run_with_torchrun(job.lab.disk(0).work) != []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("job", [["unshaped"] * 3], indirect=True)
+def test_crashed_script_restarts_on_three_hosts(job):
+    job.run(scripts.RESUMING, "--max-restarts", "1", "--share", "out", command=("train.py", "crash"))
+    first, second, third = job.finish()
+    assert first == second == third
+    assert all(re.search("The script failed on .*restart 1 of 1", job.output(host)) for host in job.alive)
+
+
+@pytest.mark.slow
+def test_silent_host_is_named_and_a_lost_one_ends_the_job(job):
+    job.run(scripts.RESUMING, command=("train.py", "endless"))
+    job.expect(1, "SAVED")
+    job.lab.set_connected(1, False)
+    job.expect(0, r"1 does not answer")
+    job.lab.set_connected(1, True)
+    job.expect(0, r"1 answers again")
+    job.lab.signal_host(1, signal.SIGKILL)
+    job.alive.remove(1)
+    job.finish(1)
+    assert "--max-restarts" in job.output(0) and job.status(0)["state"] == "failed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("job", [["1mbit"] * 2], indirect=True)
+def test_detached_job_shows_its_savings_and_stops_from_another_host(job):
+    job.run(scripts.RESUMING, "--detach", "--max-restarts", "1", command=("train.py", "endless"))
+    assert job.processes[0].wait(DEADLINE_S) == 0
+    job.alive.remove(0)
+    job.until(lambda: job.status(0)["step"] > 10 and "pace" in job.status(0)["uses"], "steps", deadline_s=DEADLINE_S)
+    assert re.search("(?s)link: .*bit/s.*codec: auto.*times less.*waiting", job.command(1, "status", RUN_FOLDER))
+    assert "The job was stopped" in job.command(1, "stop", RUN_FOLDER)
+    job.finish(75)
+
+
+@pytest.mark.slow
+def test_joining_needs_consent_and_a_waiting_job_can_be_stopped(job):
+    job.put("train.py", "")
+    job.launch_script(["train.py"], [list, lambda argv: argv[:-1]])
+    assert job.processes[1].wait(DEADLINE_S) == 2
+    assert "--allow-code" in job.output(1) and not list(job.lab.disk(1).work.iterdir())
+    job.command(0, "stop", job.status(0)["folder"])
+    assert job.processes[0].wait(DEADLINE_S) == 75 and job.status(0)["state"] == "stopped"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "codec"), [((), "none"), (("--codec", INT4), "all|int4")])
+def test_hosts_without_an_invitation_compress_only_on_request(can_lab, tmp_path, options, codec):
+    with Lab(replace(lab_spec("direct", ["unshaped"] * 2), disks=tmp_path / "disks")) as lab:
+        job = Job(lab, tmp_path, "test")
+        for host, role in enumerate([("--nnodes", "2", *options), ("--join", lab.address(0))]):
+            job.put("train.py", scripts.HEADER + scripts.RESUMING, host)
+            job.start(host, [*TRAININGKIT, "launch", *role, "train.py"])
+        first, second = job.finish()
+        assert first == second and f"codec:   {codec}" in job.output(1)
