@@ -200,11 +200,14 @@ class Model(lightning.LightningModule):
         self.network = network()
     def training_step(self, x):
         return self.network(x).square().mean()
+    test_step = training_step
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.1)
 
-model, trainer = Model(), lightning.Trainer(max_epochs=3, barebones=True)
+model, trainer = Model(), lightning.Trainer(max_epochs=3, enable_progress_bar=False)
 trainer.fit(model, loader)
+model.network = network()
+trainer.test(model, loader, ckpt_path="best")
 check(model)
 fabric, model = lightning.Fabric(), network()
 model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), 0.1))

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import inspect
 import os
+import tempfile
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.rank import Place
+from trainingkit.cluster.transfer import send_tensors
 from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.patching import after_import, wrapped
+from trainingkit.launch.program import is_readable
 
 LIGHTNING_CLASSES = {
     "lightning.pytorch": "Trainer",
@@ -38,6 +45,9 @@ def set_layout(place: Place, hosts: int, undo: contextlib.ExitStack, *, has_gpu:
         undo.enter_context(replaced(package.strategies.DDPStrategy, "distributed_sampler_kwargs", sampling))
         environment = importlib.import_module(f"{package.__name__}.plugins.environments").TorchElasticEnvironment
         undo.enter_context(replaced(environment, "validate_settings", lambda *_, **__: None))
+        if hosts > 1 and runner.__name__ == "Trainer":
+            for method in ("test", "validate", "predict"):
+                undo.enter_context(wrapped(runner, method, _evaluate_best_checkpoint))
 
     for name in LIGHTNING_CLASSES:
         undo.enter_context(after_import(name, patch_lightning))
@@ -58,6 +68,31 @@ def _construct_lightning(
         if (count, nodes) != (place.local_world_size, hosts):
             notify(f"Note: Lightning gets num_nodes={hosts} and devices={place.local_world_size} from `launch`.")
     original(*arguments, **options)
+
+
+def _evaluate_best_checkpoint(original: Callable[..., Any], trainer: Any, *arguments: Any, **options: Any) -> Any:
+    """Send the best checkpoint to the ranks that lack it. Lightning saves it on rank 0, and loads it on all."""
+    call = inspect.signature(original).bind(trainer, *arguments, **options)
+    requested = call.arguments.get("ckpt_path")
+    if requested is None and call.arguments.get("model") is None:
+        requested = "best"
+    best = getattr(trainer.checkpoint_callback, "best_model_path", "")
+    group = dist.group.WORLD
+    if group is None or trainer.world_size == 1 or not best or str(requested) not in ("best", best):
+        return original(trainer, *arguments, **options)
+    path = Path(best)
+    sizes = all_gather_json(path.stat().st_size if is_readable(path) else 0, group)
+    receivers = [rank for rank, size in enumerate(sizes) if not size]
+    if not receivers or 0 in receivers:
+        return original(trainer, *arguments, **options)
+    contents = np.fromfile(path, np.uint8) if group.rank() == 0 else np.empty(sizes[0], np.uint8)
+    send_tensors([torch.from_numpy(contents)], group, receivers=receivers, label="Copying the best checkpoint")
+    with tempfile.NamedTemporaryFile(suffix=".ckpt") as copy:
+        if group.rank() in receivers:
+            contents.tofile(copy.name)
+            call.arguments["ckpt_path"] = copy.name
+        del contents
+        return original(*call.args, **call.kwargs)
 
 
 def refuse_sharding(place: Place, undo: contextlib.ExitStack) -> None:

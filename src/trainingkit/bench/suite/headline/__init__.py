@@ -11,6 +11,9 @@ The script cases time an unchanged TRL script under `trainingkit train`. script-
 `python SCRIPT`, at TRL's default and fastest settings. script-dpo-hosts and script-grpo-hosts compare the steps of two
 hosts at 10 Mbit/s with those of one. Together they take about 35 minutes.
 
+The case launch times your own torchrun scripts, which the TOML file --data describes, to DDP's validation loss under
+`trainingkit launch`, with PowerSGD and on one host. It also compares their steps with torchrun's on a fast link.
+
 The cases scratch, full and lora measure the time from launch to a target loss, with hand-picked codecs. They take about
 an hour, and cache their measurements.
 
@@ -42,7 +45,7 @@ from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_
 from trainingkit.bench.result import Result, finite_or_none, make_check, make_result, require_writable
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.store import MeasurementStore
-from trainingkit.bench.suite.headline import chats, scripts, whole_job
+from trainingkit.bench.suite.headline import chats, launched, scripts, whole_job
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE, LABELS, LINKS, PLANS, SLOW, STOCK, Job, Plan
 from trainingkit.bench.suite.headline.chats import CHAT_CASES, CHAT_LINKS, CONTENDERS, SLOWEST, ChatResults
 from trainingkit.bench.suite.headline.scripts import SCRIPT_CASES
@@ -68,13 +71,14 @@ TARGET_OPTIONS = ("part", "repeats", "cache")
 class HeadlineSettings(Settings):
     """The options of `bench headline`."""
 
-    cases: tuple[Annotated[str, one_of([*CHAT_CASES, JOB, *SCRIPT_CASES, *PLANS])], ...] = Field(
+    cases: tuple[Annotated[str, one_of([*CHAT_CASES, JOB, *SCRIPT_CASES, launched.CASE, *PLANS])], ...] = Field(
         default=tuple(PLANS), min_length=1
     )
     """Workloads of one kind, separated by commas. Chat cases: chat-lora (SmolLM2-135M on 2 hosts), chat-full
     (distilgpt2 on 2 hosts) and chat-lora-4 (4 hosts), or whole-job alone. Cases with a target loss: scratch (a small
     decoder on 4 hosts), full and lora (distilgpt2 on 2 hosts). Script cases: script-sft, script-dpo, script-dpo-hosts
-    and script-grpo-hosts, which also take --model, --data, --steps, --repeats and --again."""
+    and script-grpo-hosts, which also take --model, --data, --steps, --repeats and --again. Or launch alone, which
+    takes --data and --repeats."""
     model: str | None = None
     """Chat cases: a causal language model on the Hub or in a folder, in place of each case's own."""
     data: str | None = None
@@ -113,7 +117,10 @@ class HeadlineSettings(Settings):
 
     @model_validator(mode="after")
     def _refuse_options_without_effect(self) -> Self:
-        if len({(name in CHAT_CASES, name == JOB, name in SCRIPT_CASES) for name in self.cases}) > 1:
+        if (
+            len({(name in CHAT_CASES, name == JOB, name in SCRIPT_CASES, name == launched.CASE) for name in self.cases})
+            > 1
+        ):
             raise ConfigError(
                 "whole-job, the other chat cases, script cases and cases with a target loss cannot share a result.",
                 field="--cases",
@@ -124,6 +131,8 @@ class HeadlineSettings(Settings):
         if self.cases[0] in SCRIPT_CASES:
             refused = ("part", "cache", "contenders", "links", "side_by_side")
         refused = (*(refused if self.is_chat else CHAT_OPTIONS), *(() if JOB in self.cases else JOB_OPTIONS))
+        if launched.CASE in self.cases:
+            refused = ("part", "cache", "links", *(name for name in refused if name != "data"))
         unused = [name for name in refused if name in self.model_fields_set]
         if JOB in self.cases and set(self.contenders or ()) & set(chats.DISTRIBUTED_RIVALS):
             unused.append("contenders")
@@ -157,6 +166,12 @@ class HeadlineSettings(Settings):
 
 def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatResults | MeasurementStore, TimeLimit]:
     """Take the measurements that are missing from the cache, or from the `--json` file for chat workloads."""
+    if launched.CASE in settings.cases:
+        context.store.resume(settings.json_, "headline", launched.unpack, lambda: launched.summarize(context.store))
+        with TimeLimit(settings.minutes) as limit:
+            if not settings.no_run:
+                launched.measure(context, settings.data, settings.repeats)
+        return context.store, limit
     if settings.cases[0] in SCRIPT_CASES:
         context.store.resume(settings.json_, "headline", scripts.unpack, lambda: scripts.summarize(context.store))
         with TimeLimit(settings.minutes) as limit:
@@ -194,7 +209,8 @@ def summarize(settings: HeadlineSettings, measured: tuple[Cache | ChatResults | 
     """Build the result from the measurements. Whatever has not been measured is named in the notes."""
     cache, limit = measured
     if isinstance(cache, MeasurementStore):
-        return limit.annotate(scripts.summarize(cache), "launches")
+        kind = launched if launched.CASE in settings.cases else scripts
+        return limit.annotate(kind.summarize(cache), "launches")
     if isinstance(cache, ChatResults):
         return limit.annotate(_summarize_chats(cache), "launches")
     checks, rows, notes, cases = [], [], [], {}

@@ -56,6 +56,8 @@ def rows_of(result: Result, kind: str, **values: object) -> list[Row]:
 
 def tables(result: Result) -> list[Table]:
     """Build the table of time ratios and a table of times per workload. `--part tune` adds the tuning trials."""
+    if "launched" in result.facts:
+        return launched_tables(result)
     if "scripts" in result.facts:
         return script_tables(result)
     if "chats" in result.facts:
@@ -64,6 +66,25 @@ def tables(result: Result) -> list[Table]:
         return [*([chat_ratio_table(result), *launches] if launches or not job else []), *job]
     kinds = (time_table, trial_table) if "tune" in result.settings.get("part", ()) else (time_table,)
     return [ratio_table(result), *(table(result, case) for table in kinds for case in result.facts["cases"])]
+
+
+def launched_tables(result: Result) -> list[Table]:
+    """Build the tables of the case launch: the times to DDP's loss, and the steps on a fast link."""
+    about = {"script": cell("case"), "contender": cell("contender")}
+    times = about | {
+        "start-up": cell("first_step_s", "{:.0f} s".format),
+        "step": cell("step_s", "{:.3f} s".format),
+        "best loss": cell("best_loss", "{:.3f}".format),
+        "steps": cell("steps", "{:.0f}".format),
+        "time": cell("seconds", "{:.0f} s".format),
+        "speedup": cell("speedup", "{:.1f}".format),
+        "without start-up": cell("training_speedup", "{:.1f}".format),
+    }
+    steps = about | {"ratio": cell("value", "{:.3f}".format), "90 % interval": bounds_cell("value", 3)}
+    return [
+        make_table("Time to DDP's validation loss", times, rows_of(result, "launch-time"), "torchrun's is composed."),
+        make_table("Step time on a fast link, relative to torchrun", steps, rows_of(result, "launch-step"), ""),
+    ]
 
 
 def script_tables(result: Result) -> list[Table]:
