@@ -48,6 +48,7 @@ nav:
       - Chat and export: guides/export.md
       - Data: guides/data.md
       - Run a Trainer or TRL script: guides/scripts.md
+      - Run a torchrun script: guides/launch.md
       - Using compress: guides/compress.md
       - Choosing compression: guides/choosing-compression.md
       - Trainer, TRL, Lightning, Accelerate: guides/integrations.md
@@ -85,6 +86,7 @@ nav:
   - Benchmarks:
       - Overview: benchmarks/README.md
       - benchmarks/headline.md
+      - benchmarks/launch.md
       - benchmarks/efficiency.md
       - benchmarks/quality.md
       - benchmarks/frontier.md

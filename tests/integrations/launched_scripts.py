@@ -210,6 +210,7 @@ model.network = network()
 trainer.test(model, loader, ckpt_path="best")
 check(model)
 fabric, model = lightning.Fabric(), network()
+fabric.launch()
 model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), 0.1))
 for x in 3 * list(fabric.setup_dataloaders(loader)):
     optimizer.zero_grad()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import json
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -73,6 +74,8 @@ class StartComparison:
         chosen = dense[:: 1 + len(dense) // MAX_COMPARED_PARAMETERS]
         weights = [sample_elements(each).float().tolist() for each in chosen]
         own = _Start(weights, _describe_state(optimizer), sorted(self._split_lengths), sorted(self._loaded_lengths))
+        if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0" and not optimizer.state:
+            notify("Note: The optimizer is new after the restart. Check that the script resumes from its checkpoint.")
         store = default_store()
         prefix = next_group_key("start", ranks)
         keys = [f"{prefix}/{rank}" for rank in ranks]

@@ -12,13 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
-import numpy as np
 import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.rank import Place
-from trainingkit.cluster.transfer import send_tensors
+from trainingkit.cluster.transfer import send_bytes
 from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.patching import after_import, wrapped
@@ -81,15 +80,14 @@ def _evaluate_best_checkpoint(original: Callable[..., Any], trainer: Any, *argum
     if group is None or trainer.world_size == 1 or not best or str(requested) not in ("best", best):
         return original(trainer, *arguments, **options)
     path = Path(best)
-    sizes = all_gather_json(path.stat().st_size if is_readable(path) else 0, group)
-    receivers = [rank for rank, size in enumerate(sizes) if not size]
+    receivers = [rank for rank, has_file in enumerate(all_gather_json(is_readable(path), group)) if not has_file]
     if not receivers or 0 in receivers:
         return original(trainer, *arguments, **options)
-    contents = np.fromfile(path, np.uint8) if group.rank() == 0 else np.empty(sizes[0], np.uint8)
-    send_tensors([torch.from_numpy(contents)], group, receivers=receivers, label="Copying the best checkpoint")
+    contents = path.read_bytes() if group.rank() == 0 else None
+    contents = send_bytes(contents, group, receivers=receivers, label="Copying the best checkpoint")
     with tempfile.NamedTemporaryFile(suffix=".ckpt") as copy:
         if group.rank() in receivers:
-            contents.tofile(copy.name)
+            Path(copy.name).write_bytes(contents)
             call.arguments["ckpt_path"] = copy.name
         del contents
         return original(*call.args, **call.kwargs)

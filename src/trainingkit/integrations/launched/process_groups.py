@@ -44,7 +44,7 @@ class TunneledGroups:
         given = _bind_with_gloo(original, arguments, keywords)
         query = dict(parse_qsl(urlsplit(given.pop("init_method", None) or "").query))
         for name, actual in (("world_size", place.world_size), ("rank", place.rank)):
-            requested = int(query.get(name, given.get(name, -1)))
+            requested = int((given | query).get(name, -1))
             if requested not in (-1, actual):
                 refuse(
                     "The script numbers its ranks itself, and not as the hosts have agreed.",

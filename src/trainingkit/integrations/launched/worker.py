@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -74,7 +75,8 @@ class Worker:
 
     def _on_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling():
-            torch.compiler.disable(self._before_step)(optimizer)
+            uncompiled: Any = torch.compiler.disable(self._before_step)
+            uncompiled(optimizer)
         else:
             self._before_step(optimizer)
 

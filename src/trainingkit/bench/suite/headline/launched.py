@@ -1,7 +1,8 @@
 """The case `launch`, which compares `trainingkit launch` with torchrun on scripts that the user provides.
 
 The target is DDP's final validation loss plus 1%. DDP's losses do not depend on the link, so its time on the slow link
-is composed of a whole run on the fast link and a few steps on the slow one. All other times are those of whole runs.
+is composed of a whole run on the fast link and a few steps on the slow one. One host has the same batch, and is
+composed in the same way. The runs with compression are whole.
 """
 
 from __future__ import annotations
@@ -111,7 +112,8 @@ def measure(context: Context, data: str | None, rounds: int) -> None:
         store.begin(name, job.model_dump(exclude={"codecs"}), hash_settings(job.command))
         target = _target(take(name, "curve", DDP, FAST, evaluations=job.evaluations))
         take(name, DDP, DDP, job.link, steps=SLOW_STEPS)
-        for contender in (OURS, POWERSGD, ALONE, *(f"{OURS} --codec {codec}" for codec in job.codecs)):
+        take(name, ALONE, ALONE, FAST, steps=SLOW_STEPS)
+        for contender in (OURS, POWERSGD, *(f"{OURS} --codec {codec}" for codec in job.codecs)):
             take(name, contender, contender, job.link, evaluations=int(EXTRA_LENGTH * job.evaluations), target=target)
     for number in range(rounds):
         for name in jobs:
@@ -224,33 +226,31 @@ def _fast_steps_s(runs: dict[str, ScriptRun], contender: str) -> list[float]:
     return [statistics.median(run.steady_s) for key, run in runs.items() if key.startswith(f"{contender}#")]
 
 
+def _compose_s(fast: ScriptRun, short: ScriptRun) -> Interval:
+    """Return the time to the target with the losses of the `fast` run, and the start-up and steps of a `short` one."""
+    fast_s, steps = fast.reaches(_target(fast)) or (0.0, 0.0)
+    extra = mean_interval([each - statistics.median(fast.steady_s) for each in short.steady_s])
+    base_s = short.first_step_s + fast_s - fast.first_step_s
+    return Interval(*(base_s + (steps - 1) * each for each in (extra.value, extra.low, extra.high)))
+
+
 def _compare_with_ddp(runs: dict[str, ScriptRun], contender: str) -> tuple[Interval, dict[str, Any]]:
     """Return a contender's speedup, which is 0 if it has missed the target, and its row."""
     fast = runs["curve"]
-    target = _target(fast)
-    fast_s, ddp_steps = fast.reaches(target) or (0.0, 0.0)
-    compute_s = statistics.median(fast.steady_s)
-    wait = mean_interval([each - compute_s for each in runs[DDP].steady_s])
-    without_waiting_s = runs[DDP].first_step_s + fast_s - fast.first_step_s
-    ddp_s = [without_waiting_s + (ddp_steps - 1) * each for each in (wait.value, wait.low, wait.high)]
     run = runs[contender]
-    reached = (ddp_s[0], ddp_steps) if contender == DDP else run.reaches(target)
+    whole = run if run.curve else fast
     columns = {
         "codec": run.codec,
         "first_step_s": run.first_step_s,
         "step_s": statistics.median(run.steady_s),
-        "best_loss": min(each[2] for each in run.curve or fast.curve),
-        "target": target,
-        "ddp_waits": wait.value / (wait.value + compute_s),
+        "fast_step_s": statistics.median(fast.steady_s),
+        "best_loss": min(each[2] for each in whole.curve),
+        "target": _target(fast),
     }
-    if reached is None:
+    if (reached := whole.reaches(_target(fast))) is None:
         return Interval.exact(0.0), columns | dict.fromkeys(("seconds", "steps", "speedup", "training_speedup"))
-    seconds, steps = reached
-    speedup = Interval(*(each / seconds for each in ddp_s))
-    training = (ddp_s[0] - runs[DDP].first_step_s) / (seconds - run.first_step_s)
-    return speedup, columns | {
-        "seconds": seconds,
-        "steps": steps,
-        "speedup": speedup.value,
-        "training_speedup": training,
-    }
+    seconds = reached[0] if run.curve else _compose_s(fast, run).value
+    ddp = _compose_s(fast, runs[DDP])
+    speedup = Interval(ddp.value / seconds, ddp.low / seconds, ddp.high / seconds)
+    columns["training_speedup"] = (ddp.value - runs[DDP].first_step_s) / (seconds - run.first_step_s)
+    return speedup, columns | {"seconds": seconds, "steps": reached[1], "speedup": speedup.value}

@@ -82,7 +82,12 @@ def launched_tables(result: Result) -> list[Table]:
     }
     steps = about | {"ratio": cell("value", "{:.3f}".format), "90 % interval": bounds_cell("value", 3)}
     return [
-        make_table("Time to DDP's validation loss", times, rows_of(result, "launch-time"), "torchrun's is composed."),
+        make_table(
+            "Time to DDP's validation loss",
+            times,
+            rows_of(result, "launch-time"),
+            "The times of torchrun and one host are composed.",
+        ),
         make_table("Step time on a fast link, relative to torchrun", steps, rows_of(result, "launch-step"), ""),
     ]
 
