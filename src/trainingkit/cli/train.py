@@ -287,7 +287,8 @@ def join(
     Receives the recipe, shows a summary, and trains. No shared disk is needed: this machine gets its own run folder.
     The data is looked for in the current folder and then at the first machine's path, and is downloaded if the run has
     --share-data; a local model likewise, with --share-model. A model from the Hugging Face Hub is downloaded. Network
-    failures are retried for an hour, or for --set membership.wait_s=SECONDS. The exit codes are those of `train`.
+    failures are retried for an hour, and an invitation that nobody answers for three minutes. To change both, use
+    --set membership.wait_s=SECONDS. The exit codes are those of `train`.
 
     If the run trains a script, its command and files are shown, and it runs only with --allow-code. Its working folder
     is RUN/work. --data and --model link a relative path on this machine into that folder.

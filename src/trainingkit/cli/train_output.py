@@ -27,10 +27,11 @@ from trainingkit.core.outcome import SAVED_ELSEWHERE, Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_bytes, format_count, format_plural
 from trainingkit.launch.checks import show_warnings
+from trainingkit.launch.ending import DEPARTED
 from trainingkit.launch.extension import extension_command
 from trainingkit.launch.host_record import HostRecord, ScriptRecord
 from trainingkit.launch.layout import check_with_layout
-from trainingkit.launch.supervisor import DEPARTED, RunInterrupted, ignore_stop_signals
+from trainingkit.launch.supervisor import RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
@@ -45,6 +46,9 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
     from trainingkit.report.page import print_run_and_report, write_and_print_path
 
     script = ScriptRecord.read(run)
+    if verdict.exit_code == exitcodes.DONE:
+        with contextlib.suppress(OSError):
+            run.unfinished.unlink()
     if verdict.exit_code == exitcodes.DONE and script is not None:  # its kit has printed the report's path
         _print_script_result(run, Path(script.folder))
         return verdict.exit_code

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import zlib
 from pathlib import Path
 
@@ -89,3 +90,11 @@ def check_json_path(path: Path | None) -> None:
             found=str(path),
             next_step="Create the folder, or choose another file.",
         )
+
+
+def remove_path(path: Path) -> None:
+    """Remove a file, a link or a whole folder, if it exists. The target of a link stays."""
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)

@@ -29,6 +29,7 @@ from trainingkit.core.runfolder import RunFolder
 
 SAVED_ELSEWHERE = "saved elsewhere"
 """The status of a verdict on a host that lacks the run's last snapshot, which other hosts have."""
+SCRIPT_UNFINISHED = "Training is complete and saved, but the script has not run to its end."
 
 
 @dataclass(frozen=True)
@@ -136,6 +137,11 @@ def read(run: RunFolder) -> dict[int, Outcome]:
             continue
         by_rank[outcome.rank] = outcome
     return by_rank
+
+
+def trained_step(run: RunFolder) -> int:
+    """Return the step after which training has finished, or 0. A script may still have to write its outputs."""
+    return max((each.step for each in read(run).values() if each.status == "done"), default=0)
 
 
 def saved_elsewhere_verdict(outcome: Outcome) -> Verdict:

@@ -20,6 +20,8 @@ hosts.json              this host's place in the run     written by the launcher
 script.json             the command of a script          written by the launcher, read by resume and join
 job.json                the state of a `launch` job      written by the launcher, read by status and stop
 work/                   a received script, its outputs   written by join and by the script
+unfinished              a command has yet to complete    written and removed by the launcher, read by status
+best-checkpoint/        link to a Trainer's best one     written by the script's worker, copied by spares
 precision.json          number format of each layer      written by rank 0, read by another run's precision.policy
 preprocessing/          tokenizer or image processor     written at the start, read by export
 tracker-id              the run's ID in trackers         written by rank 0, read by resume
@@ -136,6 +138,16 @@ class RunFolder:
     def metrics_folder(self) -> Path:
         """The folder of each rank's metrics file."""
         return self.root / "metrics"
+
+    @property
+    def unfinished(self) -> Path:
+        """The file that exists from the start of a script or an open run until its command succeeds."""
+        return self.root / "unfinished"
+
+    @property
+    def best_checkpoint(self) -> Path:
+        """The folder that holds a Trainer's best checkpoint, or a link to it, named by its step."""
+        return self.root / "best-checkpoint"
 
     @property
     def outcomes_folder(self) -> Path:

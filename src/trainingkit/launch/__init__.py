@@ -9,6 +9,7 @@
     access, invitations        reach other hosts by address or with an invitation, and keep that invitation
     shared_data                send the data and a local model to invited hosts that lack them
     open_run, open_peers       run one host of an open run, and exchange statuses and the result with the others
+    run_copies                 copy the result to hosts that lack it, and recent snapshots to spares
     continuation, retry        find the run that a repeated command continues, and retry a failed join
     workload, script_workload  what a host trains: a recipe or a user's script
     script, script_worker      start a script, and run one of its ranks
@@ -16,7 +17,8 @@
     job, job_reports           run one host of `launch --hosts N`, and exchange its progress with workers and hosts
     job_files                  bring that job's shared paths up to date at each start
     policy                     decide with whom the workers train, and whether they restart
-    supervisor                 launch the workers as a policy says, and judge how they ended
+    supervisor                 launch the workers as a policy says
+    ending                     decide what follows once they have ended: the action, the exit code and the message
     pool, fork_server          start the worker processes, and forward signals to them
     console, console_tee       keep the command alive without its terminal, log its output, and detach it
     elastic                    replace single workers of a run that continues without them

@@ -85,6 +85,7 @@ class Access:
 
     invited = False
     has_relay = False
+    is_hub = False
 
     def __init__(
         self, address: Address, command: str = "train", arguments: str = "", *, timeout_s: float = math.inf
@@ -154,7 +155,11 @@ class Access:
         """Return whether the connection to the hub has ended at any time, waiting briefly for it to end."""
         return False
 
-    def keep_forwarding(self) -> None:
+    def reachable_hosts(self) -> list[Address]:
+        """Return the other hosts of a tunnel. There are none without an invitation."""
+        return []
+
+    def keep_forwarding(self, is_needed: Callable[[], bool] = lambda: True) -> None:
         """Wait until the other hosts no longer need this one, whose workers have ended. Only a hub is needed."""
 
     def follow_run(self, member_ips: Sequence[str], *, is_blocked: bool) -> str:
@@ -225,7 +230,7 @@ class InvitedAccess(Access):
         earlier: Invitation | None = None,
         timeout_s: float = math.inf,
     ) -> None:
-        self._options, self._is_hub, self._hub_is_gone = options, is_hub, False
+        self._options, self.is_hub, self._hub_is_gone = options, is_hub, False
         self._is_reused = bool(options.invitation or earlier)
         self._lost_hub = threading.Event()
         self._has_finished = False
@@ -300,17 +305,17 @@ class InvitedAccess(Access):
             return [Address(each.ip, each.lobby_port) for each in hosts if each.ip not in omitted]
         return []
 
-    def keep_forwarding(self) -> None:
-        """On the hub, wait until the other hosts have disconnected, or until Ctrl-C."""
-        if self._is_hub and self.reachable_hosts():
+    def keep_forwarding(self, is_needed: Callable[[], bool] = lambda: True) -> None:
+        """On the hub, wait until the other hosts have disconnected or `is_needed` is false, or until Ctrl-C."""
+        if self.is_hub and self.reachable_hosts():
             print_line("The other hosts connect through this one, so this command keeps running until they have ended.")
             with contextlib.suppress(KeyboardInterrupt):
-                while self.reachable_hosts():
+                while self.reachable_hosts() and is_needed():
                     time.sleep(FORWARDING_POLL_S)
 
     def announce_finish(self) -> None:
         """On the hub, tell all hosts that the run has finished, including those that are still loading."""
-        if self._is_hub:
+        if self.is_hub:
             self._tunnel.claim(FINISHED_LAUNCH)
 
     def raise_if_run_has_ended(self) -> None:
@@ -344,6 +349,8 @@ class InvitedAccess(Access):
         deadline, remind_at = time.monotonic() + timeout_s, time.monotonic() + LOOKUP_S + RETRY_S
         give_up_at = min(deadline, time.monotonic() + self._timeout_s)
         advice = "It may still be loading the model. A model-parallel run accepts a host only in place of a lost one."
+        if self.has_relay:
+            advice += " The run may also be over, because a relay outlasts it."
         while not self._hub_is_gone:
             for address in self._tunnel.lobbies():
                 with contextlib.suppress(OSError):
@@ -370,7 +377,7 @@ class InvitedAccess(Access):
 
     def has_lost_hub(self) -> bool:
         """Return whether the connection to the hub has ended at any time, waiting briefly for it to end."""
-        return not self._is_hub and self._lost_hub.wait(GOODBYE_S)
+        return not self.is_hub and self._lost_hub.wait(GOODBYE_S)
 
     def follow_run(self, member_ips: Sequence[str], *, is_blocked: bool) -> str:
         """Return why this host must rejoin the run, or "". Advertise its join port only while hosts can be admitted.
@@ -389,7 +396,7 @@ class InvitedAccess(Access):
         if state.is_superseded:
             return "The run was started again while this host was cut off. This host saves and leaves its own launch."
         outsiders = [host for host in state.hosts if host.launch != state.own_launch and host.ip not in member_ips]
-        if is_blocked and any(self._is_hub or host.lobby_port for host in outsiders):
+        if is_blocked and any(self.is_hub or host.lobby_port for host in outsiders):
             return "Another host is waiting to continue the run. The hosts meet again, and use their newest snapshot."
         return ""
 
@@ -415,13 +422,13 @@ class InvitedAccess(Access):
         """Return the command that joins with the saved invitation's file, or None on the hub."""
         words = [str(self._saved or "INVITE"), *self._options.join_options]
         words += ["--listen", "none"] if self._options.listen == NO_PORT else []
-        return None if self._is_hub else self._join_command(shlex.join(words))
+        return None if self.is_hub else self._join_command(shlex.join(words))
 
     def remember(self, record: HostRecord, saved: Path) -> HostRecord:
         """Save the invitation to the file `saved`, and return `record` with the options that a resume needs."""
         save_invitation(saved, self._tunnel.invitation)
         self._saved, options, listen, public = saved, self._options, "", ""
-        if self._is_hub and self._tunnel.address is not None:  # the port that was bound, so that hosts find it again
+        if self.is_hub and self._tunnel.address is not None:  # the port that was bound, so that hosts find it again
             listen = str(Address(options.listen.host if options.listen else "", self._tunnel.address.port))
             public = str(options.public or "")
         record = replace(record, share_model=options.share_model, origin=dict(options.origin or record.origin))

@@ -3,6 +3,8 @@
 `train` records the origin of an open run in `hosts.json`: a digest of each setting, which for a local input also covers
 its contents. Only a command with the same origin continues the run. `join` recognizes its run by the invitation's
 secret. In both cases only the newest match counts, so a run that `--new` has replaced does not come back.
+
+A run is unfinished until its command has succeeded, because a script writes its outputs after training.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import socket
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.tunnel.invitation import Invitation
@@ -22,7 +25,7 @@ from trainingkit.config.local_settings import flatten, input_paths, setting_of
 from trainingkit.config.schema import REGISTRIES, Recipe
 from trainingkit.core import outcome
 from trainingkit.core.errors import RunFolderError, TrainingKitError
-from trainingkit.core.files import short_path
+from trainingkit.core.files import short_path, write_atomic
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder, new_run_path
@@ -32,6 +35,7 @@ from trainingkit.launch.checks import folder_taken, has_snapshots
 from trainingkit.launch.host_record import HostOptions, HostRecord, ScriptRecord, is_model_parallel
 from trainingkit.launch.invitations import InviteOptions, read_saved, saved_path
 from trainingkit.launch.offer import Offer, local_run_folder, shared_table
+from trainingkit.launch.run_copies import stored_step
 from trainingkit.launch.shared_data import input_files
 
 RUNS = Path("runs")
@@ -140,6 +144,17 @@ def joining_folder(offer: Offer, target: InviteOptions | None, folder: Path | No
     return earlier or run
 
 
+def begin_command(run: RunFolder, fingerprint: Mapping[str, Any]) -> bool:
+    """Mark the run as unfinished. Return whether a command with this fingerprint was interrupted after training."""
+    digest = hashlib.sha256(json.dumps(fingerprint, sort_keys=True).encode()).hexdigest().encode()
+    with run.written():
+        if run.unfinished.exists() and run.unfinished.read_bytes() == digest:
+            return 0 < outcome.trained_step(run) == stored_step(run)
+        outcome.clear(run)
+        write_atomic(run.unfinished, digest)
+    return False
+
+
 def _recorded_runs(folder: Path | None) -> list[tuple[RunFolder, HostRecord]]:
     """Return the runs that have a host record, starting with the one that was launched last."""
     launched_at = {}
@@ -151,7 +166,7 @@ def _recorded_runs(folder: Path | None) -> list[tuple[RunFolder, HostRecord]]:
 
 
 def _is_finished(run: RunFolder) -> bool:
-    return any(each.status == "done" for each in outcome.read(run).values())
+    return not run.unfinished.exists() and any(each.status == "done" for each in outcome.read(run).values())
 
 
 def _is_launched(run: RunFolder) -> bool:

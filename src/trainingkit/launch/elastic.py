@@ -41,7 +41,7 @@ LEAVE_NOTICE = (
 
 @dataclass
 class WorkerResults:
-    """The outcomes and crashes of a set of workers, keyed by each worker's initial rank."""
+    """The outcomes and crashes of a set of workers, by initial rank. With several hosts, a crash has the latest rank."""
 
     outcomes: dict[int, Outcome] = field(default_factory=dict)
     crashed: dict[int, str] = field(default_factory=dict)
@@ -74,7 +74,6 @@ class ElasticJob:
         rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
         departure: A sentence that says when this host left a run that continues, or "".
         exclusion: A sentence that says why this host was excluded as faulty, or "".
-        was_told_to_leave: Whether the workers ended after a signal that concerns only this host.
     """
 
     def __init__(
@@ -85,7 +84,6 @@ class ElasticJob:
         *,
         compare: Callable[[ReadStatuses], Interruption | None] | None = None,
     ) -> None:
-        self.was_told_to_leave = False
         self.joins_late = bool(elastic.join)
         self._compare = compare
         self.rejoin_reason = self.departure = self.exclusion = self.refusal = ""
@@ -130,6 +128,7 @@ class ElasticJob:
             with contextlib.suppress(OSError):
                 in_memory = stack.enter_context(tempfile.TemporaryDirectory(prefix="tk-reports-", dir=SHARED_MEMORY))
                 self._elastic = replace(self._elastic, memory_reports=in_memory)
+            pool.is_loading = True
             for local_rank in range(pool.size):
                 pool.start(local_rank, self._elastic.environment())
             while pool.running:
@@ -138,6 +137,7 @@ class ElasticJob:
                     on_change()
                     self._next_hub_poll = 0.0
                 self.refusal = self.refusal or self._elastic.read_report(pool.running[0].process.pid, FIXED_HOSTS) or ""
+                pool.is_loading = not (self.members or self.refusal)
                 leaves = self.other_ip and self._elastic.read_report(pool.running[0].process.pid, LEAVES)
                 pool.leave_notice = LEAVE_NOTICE if leaves else ""
                 if fatal is None and self._stop_to_rejoin(pool):
@@ -159,7 +159,6 @@ class ElasticJob:
                         pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
                     results.outcomes |= result.outcomes
                     results.crashed |= result.crashed
-        self.was_told_to_leave = pool.signal not in (None, signal.SIGUSR1)
         finished = {rank: each for rank, each in results.outcomes.items() if each.status != "failed"}
         return fatal or first or (WorkerResults(finished) if finished else results)
 
@@ -193,13 +192,15 @@ class ElasticJob:
     def _read_members(self, workers: Sequence[Worker]) -> bool:
         """Update `members` from the workers' newest report, and return whether they have changed."""
         reports = filter(None, (self._elastic.read_report(worker.process.pid, "members") for worker in workers))
-        _, newest = max(reports, key=lambda report: report[0], default=(0, None))
+        _, newest, _ = max(reports, key=lambda report: report[0], default=(0, None, 0))
         before, self.members = self.members, parse_body(list[Member], newest) if newest else self.members
         return self.members != before
 
     def _read_result(self, worker: Worker, rank: int) -> WorkerResults:
         if report := self._elastic.read_report(worker.process.pid, "outcome"):
             return WorkerResults({rank: Outcome(**report)})
+        if self._elastic.max_hosts != 1 and (report := self._elastic.read_report(worker.process.pid, "members")):
+            _, _, rank = report
         return WorkerResults(crashed={rank: describe_exit(worker.process.poll())})
 
     def _continues_without(self, worker: Worker, result: WorkerResults, pool: WorkerPool) -> bool:

@@ -42,6 +42,7 @@ from trainingkit.launch import console
 from trainingkit.launch.access import Access, InvitedAccess, first_host, joining_host
 from trainingkit.launch.checks import announce_checks, report_changes, show_warnings
 from trainingkit.launch.continuation import joined_run, joining_folder
+from trainingkit.launch.ending import REJOINING
 from trainingkit.launch.fork_server import preload_workers
 from trainingkit.launch.group_start import gather_and_train, join_late, train_with_group
 from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord, ScriptRecord
@@ -65,10 +66,10 @@ from trainingkit.launch.offer import (
     summarize_recipe,
 )
 from trainingkit.launch.open_run import SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
-from trainingkit.launch.retry import JoinRetry, is_network_failure
+from trainingkit.launch.retry import NO_CONTACT_S, Countdown, JoinRetry, is_network_failure
 from trainingkit.launch.script_worker import TRAIN_ADVICE
 from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script, require_consent
-from trainingkit.launch.supervisor import DISCONNECTED, LOST_STAGE, REJOINING, Conclude, interruptible
+from trainingkit.launch.supervisor import DISCONNECTED, LOST_STAGE, Conclude, interruptible
 from trainingkit.launch.worker_count import with_host_workers
 from trainingkit.launch.workload import RecipeWorkload, Workload
 from trainingkit.recovery.branches import read_lineage
@@ -305,12 +306,17 @@ class _JoiningHost(JobMember):
         self._folders: dict[str, Path] = {}
         super().__init__(JoinRetry.from_overrides(overrides))
         limit = format_seconds(self._retry.limit_s)
-        print_line(f"If the run does not answer or the network fails, this host retries for {limit}.")
+        print_line(f"If the network fails, this host retries for {limit}.")
+        self._has_connected = False
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         earlier = _run_to_continue(self._invite, self._folder)
         route = replace(self._invite, needs_hub=False) if self._invite and earlier else self._target
+        no_contact_s = self._retry.no_contact_s
+        if isinstance(route, InviteOptions) and not (earlier or self._has_connected):
+            route = replace(route, on_wait=Countdown(no_contact_s).tick)
         access = stack.enter_context(joining_host(route, timeout_s=self._retry.remaining_s))
+        self._has_connected = True
         if earlier and isinstance(access, InvitedAccess) and not access.finds_run(2 * SEARCH_S):
             print_line(
                 printable(f"No other host answers. Continuing the unfinished run {short_path(earlier.root)} alone.")
@@ -331,12 +337,12 @@ class _JoiningHost(JobMember):
                 script = receive_script(
                     offer, run, self._overrides, allow_code=self._allow_code, download=self._download
                 )
-                return join_open_run(script, run, access, offer, stack)
+                return join_open_run(script, run, access, offer, stack, no_contact_s)
             check_own_shards(offer, run)
             recipe = self._local_recipe(offer, run)
         print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n{summarize_recipe(recipe, run)}"))
         if offer.is_open and isinstance(access, InvitedAccess):
-            return join_open_run(RecipeWorkload(recipe), run, access, offer, stack)
+            return join_open_run(RecipeWorkload(recipe), run, access, offer, stack, no_contact_s)
         return Meeting(run, access, recipe, _prepare_and_train(recipe, run, access, lobby, offer, stack, wait))
 
     def _join_job(self, access: Access, lobby: LobbyClient, offer: Offer) -> Meeting:
@@ -366,7 +372,12 @@ class _JoiningHost(JobMember):
 
 
 def join_open_run(
-    workload: Workload, run: RunFolder, access: InvitedAccess, offer: Offer | None, stack: contextlib.ExitStack
+    workload: Workload,
+    run: RunFolder,
+    access: InvitedAccess,
+    offer: Offer | None,
+    stack: contextlib.ExitStack,
+    no_contact_s: float = NO_CONTACT_S,
 ) -> Meeting:
     """Train the open run that another host offers, or without an offer, the one that this host has joined earlier."""
     fingerprint = workload.check(run, resuming=True)
@@ -380,7 +391,15 @@ def join_open_run(
             offer = replace(offer, data=shared)
     with interruptible(run, "join again"):
         verdict = train_open(
-            workload, run, access, offer, stack, owns_folder=owns_folder, search_s=search_s, is_joiner=True
+            workload,
+            run,
+            access,
+            offer,
+            stack,
+            owns_folder=owns_folder,
+            search_s=search_s,
+            is_joiner=True,
+            no_contact_s=no_contact_s,
         )
     return Meeting(run, access, workload.config, verdict)
 

@@ -48,6 +48,7 @@ class InviteOptions:
         join_options: The options that a printed `join` command must repeat on this host.
         needs_hub: False if this host can train before the hub answers.
         early_port: The port whose invitation `invite_early` has printed.
+        on_wait: See `Tunnel.join`.
     """
 
     invitation: Invitation | None = None
@@ -61,6 +62,7 @@ class InviteOptions:
     join_options: tuple[str, ...] = ()
     needs_hub: bool = True
     early_port: HubPort | None = None
+    on_wait: Callable[[], None] | None = None
 
 
 def saved_path(owner: str | Path) -> Path:
@@ -215,7 +217,15 @@ def join_hub(
             f"This machine is in the same private network as {invitation.address.host}, so it accepts direct "
             f"connections from invited machines on a free port of {lan_address}. To refuse them, add --listen none."
         )
-    return Tunnel.join(invitation, listen, public, needs_hub=options.needs_hub, timeout_s=timeout_s, on_event=on_event)
+    return Tunnel.join(
+        invitation,
+        listen,
+        public,
+        needs_hub=options.needs_hub,
+        timeout_s=timeout_s,
+        on_event=on_event,
+        on_wait=options.on_wait,
+    )
 
 
 def join_heading(hosts: int) -> str:

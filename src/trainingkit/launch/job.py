@@ -35,6 +35,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_plural, format_seconds
 from trainingkit.device import find_cuda
 from trainingkit.launch import console
+from trainingkit.launch.ending import REJOINING
 from trainingkit.launch.host_group import GATHER_S, HostGroup, require_reachable
 from trainingkit.launch.host_record import HostRecord
 from trainingkit.launch.job_reports import (
@@ -53,7 +54,6 @@ from trainingkit.launch.pool import WorkerPool, describe_exit
 from trainingkit.launch.program import HASH_SEED_VARIABLE
 from trainingkit.launch.script_worker import TRAIN_ADVICE
 from trainingkit.launch.script_workload import GRACE_S, ScriptWorkload
-from trainingkit.launch.supervisor import REJOINING
 
 WORKER = "trainingkit.integrations.launched.worker"
 POLL_S = 0.2

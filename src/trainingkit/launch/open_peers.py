@@ -1,4 +1,4 @@
-"""Exchange statuses between the launchers of an open run, and copy the result once the run has finished.
+"""Exchange statuses between the launchers of an open run, and serve snapshots to the hosts that need them.
 
 Each launcher announces a `JoinServer` for as long as it runs. Its offer identifies the run, and names a second port
 that answers every connection with one short line of JSON. Hosts that train together do not ask each other, and a
@@ -11,11 +11,7 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-import re
-import shutil
 import socket
-import sys
-import tempfile
 import time
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -28,30 +24,25 @@ from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
 from trainingkit.core import exitcodes, outcome
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError, TrainingKitError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ShowStatus, Status
 from trainingkit.launch.access import InvitedAccess
 from trainingkit.launch.lobby import JoinServer
 from trainingkit.launch.offer import Offer
-from trainingkit.launch.shared_data import DataServer, SharedData, fetch_data
-from trainingkit.recovery import newest_good
-from trainingkit.recovery.branches import BRANCHES_FILE, read_lineage, switch_branch
-from trainingkit.recovery.layout import published_path, published_paths
-from trainingkit.recovery.reading import IMPROVEMENTS, read_shared
-from trainingkit.trainer.setup.open_data import PREPROCESSING_FOLDER
+from trainingkit.launch.run_copies import RunCopy, list_served, served_step, stored_step
+from trainingkit.launch.shared_data import DataServer, SharedData
 
 ANSWER_S = 10.0
 PROGRESS_S = 15.0
 MAX_REPLY_BYTES = 1 << 20
 MAX_ALWAYS_ASKED = 3
 """Up to this many other hosts are all asked in every poll."""
-_RECORDS = ("metrics", "decisions.jsonl", "history.json", "skips.json", BRANCHES_FILE, PREPROCESSING_FOLDER)
-_SNAPSHOT = re.compile(r"snapshots/step-[0-9]{1,18}")
 
 
 class Reply(NamedTuple):
-    """A launcher's status, and where it serves the result if it has one. The keys are paths in its run folder."""
+    """A launcher's status, and where it serves its result or a snapshot for spares (see `run_copies`)."""
 
     status: HostStatus
     result: SharedData | None = None
@@ -118,12 +109,21 @@ class Peers:
 
     def serve_result(self, run: RunFolder) -> None:
         """Let other hosts download the last and the best snapshot, and the records. Damaged files are not offered."""
+        self._serve(run, is_result=True)
+
+    def serve_spares(self, run: RunFolder) -> None:
+        """Offer the newest snapshot for as long as a spare asks for it. An offer stays until all have copied it."""
+        steps = [each.step for each in self._last.values() if each.wants_snapshot]
+        if self._result is not None and not any(step < served_step(self._result.shared) for step in steps):
+            self._result.close()
+            self._result = None
+        if self._result is None and steps and min(steps) < stored_step(run):
+            self._serve(run, is_result=False)
+
+    def _serve(self, run: RunFolder, *, is_result: bool) -> None:
         with contextlib.suppress(TrainingKitError, OSError, IndexError):
-            last = published_paths(run.snapshots)[0]
-            best = read_shared(last, verify=False).get(IMPROVEMENTS, [])[:1]
-            paths = last, *(published_path(run.snapshots, step) for step, _ in best), *map(run.root.joinpath, _RECORDS)
-            inputs = {path.relative_to(run.root).as_posix(): path for path in paths if path.exists()}
-            before, self._result = self._result, DataServer(self._access.ip, inputs, copy=False)
+            before = self._result
+            self._result = DataServer(self._access.ip, list_served(run, is_result=is_result), copy=False)
             if before is not None:
                 before.close()
 
@@ -134,7 +134,9 @@ class Peers:
 
     def _answer(self, connection: socket.socket, _peer_ip: str) -> None:
         connection.settimeout(ANSWER_S)
-        connection.sendall(_REPLY.dump_json(Reply(self.status, self._result and self._result.shared)) + b"\n")
+        status = self.status  # It is read first, because a result is served before it is announced.
+        server = self._result
+        connection.sendall(_REPLY.dump_json(Reply(status, server and server.shared)) + b"\n")
 
     def _request_status(self, lobby: Address) -> Reply | None:
         with contextlib.suppress(OSError, ValueError, TrainingKitError):
@@ -164,26 +166,15 @@ def fetch_result(reply: Reply, run: RunFolder) -> Path | None:
     Raises:
         TrainingKitError: If the download fails, which leaves the folder unchanged, or the folder cannot be written.
     """
-    keys = [key for key in reply.result.keys if key in _RECORDS or _SNAPSHOT.fullmatch(key)] if reply.result else []
-    incomplete = ClusterError("The other host has no complete result.", next_step="Finish the run on this host.")
-    if reply.result is None or not keys:
-        raise incomplete
-    paths = fetch_data(reply.result.address, keys, max_bytes=sys.maxsize, show=_make_progress_printer())
-    with run.written(), tempfile.TemporaryDirectory(dir=run.root, prefix=".result-") as folder:
-        received = RunFolder(Path(folder))
-        received.snapshots.mkdir()
-        for key, path in paths.items():
-            shutil.move(path, received.root / key)
-        snapshot, _ = newest_good(received.snapshots)
-        if snapshot is None or snapshot.step != reply.status.step:
-            raise incomplete
-        aside = switch_branch(run, read_lineage(received), snapshot.step)
-        for key in paths:
-            shutil.rmtree(run.root / key, ignore_errors=True)
-            (received.root / key).replace(run.root / key)
+    if reply.result is None or served_step(reply.result) != reply.status.step:
+        raise ClusterError("The other host has no complete result.", next_step="Finish the run on this host.")
+    copy = RunCopy(reply.result, run, show=_make_progress_printer())
+    failpoint("result.copy")
+    aside = copy.install()
+    with run.written():
         outcome.clear(run)
-        for rank in range(snapshot.world_size or 1):
-            outcome.Outcome(rank, "done", exitcodes.DONE, snapshot.step).write(run)
+        for rank in range(copy.world_size):
+            outcome.Outcome(rank, "done", exitcodes.DONE, copy.step, pid=0).write(run)  # No process here has trained.
     return aside
 
 

@@ -24,8 +24,9 @@ from trainingkit.cluster.membership.states import Action, BranchComparison, Choi
 from trainingkit.config.compatibility import continues_in_process
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import MembershipSection
-from trainingkit.core import exitcodes
+from trainingkit.core import exitcodes, outcome
 from trainingkit.core.errors import ClusterError, TrainingKitError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
@@ -33,18 +34,21 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_plural, format_seconds
 from trainingkit.launch.access import InvitedAccess
 from trainingkit.launch.checks import announce_folder, has_snapshots
+from trainingkit.launch.continuation import begin_command
 from trainingkit.launch.elastic import ElasticJob, Interruption, ReadStatuses
+from trainingkit.launch.ending import FINISHED, Attempt, Sequel
 from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
 from trainingkit.launch.lobby import REMINDER_S
 from trainingkit.launch.offer import Offer
 from trainingkit.launch.open_peers import Peers, Reply, fetch_result
-from trainingkit.launch.policy import Attempt, Launch
-from trainingkit.launch.supervisor import REJOINING, Supervisor
+from trainingkit.launch.policy import Launch
+from trainingkit.launch.retry import NO_CONTACT_S, Countdown
+from trainingkit.launch.run_copies import SpareCopies, remove_interrupted_copies, stored_step
+from trainingkit.launch.supervisor import Supervisor
 from trainingkit.launch.workload import Workload
 from trainingkit.recovery.branches import read_lineage
 from trainingkit.recovery.journal.rollback import read_history
-from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.session.agreement import compare_fingerprints
 
 POLL_S = 0.5
@@ -54,7 +58,6 @@ NEWCOMER_S = 60.0
 """How long a finished host waits for one that is still loading."""
 MAX_FAILURES, AVOID_S = 3, 600.0
 """After this many failures to join a host or to copy its result, it is ignored for this long."""
-_DONE = Verdict(exitcodes.DONE, "done", "")
 _Goal = tuple[str, bool]
 """A host's ID, and whether it has finished. Failures to join it do not count against copying its result."""
 
@@ -67,6 +70,7 @@ class OpenRun:
         owns_folder: False if another host maintains the run folder. This host then only joins that host's branch.
         search_s: How long to look for other hosts before training alone for the first time.
         is_joiner: Whether this host needs the run's state from another before it may train alone.
+        no_contact_s: How long it waits for that state while nobody answers, unless `membership.wait_s` is set.
     """
 
     def __init__(
@@ -79,11 +83,16 @@ class OpenRun:
         owns_folder: bool,
         search_s: float,
         is_joiner: bool,
+        no_contact_s: float = NO_CONTACT_S,
     ) -> None:
         self._workload, self._run, self._access, self._offer = workload, run, access, offer
         self._search_s, self._is_joiner = search_s, is_joiner
         self._launched: tuple[ElasticJob, HostStatus | None] | None = None
-        self._has_copied_result = False
+        self._lacks_outputs = False
+        self._sequel = Sequel.EXIT
+        self._spare_copies = SpareCopies(run, workload.config.snapshot.keep)
+        wait_s = workload.config.membership.wait_s
+        self._no_contact_s = no_contact_s if wait_s == MembershipSection().wait_s else wait_s
         self._owns_folder = self._may_train_alone = owns_folder
         self._host_id = uuid.uuid4().hex[:12]
         self._replies: dict[str, Reply] = {}
@@ -103,15 +112,12 @@ class OpenRun:
         supervisor = Supervisor(
             self._workload, self._run, group, self._offer, owns_folder=self._owns_folder, access=self._access
         )
-        verdict = supervisor.train(self)
+        verdict = FINISHED if self._begin() else supervisor.train(self)
         with _until_signal():
-            if verdict.exit_code == exitcodes.DONE:
-                self._share_result()
-            elif self._peers.status.state == State.STOPPED:
-                self._wait_for_joiners_to_stop()
+            self._serve_others(verdict)
         if verdict.exit_code != exitcodes.DONE:
             self._peers.status = HostStatus(self._host_id, State.LEFT)
-        elif self._has_copied_result and (remainder := self._workload.after_copied_result()):
+        elif self._lacks_outputs and (remainder := self._workload.after_copied_result(reports=self._was_first())):
             print_line("Running the script on the final snapshot, so that it writes its outputs on this host too.")
             launch = Launch([0], ElasticJob(Elastic(max_hosts=1), max_replacements=0))
             return Supervisor(remainder, self._run, group).launch(launch).verdict
@@ -119,7 +125,7 @@ class OpenRun:
 
     def next_launch(self, previous: Attempt | None) -> Launch | Verdict:
         """Search for the other hosts, and join them, train alone, or copy their result."""
-        if previous is not None and not self._should_rejoin(previous.verdict):
+        if previous is not None and not self._should_rejoin(previous):
             return previous.verdict
         while True:
             action, other = self._search(self._search_s)
@@ -127,15 +133,59 @@ class OpenRun:
             if action == Action.STOP:
                 with contextlib.suppress(OSError):
                     self._run.stop.unlink()
+                self._sequel = Sequel.EXIT
                 return Verdict(exitcodes.PREEMPTED, "preempted", "The run was stopped while this host was joining.")
             if action != Action.FETCH:
                 return self._prepare_launch(other)
             if other is not None and self._fetch(other):
-                return _DONE
+                self._sequel = Sequel.SHARE_RESULT
+                return FINISHED
 
     def close(self) -> None:
         """Stop answering other hosts."""
         self._peers.close()
+
+    def _begin(self) -> bool:
+        """Take over the run folder, and return whether only what follows training remains to be done."""
+        if not self._owns_folder:
+            return False
+        remove_interrupted_copies(self._run)
+        if not begin_command(self._run, self._offer.fingerprint):
+            return False
+        self._access.finds_run(self._search_s)  # Hosts that wait for the result need time to reconnect.
+        if any(each.progress > self._peers.status.progress for each in self._poll_peers()):
+            return False
+        print_line(f"Training has already finished, after step {self._peers.status.step}.")
+        self._lacks_outputs = True
+        self._sequel = Sequel.SHARE_RESULT
+        return True
+
+    def _was_first(self) -> bool:
+        """Return whether this host had rank 0 at the end of training. A copied result names no process."""
+        first = outcome.read(self._run).get(0)
+        return first is not None and first.pid != 0 and first.host == socket.gethostname()
+
+    def _serve_others(self, verdict: Verdict) -> None:
+        """Do what the other hosts still need of this one before its command ends."""
+        if self._sequel == Sequel.SHARE_RESULT:
+            self._share_result()
+            return
+        self._peers.status = HostStatus(self._host_id, self._sequel.state)
+        if verdict.exit_code == exitcodes.DONE:
+            self._access.announce_finish()
+        elif self._sequel == Sequel.ANNOUNCE_STOP:
+            self._wait_for_joiners_to_stop()
+        elif self._sequel == Sequel.FORWARD and self._can_others_continue():
+            summary = verdict.message.partition("\n\n")[0]
+            print_line(f"{summary}\nThis host no longer trains. To change that, press Ctrl-C and repeat the command.")
+            self._access.keep_forwarding(self._can_others_continue)
+            with contextlib.suppress(OSError):
+                self._run.stop.unlink()
+
+    def _can_others_continue(self) -> bool:
+        """Return whether a connected host may have the run's state. Hosts without it wait for this one to return."""
+        has_state = any(each.branch for each in self._poll_peers())
+        return (has_state or self._peers.unknown > 0) and not self._run.stop.exists()
 
     def _search(self, search_s: float) -> Choice:
         """Poll the other hosts until this host can choose an action, such as joining them or training alone."""
@@ -146,6 +196,8 @@ class OpenRun:
         lacks_state = self._is_joiner and not (own.step or own.branch)
         may_train_alone = self._may_train_alone and not lacks_state
         began_s = reminded_s = time.monotonic()
+        countdown = Countdown(self._no_contact_s)
+        failpoint("launcher.search")
         while not self._run.stop.exists():
             others, waited_s = self._poll_peers(), time.monotonic() - began_s
             choice = choose_action(own, others, may_start=may_train_alone and waited_s >= search_s)
@@ -153,6 +205,11 @@ class OpenRun:
                 return choice
             if lacks_state and not others:
                 self._access.raise_if_run_has_ended()
+            is_abandoned = lacks_state and not (self._replies or self._peers.unknown)
+            if is_abandoned:
+                countdown.tick()
+            else:
+                countdown.restart()
             if waited_s > wait_s:
                 if may_train_alone:
                     return Choice(Action.START)
@@ -171,6 +228,8 @@ class OpenRun:
                 reminded_s = time.monotonic() + REMINDER_S
                 if choice.other is None and may_train_alone:
                     print_line(f"Looking for other hosts for {format_seconds(search_s)} before training alone.")
+                elif is_abandoned:
+                    print_line("Waiting for another host to start training.")
                 else:
                     print_line(f"Waiting up to {format_seconds(wait_s - waited_s)} for another host to start training.")
             time.sleep(POLL_S)
@@ -185,40 +244,41 @@ class OpenRun:
             print_line(f"The run is training at step {other.step}. This host catches up, and is then admitted.")
         print_line("The workers load the model and compile uncached kernels, which can take a minute.")
         self._peers.status = self._stored_status(State.JOINING if other else State.STARTING)
+        if self._owns_folder:
+            outcome.clear(self._run)
         offer, shares_folder = self._offer, not self._owns_folder
         elastic = Elastic(1, offer.max_hosts, join=members, open_run=offer.launch_id, shares_folder=shares_folder)
         job = ElasticJob(elastic, self._workload.config.run.restarts, compare=self._compare_branches)
         self._launched = job, other
         return Launch([0] * workers, job)
 
-    def _should_rejoin(self, verdict: Verdict) -> bool:
-        """Publish how the last launch has ended, and return whether to search for the run again."""
+    def _should_rejoin(self, attempt: Attempt) -> bool:
+        """Record how the last launch has ended, and return whether to search for the run again."""
         assert self._launched is not None
         job, other = self._launched
         if job.members:
             self._may_train_alone = not any(member.shares_folder for member in job.members)
-        if job.exclusion:
-            self._peers.status = HostStatus(self._host_id, State.LEFT)
-            self._access.keep_forwarding()
-        if verdict.status == REJOINING:
-            if other is not None and not job.rejoin_reason:
-                self._count_failure(other)
-            return True
-        if self._workload.adapt_to_failure(verdict):
-            return True
-        if verdict.status == "preempted" and not job.was_told_to_leave:
-            self._peers.status = HostStatus(self._host_id, State.STOPPED)
-        return False
+        self._spare_copies.cancel()
+        self._sequel = attempt.sequel
+        if attempt.sequel == Sequel.REJOIN and other is not None and not job.rejoin_reason:
+            self._count_failure(other)
+        return attempt.sequel == Sequel.REJOIN or self._workload.adapt_to_failure(attempt.verdict)
 
     def _compare_branches(self, read_workers: ReadStatuses) -> Interruption | None:
         """Publish the status of this host's workers, and return an interruption if they must end."""
+        if self._owns_folder and outcome.trained_step(self._run):  # The rest of a script may take long.
+            if self._peers.status.state != State.FINISHED:
+                self._publish_result()
+            return None
         others = self._poll_peers(except_ips=[member.host for member in self._peers.status.members], only_some=True)
         workers = read_workers()
         if members := [each for each in workers if each.state.is_member]:
             self._peers.status = replace(max(members, key=lambda each: each.progress), host_id=self._host_id)
             self._failures.clear()
+            self._peers.serve_spares(self._run)
         elif workers:
             self._peers.status = replace(self._peers.status, state=workers[0].state, members=())
+        self._copy_as_spare(workers)
         if any(a.rollbacks == b.rollbacks and a.is_apart_from(b) for a, b in itertools.combinations(members, 2)):
             return Interruption("This host's workers are on different branches, so they restart.", signal.SIGKILL)
         own = self._peers.status
@@ -231,6 +291,16 @@ class OpenRun:
         self._lost_at_step = other.step if action == Action.JOIN and other.progress < own.progress else own.step
         self._peers.status = replace(own, state=State.SEARCHING, members=())
         return Interruption(reason, YIELD_SIGNAL if members else signal.SIGKILL)
+
+    def _copy_as_spare(self, workers: Sequence[HostStatus]) -> None:
+        """While all of this host's workers are spares, keep a recent snapshot of the members."""
+        if not (self._owns_folder and workers and all(each.wants_snapshot for each in workers)):
+            self._spare_copies.cancel()
+            self._peers.status = replace(self._peers.status, wants_snapshot=False)
+            return
+        offers = [served for status, served in self._replies.values() if served and status.state.is_member]
+        is_due = self._spare_copies.poll(offers)
+        self._peers.status = replace(self._stored_status(State.JOINING), wants_snapshot=is_due)
 
     def _fetch(self, other: HostStatus) -> bool:
         """Copy the result of a finished host, and return whether this host has it now."""
@@ -246,13 +316,14 @@ class OpenRun:
         if aside is not None:
             print_line(f"The steps that this host trained separately are set aside in {short_path(aside)}.")
         self._peers.status = replace(self._peers.status, members=other.members)
-        self._has_copied_result = True
+        self._lacks_outputs = True
         return True
 
     def _share_result(self) -> None:
         """Stay until all connected hosts have the same result. Hosts that are away are not waited for."""
         began_s, wait_s = time.monotonic(), self._workload.config.membership.wait_s
         reminded_s, own = SEARCH_S, self._publish_result()
+        failpoint("result.share")
         while True:
             others, waited_s = self._poll_peers(), time.monotonic() - began_s
             _, better = choose_action(own, others)
@@ -270,7 +341,10 @@ class OpenRun:
     def _publish_result(self) -> HostStatus:
         self._access.announce_finish()
         self._peers.serve_result(self._run)
-        self._peers.status = replace(self._stored_status(State.FINISHED), members=self._peers.status.members)
+        members = self._peers.status.members
+        if self._launched is not None and not self._lacks_outputs:  # The status may predate the last admission.
+            members = tuple(self._launched[0].addresses)
+        self._peers.status = replace(self._stored_status(State.FINISHED), members=members)
         return self._peers.status
 
     def _wait_for_joiners_to_stop(self) -> None:
@@ -300,8 +374,8 @@ class OpenRun:
 
     def _stored_status(self, state: State) -> HostStatus:
         """Build this host's status from the snapshots and history in its run folder."""
-        folders, lineage = list_snapshot_folders(self._run.snapshots), read_lineage(self._run)
-        step = next((each.step for each in folders if verify_snapshot(each, contents=False).problem is None), 0)
+        lineage = read_lineage(self._run)
+        step = stored_step(self._run)
         rollbacks = len(read_history(self._run).rollbacks)
         return HostStatus(self._host_id, state, step, rollbacks, lineage[-1].id if lineage else "")
 
@@ -371,6 +445,7 @@ def train_open(
     owns_folder: bool,
     search_s: float,
     is_joiner: bool = False,
+    no_contact_s: float = NO_CONTACT_S,
 ) -> Verdict:
     """Take part in an open run, and keep answering its other hosts until `stack` closes."""
     if owns_folder:
@@ -382,7 +457,14 @@ def train_open(
     if workload.config.membership.grace_s != MembershipSection().grace_s:
         print_line("Note: An open run uses membership.open_grace_s instead of grace_s, unless hosts share a folder.")
     open_run = OpenRun(
-        workload, run, access, workload.describe(offer), owns_folder=owns_folder, search_s=search_s, is_joiner=is_joiner
+        workload,
+        run,
+        access,
+        workload.describe(offer),
+        owns_folder=owns_folder,
+        search_s=search_s,
+        is_joiner=is_joiner,
+        no_contact_s=no_contact_s,
     )
     stack.callback(open_run.close)
     return workload.restore_if_refused(run, open_run.train())

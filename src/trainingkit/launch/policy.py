@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from trainingkit.cluster.membership.membership import Elastic
@@ -18,25 +17,8 @@ from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.access import Access
 from trainingkit.launch.elastic import ElasticJob
+from trainingkit.launch.ending import Attempt
 from trainingkit.launch.offer import Offer
-
-
-@dataclass(frozen=True)
-class Attempt:
-    """The result of one launch.
-
-    Args:
-        lost_ranks: The ranks that died without writing an outcome.
-        should_restart: Whether a restart could help.
-        step: The last step that any rank reported, or 0.
-        lost_hosts: The hosts whose launchers have disconnected, if that is all that went wrong.
-    """
-
-    verdict: Verdict
-    lost_ranks: tuple[int, ...] = ()
-    should_restart: bool = False
-    step: int = 0
-    lost_hosts: tuple[int, ...] = ()
 
 
 class Launch(NamedTuple):

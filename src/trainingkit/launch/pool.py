@@ -34,6 +34,7 @@ from trainingkit.cluster.network import serve_store
 from trainingkit.cluster.rank import HOST_SLOT, OWN_LAUNCH, HostSlot
 from trainingkit.compat.distributed import launch_config
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import print_line
 from trainingkit.launch import console
 from trainingkit.launch.fork_server import forked_workers
@@ -89,6 +90,8 @@ class WorkerPool:
         running: The workers from `start` that `poll` has not returned yet.
         signal: The first signal that was forwarded to them, if any.
         leave_notice: What to print instead of calling `on_interrupt`, if SIGTERM and Ctrl-C make this host leave.
+        is_loading: Whether the workers have nothing to save yet. They then get SIGTERM for Ctrl-C, because a
+            KeyboardInterrupt inside an import prints a traceback, or is swallowed.
     """
 
     def __init__(
@@ -108,6 +111,7 @@ class WorkerPool:
         self.running: list[Worker] = []
         self.signal: signal.Signals | None = None
         self.leave_notice = ""
+        self.is_loading = False
         self._leaving_since: float | None = None
         self._arguments = tuple(arguments)
         self._environment = _worker_environment(threads, slot)
@@ -199,9 +203,12 @@ class WorkerPool:
             **self._variables,
             **environment,
         }
+        failpoint("worker.spawn")
         with contextlib.chdir(self._folder) if self._folder else contextlib.nullcontext():
             handler = get_subprocess_handler(sys.executable, ("-u", *self._arguments), variables, "", "", local_rank)
         self.running.append(Worker(local_rank, handler.proc))
+        if self.signal is not None:  # It arrived before this worker existed, which has nothing to save.
+            handler.proc.send_signal(signal.SIGKILL)
 
     def poll(self) -> list[Worker]:
         """Return the workers that have exited since the last call. Kill any whose grace period has expired."""
@@ -234,13 +241,14 @@ class WorkerPool:
                 print_notice(self.leave_notice)
         elif received == signal.SIGINT:
             signal.signal(signal.SIGINT, _on_second_interrupt)
-            self._on_interrupt()
+            if not self.is_loading:
+                self._on_interrupt()
         if self._agent_is_running:
             from torch.distributed.elastic.multiprocessing import SignalException
 
             raise SignalException("interrupted", sigval=received)  # the agent then signals its workers
         self.signal = self.signal or received
-        self.stop(received)
+        self.stop(signal.SIGTERM if self.is_loading and received == signal.SIGINT else received)
 
 
 def print_notice(text: str) -> None:

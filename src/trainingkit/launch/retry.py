@@ -24,13 +24,50 @@ MIN_ATTEMPT_S = 5.0
 """The time that even the last attempt gets to connect."""
 LONG_ATTEMPT_S = 600.0
 """An attempt that lasts this long before it fails counts as progress, such as a download from the Hub."""
+NO_CONTACT_S = 180.0
+"""How long a host without any of the run's state waits while nobody answers, unless `membership.wait_s` is set."""
+COUNTDOWN_S = 30.0
+
+
+class Countdown:
+    """Limits the wait of a host that has nothing to continue from, and cannot tell whether its run still exists."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s = limit_s
+        self.restart()
+
+    def restart(self) -> None:
+        """Begin again, because a host has answered."""
+        self._began_s = self._reminded_s = time.monotonic()
+
+    def tick(self) -> None:
+        """Show the remaining time now and then, and raise `ClusterError` once it is up."""
+        now = time.monotonic()
+        left_s = self._began_s + self._limit_s - now
+        problem = "No host of the run answers. It may have finished before this host could join it."
+        if left_s <= 0:
+            raise ClusterError(
+                problem,
+                found=f"no answer within {format_seconds(self._limit_s)}",
+                next_step="Run `trainingkit status` on the inviting host. If the run is unfinished, repeat its command "
+                "there, check that its port is reachable, and join again. To wait for longer, add "
+                "--set membership.wait_s=SECONDS.",
+            )
+        if now >= self._reminded_s + COUNTDOWN_S:
+            self._reminded_s = now
+            print_line(f"{problem} This host gives up in {format_seconds(round(left_s))}.")
 
 
 class JoinRetry:
-    """The backoff of one `join`, which gives up after `limit_s` without progress."""
+    """The backoff of one `join`, which gives up after `limit_s` without progress.
 
-    def __init__(self, limit_s: float) -> None:
+    Attributes:
+        no_contact_s: The limit for a `Countdown`.
+    """
+
+    def __init__(self, limit_s: float, no_contact_s: float | None = None) -> None:
         self.limit_s = limit_s
+        self.no_contact_s = no_contact_s or limit_s
         self._deadline: float | None = None
         self._delay_s = FIRST_DELAY_S
         self._attempt_began_s = time.monotonic()
@@ -39,7 +76,8 @@ class JoinRetry:
     def from_overrides(overrides: Sequence[str]) -> JoinRetry:
         """Take the limit from `--set membership.wait_s`, because the recipe has not arrived yet."""
         section = toml.apply_overrides({}, overrides).get("membership", {})
-        return JoinRetry(check(KitConfig, {"membership": section}, options=True).membership.wait_s)
+        limit_s = check(KitConfig, {"membership": section}, options=True).membership.wait_s
+        return JoinRetry(limit_s, None if "wait_s" in section else NO_CONTACT_S)
 
     @property
     def remaining_s(self) -> float:

@@ -34,8 +34,9 @@ from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.launch import console
 from trainingkit.launch.access import Access, AlreadyTraining, InvitedAccess, first_host, joining_host
 from trainingkit.launch.checks import announce_folder, folder_taken, has_snapshots
-from trainingkit.launch.continuation import RUNS, joining_folder, started_run
+from trainingkit.launch.continuation import RUNS, begin_command, joining_folder, started_run
 from trainingkit.launch.elastic import ElasticJob, accepting_joins
+from trainingkit.launch.ending import REJOINING
 from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import HostOptions, HostRecord, ScriptRecord
 from trainingkit.launch.hosts import Host, JobMember, Meeting, OpenHost, join_open_run, run_host
@@ -52,7 +53,7 @@ from trainingkit.launch.program import MODULE_OPTION
 from trainingkit.launch.retry import JoinRetry
 from trainingkit.launch.script_worker import TRAIN_ADVICE
 from trainingkit.launch.script_workload import GRACE_S, TRAIN_WORKER, ScriptWorkload
-from trainingkit.launch.supervisor import REJOINING, Conclude, Supervisor, interruptible
+from trainingkit.launch.supervisor import Conclude, Supervisor, interruptible
 
 
 def start_script(record: ScriptRecord, hosts: HostOptions | None, conclude: Conclude, *, resume: bool = False) -> int:
@@ -91,6 +92,7 @@ def run_script(
         with run.locked(wait_s=RELEASE_WAIT_S, shared=True):
             outcome.clear(run)
             console.record(run)
+            begin_command(run, {})
             script.save(run)
             announce_folder(run)
             if script.workers == 1 and not script.record.is_launched:

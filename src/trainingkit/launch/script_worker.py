@@ -20,6 +20,7 @@ from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.config.script_settings import launcher_settings
 from trainingkit.core import exitcodes, outcome
 from trainingkit.core.errors import ConfigError, TrainingKitError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import detach_from_root_logger, print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.program import find_program
@@ -56,7 +57,9 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
     result = outcome.Outcome(place.rank, "done", exitcodes.DONE, 0)
     try:
         with around or contextlib.nullcontext():
+            failpoint("worker.start")
             program.run()
+        failpoint("script.returned")
     except SystemExit as request:
         code = request.code if isinstance(request.code, int) else int(request.code is not None)
         if not isinstance(request.code, int | None):
@@ -69,6 +72,8 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
         result = replace(outcome.failed(place.rank, 0, error), traceback="")
         if folder is not None and isinstance(error, KeyboardInterrupt):
             folder = elastic = None  # without an outcome, the launcher reports the signal instead of a failure
+            if not place.alone:
+                raise SystemExit(exitcodes.INTERRUPTED) from None
         if folder is None:
             raise
         if not isinstance(error, TrainingKitError):  # the launcher prints those

@@ -188,9 +188,9 @@ class ScriptWorkload(Workload):
         self.workers = 1
         return True
 
-    def after_copied_result(self) -> Workload:
+    def after_copied_result(self, *, reports: bool = False) -> Workload:
         """Return the script again, because only the script can turn the final snapshot into its outputs."""
-        return ScriptWorkload(self.record.with_overrides(["workers=1"]), has_copied_result=True)
+        return ScriptWorkload(self.record.with_overrides(["workers=1"]), has_copied_result=not reports)
 
     def require_consent(self, *, allow_code: bool) -> None:
         """Show a script that was received earlier, and raise `ConfigError` unless this host may run it."""

@@ -34,36 +34,13 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.access import Access, InvitedAccess
 from trainingkit.launch.elastic import ElasticJob, accepting_joins
+from trainingkit.launch.ending import Attempt, Role, Sequel, WorkersEnd, decide_ending, judge_launch
 from trainingkit.launch.host_group import GATHER_S, HostGroup
 from trainingkit.launch.host_record import is_model_parallel
 from trainingkit.launch.offer import Offer
-from trainingkit.launch.policy import Attempt, Launch, MembershipPolicy
+from trainingkit.launch.policy import Launch, MembershipPolicy
 from trainingkit.launch.pool import WorkerPool, print_notice
 from trainingkit.launch.workload import Workload
-
-
-def judge_launch(
-    outcomes: dict[int, Outcome], ranks: int, crashed: dict[int, str], signal: str | None = None
-) -> Attempt:
-    """Derive the result of a launch from its ranks' outcomes.
-
-    Args:
-        ranks: The number of ranks that must have an outcome, or 0 if the run could continue without some.
-        crashed: The ranks that exited abnormally and how, including those that wrote an outcome first.
-        signal: Names the signal that stopped the launch, which is then never restarted.
-    """
-    unreported = {rank: how for rank, how in crashed.items() if rank not in outcomes}
-    verdict = outcome.verdict(outcomes, ranks, unreported)
-    failures = [each for each in outcomes.values() if each.status == "failed"]
-    has_own_error = any(not each.secondary for each in failures)
-    if signal is None:
-        should_restart = verdict.exit_code not in (exitcodes.DONE, exitcodes.PREEMPTED) and not has_own_error
-        step = max((each.step for each in failures), default=0)
-        return Attempt(verdict, tuple(sorted(unreported)), should_restart, step)
-    if not has_own_error and len(outcomes) - len(failures) < max(1, ranks):
-        text = f"Stopped by {signal} before every rank could finish a step and save."
-        verdict = Verdict(exitcodes.PREEMPTED, "preempted", text)
-    return Attempt(verdict)
 
 
 class MemoryKills:
@@ -99,13 +76,9 @@ class MemoryKills:
 
 DISCONNECTED = "disconnected"
 """The status of a verdict whose only cause is a lost connection to another launcher."""
-REJOINING = "rejoining"
-"""The status of a verdict after which this host meets the others again by itself."""
 LOST_STAGE = "lost stage"
 """The status of a verdict after which this host waits for one that had a part of the model (see `lost_stage`)."""
 SILENCE_POLL_S = 1.0
-DEPARTED = "departed"
-"""The status of a verdict for a host that has left a run, which continues on the others."""
 INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
 Conclude = Callable[[RunFolder, Verdict], int]
@@ -225,35 +198,34 @@ class Supervisor:
                 if self._access is not None and pool.leave_notice:
                     print_line(self._access.how_to_return(job.other_ip))
                 raise
-        attempt = judge_launch(results.outcomes, 0, results.crashed, pool.signal.name if pool.signal else None)
-        if self._access is None:
-            return attempt, results.crashed
+        access = self._access
+        signal_name = pool.signal.name if pool.signal else None
+        if access is None:
+            return judge_launch(results.outcomes, 0, results.crashed, signal_name), results.crashed
+        end = WorkersEnd(
+            results.outcomes,
+            results.crashed,
+            departure=job.departure,
+            exclusion=job.exclusion,
+            rejoin_reason=job.rejoin_reason,
+            has_trained=bool(job.members and outcome.trained_step(self._run)),
+            has_ranks=bool(job.members) or not job.joins_late,
+        )
+        role = Role(
+            self._is_open,
+            is_hub=access.is_hub,
+            runs_script=not isinstance(self._config, Recipe),
+            rejoin_command=access.rejoin_command(job.other_ip) or "",
+            return_advice=access.how_to_return(job.other_ip) if job.other_ip else "",
+        )
+        attempt = decide_ending(signal_name, end, role, len(access.reachable_hosts()))
+        if attempt.notice:
+            print_line(printable(attempt.notice))
         if not self._is_open:  # an open run launches this group again, and informs the other hosts itself
             self._group.abort()  # only hosts whose workers have not met yet act on this
-            if job.exclusion:
-                self._access.keep_forwarding()
-        if job.departure and not (self._is_open and job.rejoin_reason):
-            command = self._access.rejoin_command(job.other_ip)
-            message = f"{job.departure} Later steps are saved only on the other hosts."
-            message += f"\n  to return: {command}" if command else ""
-            return Attempt(Verdict(exitcodes.PREEMPTED, DEPARTED, message, advised=bool(command))), {}
-        if job.rejoin_reason:
-            return Attempt(
-                Verdict(exitcodes.PREEMPTED, "preempted" if pool.signal else REJOINING, job.rejoin_reason)
-            ), {}
-        if not (results.outcomes or results.crashed):
-            message = "Another host failed before training began. See its output."
-            return Attempt(Verdict(exitcodes.FAILED, "failed", message)), {}
-        if self._is_open and attempt.should_restart and not attempt.lost_ranks:  # another host or the link has failed
-            print_line(printable(next(iter(results.outcomes.values())).message.partition("\n")[0]))
-            return Attempt(replace(attempt.verdict, status=REJOINING)), {}
-        if (
-            attempt.verdict.exit_code == exitcodes.FAILED
-            and attempt.verdict.status != outcome.SAVED_ELSEWHERE
-            and job.other_ip
-        ):
-            print_line(self._access.how_to_return(job.other_ip))
-        return Attempt(attempt.verdict), results.crashed  # a host returns by joining, not by a restart
+            if attempt.sequel == Sequel.FORWARD:
+                access.keep_forwarding()
+        return attempt, results.crashed
 
     def _accepting_joins(self, job: ElasticJob) -> contextlib.AbstractContextManager[Callable[[], None]]:
         if self._offer is None or self._access is None or self._is_open:

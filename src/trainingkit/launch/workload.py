@@ -83,8 +83,12 @@ class Workload(abc.ABC):
         """Change the workers if that avoids the failure of the last launch, and return whether to launch again."""
         return False
 
-    def after_copied_result(self) -> Workload | None:
-        """Return the job that completes a result which was copied from another host, if one is needed."""
+    def after_copied_result(self, *, reports: bool = False) -> Workload | None:
+        """Return the job that turns a final snapshot into this host's outputs, if one is needed.
+
+        Args:
+            reports: Whether this host is the one that reports to trackers and uploads.
+        """
         return None
 
 

@@ -82,6 +82,7 @@ def switch_branch(run: RunFolder, lineage: Sequence[Branch], step: int) -> Path 
     common = last_common_step(own, lineage, step)
     with run.written():
         snapshots = [each.path for each in list_snapshot_folders(run.snapshots) if each.step > common]
+        snapshots += [each for each in run.best_checkpoint.glob("[0-9]*") if int(each.name) > common]
         if snapshots or (own and own[-1] not in lineage):
             (parent := run.root / ASIDE).mkdir(exist_ok=True)
             older = sorted(parent.glob("branch-*"), key=lambda path: path.stat().st_mtime, reverse=True)

@@ -125,10 +125,15 @@ def read_shared(path: Path, *, verify: bool = True) -> dict[str, Any]:
     return jsonstate.loads((path / SHARED).read_bytes(), where="shared")
 
 
+def read_improvements(folder: Path) -> list[tuple[int, float]]:
+    """Return each step that has lowered the validation loss, with that loss. The best comes first."""
+    newest, _ = newest_good(folder)
+    return read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
+
+
 def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
     """Return the best intact snapshot in `folder` and its validation loss, or None if the run has kept none."""
-    newest, _ = newest_good(folder)
-    improvements = read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
+    improvements = read_improvements(folder)
     entries = [entry for entry in layout.list_snapshot_folders(folder) if entry.kind != "removed"]
     ranked = ((verify_snapshot(entry), loss) for step, loss in improvements for entry in entries if entry.step == step)
     return next(((status, loss) for status, loss in ranked if status.problem is None), None)

@@ -25,6 +25,7 @@ from torch.distributed import ProcessGroup
 from trainingkit.cluster.disks import Disks
 from trainingkit.cluster.transfer import combined_digest
 from trainingkit.core.errors import CheckpointError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.files import fsync_folder, write_atomic
 from trainingkit.core.logging import LOG
 from trainingkit.recovery import diskspace, layout, manifest, store
@@ -138,6 +139,7 @@ def write_snapshot(target: SnapshotTarget, content: SnapshotContent, work: Assig
     try:
         stages.on_leaders(lambda: begin_partial(target.folder, content.step, work.needed_bytes))
         parts = stages.on_ranks(lambda: write_files(content, work, partial))
+        failpoint("snapshot.written", content.step)
         files = {name: record for rank in target.disks.local_ranks for name, record in (parts[rank] or {}).items()}
         stages.on_leaders(lambda: seal(target.folder, Manifest(content.step, target.world_size, work.time_s, files)))
         stages.on_leaders(lambda: layout.publish(target.folder, content.step))
@@ -145,6 +147,7 @@ def write_snapshot(target: SnapshotTarget, content: SnapshotContent, work: Assig
         if target.disks.is_leader:
             with contextlib.suppress(OSError):
                 layout.discard(target.folder, content.step)
+    failpoint("snapshot.published", content.step)
     if content.before_pruning is not None and not stages.failures:
         content.before_pruning()
     if target.disks.is_leader and target.rank not in stages.failures:

@@ -80,6 +80,9 @@ def read_status(run: RunFolder) -> RunStatus:
     message, left_s = "", None
     if not is_active:
         state, message = _final_state(data, step)
+        if state == "finished" and run.unfinished.exists() and run.script.is_file():
+            state = "interrupted"
+            message = outcome.SCRIPT_UNFINISHED
         if state == "finished":  # A host that has copied the result may lack the last records.
             step = max(each.step for each in data.outcomes.values())
         elif (last := last_message(run.output)).startswith("error: "):

@@ -26,6 +26,8 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import KitConfig, save_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.core.failpoints import failpoint
+from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.stateful import Stateful
 from trainingkit.parallel.parallel_model import ParallelModel
@@ -119,6 +121,7 @@ class Kit:
 
     def _start(self, callbacks: list[Callback]) -> None:
         """Resume or join a running job if possible, then start everything that depends on the restored state."""
+        failpoint("worker.loaded")
         loop, state, changes, start = self._loop, self._state, self._changes, None
         if changes is not None and self.session.joins is not None:
             changes.join()
@@ -518,9 +521,21 @@ class Kit:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is not None and not is_plain_exit(error):
-            self.fail(error)
+            try:
+                self._save_if_intact(error)
+            finally:
+                self.fail(error)
             return
         self.close()
+
+    @cpu_default_device()
+    def _save_if_intact(self, error: BaseException) -> None:
+        """Save the last committed step, without any collective, before `error` ends this worker."""
+        try:
+            if self._loop.is_intact_after(error):
+                (self._changes or self._loop).save_committed_step()
+        except Exception:  # It must not hide the first error.
+            LOG.exception("the last step could not be saved")
 
     def _end_alone(self) -> None:
         """End without collectives, after leaving a run or right after joining it. The other workers continue."""

@@ -20,6 +20,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from trainingkit.cluster.garbage_collection import defer_full_collections, freeze_imports
+from trainingkit.core.failpoints import failpoint
 
 if __name__ == "__main__":  # before the slow imports
     defer_full_collections()
@@ -48,6 +49,7 @@ def run_worker(run_path: str, make_trainer: Callable[[RunFolder], Trainer]) -> N
     # SIGTERM would stop the other hosts too, which can continue without this one.
     die_with_parent(signal.SIGKILL if elastic is not None and elastic.max_hosts > 1 else signal.SIGTERM)
     apply_host_slot()
+    failpoint("worker.start")
     run = RunFolder(Path(run_path))
     rank, code = find_place().rank, 0
     try:

@@ -30,7 +30,7 @@ from trainingkit.cluster.groups import GROUP_SOCKETS, abort_collectives
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.membership.arrivals import ArrivalWindow
 from trainingkit.cluster.membership.hub_contact import HubVerdict, consult_hub
-from trainingkit.cluster.membership.liveness import Heartbeats, Peer
+from trainingkit.cluster.membership.liveness import LATE_S, Heartbeats, Peer
 from trainingkit.cluster.membership.roster import (
     HasRoom,
     Member,
@@ -290,7 +290,8 @@ class Membership:
             self._heartbeats.publish(replace(self._heartbeats.status, confirmed=self.roster, pending=()))
         self._times_reported_ended = self._times_at_last_check  # a report since the adoption still counts
         if self.elastic is not None:
-            self.elastic.report("members", [self.roster.generation, [asdict(each) for each in self.roster.members]])
+            members = [asdict(each) for each in self.roster.members]
+            self.elastic.report("members", [self.roster.generation, members, self.roster.ids.index(self.member.id)])
 
     @property
     def has_roster(self) -> bool:
@@ -627,6 +628,7 @@ class Membership:
     def _explain_wait(self, heard: dict[str, Status], exited: set[str], hub: HubVerdict) -> None:
         status, peers = self._heartbeats.status, self._heartbeats.peers
         others = [peers[member.id] for member in status.candidates if member.id in peers and member.id not in exited]
+        answering = [peer for peer in others if peer.member.id in heard and peer.silent_s < LATE_S]
         if hub.is_superseded:
             self.notify("Training is paused: the run was started again without this host.", ())
         elif hub.is_hub_lost:
@@ -638,7 +640,7 @@ class Membership:
             )
         elif status.phase == Phase.READY:
             self.notify("Waiting to be admitted between two steps of the other hosts.", ())
-        elif busy := [peer for peer in others if peer.member.id in heard and not heard[peer.member.id].is_stopped]:
+        elif busy := [peer for peer in answering if not heard[peer.member.id].is_stopped]:
             self._notify_about("Waiting for {} to finish computing.", busy)
         elif self.policy == Policy.MAJORITY and (lost := [peer for peer in others if self._heartbeats.is_lost(peer)]):
             advice = "If those hosts are down for good, stop this command and use `trainingkit resume`."

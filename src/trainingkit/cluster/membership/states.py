@@ -62,6 +62,7 @@ class HostStatus:
     Args:
         step, rollbacks, branch: Its position: that of its workers if they are members, and else that of its run folder.
         members: The workers that train on that branch, or that have finished it.
+        wants_snapshot: Whether it is a spare that asks the members for a snapshot after `step`.
     """
 
     host_id: str
@@ -70,6 +71,7 @@ class HostStatus:
     rollbacks: int = 0
     branch: str = ""
     members: tuple[Address, ...] = ()
+    wants_snapshot: bool = False
 
     @property
     def progress(self) -> tuple[int, int]:

@@ -79,6 +79,7 @@ _FULL = f"it has reached its limit of {MAX_HOSTS} connected hosts"
 _FILES_ADVICE = "Raise the hard limit on open files (`ulimit -Hn`) on that machine, and start its command again."
 _OTHER_RUN_ADVICE = "Another run has started there. Resume this run there, or join the new one with its invitation."
 _UNREACHABLE_ADVICE = (
+    "The run may be over, or its command may not have started yet. "
     "If its command is running, check its firewall and port mapping, and that --public there names the outer address. "
     "If it cannot have a mapped port, use `trainingkit relay` on a machine that can."
 )

@@ -28,6 +28,7 @@ from trainingkit.core.errors import ClusterError, ConfigError, TrainingKitError
 AGENT_MODULE = "trainingkit.cluster.tunnel.agent"
 CLOSE_S = 6.0
 """How long `close` waits for the agent, which stays for as long as a worker is attached to it."""
+WAIT_POLL_S = 1.0
 PORT_WAIT_S, PORT_RETRY_S = 75.0, 0.5
 """How long a returning hub waits for its port. The previous agent keeps it while its workers save a snapshot."""
 _COPY_AGAIN = "Copy the current invitation from the output of the first host or the relay."
@@ -104,6 +105,7 @@ class Tunnel:
         needs_hub: bool = True,
         timeout_s: float = math.inf,
         on_event: OnEvent = _ignore,
+        on_wait: Callable[[], None] | None = None,
     ) -> None:
         self.invitation = invitation
         self.address = network.bound_address(listener) if listener else None
@@ -123,7 +125,7 @@ class Tunnel:
             settings = (invitation.secret.hex(), invitation.is_relay, descriptor, *hub, *(direct or ("", 0)))
             with contextlib.suppress(OSError):  # the reader reports an agent that has ended
                 self._connection.sendall(encode("start", *settings, needs_hub))
-            self.ip = self._wait_until_ready(timeout_s)
+            self.ip = self._wait_until_ready(timeout_s, on_wait)
         except BaseException:
             self.close()
             raise
@@ -161,12 +163,14 @@ class Tunnel:
         needs_hub: bool = True,
         timeout_s: float = math.inf,
         on_event: OnEvent = _ignore,
+        on_wait: Callable[[], None] | None = None,
     ) -> Tunnel:
         """Connect to a hub, retrying until it answers.
 
         Args:
             listen, public: As for `host`. With `listen`, the hosts that can reach this port bypass the hub.
             needs_hub: If false, return at once, and keep dialing in the background.
+            on_wait: Called regularly until the hub answers. It may raise an error to give up.
 
         Raises:
             ConfigError: If what answers lacks the secret or rejects this host, or `listen` cannot be used.
@@ -182,6 +186,7 @@ class Tunnel:
                 needs_hub=needs_hub,
                 timeout_s=timeout_s,
                 on_event=on_event,
+                on_wait=on_wait,
             )
 
     def __enter__(self) -> Self:
@@ -250,16 +255,22 @@ class Tunnel:
             self._connection.sendall(encode("close"))
         self._reader.join(CLOSE_S)
 
-    def _wait_until_ready(self, timeout_s: float) -> str:
+    def _wait_until_ready(self, timeout_s: float, on_wait: Callable[[], None] | None) -> str:
         address = self.invitation.address
-        try:
-            kind, text = self._startup.get(timeout=None if math.isinf(timeout_s) else timeout_s)
-        except queue.Empty:
-            raise ClusterError(
-                f"Cannot connect to {address}.",
-                found=f"no answer within {timeout_s:g} s",
-                next_step="Check that the command there is running, and that its port is open or mapped (--public).",
-            ) from None
+        deadline = time.monotonic() + timeout_s
+        while True:
+            with contextlib.suppress(queue.Empty):
+                kind, text = self._startup.get(timeout=min(timeout_s, WAIT_POLL_S))
+                break
+            if on_wait is not None:
+                on_wait()
+            if time.monotonic() >= deadline:
+                raise ClusterError(
+                    f"Cannot connect to {address}.",
+                    found=f"no answer within {timeout_s:g} s",
+                    next_step="Check that the command there is running, and that its port is open or mapped "
+                    "(--public).",
+                )
         if kind == "ready":
             return text
         if kind not in _FAILURES:

@@ -14,6 +14,7 @@ from typing import Any
 
 from trainingkit.compat import trainer as private
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.integrations.unchanged.batches import MicroBatch, Position, StepReader
 from trainingkit.integrations.unchanged.evaluation import SharedEvaluation
 from trainingkit.integrations.unchanged.outputs import Outputs
@@ -59,6 +60,8 @@ class TrainerLoop(Callback):
         with contextlib.closing(self._source):
             if self._is_outdated:
                 self._restore_progress()
+                if kit.session.disks.is_leader and not self._has_ended:
+                    self._outputs.adopt_recorded_checkpoint(trainer, kit.session.run)
                 if kit.rank == 0 and not self._has_ended:  # The final snapshot holds the best weights already.
                     self._outputs.recover_best_checkpoint(trainer, self._progress.get("output_dir"))
             if not self._has_ended:
@@ -204,6 +207,7 @@ class TrainerLoop(Callback):
         group.record_shares([sum(PartResult(*each).fraction for each in worker) for worker in results], seconds)
         if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
             group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
+            self._record_best_checkpoint()
         self._log_save_evaluate()
         control = trainer.control
         control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
@@ -237,6 +241,10 @@ class TrainerLoop(Callback):
         self._has_ended = True
         self._kit.mark_unsaved()
 
+    def _record_best_checkpoint(self) -> None:
+        if self._kit.session.is_elastic:
+            self._outputs.record_best_checkpoint(self._trainer, self._kit.session.run)
+
     def _agree(self, message: Any = None) -> list[Any]:
         """Adopt the first worker's requests to log, evaluate, save and stop. Return every worker's `message`."""
         control = self._trainer.control
@@ -254,9 +262,12 @@ class TrainerLoop(Callback):
         with self._kit.loop.state.clock.excluded():
             if control.should_evaluate or control.should_save:
                 group.between_steps(partial(self._outputs.choose_writers, trainer, group))
+            failpoint("evaluation.begin", self._kit.step_number)
             evaluation = SharedEvaluation(trainer, group, self._source.pace, writes=self._outputs.writes)
             with private.replaced(trainer, "evaluation_loop", evaluation):
                 private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, self._norm, self._lr)
+            self._record_best_checkpoint()
+            failpoint("evaluation.end", self._kit.step_number)
             first = self._agree(random_state() if sends_random else None)[0]
         if first:  # A callback that samples text draws other amounts of random numbers on other hardware.
             set_random_state(first)

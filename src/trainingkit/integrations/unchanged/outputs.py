@@ -15,7 +15,10 @@ import torch
 
 from trainingkit.cluster.disks import find_disks
 from trainingkit.compat import trainer as private
+from trainingkit.core.failpoints import failpoint
+from trainingkit.core.files import remove_path
 from trainingkit.core.logging import print_line
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.unchanged.worker_group import WorkerGroup
 from trainingkit.launch.script_files import require_inside
 
@@ -103,6 +106,27 @@ class Outputs:
             shutil.copytree(earlier, best)
         self._saved_steps.add(trainer.state.best_global_step)
 
+    def record_best_checkpoint(self, trainer: Any, run: RunFolder) -> None:
+        """Link the best checkpoint into the run folder, where spares and this host's later workers find it."""
+        link = run.best_checkpoint / str(trainer.state.best_global_step)
+        if not (self._writes and trainer.args.load_best_model_at_end and self.locate_best_checkpoint(trainer)):
+            return
+        with contextlib.suppress(OSError):  # The link exists already, or the disk is full.
+            link.parent.mkdir(exist_ok=True)
+            link.symlink_to(Path(trainer.state.best_model_checkpoint).absolute())
+            for older in set(link.parent.iterdir()) - {link}:
+                remove_path(older)
+
+    def adopt_recorded_checkpoint(self, trainer: Any, run: RunFolder) -> None:
+        """Accept the best checkpoint if this host has it from an earlier worker, or has copied it as a spare."""
+        recorded = run.best_checkpoint / str(trainer.state.best_global_step)
+        best = _best_folder(trainer)
+        if not recorded.is_dir():
+            return
+        if recorded.resolve() != best.resolve():
+            shutil.copytree(recorded, best, dirs_exist_ok=True)
+        self._saved_steps.add(trainer.state.best_global_step)
+
     def locate_best_checkpoint(self, trainer: Any) -> bool:
         """Return whether this worker has the best checkpoint, and point the Trainer to it."""
         state = trainer.state
@@ -118,6 +142,7 @@ class Outputs:
             return
         receivers = [rank for rank, is_writer in enumerate(writes) if is_writer and not has_best[rank]]
         if receivers:
+            failpoint("best.copy")
             folder = Path(trainer.state.best_model_checkpoint or _best_folder(trainer))
             _send_folder(folder, group, has_best.index(True), receivers)
         group.gather(None)  # No worker reads the files before they are complete.
@@ -130,17 +155,22 @@ def _send_folder(folder: Path, group: WorkerGroup, source: int, receivers: list[
     paths = sorted(folder.rglob("*")) if sends else []
     listing = group.gather([(str(path.relative_to(folder)), path.is_file()) for path in paths])[source]
     require_inside(name for name, _ in listing)
+    receives = group.kit.rank in receivers
+    partial = folder.with_name(f".{folder.name}.partial")  # An interrupted copy must not pass for a checkpoint.
     for name, is_file in listing:
-        path = folder / name
+        path = (partial if receives else folder) / name
         content = torch.from_numpy(np.fromfile(path, np.uint8)) if sends and is_file else None
         content = group.send([content], source, receivers)[0]
-        if group.kit.rank not in receivers:
+        if not receives:
             continue
         path.parent.mkdir(parents=True, exist_ok=True)
         if is_file:
             content.numpy().tofile(path)
         else:
             path.mkdir(exist_ok=True)
+    if receives:
+        remove_path(folder)
+        partial.rename(folder)
 
 
 def disable_saving(trainer: Any) -> None:

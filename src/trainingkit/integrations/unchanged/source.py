@@ -150,7 +150,8 @@ class TrainerSource:
         self._losses = []
         self._recorders = []
         self._pending_weight = 1.0
-        self._own_randomness.enter_context(self._group.own_randomness((self._trainer.args.seed,)))
+        randomness = self._group.own_randomness((self._trainer.args.seed,), rotation=self._planner.rotation)
+        self._own_randomness.enter_context(randomness)
         self._passes_began_s = time.perf_counter()
         return self._pieces
 

@@ -49,10 +49,12 @@ class StepPlanner:
 
     Attributes:
         pace: This worker's speed in training passes.
+        rotation: How often the shares of the current step have moved on to the next worker.
     """
 
     def __init__(self, script_pass: ScriptPass, splitter: Splitter, group: WorkerGroup) -> None:
         self.pace = Pace()
+        self.rotation = 0
         self._trainer = script_pass.trainer
         self._code = script_pass.code
         self._splitter = splitter
@@ -168,8 +170,10 @@ class StepPlanner:
         attempt = membership and membership.roster, self._kit.step_number, len(costs)
         if attempt == self._dealt_attempt:
             self._shares = self._shares[1:] + self._shares[:1]
+            self.rotation += 1
         else:
             self._shares = self._group.deal(costs, paces)
+            self.rotation = 0
         self._dealt_attempt = attempt
         return self._shares
 

@@ -21,6 +21,7 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.compat.trainer import RUN_EPOCH, replaced
 from trainingkit.config.script_settings import BEFORE_ATTACH, COPIED_RESULT_VARIABLE, launcher_settings
 from trainingkit.core.errors import ConfigError, TrainingKitError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import print_line
 from trainingkit.integrations.patching import after_import, wrapped
 from trainingkit.integrations.unchanged.epochs import TrainerLoop
@@ -150,6 +151,7 @@ class Worker:
                 raise
         if self._local_rank:  # The first worker of each host runs the rest of the script.
             raise SystemExit(0)
+        failpoint("script.trained")
         return result
 
     def _run_epochs(self, trainer: Any, **call: Any) -> None:

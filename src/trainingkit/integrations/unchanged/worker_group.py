@@ -150,11 +150,16 @@ class WorkerGroup:
             loop.events.event(loop.state.step, HOSTS_EVENT, text, show=False, detail=detail)
 
     @contextlib.contextmanager
-    def own_randomness(self, seed: tuple[int, ...]) -> Iterator[None]:
-        """Keep the random draws for this worker's own samples out of the sequence that all workers share."""
+    def own_randomness(self, seed: tuple[int, ...], *, rotation: int = 0) -> Iterator[None]:
+        """Keep the random draws for this worker's own samples out of the sequence that all workers share.
+
+        Args:
+            rotation: How far the shares have moved among the workers. A share keeps its draws.
+        """
         if self.is_alone:
             yield
             return
         with preserved_random_state():
-            seed_all(hash((*seed, self.kit.step_number, self.kit.rank)) % 2**63)
+            share = (self.kit.rank + rotation) % self.kit.world_size
+            seed_all(hash((*seed, self.kit.step_number, share)) % 2**63)
             yield

@@ -28,6 +28,7 @@ from trainingkit.compat.parallel import local_shard
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import records
 from trainingkit.core.errors import CheckpointError, StepError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.units import format_bytes, format_seconds, parse_seconds
 from trainingkit.device import is_gpu
 from trainingkit.parallel.mesh_sync import MeshSync
@@ -42,6 +43,7 @@ from trainingkit.recovery import (
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.diskspace import NotWritten, PartlyWritten
 from trainingkit.recovery.in_memory import has_memory_id, memory_folder, restore_from_memory, retired_memory_folders
+from trainingkit.recovery.layout import published_path
 from trainingkit.recovery.locate import LocatedSnapshot, locate
 from trainingkit.recovery.mirror import mirror_records, reconcile_folders
 from trainingkit.recovery.pretrained import PRETRAINED, agreed_digests, check_pretrained, pretrained_digests
@@ -100,6 +102,7 @@ class Checkpointer:
         self.saved_step = 0
         self._pretrained = pretrained_digests(state.model)
         self._improvements: list[tuple[int, float]] = []
+        self._may_lack_best = False
         self._last_failure: str | None = None
         self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
         self._mirror_records = partial(mirror_records, session.run, session.disks, session.snapshot_group)
@@ -135,6 +138,7 @@ class Checkpointer:
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Take over from the checkpointer of a runtime that was rebuilt in mid-run."""
         self._pretrained, self._improvements = state_dict[PRETRAINED], state_dict[IMPROVEMENTS]
+        self._may_lack_best = True
         self._memory = state_dict.get("memory")
         if "memory" not in state_dict and self._memory_every:
             self._memory, _ = self._find_in_memory_snapshots()
@@ -382,15 +386,40 @@ class Checkpointer:
             # The previous best stays protected until the next evaluation replaces it.
             self._improvements = [(self._improvements[0][0], math.inf)]
             self._notify("resume", "The data or eval.samples has changed, so the best validation loss is reset.")
-        if (
-            self._improvements
-            and self._improvements[0][0] != snapshot.step
-            and replicated
-            and not self._session.disks.shared
-        ):
-            best, _ = locate(self._snapshots.target, self._notify, step=self._improvements[0][0])
-            if best is not None:
-                best.fetch(best.common_files() | best.own_files(best.surviving(0)) if not best.is_local else set())
+        if self._needs_best(snapshot.step):
+            self._fetch_best()
+
+    def share_best(self, step: int) -> None:
+        """After a change of members, copy the best snapshot to the disks that lack it. All ranks must call this."""
+        may_lack_best = self._may_lack_best
+        self._may_lack_best = False
+        if not (may_lack_best and self._needs_best(step)):
+            return
+        self.wait()
+        path = published_path(self._session.run.snapshots, self._improvements[0][0])
+        if all(on_all_ranks(self._session.snapshot_group, path.exists, doing="looking for the best snapshot")):
+            return
+        failpoint("best.copy")
+        try:
+            self._fetch_best()
+        except NotWritten as error:
+            self._notify("snapshot", f"The best snapshot could not be copied to every host. {error.problem}")
+
+    def _needs_best(self, step: int) -> bool:
+        """Return whether each disk needs its own copy of a best snapshot, besides the snapshot of `step`."""
+        has_copies = self._parallel is None and not self._session.disks.shared
+        return has_copies and bool(self._improvements) and self._improvements[0][0] != step
+
+    def _fetch_best(self) -> None:
+        best, _ = locate(self._snapshots.target, self._notify, step=self._improvements[0][0])
+        if best is not None:
+            files = set[str]() if best.is_local else best.common_files() | best.own_files(best.surviving(0))
+            best.fetch(files, self._select_frozen())
+
+    def secure_best(self) -> None:
+        """In an elastic run, wait for a best snapshot. If a lost rank interrupts it, it can then be taken again."""
+        if self._session.is_elastic and self._session.world_size > 1:
+            self.wait()
 
     def _adapt_to_ranks(
         self, snapshot: LocatedSnapshot, old_world_size: int, restored: rank_state.RestoredState

@@ -145,6 +145,7 @@ class SaveCoordinator:
                 self._due = partial(self.save, step, wait=is_stopped)
             else:
                 self.save(step, wait=False)
+                self._checkpointer.secure_best()
         elif is_script and has_own_batches and step == self._checkpointer.saved_step > state.start_step:
             self.save(step, wait=False)  # such a loop has no known end of its body, so this step is already saved
 
@@ -190,6 +191,8 @@ class SaveCoordinator:
         """Take a snapshot and start a new journal segment. See `Checkpointer.save` for the errors."""
         self._write_held_record()
         is_stopping = self._state.stopped is not None and not self._state.restarting
+        if not is_stopping:  # A stop has little time, and the resume copies it too.
+            self._checkpointer.share_best(step)
         self._snapshot(step, wait=wait, is_last=is_last or is_stopping)
         if self._journal is not None:
             self._journal.saved(step)

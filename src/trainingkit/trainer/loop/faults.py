@@ -14,6 +14,9 @@ repeat its samples on the same weights. If the witness gets a large gradient too
 host. If only the suspect does, its host is excluded. A script's batches and `data.per_host` samples cannot be sent, so
 there the fault must follow the host over several batches. A Trainer script instead repeats the step, with each share on
 another worker. This finds broken hardware, and not a dishonest member.
+
+An unlucky dropout mask also gives a large gradient. The suspect therefore repeats its samples once more, with the
+step's own random state. Where that is impossible, `is_explained_by_loss` decides.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ import math
 import statistics
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -45,7 +48,7 @@ from trainingkit.trainer.loss import call_model, find_loss
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives
-from trainingkit.trainer.state.rng import preserved_random_state, seed_all
+from trainingkit.trainer.state.rng import generator_states, preserved_random_state, seed_all, set_generator_states
 from trainingkit.trainer.state.step_result import Attempt, MicroBatch
 from trainingkit.trainer.state.train_state import TrainState
 
@@ -60,6 +63,10 @@ MAX_UNVERIFIED = 5
 """A host is excluded after this many suspect batches in a row that no witness could repeat."""
 MAX_GLITCHES, GLITCH_WINDOW = 3, 200
 """A host is also excluded after `MAX_GLITCHES` results in `GLITCH_WINDOW` steps that no repetition reproduces."""
+MAX_UNLUCKY = 10
+"""Chance does not explain this many large gradients of one rank in a row."""
+MIN_LOSS, MAX_LOSS = 1e-7, 1.0
+"""The gradient of a cross-entropy is about proportional to a loss in this range. A smaller loss rounds to zero."""
 OUTLIER = "the gradient of one worker is far larger than expected"
 HARDWARE_ADVICE = "Test that host's GPUs, memory and drivers."
 FP16_ADVICE = "The model probably overflows fp16, which the script uses on that host. Set fp16=False there."
@@ -73,6 +80,7 @@ class NormReport(NamedTuple):
         usual_norm, usual_weight: The largest of its recent accepted norms and weights, or 0.
         may_overflow: Whether fp16 could explain a norm that is not finite.
         in_fp16: Whether a script has chosen fp16 on this rank, so that no retry in fp32 is possible.
+        slope: Its usual norm per unit of loss, or 0 if that is unknown.
     """
 
     host_id: str
@@ -82,6 +90,8 @@ class NormReport(NamedTuple):
     usual_weight: float = 0.0
     may_overflow: bool = False
     in_fp16: bool = False
+    loss: float = 0.0
+    slope: float = 0.0
 
 
 def expected_norm(norm: float, weight: float, own_weight: float) -> float:
@@ -93,6 +103,15 @@ def _has_jumped(report: NormReport) -> bool:
     """Return whether a rank's norm is not finite, or is far above its own recent ones."""
     usual = expected_norm(report.usual_norm, report.usual_weight, report.weight)
     return report.norm == math.inf or 0 < FAR * usual < report.norm
+
+
+def is_explained_by_loss(report: NormReport, slope: float) -> bool:
+    """Return whether a norm has only grown along with a loss that was near zero.
+
+    Once a model fits its data, one sample that it gets wrong raises both by orders of magnitude. The limit never
+    exceeds `FAR` times the gradient of a batch that is all wrong.
+    """
+    return 0 <= report.loss < math.inf and report.norm <= FAR * slope * min(max(report.loss, MIN_LOSS), MAX_LOSS)
 
 
 def find_suspects(reports: Sequence[NormReport]) -> dict[int, float]:
@@ -157,6 +176,13 @@ class FaultGuard(StepGuard):
         self._comparisons = 0
         self._unverified: dict[int, int] = {}
         self._glitches: defaultdict[int, list[int]] = defaultdict(list)
+        self._unlucky: dict[int, int] = {}
+        self._random_at_start: dict[str, Any] = {}
+
+    def begin_step(self) -> None:
+        """Keep the random state, with which an audit can reproduce this rank's dropout masks."""
+        if self.repeats_samples:
+            self._random_at_start = generator_states()
 
     def take_flag(self) -> bool:
         """Return this rank's value for `Control.suspect`: whether its latest gradient was unusual."""
@@ -183,9 +209,11 @@ class FaultGuard(StepGuard):
                 distrusted = self._audit(attempt, self._collectives.gather(own, doing="comparing gradients"))
         elif self.has_other_hosts and own.weight and own.usual_norm:
             self._is_flagged = own.norm > FAR * expected_norm(own.usual_norm, own.usual_weight, own.weight)
-        is_distrusted = self._is_flagged or self._session.rank in distrusted
-        if own.weight and own.norm < math.inf and not is_distrusted:
-            self._state.recent_norms.append((own.norm, own.weight))
+        is_distrusted = self._session.rank in distrusted
+        if self._is_flagged:
+            is_distrusted = is_distrusted or not is_explained_by_loss(own, own.slope)
+        elif not is_distrusted and self._session.rank not in self._unlucky:
+            self._record_as_usual(own)
         if distrusted and self._state.driver.deals_samples:
             return Retry(OUTLIER)
         if isinstance(verdict, Commit) and (is_distrusted if attempt.is_local else distrusted):
@@ -194,9 +222,19 @@ class FaultGuard(StepGuard):
             self._mean_norms.append(attempt.grad_norm)
         return verdict
 
+    def _record_as_usual(self, own: NormReport) -> None:
+        if not (own.weight and own.norm < math.inf):
+            return
+        self._state.recent_norms.append((own.norm, own.weight))
+        if own.loss < 0:  # Such a loss says nothing about the size of its gradient.
+            self._state.recent_slopes.append(0.0)
+        elif own.loss > 0 and own.norm > 0:
+            self._state.recent_slopes.append(own.norm / min(own.loss, MAX_LOSS))
+
     def _report(self, attempt: Attempt) -> NormReport:
         recent, is_meaningless = self._state.recent_norms, attempt.out_of_memory or attempt.mispredicted
         norm = attempt.own_norm if math.isfinite(attempt.own_norm) else math.inf
+        slopes = self._state.recent_slopes
         return NormReport(
             self._host_id,
             norm,
@@ -205,6 +243,8 @@ class FaultGuard(StepGuard):
             max((weight for _, weight in recent), default=0.0),
             self._state.scaler is not None and norm == math.inf and not attempt.is_retry,
             attempt.in_fp16,
+            attempt.loss,
+            statistics.median_high(slopes) if slopes and all(slopes) else 0.0,
         )
 
     def _is_audit_due(self, attempt: Attempt) -> bool:
@@ -232,17 +272,33 @@ class FaultGuard(StepGuard):
             # A gradient that has moved to another host came with its samples.
             hosts = {reports[rank].host_id for rank in unverified}
             suspects = {rank: limit for rank, limit in suspects.items() if reports[rank].host_id in hosts}
+        unlucky = self._unlucky
+        self._unlucky = {}
+        slope = max(each.slope for each in reports)
         for rank, limit in suspects.items():
-            report, repeated = reports[rank], self._cross_check(attempt, rank, reports, suspects)
+            report = reports[rank]
+            may_be_unlucky = is_explained_by_loss(report, slope) and unlucky.get(rank, 0) < MAX_UNLUCKY
+            repeated = None
+            # Unequal devices draw different masks from one seed, so a single disagreement may be chance too.
+            for seed in range(MAX_UNLUCKY if may_be_unlucky else 1):
+                repeated = self._cross_check(attempt, rank, reports, suspects, self._state.step + seed)
+                if repeated is None or not repeated.disagrees(limit):
+                    break
             what = "were NaN or Inf" if report.norm == math.inf else "were far larger than those of the other hosts"
             if repeated is None:
+                self._unlucky[rank] = unlucky.get(rank, 0) + 1
+                if may_be_unlucky:
+                    self._audits_due = max(1, self._audits_due)
+                    continue
                 self._unverified[rank] = unverified.get(rank, 0) + (not report.may_overflow)
                 if self._unverified[rank] >= MAX_UNVERIFIED:
                     faulty[rank] = f"its gradients alone {what} for {MAX_UNVERIFIED} batches in a row"
             elif report.norm <= FAR / 2 * repeated.witness:
                 continue  # The batch is the cause.
-            elif repeated.suspect > max(limit, FAR * repeated.witness) / 2:
+            elif repeated.disagrees(limit):
                 faulty[rank] = f"its gradients {what}, and another host got normal ones from the same samples"
+            elif may_be_unlucky or report.norm <= JUMP * repeated.replayed:
+                continue  # The random state is the cause.
             elif report.norm > FAR * max(limit, FAR * repeated.witness) and self._count_glitch(rank, report):
                 faulty[rank] = f"its gradients {what} in {MAX_GLITCHES} steps whose samples were not the cause"
             distrusted.add(rank)
@@ -261,7 +317,7 @@ class FaultGuard(StepGuard):
         return len(self._glitches[rank]) >= MAX_GLITCHES
 
     def _cross_check(
-        self, attempt: Attempt, suspect: int, reports: Sequence[NormReport], suspects: dict[int, float]
+        self, attempt: Attempt, suspect: int, reports: Sequence[NormReport], suspects: dict[int, float], seed: int
     ) -> _Repetition | None:
         """Repeat the suspect's samples on it and on a witness, or return None if that is impossible."""
         rank, group, host_id = self._session.rank, self._session.control_group, reports[suspect].host_id
@@ -281,15 +337,24 @@ class FaultGuard(StepGuard):
             ]
         tensors = [tensor.cpu() for batch in batches for tensor in batch.values()]
         send_tensors(tensors, group, source=suspect, receivers=[witness], label="")
-        norm, loss_fn = None, attempt.micro_batches[-1].loss_fn if attempt.micro_batches else call_model
+        norm = replayed = None
+        loss_fn = attempt.micro_batches[-1].loss_fn if attempt.micro_batches else call_model
         if rank in (suspect, witness):
             inputs = [MicroBatch(loss_fn, *each) for each in zip(batches, denominators, strict=True)]
             in_fp32 = self._state.compute.uses_low_precision and reports[suspect].norm == math.inf
+            catcher = OutOfMemoryCatcher(self._session.device, lambda: True)
             with _preserved_step(self._state, self._sync):
-                norm = OutOfMemoryCatcher(self._session.device, lambda: True).run(self._repeat, inputs, in_fp32)
-        norms = self._collectives.gather(norm, doing="comparing gradients")
-        own_norm, other_norm = norms[suspect], norms[witness]
-        return None if own_norm is None or not other_norm else _Repetition(own_norm, other_norm)
+                seed_all(seed)
+                seeded = generator_states()
+                norm = catcher.run(self._repeat, inputs, in_fp32)
+                if rank == suspect and generator_states() != seeded:
+                    self._state.model.zero_grad()
+                    set_generator_states(self._random_at_start)
+                    replayed = catcher.run(self._repeat, inputs, in_fp32)
+        results = self._collectives.gather((norm, replayed), doing="comparing gradients")
+        own_norm, replayed = results[suspect]
+        other_norm, _ = results[witness]
+        return None if own_norm is None or not other_norm else _Repetition(own_norm, other_norm, replayed or 0.0)
 
     def _repeat(self, inputs: Sequence[MicroBatch], in_fp32: bool) -> float:
         """Return the norm of the mean gradient of these micro-batches, which is exchanged with no rank."""
@@ -337,10 +402,19 @@ class FaultGuard(StepGuard):
 
 
 class _Repetition(NamedTuple):
-    """The gradient norms that the suspect and the witness get from the suspect's samples."""
+    """The gradient norms that the suspect and the witness get from the suspect's samples, with the same seed.
+
+    Attributes:
+        replayed: The suspect's norm with the random state of the step itself, or 0 if the model draws nothing.
+    """
 
     suspect: float
     witness: float
+    replayed: float
+
+    def disagrees(self, limit: float) -> bool:
+        """Return whether only the suspect has again come near the `limit` that it had exceeded."""
+        return self.suspect > max(limit, FAR * self.witness) / 2
 
 
 def _batch_layout(batch: object) -> list[tuple[str, str, list[int]]] | None:
@@ -352,7 +426,7 @@ def _batch_layout(batch: object) -> list[tuple[str, str, list[int]]] | None:
 
 @contextlib.contextmanager
 def _preserved_step(state: TrainState, sync: Sync) -> Iterator[None]:
-    """Switch to the weights and the seed that all ranks share, and afterward restore the step in progress."""
+    """Switch to the weights that all ranks share, and afterward restore the step in progress."""
     gradients = {each: each.grad for each in state.model.parameters()}
     batch_norms = (each for each in state.model.modules() if hasattr(each, "running_mean"))
     buffers = [(buffer, buffer.clone()) for each in batch_norms for buffer in each.buffers(recurse=False)]
@@ -360,7 +434,6 @@ def _preserved_step(state: TrainState, sync: Sync) -> Iterator[None]:
         for parameter in gradients:
             parameter.grad = None
         with preserved_random_state(), sync.global_weights():
-            seed_all(state.step)
             yield
     finally:
         for parameter, gradient in gradients.items():

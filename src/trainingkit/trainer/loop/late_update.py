@@ -82,8 +82,11 @@ class LateUpdate:
         has_gradient = bool(self._sync.named_gradients())
         norm = state.clipper.clip(self._sync, 1.0) if has_gradient else math.nan
         if committed := math.isfinite(norm):
+            was_updating = state.is_updating
+            state.is_updating = True
             apply_update(optimizer, state.bf16_updates, None)
             state.clipper.commit()
+            state.is_updating = was_updating
             state.skipped_means_in_a_row = 0
         elif has_gradient:
             state.skipped_means_in_a_row += 1

@@ -18,7 +18,8 @@ from trainingkit.cluster.membership.membership import LEAVES, describe_members
 from trainingkit.cluster.peak_memory import peak_bytes
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.core import exitcodes
-from trainingkit.core.errors import PeerLost, StepError
+from trainingkit.core.errors import CheckpointError, PeerLost, StepError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG
 from trainingkit.core.outcome import Outcome, write_failure
 from trainingkit.models.chunked_loss import chunked_heads
@@ -43,7 +44,7 @@ from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives, StopRequest
 from trainingkit.trainer.state.lr_schedule import PlateauSchedule
-from trainingkit.trainer.state.rng import random_state, set_random_state
+from trainingkit.trainer.state.rng import generator_states, random_state, set_generator_states, set_random_state
 from trainingkit.trainer.state.skipped_batches import BatchSkipper, read_skips
 from trainingkit.trainer.state.step_result import Attempt, StepResult
 from trainingkit.trainer.state.train_state import FINISH_KEY, RestartReason, TrainState
@@ -64,6 +65,14 @@ class TimedStep(NamedTuple):
     busy_s: float
     tokens: int
     is_idle: bool
+
+
+class _StepStart(NamedTuple):
+    """The data position and the random state with which the step after `step` begins."""
+
+    step: int
+    position: dict[str, Any]
+    generators: dict[str, Any]
 
 
 class Loop:
@@ -107,6 +116,7 @@ class Loop:
         self.is_running = self.is_leave_due = self.is_closed = self.is_spare = False
         self.timed_steps: deque[TimedStep] = deque(maxlen=MAX_TIMED_STEPS)
         self._resumed_random_state: dict[str, Any] | None = None
+        self._step_start: _StepStart | None = None
         self._chunked_heads = chunked_heads(self.state.model)
         self._saves_on_request = False
         # A script's loss function may use its own autocast or compiler, which the loop cannot see.
@@ -214,6 +224,7 @@ class Loop:
         if runtime.host_summary is not None:
             runtime.host_summary.after_step(metrics, result.control.speeds, runtime.traffic)
         self._adapt_for_next_step(attempt, result, metrics)
+        state.is_updating = False
         if runtime.journal is not None:
             runtime.saving.journal_step(state.step, result)
         if state.all_done if state.stopped is None else state.restarting:
@@ -324,6 +335,7 @@ class Loop:
         """
         state, runtime, events, session = self.state, self.runtime, self.events, self.runtime.session
         stopped, rolls_back = state.stop_text, state.stopped is RestartReason.ROLLBACK
+        failpoint("end.begin")
         self.drop_partial_step()
         if stopped is None:
             runtime.settle()
@@ -333,6 +345,7 @@ class Loop:
         with contextlib.suppress(PeerLost):
             runtime.collectives.barrier()  # no rank closes its connections while another still receives
         runtime.close()
+        failpoint("end.saved")
         if rolls_back:
             runtime.rollback.execute()
         events.flush()
@@ -354,7 +367,42 @@ class Loop:
                 session.run.stop.unlink(missing_ok=True)
         outcome = Outcome(session.rank, "preempted" if stopped else "done", script_exit_code(stopped), state.step)
         write_outcomes(runtime, outcome, partial(events.event, state.step, "snapshot"), is_final=not state.restarting)
+        failpoint("end.recorded")
         events.end("restarting" if state.restarting else "stopped" if stopped else "done")
+
+    def mark_step_start(self) -> None:
+        """Keep what `save_committed_step` needs, before a recipe's next batch is fetched."""
+        state = self.state
+        if self.session.world_size == 1 and not state.driver.runs_user_code and self.runtime.engine.between_steps:
+            self._step_start = _StepStart(state.step, state.position.state_dict(), generator_states())
+
+    def is_intact_after(self, error: BaseException) -> bool:
+        """Return whether the last committed step is still in memory, and is a good state to resume from."""
+        state = self.state
+        if not isinstance(error, Exception) or self.is_closed or not state.step:
+            return False
+        if isinstance(error, StepError | CheckpointError) and not isinstance(error, PeerLost):
+            return False  # The state or the disk is what has failed.
+        if state.is_updating or state.restarting or state.skipped_in_a_row:
+            return False
+        if state.driver.runs_user_code and not state.driver.deals_samples:
+            # The script's loop body may have updated only some of its objects.
+            return self.session.is_elastic and not (state.kept.holds_tensors() or any(state.kept.plain().values()))
+        return True
+
+    def save_committed_step(self) -> None:
+        """Discard the step in progress and take a snapshot, if this is the only worker and has unsaved steps."""
+        state = self.state
+        runtime = self.runtime
+        is_saved = runtime.journal is not None or state.step <= max(state.start_step, runtime.checkpointer.saved_step)
+        if self.session.world_size > 1 or is_saved:
+            return
+        runtime.engine.cancel()
+        if self._step_start is not None and self._step_start.step == state.step:
+            state.position.move_to(self._step_start.position)
+            set_generator_states(self._step_start.generators)
+        runtime.saving.save(state.step, wait=True)
+        self.events.notify("snapshot", f"Step {state.step} is saved, because the error has left it intact.")
 
     def end_after_error(self, error: BaseException) -> None:
         """Write the outcome and end the callbacks, without collectives and without a snapshot."""

@@ -12,6 +12,7 @@ from typing import Any
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.data.script_loaders import count_batches, describe_divided_data
 from trainingkit.trainer.balance.torch_loader import GlobalBatchSampler, with_global_batches
 from trainingkit.trainer.evaluate import evaluate
@@ -45,6 +46,7 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
                 state.in_loop_body = False
         if not loop.is_closed:
             loop.runtime.saving.end_loop_body(loop.runtime.collectives.any)
+            loop.mark_step_start()
     if not loop.is_closed and loop.runtime.sync.hidden is not None:  # the code after the loop may use the weights
         with cpu_default_device(), loop.session.watched():
             loop.runtime.sync.finish_update()
@@ -117,6 +119,7 @@ def compute_eval_metrics(
 ) -> tuple[dict[str, float], int]:
     """Return the validation metrics and the number of samples, over all ranks unless `alone` is set."""
     state, runtime, session = loop.state, loop.runtime, loop.session
+    failpoint("evaluation.begin", state.step)
     with loop.budget.phase(EVALUATION) if loop.budget else contextlib.nullcontext(), runtime.sync.global_weights():
         if not alone:
             runtime.buffers.align()
@@ -146,6 +149,7 @@ def compute_eval_metrics(
 def after_evaluation(loop: Loop, loss: float) -> None:
     """Pass the validation loss to checkpointing, and serve the callbacks' requests to stop. All ranks call it."""
     state, runtime = loop.state, loop.runtime
+    failpoint("evaluation.end", state.step)
     config, is_baseline = state.config, False
     if isinstance(config, Recipe) and state.step == config.eval.first_step != config.run.steps:
         is_baseline = not config.eval.every or state.step % config.eval.every != 0

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from trainingkit.core.failpoints import failpoint
 from trainingkit.device import is_gpu
 from trainingkit.precision.int8 import int8_matmuls
 from trainingkit.sync.contract import NULL_CONTEXT, Sync
@@ -148,6 +149,7 @@ class StepEngine:
                 if not self._accumulator.run(source):
                     return None
                 self._accumulator.exchange()
+                failpoint("step.exchanged", self._state.step)
                 attempt = self.weight_and_clip()
                 verdict = self._ask_guards(attempt)
                 result = self._commit_or_abort(attempt, verdict.reason)
@@ -220,8 +222,10 @@ class StepEngine:
         clock = self._clock
         lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
+        state.is_updating = skip_reason is None
         if self._kind.update(is_skipped=skip_reason is not None):
             self.unreported = attempt
+            failpoint("step.applied", state.step)
         stats = self._sync.commit() if skip_reason is None else self._kind.abort()
         clock.add(("update",), self._update_began, clock.mark())
         if stats.waited_s:
@@ -317,12 +321,15 @@ class StepEngine:
         self._accumulator.close()
 
     def _begin_step(self, *, is_retry: bool) -> None:
+        failpoint("step.begin", self._state.step)
         self._weight_at_start = self.previous_weight
         clear_gradients(self._state.optimizer)
         for matmul in self._int8_matmuls:
             matmul.begin_step(self._state.step)
         if self._fitter is not None:
             self._fitter.begin_step()
+        if self._faults is not None:
+            self._faults.begin_step()
         self._buffers.back_up()
         previous = self._kind
         hidden = self._hidden if self._hidden is not None and self._hidden.is_next else None

@@ -42,6 +42,7 @@ from trainingkit.cluster.membership.states import WORKER_TRANSITIONS, HostStatus
 from trainingkit.cluster.network import Address
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError, PeerLost
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes, format_seconds
@@ -90,6 +91,10 @@ SMALL_STATE_SHARE = 0.05
 
 TOO_FEW_WORKERS = "a lack of workers"
 """The value of `kit.stopped` if no worker has joined in time."""
+SEPARATED = (
+    "Note: The inviting host or the relay does not answer, so hosts without a direct link now duplicate each other's "
+    "work. They train together again once it is back."
+)
 
 T = TypeVar("T")
 _END = object()
@@ -143,6 +148,7 @@ class MembershipChanges:
         self._standby = Standby(loop, membership)
         self._progress = LoopProgress(0, state.position.state_dict(), is_current=False)
         self._handover: RunHandover | None = None
+        self._replica: Replica | None = None  # It holds the state while there is no runtime.
         self._lineage: list[Branch] = []
         self._pretrained: Mapping[str, str] = {}
         self._roster: Roster | None = None
@@ -264,6 +270,20 @@ class MembershipChanges:
             self._progress.results.append(None)
         finally:
             self._pass = _Pass.NONE
+
+    def save_committed_step(self) -> None:
+        """Leave the members after an error, and save the last committed step if this worker writes its host's disk."""
+        session = self._loop.session
+        if not (self._worker_state.is_member and writes_alone(session)):
+            return
+        self._membership.abandon()
+        if len(session.disks.local_ranks) == 1:  # Otherwise the others must wait, because they write to this disk too.
+            self._membership.close()
+        if self._replica is None:
+            self._record_completed_step()
+        replica = self._replica or self._close_and_keep_state()
+        if not replica.lacks_last_update:
+            self._save_alone(replica)
 
     def reshard(self, loader: Any) -> None:
         """Point a loader at this worker's current shard of the data, if any worker has left or joined the run."""
@@ -491,6 +511,7 @@ class MembershipChanges:
         self._save_handover_values(runtime)
         replica = Replica(self._state, runtime.salvage(), self._pretrained, has_optimizer=True)
         self.backlog.release()
+        self._replica = replica
         return replica
 
     def _change_members(self, replica: Replica, phase: Phase, began_s: float) -> MergeResult:
@@ -509,6 +530,7 @@ class MembershipChanges:
                         stages = _StageClock(time.monotonic())
                     roster = self._agree(replica, phase)
                     stages.end("agree")
+                    failpoint("regroup.agreed")
                     if seen is None or roster.ids != seen.ids:
                         seen, self._failures = roster, 0
                     runtime, merged = self._rebuild(replica, incoming, stages)
@@ -532,16 +554,27 @@ class MembershipChanges:
                 stages.end("failed")
         self._install(runtime, merged.handover)
         stages.end("install")
+        failpoint("regroup.installed")
         change = self._roster, replica, merged, self._progress
         report_change(self._events, membership, *change, stages.seconds, data_per_host=runtime.session.data_per_host)
         was_shared = self._roster is not None and any(each.shares_folder for each in self._roster.members)
         if self._elastic.open_run and membership.policy == Policy.MAJORITY and not was_shared:
             text = "Two hosts share a run folder, so the majority rule applies: only one side of a partition continues."
             self._events.defer("membership", text)
+        self._report_separation(roster)
         self._events.flush_if_started()
         self._roster = roster
         self._enter(State.TRAINING if self._worker_state == State.REGROUPING else State.ADMITTED)
         return merged
+
+    def _report_separation(self, roster: Roster) -> None:
+        """Say if hosts were dropped only because the hub, which connected them, is gone."""
+        if self._roster is None or self._membership.policy != Policy.ANY_SIDE:
+            return
+        dropped = [each for each in self._roster.members if each not in roster.members]
+        silent = {each.ip for each in dropped if not self._membership.has_exited(each)}
+        if silent and is_hub_lost() and silent != {leaving.find_routes((), self._membership.member)[0]}:
+            self._events.defer("membership", SEPARATED)
 
     def _become_joiner(self, replica: Replica) -> None:
         self._progress.is_current, self._roster = False, None
@@ -595,6 +628,7 @@ class MembershipChanges:
         incoming = download.Download(self._membership, members, timeout_s=self._timeout_s)
         stack.callback(incoming.close)
         hello = wait_for_room(incoming.hello, self._stop.poll)
+        failpoint("join.connected")
         download.check_and_prepare(hello, members[0], self._state, self._loop.session)
         adopt_precision(self._state, self._loop.session, self._loop.collectives, self._events, hello["formats"])
         self._pretrained = replica.omitted = hello[PRETRAINED]
@@ -631,9 +665,11 @@ class MembershipChanges:
                 settings["on_connected"] = partial(incoming.finish, replica, wait=False)
             session = loop.session = reopen_session(loop.session, self._membership, is_current=was_current, **settings)
             stages.end("connect")
+            failpoint("regroup.connected")
             with self._mirroring_records(session):
                 merged = self._merge(replica, incoming, session)
             stages.end("merge")
+            failpoint("regroup.merged")
             handover = resize_state(replica, merged, session, self._events, was_current=was_current)
             runtime = loop.build_runtime(handover, self.backlog)
         stages.end("runtime")
@@ -663,7 +699,9 @@ class MembershipChanges:
         if incoming is not None:
             incoming.finish(replica)
             link = incoming.bytes_per_s
+        state.is_updating = True
         merged = merge(replica, progress, self.backlog, group, self._handover, link_bytes_per_s=link)
+        state.is_updating = False
         self._handover = merged.handover
         if not was_current:
             switches = self._elastic.open_run and session.disks.is_leader
@@ -687,6 +725,7 @@ class MembershipChanges:
         download.store_tracker_id(session, handover.tracker_id)
         self._events.start_attempt(session.run, session.attempt)
         self._loop.install(runtime)
+        self._replica = None
         self._offer_downloads(runtime)
 
     def _save_handover_values(self, runtime: Runtime) -> None:

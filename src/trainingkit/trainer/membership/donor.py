@@ -32,6 +32,7 @@ from trainingkit.cluster.membership.roster import Member, Status
 from trainingkit.cluster.network import Address, connect_detached_group, connect_store
 from trainingkit.cluster.transfer import send_tensors
 from trainingkit.compat.distributed import PrefixStore, Store
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG
 from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
@@ -146,6 +147,7 @@ class Donor:
             store = connect_store(Address(member.ip, member.store_port), timeout_s=CONNECT_S)
             group = connect_pair(store, member, own, status.request, DONOR, self._timeout_s)
             while (request := send_value(None, group, source=JOINER, allow_tensors=False)) is not None:
+                failpoint("join.serving")
                 if request["kind"] == "probe":
                     send_filler(group, request)
                 label = f"Sending the state to {member.host}" if request["kind"] == "tensors" else ""

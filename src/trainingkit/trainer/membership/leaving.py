@@ -20,6 +20,7 @@ from trainingkit.cluster.membership.membership import LEFT, Membership, describe
 from trainingkit.cluster.membership.roster import Member, Policy
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.core import exitcodes
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.outcome import Outcome
 from trainingkit.recovery.mirror import mirror_records
 from trainingkit.sync.control import detect_lost_peers
@@ -83,6 +84,7 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     if session.data_per_host:
         sequel += " With data.per_host, the leaving host's data is no longer trained on."
     loop.events.notify("handover", f"{names} leaves after step {state.step} because of {reason}. {sequel}")
+    failpoint("leave.agreed")
     merge_work(loop)
     return Departure(leaving, reason)
 

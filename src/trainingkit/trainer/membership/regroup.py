@@ -44,6 +44,7 @@ from trainingkit.compat.distributed import PrefixStore, TCPStore
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG, restore_stdout
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.device import is_gpu
@@ -365,6 +366,7 @@ def _copy_differences(
         summaries: The summary of each rank's request.
         outline: That of the source's shared state.
     """
+    failpoint("regroup.copy")
     rank, shared = group.rank(), replica.shared()
     received: Any = {}
     for receiver in (each for each, summary in enumerate(summaries) if summary != summaries[source]):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from trainingkit.cluster.channel import printable
-from trainingkit.cluster.membership.membership import LEFT, POLL_S, Membership, describe_members, host_names
+from trainingkit.cluster.membership.membership import LEFT, POLL_S, STATUS, Membership, describe_members, host_names
 from trainingkit.cluster.membership.roster import Member, Spare
+from trainingkit.cluster.membership.states import HostStatus, State
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
 from trainingkit.core.errors import ClusterError
@@ -124,6 +125,7 @@ class Standby:
         if not self.spare.is_announced:
             membership.notify(f"This host is a spare, because {self.spare.reason}. {SEQUEL}", ())
         membership.stand_by(self.spare)
+        self._report_to_launcher(wants_snapshot=True)
         loop.is_spare, run = True, loop.session.joins or loop.session.run
         while not membership.is_recalled():
             if loop.stop.poll() or run.stop.exists():
@@ -133,6 +135,7 @@ class Standby:
             membership.running_members()
             time.sleep(POLL_S)
         self.spare, loop.is_spare, self._was_recalled = None, False, True
+        self._report_to_launcher(wants_snapshot=False)
         membership.stand_by(None)
         membership.notify("This spare is needed now, and joins the run.", ())
 
@@ -142,12 +145,17 @@ class Standby:
         self._membership.start_over()
         self._membership.stand_by(self.spare)
 
+    def _report_to_launcher(self, *, wants_snapshot: bool) -> None:
+        if (elastic := self._membership.elastic) is not None:
+            elastic.report(STATUS, asdict(HostStatus(elastic.host_id, State.JOINING, wants_snapshot=wants_snapshot)))
+
     def _announce_and_recall(self) -> None:
         """Announce the workers that became spares before admission. On the first member, also recall spares."""
         waiting, joining = self._membership.list_outsiders()
         for member, spare in () if joining else waiting.items():  # Other workers of their hosts may yet be admitted.
             if not spare.is_announced and (member.host_id, spare.reason) not in self._announced:
                 self._announce([member], spare)
+                self._loop.state.save_request = True  # The spare's launcher copies that snapshot.
         if self._loop.session.rank == 0:
             workers, members = self._loop.session.world_size + joining, list(waiting)
             recalled = spares.choose_recalls(list(waiting.values()), workers, self._pace() if waiting else None)

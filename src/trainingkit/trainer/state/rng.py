@@ -70,6 +70,11 @@ def set_random_state(state: dict[str, Any]) -> None:
         set_gpu_rng_state(_base64_to_tensor(state["cuda"]))
 
 
+def set_generator_states(states: Mapping[str, Any]) -> None:
+    """Restore the global generators from a result of `generator_states`."""
+    set_random_state({part: rng_state_to_json(part, value) for part, value in states.items()})
+
+
 @contextlib.contextmanager
 def preserved_random_state() -> Generator[None]:
     """Undo what the enclosed code draws from the global generators."""
@@ -78,7 +83,7 @@ def preserved_random_state() -> Generator[None]:
         yield
     finally:
         if generator_states() != before:
-            set_random_state({part: rng_state_to_json(part, value) for part, value in before.items()})
+            set_generator_states(before)
 
 
 def seed_all(seed: int) -> None:

@@ -103,6 +103,8 @@ class TrainState:
         rollback_step: The step to which a planned rollback returns, or None.
         admitting: Whether the ranks have agreed to admit a worker before the next step.
         recent_norms: The norm and the loss weight of this rank's latest accepted gradients (`loop/faults.py`).
+        recent_slopes: Their norms per unit of loss.
+        is_updating: Whether the model, the optimizer and the counters may belong to different steps at the moment.
     """
 
     config: KitConfig
@@ -139,6 +141,8 @@ class TrainState:
     rollback_step: int | None = None
     admitting: bool = False
     recent_norms: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=RECENT_NORMS))
+    recent_slopes: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_NORMS))
+    is_updating: bool = False
 
     def __post_init__(self) -> None:
         self.set_precision(self.compute, self.scaler)

@@ -29,7 +29,7 @@ from trainingkit.recovery import SnapshotStatus, find, newest_good
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.manifest import MODEL, absent_shards
 from trainingkit.recovery.pretrained import load_weights
-from trainingkit.recovery.reading import best_snapshot, check_all_shards
+from trainingkit.recovery.reading import best_snapshot, check_all_shards, read_improvements
 from trainingkit.trainer.evaluate import evaluate
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
@@ -167,6 +167,12 @@ def _find_best(run: RunFolder, step: int | None) -> SnapshotStatus:
     if step is not None:
         raise ConfigError("`--best` and `--step` cannot be combined.", field="--best", next_step="Use one of them.")
     best = best_snapshot(run.snapshots)
+    for best_step, _ in read_improvements(run.snapshots)[:1]:
+        problem = f"The best snapshot, of step {best_step}, is missing or damaged on this host."
+        if best is None:
+            raise ConfigError(problem, field="--best", next_step="Use another host of the run, or omit --best.")
+        if best[0].step != best_step:
+            LOG.warning("%s The next best, of step %d, is used.", problem, best[0].step)
     if best is None:
         raise ConfigError(
             "This run has not kept a best snapshot.",

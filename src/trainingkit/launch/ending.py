@@ -1,0 +1,178 @@
+"""Decide what a command does once its workers have ended, and with which exit code and message.
+
+`decide_ending` is the whole decision for a host of an elastic or open run. It builds on `judge_launch`, which is enough
+where all workers end together. Both are pure: the launcher collects the facts, and carries out the result.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, field, replace
+
+from trainingkit.cluster.membership.states import State
+from trainingkit.core import exitcodes, outcome
+from trainingkit.core.outcome import Outcome, Verdict
+
+REJOINING = "rejoining"
+"""The status of a verdict after which this host meets the others again by itself."""
+DEPARTED = "departed"
+"""The status of a verdict for a host that has left a run, which continues on the others."""
+FINISHED = Verdict(exitcodes.DONE, "done", "")
+STOPS_ALL_HOSTS = "SIGUSR1"
+
+
+class Sequel(enum.Enum):
+    """What a host does after its workers have ended. All but `REJOIN` end the command with the verdict."""
+
+    EXIT = enum.auto()
+    REJOIN = enum.auto()
+    """Search for the other hosts, and start new workers."""
+    SHARE_RESULT = enum.auto()
+    """Stay until the connected hosts have the result."""
+    ANNOUNCE_STOP = enum.auto()
+    """Stay until joining hosts know of the stop. They would otherwise train alone."""
+    FORWARD = enum.auto()
+    """Stay for as long as the other hosts train through this one."""
+
+    @property
+    def state(self) -> State:
+        """The state that the host reports to the others meanwhile."""
+        states = {
+            Sequel.REJOIN: State.SEARCHING,
+            Sequel.SHARE_RESULT: State.FINISHED,
+            Sequel.ANNOUNCE_STOP: State.STOPPED,
+        }
+        return states.get(self, State.LEFT)
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """The result of one launch.
+
+    Args:
+        lost_ranks: The ranks that died without writing an outcome.
+        should_restart: Whether a restart could help.
+        step: The last step that any rank reported, or 0.
+        lost_hosts: The hosts whose launchers have disconnected, if that is all that went wrong.
+        sequel: What a host of an elastic run does next.
+        notice: What it prints first.
+    """
+
+    verdict: Verdict
+    lost_ranks: tuple[int, ...] = ()
+    should_restart: bool = False
+    step: int = 0
+    lost_hosts: tuple[int, ...] = ()
+    sequel: Sequel = Sequel.EXIT
+    notice: str = ""
+
+
+@dataclass(frozen=True)
+class WorkersEnd:
+    """How the workers of one host have ended.
+
+    Args:
+        outcomes, crashed: See `judge_launch`.
+        departure, exclusion, rejoin_reason: See `ElasticJob`.
+        has_trained: Whether training has finished, and this host has the final snapshot.
+        has_ranks: False if the workers were still waiting to be admitted.
+    """
+
+    outcomes: dict[int, Outcome] = field(default_factory=dict)
+    crashed: dict[int, str] = field(default_factory=dict)
+    departure: str = ""
+    exclusion: str = ""
+    rejoin_reason: str = ""
+    has_trained: bool = False
+    has_ranks: bool = True
+
+
+@dataclass(frozen=True)
+class Role:
+    """A host's part in its run.
+
+    Args:
+        is_hub: Whether the other hosts connect through this one.
+        runs_script: Whether its outputs are written after training, by a script.
+        rejoin_command: The command that brings it back, or "" if it must resume the run.
+        return_advice: A sentence on how to return after a failure, or "" if it has trained alone.
+    """
+
+    is_open: bool
+    is_hub: bool = False
+    runs_script: bool = False
+    rejoin_command: str = ""
+    return_advice: str = ""
+
+
+def decide_ending(signal: str | None, end: WorkersEnd, role: Role, peers: int) -> Attempt:
+    """Return a host's next action, and the verdict with its exit code and message.
+
+    Args:
+        signal: The name of the signal that the command has received, if any.
+        peers: The number of other hosts that are connected.
+    """
+    verdict = _judge_host(signal, end, role)
+    if verdict.status == REJOINING:
+        notice = "" if end.rejoin_reason else verdict.message
+        return Attempt(verdict, sequel=Sequel.REJOIN, notice=notice)
+    if verdict.exit_code == exitcodes.DONE:
+        return Attempt(verdict, sequel=Sequel.SHARE_RESULT if role.is_open and not signal else Sequel.EXIT)
+    if verdict.exit_code == exitcodes.PREEMPTED:
+        stops_run = role.is_open and verdict.status != DEPARTED and signal in (None, STOPS_ALL_HOSTS)
+        return Attempt(verdict, sequel=Sequel.ANNOUNCE_STOP if stops_run else Sequel.EXIT)
+    if verdict.status == outcome.SAVED_ELSEWHERE:
+        return Attempt(verdict)
+    # A single other host trains as well alone, and this command can return sooner if it exits.
+    is_needed = peers > 0 if end.exclusion else role.is_open and peers > 1
+    sequel = Sequel.FORWARD if role.is_hub and is_needed and not signal else Sequel.EXIT
+    return Attempt(verdict, sequel=sequel, notice=role.return_advice if verdict.exit_code == exitcodes.FAILED else "")
+
+
+def _judge_host(signal: str | None, end: WorkersEnd, role: Role) -> Verdict:
+    if end.departure and not (role.is_open and end.rejoin_reason):
+        message = f"{end.departure} Later steps are saved only on the other hosts."
+        if role.rejoin_command:
+            message += f"\n  to return: {role.rejoin_command}"
+        return Verdict(exitcodes.PREEMPTED, DEPARTED, message, advised=bool(role.rejoin_command))
+    if end.rejoin_reason:
+        return Verdict(exitcodes.PREEMPTED, "preempted" if signal else REJOINING, end.rejoin_reason)
+    if not (end.outcomes or end.crashed):
+        return Verdict(exitcodes.FAILED, "failed", "Another host failed before training began. See its output.")
+    attempt = judge_launch(end.outcomes, 0, end.crashed, signal)
+    if end.has_trained and not end.outcomes:
+        if not role.runs_script:
+            return FINISHED
+        cause = f"Stopped by {signal}." if signal else attempt.verdict.message
+        return replace(attempt.verdict, message=f"{cause} {outcome.SCRIPT_UNFINISHED}")
+    if attempt.lost_ranks and not end.has_ranks:
+        how = end.crashed[attempt.lost_ranks[0]]
+        return replace(attempt.verdict, message=f"A worker of this host died while it was joining: {how}.")
+    if role.is_open and attempt.should_restart and not attempt.lost_ranks:  # Another host or the link has failed.
+        cause = next(each.message for each in end.outcomes.values() if each.status == "failed")
+        return replace(attempt.verdict, status=REJOINING, message=cause.partition("\n")[0])
+    return attempt.verdict
+
+
+def judge_launch(
+    outcomes: dict[int, Outcome], ranks: int, crashed: dict[int, str], signal: str | None = None
+) -> Attempt:
+    """Derive the result of a launch from its ranks' outcomes.
+
+    Args:
+        ranks: The number of ranks that must have an outcome, or 0 if the run could continue without some.
+        crashed: The ranks that exited abnormally and how, including those that wrote an outcome first.
+        signal: Names the signal that stopped the launch, which is then never restarted.
+    """
+    unreported = {rank: how for rank, how in crashed.items() if rank not in outcomes}
+    verdict = outcome.verdict(outcomes, ranks, unreported)
+    failures = [each for each in outcomes.values() if each.status == "failed"]
+    has_own_error = any(not each.secondary for each in failures)
+    if signal is None:
+        should_restart = verdict.exit_code not in (exitcodes.DONE, exitcodes.PREEMPTED) and not has_own_error
+        step = max((each.step for each in failures), default=0)
+        return Attempt(verdict, tuple(sorted(unreported)), should_restart, step)
+    if not has_own_error and len(outcomes) - len(failures) < max(1, ranks):
+        text = f"Stopped by {signal} before every rank could finish a step and save."
+        verdict = Verdict(exitcodes.PREEMPTED, "preempted", text)
+    return Attempt(verdict)
