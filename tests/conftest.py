@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 
 from ranks import Pool
+from ranks.cli import explain_hang
 from ranks.collector import leave_out_imports
 from support.system import require_lab
 
@@ -34,6 +35,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         sys.modules["torch"].set_num_threads(1)
     if item.get_closest_marker("hub") and item.config.option.markexpr != "hub":
         pytest.skip("downloads pretrained models: select it with -m hub")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the stacks and logs of the commands that still run when a test fails, as after any kind of timeout."""
+    report = yield
+    if report.failed and (text := explain_hang()):
+        report.sections.append(("Commands that were still running", text))
+    return report
 
 
 def pytest_collection_finish() -> None:

@@ -31,9 +31,8 @@ def test_restarts_with_one_worker_are_reported_as_ineffective(command, tmp_path:
 
 def test_killed_worker_is_restarted(tmp_path: Path) -> None:
     path = witness_recipe(tmp_path, workers=2, steps=8, codec="all|int4(block=64)", saved=6)
-    finished = check_success(
-        run_cli(["train", str(path), "--set", "run.restarts=1"], cwd=tmp_path, faults=[Fault(1, 7, "kill")])
-    )
+    words = ["train", str(path), "--set", "run.restarts=1", "--set", "sync.join_s=60"]  # It ends before the deadline.
+    finished = check_success(run_cli(words, cwd=tmp_path, faults=[Fault(1, 7, "kill")]))
     assert "Rank 1 died: killed by SIGKILL. Restart 1 of at most 1." in finished.stdout
     run = RunFolder(tmp_path / "run")
     by_step, begun = used(tmp_path, run)

@@ -39,6 +39,16 @@ def test_delays_double_up_to_a_cap_until_the_stated_limit(clock, capsys):
         backoff.wait_or_raise(closed)
 
 
+@pytest.mark.parametrize(("overrides", "limit_s"), [([], 180), (["membership.wait_s=3600"], 3600)])
+def test_host_without_any_contact_waits_three_minutes_unless_told_otherwise(clock, overrides, limit_s):
+    countdown = retry.Countdown(JoinRetry.from_overrides(overrides).no_contact_s)
+    clock.sleep(limit_s - 1)
+    countdown.tick()
+    clock.sleep(1)
+    with pytest.raises(ClusterError, match="may have finished"):
+        countdown.tick()
+
+
 def test_a_download_that_makes_progress_is_retried_past_the_limit(clock):
     backoff = JoinRetry(5)
     for _ in range(20):

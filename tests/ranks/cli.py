@@ -28,6 +28,7 @@ from pathlib import Path
 import psutil
 
 from ranks import faults as planned
+from ranks import stacks
 from ranks.commands import parse_command
 from ranks.faults import Fault
 from ranks.forking import Child
@@ -35,10 +36,10 @@ from ranks.processes import PRELOAD, shared_zygote
 
 COMMAND = (sys.executable, "-m", "trainingkit")
 MARKER = "RANKS_CLI_RUN"
-STACKS_S = 3.0
 EXIT_S = 10.0
 _PF_EXITING = 0x4
 _TESTS = str(Path(__file__).parents[1])
+_RUNS: weakref.WeakSet[CliRun] = weakref.WeakSet()
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,7 @@ class CliRun:
     marker: str
     out: int
     err: int
+    folder: Path
     started_s: float = field(default_factory=time.monotonic)
 
     def stdout(self) -> str:
@@ -88,33 +90,41 @@ class CliRun:
         """Wait for the command to exit.
 
         Raises:
-            TimeoutError: it did not end in time; all its processes have written their stacks to stderr (shown) and
-                were killed.
+            TimeoutError: it did not end in time. The message is that of `explain_hang`.
         """
         try:
             code = self.process.wait(deadline_s)
         except subprocess.TimeoutExpired:
-            self._abort()
-            text = f"stdout:\n{self.stdout()}\nstderr:\n{self.stderr()}"
+            text = explain_hang()
             raise TimeoutError(f"{self.process.args} did not end within {deadline_s:g} s\n{text}") from None
         return Finished(code, self.stdout(), self.stderr(), time.monotonic() - self.started_s, self.marker)
 
     def kill(self) -> None:
-        """Send SIGKILL to every process of the run."""
+        """Send SIGKILL to every process of the run. If a timeout is the reason, print `explain_hang` first."""
+        error = sys.exception()
+        if isinstance(error, TimeoutError) or "Timeout" in str(error):  # pytest-timeout raises an ordinary failure.
+            print(explain_hang())
+        self._kill()
+
+    def _kill(self) -> None:
         for process in orphans(self.marker):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         self.process.wait()
 
-    def _abort(self) -> None:
-        """Make every process dump its stacks with SIGABRT, and then kill those that remain."""
-        processes = orphans(self.marker)
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.send_signal(signal.SIGCONT)
-                process.send_signal(signal.SIGABRT)
-        psutil.wait_procs(processes, STACKS_S)
-        self.kill()
+
+def explain_hang() -> str:
+    """Kill all running commands. Return their output, their logs, and the stacks of all their processes."""
+    running = sorted((run for run in _RUNS if run.process.poll() is None), key=lambda run: run.started_s)
+    frozen = {run: stacks.freeze(orphans(run.marker)) for run in running}
+    parts = []
+    for run, headings in frozen.items():
+        parts.append(f"=== {run.process.args} in {run.folder}\nstdout:\n{run.stdout()}\nstderr:\n{run.stderr()}")
+        parts += stacks.read_logs(run.folder)
+        for process, heading in headings.items():
+            parts += [heading, stacks.dump_stacks(process, run.stderr)]
+        run._kill()
+    return "\n".join(parts)
 
 
 def start_cli(
@@ -144,7 +154,8 @@ def start_cli(
     environment |= {planned.VARIABLE: planned.to_text(faults), MARKER: marker} | dict(env or {})
     out, err = os.memfd_create("stdout"), os.memfd_create("stderr")
     process = _start([*command, *arguments], str(cwd), environment, out, err, fresh)
-    run = CliRun(process, marker, out, err)
+    run = CliRun(process, marker, out, err, Path(cwd))
+    _RUNS.add(run)
     for descriptor in (out, err):
         weakref.finalize(run, os.close, descriptor)
     return run

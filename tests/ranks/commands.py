@@ -104,6 +104,11 @@ def _run(command: Command) -> None:
     _show([sys.executable, *command.words], command.environment)
     if os.environ.get("PYTHONFAULTHANDLER"):
         faulthandler.enable()
+    if folder := os.environ.get("RANKS_FAILPOINTS"):
+        from ranks.failpoints import Failpoints
+        from trainingkit.core.failpoints import add_handler
+
+        add_handler(Failpoints(Path(folder)).handle)
     importlib.invalidate_caches()
     random.seed()
     kind, *rest = command.words

@@ -56,6 +56,26 @@ def test_deadline_shows_stacks_and_kills_the_whole_run(tmp_path: Path) -> None:
     assert orphans(run.marker) == []
 
 
+def test_deadline_shows_the_stack_and_log_of_another_commands_worker(tmp_path: Path) -> None:
+    code = """
+import os, signal
+def stuck_worker():
+    os.dup2(os.open("run/logs/rank-0.log", os.O_WRONLY | os.O_CREAT), 2)
+    os.write(2, b"last words".upper())
+    print("up", flush=True)
+    signal.pause()
+signal.pause() if os.fork() else stuck_worker()
+"""
+    (tmp_path / "run/logs").mkdir(parents=True)
+    other = start_cli([code], cwd=tmp_path, command=PYTHON)
+    until(lambda: "up" in other.stdout(), deadline_s=20, what="the worker")
+    run = start_cli(["import signal; print('up', flush=True); signal.pause()"], cwd=tmp_path, command=PYTHON)
+    until(lambda: "up" in run.stdout(), deadline_s=20, what="the start")
+    with pytest.raises(TimeoutError, match=r"(?s)LAST WORDS.*in stuck_worker"):
+        run.wait(0)
+    assert orphans(other.marker) == []
+
+
 def test_orphaned_child_process_is_detected(tmp_path: Path) -> None:
     code = "import subprocess; subprocess.Popen(['sleep', '60'], start_new_session=True)"
     run = start_cli([code], cwd=tmp_path, command=PYTHON)

@@ -23,8 +23,10 @@ import gc
 import itertools
 import os
 import signal
+import sys
 import threading
 import time
+import traceback
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator
@@ -35,6 +37,9 @@ import numpy as np
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from trainingkit.core.errors import PeerLost
+from trainingkit.core.failpoints import add_handler
 
 SLOTS = 1 << 14
 WIDTH = 64
@@ -69,13 +74,12 @@ class Counting(nn.Module):
         if hidden.requires_grad and is_due("spike") is not None:
             loss = 100 * loss
         if hidden.requires_grad and (number := is_due("late")) is not None:
-            _ENGINES[-1]._session.membership.wait_for_interruption(60)
+            _find_loop().session.membership.wait_for_interruption(60)
             hidden.register_hook(lambda _: os.kill(os.getpid(), number))
         return {"loss": loss + self.seen[[slot_of(row) for row in input_ids.numpy()]].mean()}
 
 
 _COUNTS: defaultdict[str, Iterator[int]] = defaultdict(lambda: itertools.count(1))
-_ENGINES: list[Any] = []
 
 
 def keep_pace() -> None:
@@ -120,11 +124,26 @@ def _count_synchronizers(*_: Any) -> None:
         print(sum(issubclass(type(each), CompressedSync) for each in gc.get_objects()), file=file)
 
 
+def _find_loop() -> Any:
+    """Return the training loop that has called this code."""
+    return next(
+        frame.f_locals["loop"] for frame, _ in traceback.walk_stack(sys._getframe()) if "loop" in frame.f_locals
+    )
+
+
+def _on_failpoint(name: str, _step: int | None) -> None:
+    if name == "regroup.copy":
+        strike("merge")
+    elif name == "step.exchanged" and is_due("last_bucket") is not None:
+        loop = _find_loop()
+        loop.runtime.engine.wait_for_control()
+        loop.session.membership.wait_for_interruption(60)
+        raise PeerLost("The last message was lost with its sender.")
+
+
 def _install_faults() -> None:
-    from trainingkit.core.errors import PeerLost
     from trainingkit.precision import build, matmuls
-    from trainingkit.trainer.loop.step import StepEngine
-    from trainingkit.trainer.membership import changes, download, regroup
+    from trainingkit.trainer.membership import changes, download
 
     if is_due("census") is not None:
         gc.disable()
@@ -136,19 +155,5 @@ def _install_faults() -> None:
     if is_due("t4") is not None:
         options = [matmuls.FormatOption("fp16", matmuls.Autocast("cpu", torch.float16)), matmuls.FormatOption("fp32")]
         build.available_formats = lambda *_, **__: options
-    copy_differences, weight_and_clip = regroup._copy_differences, StepEngine.weight_and_clip
-
-    def merge_with_fault(*arguments: Any) -> str:
-        strike("merge")
-        return copy_differences(*arguments)
-
-    def clip_with_fault(engine: StepEngine) -> Any:
-        _ENGINES[:] = [engine]
-        if is_due("last_bucket") is not None:
-            engine.wait_for_control()
-            engine._session.membership.wait_for_interruption(60)  # pyright: ignore[reportOptionalMemberAccess]
-            raise PeerLost("The last message was lost with its sender.")
-        return weight_and_clip(engine)
-
-    regroup._copy_differences, StepEngine.weight_and_clip = merge_with_fault, clip_with_fault  # pyright: ignore[reportAttributeAccessIssue]
+    add_handler(_on_failpoint)
     register_optimizer_step_pre_hook(lambda *_: strike("update"))

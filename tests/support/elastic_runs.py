@@ -14,14 +14,14 @@ import psutil
 import torch
 
 from ranks import until
-from ranks.cli import CliRun, orphans, start_cli
+from ranks.cli import CliRun, explain_hang, orphans, start_cli
 from support.elastic_models import SLOTS, Counting, slot_of
+from support.promises import check_command, read_weights, saved_step
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.records import EventRecord, StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data import SampleOrder
 from trainingkit.recovery import newest_good
-from trainingkit.recovery.store import Reader
 
 DEADLINE_S = 150.0
 BATCH, LR = 2, 0.1
@@ -62,6 +62,7 @@ class Hosts:
 
     def __init__(self, root: Path, stack: contextlib.ExitStack) -> None:
         self.commands: dict[int, CliRun] = {}
+        self._saved_before: dict[CliRun, int] = {}
         self._root = root
         self._stack = stack
 
@@ -73,8 +74,11 @@ class Hosts:
         """Start a CLI command on a host. `strike` schedules faults, in the format of `elastic_models`."""
         prepare(self._root / f"h{host}")
         environment = options.pop("env", {}) | ({"STRIKE": strike} if strike else {})
+        saved = saved_step(self.run(host))
         command = self.commands[host] = start_cli(words, cwd=self._root / f"h{host}", env=environment, **options)
         self._stack.callback(command.kill)
+        if words[:1] in (("train",), ("join",), ("resume",)) and {"--detach", "--new"}.isdisjoint(words):
+            self._saved_before[command] = saved
         return command
 
     def train(self, span: str, *overrides: str, strikes: Mapping[int, str] = {}, words: Sequence[str] = ()) -> None:
@@ -101,7 +105,7 @@ class Hosts:
                 what=pattern,
             )
         match = re.search(pattern, command.stdout())
-        assert match, f"no {pattern!r} on host {host}\n{self.output()}"
+        assert match, f"no {pattern!r} on host {host}\n{self.output()}\n{explain_hang()}"
         return match
 
     def signal(self, host: int, number: signal.Signals) -> None:
@@ -111,13 +115,13 @@ class Hosts:
                 process.send_signal(number)
 
     def finish(self, code: int, *hosts: int) -> None:
-        """Wait for these hosts to exit, and check that each has this exit code."""
+        """Wait for these hosts to exit, and check that each has this exit code and has kept its promises."""
         for host in hosts:
-            try:
-                found = self.commands[host].wait(DEADLINE_S).code
-            except TimeoutError:
-                found = None
-            assert found == code, self.output()
+            assert self.commands[host].wait(DEADLINE_S).code == code, self.output()
+        for host in hosts:
+            command = self.commands[host]
+            if command in self._saved_before:
+                check_command(command, self.run(host), self._saved_before[command])
 
     def output(self) -> str:
         """Return the end of every host's output and logs, for assertion messages."""
@@ -147,10 +151,7 @@ def check_catch_up(hosts: Hosts, host: int) -> None:
 def final_weights(run: RunFolder) -> tuple[int, dict[str, torch.Tensor]]:
     snapshot, _ = newest_good(run.snapshots)
     assert snapshot is not None
-    reader = Reader(snapshot.path)
-    weights = {name: torch.empty(spec.shape) for name, spec in reader.specs.items() if name.startswith("model/")}
-    reader.read(weights)
-    return snapshot.step, {name.removeprefix("model/"): tensor for name, tensor in weights.items()}
+    return snapshot.step, read_weights(snapshot.path)
 
 
 def world_sizes(run: RunFolder, steps: int) -> list[int]:

@@ -3,8 +3,6 @@
 import re
 import signal
 
-import torch
-
 from ranks import until
 from ranks.cli import orphans
 from support.elastic_runs import (
@@ -12,12 +10,12 @@ from support.elastic_runs import (
     DEADLINE_S,
     LR,
     expected_seen,
-    final_weights,
     global_batches,
     plain_training,
     records_of,
     settings,
 )
+from support.promises import Expected, check_result
 from trainingkit.core.records import StepRecord
 from trainingkit.recovery.branches import read_lineage
 
@@ -86,10 +84,10 @@ class OpenRun:
             self.pace(host, 0)
         self.hosts.finish(0, *numbers)
         batches = global_batches(self.hosts.run(numbers[0]), [3] * STEPS)
-        for run in map(self.hosts.run, numbers):
-            step, weights = final_weights(run)
-            assert step == STEPS and read_lineage(run) == read_lineage(self.hosts.run(numbers[0]))
+        weights = dict(plain_training(batches)) if is_lossless else {"seen": expected_seen(batches)}
+        expected = Expected(STEPS, weights, dict.fromkeys(weights, 1e-3 if is_lossless else LR / BATCH / 24))
+        for host in numbers:
+            run = self.hosts.run(host)
+            check_result(run, self.folder(host), expected)
+            assert read_lineage(run) == read_lineage(self.hosts.run(numbers[0]))
             assert {each.branch for each in records_of(run, StepRecord)} <= {each.id for each in read_lineage(run)}
-            torch.testing.assert_close(weights["seen"], expected_seen(batches), rtol=0, atol=LR / BATCH / 24)
-            if is_lossless:
-                torch.testing.assert_close(weights, dict(plain_training(batches)), rtol=0, atol=1e-3)

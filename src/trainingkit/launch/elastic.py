@@ -41,7 +41,7 @@ LEAVE_NOTICE = (
 
 @dataclass
 class WorkerResults:
-    """The outcomes and crashes of a set of workers, by initial rank. With several hosts, a crash has the latest rank."""
+    """The outcomes and crashes of a set of workers, by initial rank. Among hosts, a crash has the latest rank."""
 
     outcomes: dict[int, Outcome] = field(default_factory=dict)
     crashed: dict[int, str] = field(default_factory=dict)

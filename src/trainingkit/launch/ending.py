@@ -139,6 +139,10 @@ def _judge_host(signal: str | None, end: WorkersEnd, role: Role) -> Verdict:
         return Verdict(exitcodes.PREEMPTED, "preempted" if signal else REJOINING, end.rejoin_reason)
     if not (end.outcomes or end.crashed):
         return Verdict(exitcodes.FAILED, "failed", "Another host failed before training began. See its output.")
+    return _judge_workers(signal, end, role)
+
+
+def _judge_workers(signal: str | None, end: WorkersEnd, role: Role) -> Verdict:
     attempt = judge_launch(end.outcomes, 0, end.crashed, signal)
     if end.has_trained and not end.outcomes:
         if not role.runs_script:

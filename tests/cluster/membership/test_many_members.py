@@ -1,8 +1,9 @@
-"""Many light members in one process, on loopback: joint admission, and the heartbeats that cross a hub."""
+"""Many light members on loopback: joint admission, and the heartbeats that cross a hub."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import gc
 import math
@@ -23,6 +24,7 @@ from trainingkit.cluster.membership.roster import Member, Phase, Roster, Status
 from trainingkit.cluster.membership.status_stream import StatusStream
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.local import AgentState
+from trainingkit.recovery.all_ranks import on_all_ranks
 
 DEADLINE_S = 60.0
 HUB = "127.0.1.1"
@@ -45,7 +47,8 @@ class Cluster:
         direct: The hosts to which the agents report a link, or None without a tunnel.
     """
 
-    def __init__(self):
+    def __init__(self, first_number):
+        self.first_number = first_number
         self.workers, self.direct, self.thawed = [], None, threading.Event()
 
     def agent_for(self, _ip):
@@ -55,7 +58,7 @@ class Cluster:
         worker._heartbeats._call(self.thawed.wait)
 
     def add(self, grace_s=60.0):
-        number = len(self.workers) + 1
+        number = len(self.workers) + self.first_number
         options = {"grace_s": grace_s, "notify": lambda *_: None, "device": torch.device("cpu")}
         self.workers.append(Membership(f"127.0.1.{number}", Elastic(host_id=str(number)), **options))
         return self.workers[-1]
@@ -103,10 +106,16 @@ def ids_of(workers):
 
 @pytest.fixture
 def cluster(monkeypatch):
+    with open_cluster(monkeypatch) as cluster:
+        yield cluster
+
+
+@contextlib.contextmanager
+def open_cluster(monkeypatch, first_number=1):
     monkeypatch.setattr(membership, "own_store", lambda _ip: SimpleNamespace(port=0))
     monkeypatch.setattr(arrivals, "QUIET_S", math.inf)
     monkeypatch.setattr(arrivals, "MAX_WAIT_S", math.inf)
-    cluster = Cluster()
+    cluster = Cluster(first_number)
     monkeypatch.setattr(membership, "agent_for", cluster.agent_for)
     yield cluster
     cluster.thawed.set()
@@ -180,20 +189,61 @@ def count_connections(workers):
     return sum(len(each._heartbeats._watchers) for each in workers)
 
 
-@pytest.mark.parametrize("count", [16, pytest.param(64, marks=pytest.mark.slow)])
-def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch, count):
+def record_writes(monkeypatch):
     sent, write = [], asyncio.StreamWriter.write
     monkeypatch.setattr(
         asyncio.StreamWriter, "write", lambda self, data: write(self, data) or sent.append((self, data))
     )
     monkeypatch.setattr(liveness, "LATE_S", DEADLINE_S)  # a busy machine would add connections
+    return sent
+
+
+def run_sixteen_members(context):
+    """Return the connections that carry idle heartbeats, the size of a new roster, and the bytes of that vote."""
+
+    def gather(value):
+        return on_all_ranks(context.group, lambda: value, doing="testing")
+
+    def hears_all(worker):
+        with worker._heartbeats.changed:
+            return [len(peer.hears) for peer in worker._heartbeats.heard().values()] == [others] * others
+
+    with pytest.MonkeyPatch.context() as monkeypatch, open_cluster(monkeypatch, 1 + 16 * context.rank) as cluster:
+        sent = record_writes(monkeypatch)
+        cluster.direct = [HUB]
+        workers = [cluster.add(grace_s=4 * DEADLINE_S) for _ in range(16)]
+        members = [member for part in gather([each.member for each in workers]) for member in part]
+        others = len(members) - 1
+        for each in workers:
+            each.begin(members)
+        wait_until(lambda: all(map(hears_all, workers)))
+        wait_until(lambda: sum(gather(count_connections(workers))) <= 4 * len(members))
+        window = 2 * count_connections(workers)
+        sent.clear()
+        wait_until(lambda: len(sent) > window and all(data == b"\n" for _, data in sent[-window:]))
+        writers = len({writer for writer, _ in sent[-window:]})
+        gather(None)
+        sent.clear()
+        roster = regroup(workers, Phase.PAUSING)
+        gather(None)
+        return writers, len(roster), sum(len(data) for _, data in sent)
+
+
+@pytest.mark.slow
+def test_heartbeats_of_64_members_in_four_processes_grow_linearly(pool):
+    writers, sizes, n_bytes = zip(*pool.run(run_sixteen_members, 4, deadline_s=4 * DEADLINE_S), strict=True)
+    assert sum(writers) <= 4 * 64 and set(sizes) == {64}
+    assert sum(n_bytes) < 2000 * 64**2
+
+
+def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch):
+    count = 16
+    sent = record_writes(monkeypatch)
     cluster.direct = [HUB]
     workers = cluster.begin(count, grace_s=4 * DEADLINE_S)
     wait_until(lambda: count_connections(workers) <= 4 * count)
     wait_until(lambda: len(sent) > 8 * count and all(data == b"\n" for _, data in sent[-8 * count :]))
     assert len({writer for writer, _ in sent[-8 * count :]}) <= 4 * count
-    if count > 16:  # a vote among that many threads takes too long
-        return
     sent.clear()
     assert regroup(workers, Phase.PAUSING) == ids_of(workers)
     wait_until(lambda: all(sees(each, workers, lambda peer: not peer.pending) for each in workers))

@@ -37,9 +37,15 @@ from trainingkit.cluster.membership.states import (
     choose_action,
 )
 from trainingkit.cluster.network import Address
+from trainingkit.core.outcome import Outcome
+from trainingkit.launch.ending import Role, WorkersEnd, decide_ending
 from trainingkit.recovery.branches import Branch, extend_lineage, last_common_step
 
 STEPS, SNAPSHOT_EVERY, CONNECT_TURNS = 30, 4, 12
+DONE = WorkersEnd({0: Outcome(0, "done", 0, STEPS)}, has_trained=True)
+PEER_LOST = WorkersEnd({0: Outcome(0, "failed", 1, 0, "No member answers.", secondary=True)})
+YIELDED = WorkersEnd(rejoin_reason="Another branch is ahead.")
+KILLED = WorkersEnd(crashed={0: "killed by SIGKILL"})
 
 
 def has_room(*_):
@@ -115,11 +121,16 @@ class Model:
         """Return the other running hosts in the same network partition."""
         return [each for each in self.hosts if each.state and each.side == host.side and each is not host]
 
+    def state_after(self, host, end):
+        """Return what a launcher does after its worker has ended like this, or None if its command exits."""
+        state = decide_ending(None, end, Role(is_open=True), len(self.neighbors(host))).sequel.state
+        return None if state == State.LEFT else state
+
     def mishap(self):
         """Inject a random event: partition or heal the network, kill a host, or start stopped hosts."""
         kind, host = self.random.choice(["partition", "heal", "kill", "start", "start"]), self.random.choice(self.hosts)
         if kind == "kill" and self.alive() != [host]:
-            host.end_worker(None)
+            host.end_worker(self.state_after(host, KILLED))
         for each in self.hosts:
             if kind in ("partition", "heal"):
                 each.side = self.random.randrange(3 if kind == "partition" else 1)
@@ -181,7 +192,7 @@ class Model:
         self.events[host.state, action] += 1
         if host.worker is not None:
             host.snapshots += [host.applied] if host.state.is_member else []
-            host.end_worker(State.SEARCHING)
+            host.end_worker(self.state_after(host, YIELDED))
         elif action == Action.START:
             self.start_worker(host, set())
             host.state = State.STARTING
@@ -230,7 +241,7 @@ class Model:
             self.start_worker(host, {each.id for each in own.candidates})
             host.enter(State.JOINING)
         elif own.phase == Phase.READY and not expects_more and not any(each.confirmed for each in heard.values()):
-            host.end_worker(State.SEARCHING)
+            host.end_worker(self.state_after(host, PEER_LOST))
         else:
             host.worker = next_status(own, heard, (), has_room, Policy.ANY_SIDE)
 
@@ -256,7 +267,8 @@ class Model:
         elif len(host.applied) == self.total_steps:
             for each in group:
                 each.snapshots.append(each.applied)
-                each.state, each.worker = State.FINISHED, None
+                each.state = self.state_after(each, DONE)
+                each.worker = None
         elif roster.members[0] == host.worker.member and joiners([host.worker, *peers], host.view, has_room):
             self.interrupt(group, Phase.PAUSING)
         elif len(host.applied) < self.last_step and self.random.random() < 0.4:
@@ -285,7 +297,7 @@ class Model:
         leader = max((each for each in group if each.state.is_member), key=lambda each: len(each.applied), default=None)
         if leader is None:
             for each in group:
-                each.end_worker(State.SEARCHING)
+                each.end_worker(self.state_after(each, PEER_LOST))
             return
         applied, lineage = leader.applied, leader.lineage
         for each in group:

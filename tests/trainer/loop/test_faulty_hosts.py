@@ -6,6 +6,7 @@ The ranks of these runs are fixed, so a verdict ends them. `test_spare_hosts.py`
 import contextlib
 import dataclasses
 import math
+import statistics
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -22,6 +23,7 @@ from trainingkit.core.errors import StepError
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.faults import NormReport, find_suspects
+from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.update import Clipper
 
 STEPS, ONSET, LR = 24, 8, 0.05
@@ -48,12 +50,18 @@ def loss_of(model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
     return nn.functional.cross_entropy(model(batch["x"]), batch["labels"]) * batch["factor"]
 
 
-def train(context: Context, folder: str, codec: str, case: dict[str, Any]) -> dict[str, Any]:
-    """Train with one rank per host. `case` spoils gradients (`fault`, `on`, `at`) or batches (`factors` by step)."""
-    model, rank, session = make_model(), context.rank, open_rank(context, Path(folder))
+def make_hosts(session: Session) -> Membership:
+    """Make each rank a host of its own."""
     membership = Membership("127.0.0.1", None, grace_s=600, notify=lambda *_: None, device=session.device)
     members = on_all_ranks(session.control_group, lambda: membership.member, doing="testing")
     membership.begin([dataclasses.replace(each, host=f"h{n}", host_id=str(n)) for n, each in enumerate(members)])
+    return membership
+
+
+def train(context: Context, folder: str, codec: str, case: dict[str, Any]) -> dict[str, Any]:
+    """Train with one rank per host. `case` spoils gradients (`fault`, `on`, `at`) or batches (`factors` by step)."""
+    model, rank, session = make_model(), context.rank, open_rank(context, Path(folder))
+    membership = make_hosts(session)
     is_affected, steps, fault = rank in case.get("on", ()), case.get("at", range(ONSET, STEPS)), case.get("fault")
     passes = []
 
@@ -148,6 +156,65 @@ def test_bad_batches_and_small_shares_do_not_incriminate_a_host(
     if codec == "none":
         torch.testing.assert_close(ends[0]["weights"], plain_pytorch(STEPS, sizes, factors), rtol=0, atol=1e-4)
     assert (ends[0]["passes"] > STEPS) == bool(factors), "only a suspect batch is repeated"
+
+
+def overfit(context: Context, folder: str, codec: str, steps: int, case: dict[str, Any]) -> dict[str, Any]:
+    """Fit 32 samples with much dropout for `steps` steps. Rank 1 then gets the `fault`."""
+    torch.manual_seed(0)
+    layers = [nn.Linear(16, 64), nn.ReLU(), nn.Dropout(0.3), nn.Linear(64, 64), nn.ReLU(), nn.Dropout(0.3)]
+    model = nn.Sequential(*layers, nn.Linear(64, 2))
+    inputs = torch.randn(32, 16)
+    torch.manual_seed(1 + context.rank)
+    session = open_rank(context, Path(folder))
+    losses = []
+    aborted = 0
+    error = ""
+
+    def loss_fn(module: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+        if case.get("has_unequal_masks"):
+            torch.rand(context.rank)
+        logits = module(batch["x"])
+        if context.rank == 1 and kit.step_number >= steps:
+            logits.register_hook(FAULTS[case["fault"]])
+        return nn.functional.cross_entropy(logits, batch["labels"]) + case.get("offset", 0.0)
+
+    settings = config(sync={"codec": codec, "islands": "off"}, run={"steps": steps + 20}, step={"max_aborts": 12})
+    info = None if case.get("is_script") else DataInfo("points", "custom", "0", "not stated", 100, 0)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    with contextlib.closing(make_hosts(session)) as membership:
+        kit = Kit(dataclasses.replace(session, membership=membership), model, optimizer, settings, data=info)
+        try:
+            with kit:
+                for step in range(steps + 20):
+                    x = inputs[torch.randperm(32)[:8]]
+                    losses.append(kit.step(loss_fn, {"x": x, "labels": (x[:, 0] * x[:, 1] > 0).long()}))
+                    aborted += step < steps and kit.loop.state.skipped_in_a_row > 0
+        except StepError as caught:
+            error = str(caught)
+    loss = statistics.median(losses[-100:]) - case.get("offset", 0.0)
+    return {"aborted": aborted, "error": error, "step": kit.step_number, "loss": loss}
+
+
+@pytest.mark.parametrize(
+    "steps", [pytest.param(400, marks=pytest.mark.long), pytest.param(5000, marks=pytest.mark.slow)]
+)
+@pytest.mark.parametrize(
+    ("codec", "case"),
+    [
+        ("none", {"fault": "nan", "offset": 5.0}),
+        ("none", {"fault": "noise", "has_unequal_masks": True}),
+        ("none", {"fault": "noise", "is_script": True}),
+        (HIDDEN, {"fault": "noise"}),
+        pytest.param(LOCAL, {"fault": "nan"}, marks=pytest.mark.slow),
+    ],
+    ids=["loss with a floor", "unequal devices", "own loop", "hidden", "local"],
+)
+def test_dropout_aborts_no_step_of_a_model_that_fits_its_data(
+    pool: Pool, tmp_path: Path, codec: str, case: dict[str, Any], steps: int
+) -> None:
+    for end in pool.run(overfit, 2, str(tmp_path), codec, steps, case, deadline_s=280):
+        assert end["loss"] < 1e-2 and end["aborted"] == 0, end
+        assert end["step"] >= steps and "h1 (rank 1) is faulty" in end["error"], end
 
 
 def test_ranks_whose_norms_round_differently_agree_on_an_audit(pool: Pool, tmp_path: Path) -> None:

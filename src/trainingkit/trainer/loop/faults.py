@@ -278,12 +278,7 @@ class FaultGuard(StepGuard):
         for rank, limit in suspects.items():
             report = reports[rank]
             may_be_unlucky = is_explained_by_loss(report, slope) and unlucky.get(rank, 0) < MAX_UNLUCKY
-            repeated = None
-            # Unequal devices draw different masks from one seed, so a single disagreement may be chance too.
-            for seed in range(MAX_UNLUCKY if may_be_unlucky else 1):
-                repeated = self._cross_check(attempt, rank, reports, suspects, self._state.step + seed)
-                if repeated is None or not repeated.disagrees(limit):
-                    break
+            repeated = self._compare(attempt, rank, reports, suspects, seeds=MAX_UNLUCKY if may_be_unlucky else 1)
             what = "were NaN or Inf" if report.norm == math.inf else "were far larger than those of the other hosts"
             if repeated is None:
                 self._unlucky[rank] = unlucky.get(rank, 0) + 1
@@ -315,6 +310,17 @@ class FaultGuard(StepGuard):
         step = self._state.step
         self._glitches[rank] = [*(each for each in self._glitches[rank] if each > step - GLITCH_WINDOW), step]
         return len(self._glitches[rank]) >= MAX_GLITCHES
+
+    def _compare(
+        self, attempt: Attempt, suspect: int, reports: Sequence[NormReport], suspects: dict[int, float], *, seeds: int
+    ) -> _Repetition | None:
+        """Cross-check until the two ranks agree, because unequal devices draw different masks from one seed."""
+        repeated = None
+        for seed in range(self._state.step, self._state.step + seeds):
+            repeated = self._cross_check(attempt, suspect, reports, suspects, seed)
+            if repeated is None or not repeated.disagrees(suspects[suspect]):
+                break
+        return repeated
 
     def _cross_check(
         self, attempt: Attempt, suspect: int, reports: Sequence[NormReport], suspects: dict[int, float], seed: int

@@ -1,0 +1,203 @@
+"""Every failpoint, with a kill, a signal and a freeze, on the hub and on a joiner. `make test-mishaps` runs them all.
+
+A scenario leads the victim to its failpoint. The victim's command is repeated if the mishap ends it, and the run must
+then keep all of `support.promises`.
+"""
+
+import itertools
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+import trainingkit
+from support.mishap_job import EVERY, STEPS
+from support.mishap_runs import HUB, JOINER, Job, MishapRun
+
+LATE_BEST = STEPS - EVERY
+COPIED = "has copied the snapshot"
+
+
+def start_hub(run):
+    run.start(HUB)
+    run.wait_for_first_best()
+
+
+def start_both(run):
+    start_hub(run)
+    run.start(JOINER)
+    run.wait_for_steps(JOINER, workers=2)
+
+
+def remove(run, host):
+    """Train on both hosts, and then without this one."""
+    start_both(run)
+    run.kill(host)
+    run.wait_for_steps(1 - host, workers=1, count=2)
+
+
+def reunite_and_finish(run):
+    run.wait_for_steps(JOINER, workers=2)
+    run.finish(HUB, JOINER)
+
+
+def while_starting(run, victim, name, mishap):
+    run.points[victim].arm(name)
+    run.start(HUB)
+    if victim == HUB:
+        run.strike(HUB, name, mishap)
+    run.wait_for_first_best()
+    run.start(JOINER)
+    if victim == JOINER:
+        run.strike(JOINER, name, mishap)
+    reunite_and_finish(run)
+
+
+def while_host_joins(run, victim, name, mishap, newcomer=JOINER):
+    if newcomer == HUB:
+        remove(run, HUB)
+    else:
+        start_hub(run)
+    run.points[victim].arm(name)
+    run.start(newcomer)
+    run.strike(victim, name, mishap)
+    reunite_and_finish(run)
+
+
+def while_victim_joins(run, victim, name, mishap):
+    while_host_joins(run, victim, name, mishap, newcomer=victim)
+
+
+def while_other_joins(run, victim, name, mishap):
+    while_host_joins(run, victim, name, mishap, newcomer=1 - victim)
+
+
+def while_training(run, victim, name, mishap):
+    start_both(run)
+    run.points[victim].arm(name)
+    run.strike(victim, name, mishap)
+    reunite_and_finish(run)
+
+
+def while_other_leaves(run, victim, name, mishap):
+    start_both(run)
+    run.points[victim].arm(name)
+    run.hosts.commands[1 - victim].signal(signal.SIGTERM)
+    run.strike(victim, name, mishap)
+    run.hosts.finish(75, 1 - victim)
+    run.start(1 - victim)
+    reunite_and_finish(run)
+
+
+def at_the_end(run, victim, name, mishap, step=0):
+    start_both(run)
+    run.points[victim].arm(name, step)
+    run.hurry()
+    run.strike(victim, name, mishap)
+    run.finish(HUB, JOINER)
+
+
+def at_the_best_step(run, victim, name, mishap):
+    at_the_end(run, victim, name, mishap, LATE_BEST)
+
+
+def after_missing_the_end(run, victim, name, mishap):
+    remove(run, victim)
+    run.points[victim].arm("worker.start")
+    run.points[victim].arm(name)
+    run.start(victim)
+    run.wait_at(victim, "worker.start")
+    run.hurry()
+    run.strike(victim, name, mishap)
+    run.finish(HUB, JOINER)
+
+
+def as_a_spare(run, victim, name, mishap):
+    """The spare is then the only survivor, and must finish the run."""
+    run.points[victim].arm(name)
+    start_hub(run)
+    run.start(JOINER)
+    if victim == HUB:
+        run.hosts.expect(JOINER, COPIED)
+        run.kill(HUB)
+        run.wait_for_steps(JOINER, workers=1, count=EVERY)
+        run.start(HUB)
+    run.strike(victim, name, mishap)
+    run.hosts.expect(victim, COPIED)
+    run.kill(1 - victim)
+    run.finish(victim)
+    assert not re.search(r"step +1/", run.hosts.commands[victim].stdout())
+
+
+SCENARIOS = {
+    "launcher.search": while_starting,
+    "worker.spawn": while_starting,
+    "worker.start": while_starting,
+    "worker.loaded": while_starting,
+    "join.connected": while_victim_joins,
+    "join.serving": while_other_joins,
+    "regroup.agreed": while_host_joins,
+    "regroup.connected": while_host_joins,
+    "regroup.copy": while_host_joins,
+    "regroup.merged": while_host_joins,
+    "regroup.installed": while_host_joins,
+    "best.copy": while_host_joins,
+    "step.begin": while_training,
+    "step.exchanged": while_training,
+    "step.applied": while_training,
+    "leave.agreed": while_other_leaves,
+    "spare.copy": as_a_spare,
+    "evaluation.begin": at_the_best_step,
+    "evaluation.end": at_the_best_step,
+    "snapshot.written": at_the_best_step,
+    "snapshot.published": at_the_best_step,
+    "end.begin": at_the_end,
+    "end.saved": at_the_end,
+    "end.recorded": at_the_end,
+    "script.trained": at_the_end,
+    "result.share": at_the_end,
+    "result.copy": after_missing_the_end,
+    "script.returned": at_the_end,
+}
+MISHAPS = {"kill": ("kill", "crash"), "signal": ("SIGTERM", "SIGINT"), "freeze": ("freeze", "freeze")}
+IN_CI = {
+    ("worker.spawn", "hub", "signal"),
+    ("best.copy", "joiner", "kill"),
+    ("snapshot.written", "hub", "kill"),
+    ("spare.copy", "joiner", "signal"),
+    ("script.trained", "hub", "signal"),
+}
+
+
+def list_cases():
+    """Cross failpoints, victims and mishaps. The workload and the form of each mishap take turns."""
+    for (row, name), victim, (column, kind) in itertools.product(
+        enumerate(SCENARIOS), (HUB, JOINER), enumerate(MISHAPS)
+    ):
+        role = "hub" if victim == HUB else "joiner"
+        mishap = MISHAPS[kind][(row // 2 + victim) % 2]
+        job = Job(
+            is_script=name.startswith("script.") or (row + victim + column) % 2 == 0,
+            best_step=LATE_BEST if SCENARIOS[name] is at_the_best_step else EVERY,
+            batch=1 if SCENARIOS[name] is as_a_spare else 4,
+        )
+        options = {
+            "compresses": (row + column) % 3 == 0,
+            "has_relay": victim == JOINER and (row + column) % 3 != row % 2,
+        }
+        words = [name, role, mishap, "script" if job.is_script else "recipe", *filter(options.get, options)]
+        mark = pytest.mark.long if (name, role, kind) in IN_CI else pytest.mark.slow
+        yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=mark)
+
+
+@pytest.mark.usefixtures("preloaded_trainer")
+@pytest.mark.parametrize(("name", "victim", "mishap", "job", "options"), list(list_cases()))
+def test_run_survives_a_mishap(hosts, name, victim, mishap, job, options):
+    SCENARIOS[name](MishapRun(hosts, job, **options), victim, name, mishap)
+
+
+def test_every_failpoint_has_a_scenario_and_only_tests_can_enable_one():
+    text = "\n".join(path.read_text() for path in Path(trainingkit.__file__).parent.rglob("*.py"))
+    assert set(re.findall(r'failpoint\("(.+?)"', text)) == set(SCENARIOS)
+    assert set(re.findall(r"import .*failpoints|failpoints import .*", text)) == {"failpoints import failpoint"}
