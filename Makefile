@@ -30,7 +30,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 EVERYDAY := train finetune check test format docs gpu
 .PHONY: $(EVERYDAY) help venv dev lint style clean acceptance acceptance-scripts
-.PHONY: test-long test-cover test-gpu test-slow test-pretrained test-large test-oldest test-versions
+.PHONY: test-long test-cover test-gpu test-slow test-mishaps test-pretrained test-large test-oldest test-versions
 
 help:
 	@awk -F ':.*## ' -v everyday="$(EVERYDAY)" ' \
@@ -89,6 +89,10 @@ test-gpu: $(VENV)/.dev ## run the tests of the CUDA code paths
 test-slow: $(VENV)/.dev ## run the slow tests
 	@$(PYTEST) -m "gpu and slow" $(ARGS)
 	@$(PYTEST) -m "slow and not (hub or gpu)" $(ARGS)
+
+test-mishaps: JOBS = 3
+test-mishaps: $(VENV)/.dev ## kill, signal and freeze a host at every failpoint; about 15 minutes
+	@$(PYTEST) --dist load tests/trainer/membership/test_failpoints.py $(ARGS)
 
 test-pretrained: $(VENV)/.dev ## compare each task with transformers on real pretrained models; needs the Hub
 	@$(PYTEST) --dist load -m hub tests/pretrained $(ARGS)
