@@ -122,6 +122,19 @@ def test_hosts_with_other_labels_evaluation_data_or_dtypes_fail_alone(hosts):
     assert "workers continue" not in hosts.commands[0].stdout()
 
 
+@slow
+def test_a_join_and_a_resume_are_refused_after_a_parameter_group_was_added(hosts):
+    hosts.launch(1, *hosts.invite("growing", {"max_steps": 10_000}))
+    (hosts.folder(0) / "hold").unlink()
+    hosts.expect(0, "took step 3")
+    hosts.finish(2, 1)
+    hosts.run(0).stop.touch()
+    hosts.finish(75, 0)
+
+    assert "parameter groups" in hosts.commands[1].stderr()
+    assert "parameter groups" in finish(start_cli(["resume", "runs/job"], cwd=hosts.folder(0)), 1)
+
+
 def stop_and_resume(hosts, habits, settings, *options):
     folder = hosts.folder(0, hold=1)
     hosts.launch(0, *TRAIN, *options, "--", habits, json.dumps(settings))

@@ -33,6 +33,10 @@ class Habits(hf.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         logging.getLogger("library").info("hidden detail")
         logging.getLogger("library").warning("visible warning")
+        if "growing" in HABITS and state.global_step == 1:
+            trainer.optimizer.add_param_group({"params": [trainer.optimizer.param_groups[0]["params"].pop()]})
+            trainer.lr_scheduler.base_lrs *= 2
+            trainer.lr_scheduler.lr_lambdas *= 2
         if "clearing" in HABITS:
             head.zero_grad()
         if "freezing" in HABITS and state.global_step % 16 == 1:

@@ -100,6 +100,7 @@ class CompressedBuckets:
         round_ = bucket.round(self._level, self._buckets.owner, codec)
         sent = _InFlightBucket(shape, codec, bucket, round_, buffer, scale, create_bucket_future(buffer))
         self.open.append(bucket)
+        self._wait_for_other_gpu(buffer)
         first = first_stage(round_, partial(self._read_bucket, sent), partial(self._after_encode, sent), buffer.device)
         self._queue.put((first, *round_.stages[1:-1], partial(self._decode, sent)), partial(self._finish, sent))
         # DDP would try to cast an exception from `set_exception` to a tensor. One raised in a callback fails properly.
@@ -119,6 +120,11 @@ class CompressedBuckets:
         """Return each bucket's message size by codec, if adaptive formats are enabled."""
         buckets: Sequence[Bucket] = self.open if self._formats.active else ()
         return {bucket.id: bucket.costs for bucket in buckets if bucket.id != NO_MATRICES}
+
+    def _wait_for_other_gpu(self, buffer: torch.Tensor) -> None:
+        """Wait for the residuals' GPU if the bucket is on another one, as with a script's `device_map`."""
+        if self._buckets.device != buffer.device:
+            Event(self._buckets.device).synchronize()
 
     def _read_bucket(self, in_flight: _InFlightBucket) -> None:
         with self._clock.stage("encode"):
@@ -165,6 +171,7 @@ class CompressedBuckets:
                 self.finite = False
                 sent.buffer.fill_(float("nan"))
             Event(sent.buffer.device).synchronize()  # `commit` may use or free the buffers in any stream
+            self._wait_for_other_gpu(sent.buffer)
 
     def _record_messages(self, sent: _InFlightBucket) -> None:
         if self.tap is not None and isinstance(sent.round, Replayable):
