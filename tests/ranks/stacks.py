@@ -24,7 +24,9 @@ def freeze(processes: Sequence[psutil.Process]) -> dict[psutil.Process, str]:
             command = " ".join(process.cmdline()[1:]).strip()
             if "console_tee" not in command:  # It must pass on the stacks of the others.
                 heading = f"--- process {process.pid}, {process.name()}, {process.status()}: {command[:200]}"
-                found.append((len(process.parents()), process, heading))
+                # Workers exit with their launcher, and with the tunnel's agent.
+                depth = len(process.parents()) - (0.5 if "tunnel.agent" in command else 0)
+                found.append((depth, process, heading))
                 process.suspend()
     return {process: heading for _, process, heading in sorted(found, key=lambda each: -each[0])}
 

@@ -260,6 +260,8 @@ class OpenRun:
             self._may_train_alone = not any(member.shares_folder for member in job.members)
         self._spare_copies.cancel()
         self._sequel = attempt.sequel
+        if attempt.sequel == Sequel.REJOIN and self._owns_folder and not outcome.trained_step(self._run):
+            outcome.clear(self._run)  # `status` would report a lost peer as this command's failure.
         if attempt.sequel == Sequel.REJOIN and other is not None and not job.rejoin_reason:
             self._count_failure(other)
         return attempt.sequel == Sequel.REJOIN or self._workload.adapt_to_failure(attempt.verdict)

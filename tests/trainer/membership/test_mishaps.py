@@ -8,12 +8,34 @@ import signal
 import pytest
 import torch
 
-from support.elastic_runs import final_weights, settings
+from support.elastic_runs import changes, final_weights, settings
 from support.mishap_runs import HUB, JOINER, Job, MishapRun, train_undisturbed
+from support.open_runs import INVITATION
 from support.promises import saved_step
 from trainingkit.recovery.layout import published_path
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("preloaded_trainer")]
+OVERFITTING = """
+import os, time, torch, transformers
+from torch import nn
+
+class Net(nn.Sequential):
+    def forward(self, x, labels):
+        logits = super().forward(x)
+        time.sleep(0.2 if os.path.exists("slow") else 0)
+        if trainer.state.global_step >= 5100 and "FAULTY" in os.environ:
+            logits.register_hook(lambda gradient: 30 * torch.randn_like(gradient))
+        return {"loss": nn.functional.cross_entropy(logits, labels)}
+
+hidden = [nn.Linear(16, 64), nn.ReLU(), nn.Dropout(0.3), nn.Linear(64, 64), nn.ReLU(), nn.Dropout(0.3)]
+rows = [{"x": x, "labels": (x[0] * x[1] > 0).long()} for x in torch.randn(32, 16)]
+arguments = transformers.TrainingArguments(
+    "out", max_steps=5120, gradient_accumulation_steps=2, learning_rate=0.01, save_strategy="no", disable_tqdm=True,
+    report_to=[], use_cpu=True)
+trainer = transformers.Trainer(Net(*hidden, nn.Linear(64, 2)), arguments, train_dataset=50 * rows)
+trainer.train()
+assert trainer.state.log_history[-2]["loss"] < 0.01
+"""
 
 
 @pytest.mark.parametrize("is_script", [False, True], ids=["recipe", "script"])
@@ -108,3 +130,22 @@ def test_joiner_whom_nobody_answers_gives_up_and_names_the_likely_cause(hosts, h
         run.start(JOINER, *settings("membership.wait_s=1"))
     hosts.finish(1, JOINER)
     assert "may have finished before this host could join it" in hosts.commands[JOINER].stderr()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_script_with_dropout_aborts_none_of_5000_steps_and_then_excludes_a_faulty_host(open_run, hosts):
+    folder = open_run.folder(HUB)
+    folder.mkdir()
+    (folder / "fit.py").write_text(OVERFITTING)
+    (folder / "slow").touch()
+    overrides = settings("run.folder=runs/job", "balance=off", "sync.codec=none")
+    hub = hosts.start(HUB, "train", "fit.py", *overrides, "--invite", *open_run.route)
+    hosts.start(JOINER, "join", hosts.expect(HUB, INVITATION)[1], "--allow-code", env={"FAULTY": "1"})
+    hosts.expect(HUB, "has joined")
+    (folder / "slow").unlink()
+    hub.wait(800)
+    hosts.finish(0, HUB)
+    hosts.finish(1, JOINER)
+    assert "was aborted" not in hub.stdout()
+    assert {each.step for each in changes(hosts.run(HUB), "excluded")} == {5100}

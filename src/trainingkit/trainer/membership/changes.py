@@ -259,6 +259,8 @@ class MembershipChanges:
                     self._wait_as_spare(must_save=change.must_save)
                     continue
                 except Exception as error:
+                    if self._worker_state == State.JOINING:  # It was dropped, and has no members to regroup with.
+                        raise
                     self._check_recoverable(error)
                 else:
                     if batch is _END:
