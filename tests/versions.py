@@ -70,7 +70,7 @@ def main() -> int:
     requirements = user_requirements()
     floors_by_name = {pin.partition("==")[0]: pin for pin in [*map(pin_to_floor, requirements), *CONTEMPORARIES]}
     del floors_by_name["torchao"]  # It needs a newer PyTorch than the oldest.
-    pins = list(floors_by_name.values())
+    pins = [*floors_by_name.values(), "pyarrow==21.0.0"]  # The newest one needs NumPy 2, but does not declare it.
     if not (args.folder / "bin/pip").exists():
         venv.create(args.folder, with_pip=True, symlinks=True)
     pip = [str(args.folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
