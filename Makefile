@@ -104,21 +104,21 @@ test-large: $(VENV)/.runtime ## train, resume and export a 1.1B model under memo
 # Deprecations are listed but do not fail the target, because mixed releases of the libraries trigger them in each other.
 VERSIONS ?= oldest newest
 VERSIONS_DIR ?= build/versions
-TOLERANT := -W default::DeprecationWarning -W default::FutureWarning
+ALLOW_DEPRECATIONS := -W default::DeprecationWarning -W default::FutureWarning
 OLDEST_TESTS := tests/compat/test_installed_versions.py tests/cli/test_broken_environments.py -k "installed_versions or old_torchao"
 NEWEST_TESTS := tests/lifecycle tests/compat/test_installed_versions.py tests/cli/test_broken_environments.py \
   tests/parallel/test_pipeline_batches.py tests/integrations/test_unchanged_scripts.py \
   -k "quick_subset or installed_versions or after_its_summary or new_shape_on_one_shard or share_a_trl_trainer"
 test-oldest: $(VENV)/.dev ## run the main commands on transformers 4.57 and its contemporaries, with the same PyTorch
 	@$(BIN)/python tests/versions.py oldest-stack $(VERSIONS_DIR)/oldest-stack $(PIP_ARGS)
-	@$(abspath $(VERSIONS_DIR))/oldest-stack/bin/python -m pytest $(OLDEST_TESTS) $(TOLERANT) $(ARGS)
+	@$(abspath $(VERSIONS_DIR))/oldest-stack/bin/python -m pytest $(OLDEST_TESTS) $(ALLOW_DEPRECATIONS) $(ARGS)
 
 test-versions: ## run the main commands on the oldest and the newest of all dependencies; installs about 12 GB
 	@code=0; for versions in $(VERSIONS); do \
 	  folder="$(abspath $(VERSIONS_DIR))/$$versions"; echo "== installing the $$versions versions in $$folder"; \
 	  if [ $$versions = oldest ]; then set -- $(OLDEST_TESTS); else set -- $(NEWEST_TESTS); fi; \
 	  $(PYTHON) tests/versions.py $$versions "$$folder" $(PIP_ARGS) && \
-	  NUMBA_CACHE_DIR="$$folder/numba-cache" "$$folder/bin/python" -m pytest "$$@" $(TOLERANT) $(ARGS) \
+	  NUMBA_CACHE_DIR="$$folder/numba-cache" "$$folder/bin/python" -m pytest "$$@" $(ALLOW_DEPRECATIONS) $(ARGS) \
 	    || { echo "== FAILED on the $$versions versions"; code=1; }; \
 	done; exit $$code
 

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from trainingkit.core.outcome import Outcome
-from trainingkit.launch.ending import Role, Sequel, WorkersEnd, decide_ending
+from trainingkit.launch.ending import NextAction, Role, WorkersEnd, decide_ending
 
 OUTCOMES = {
     "done": {"status": "done", "exit_code": 0},
@@ -41,39 +41,48 @@ def test_every_ending_keeps_the_commands_promises(signal):
     for (workers, end), role, peers in itertools.product(list_ends(), roles, range(3)):
         attempt = decide_ending(signal, end, role, peers)
         code = attempt.verdict.exit_code
-        sequel = attempt.sequel
+        next_action = attempt.next_action
         case = end, role, peers, attempt
         was_sent_away = bool(end.departure or end.rejoin_reason)
         has_outputs = workers == {"done"} or (workers == {"killed"} and end.has_trained and not role.runs_script)
         assert (code == 0) == (has_outputs and not was_sent_away), case
         assert bool(attempt.verdict.message) == (code != 0), case
         assert "the state is saved" not in attempt.verdict.message or "stopped" in workers, case
-        assert (sequel == Sequel.SHARE_RESULT) == (code == 0 and role.is_open and not signal), case
+        assert (next_action == NextAction.SHARE_RESULT) == (code == 0 and role.is_open and not signal), case
         if signal:
-            assert sequel == Sequel.EXIT or (sequel, signal) == (Sequel.ANNOUNCE_STOP, "SIGUSR1"), case
+            assert next_action == NextAction.EXIT or (next_action, signal) == (NextAction.ANNOUNCE_STOP, "SIGUSR1"), (
+                case
+            )
         if signal and len(workers) == 1 and not workers & OWN_ERRORS:
             assert code in (0, 75), case
         if workers & OWN_ERRORS and not was_sent_away:
-            assert code in (1, 2) and sequel in (Sequel.EXIT, Sequel.FORWARD), case
+            assert code in (1, 2) and next_action in (NextAction.EXIT, NextAction.FORWARD), case
         if role.is_open and not signal and (end.rejoin_reason or (workers == {"lost peer"} and not end.departure)):
-            assert sequel == Sequel.REJOIN, case
-        if sequel == Sequel.FORWARD:
+            assert next_action == NextAction.REJOIN, case
+        if next_action == NextAction.FORWARD:
             assert role.is_hub and peers and code in (1, 2), case
         if role.is_open and role.is_hub and peers > 1 and not signal and attempt.verdict.status == "failed":
-            assert sequel == Sequel.FORWARD, case
+            assert next_action == NextAction.FORWARD, case
 
 
 @pytest.mark.parametrize(
-    ("signal", "end", "role", "sequel", "code", "message"),
+    ("signal", "end", "role", "next_action", "code", "message"),
     [
-        (None, make_end("stopped"), HUB, Sequel.ANNOUNCE_STOP, 75, "after step 7; the state is saved"),
-        (None, make_end("killed"), HUB, Sequel.EXIT, 1, "Rank 0 died"),
-        (None, make_end("error", exclusion="Faulty."), HUB, Sequel.FORWARD, 1, "A bug."),
-        (None, make_end("killed", has_ranks=False), SCRIPT, Sequel.EXIT, 1, "died while it was joining"),
-        ("SIGTERM", make_end("killed", has_trained=True), SCRIPT, Sequel.EXIT, 75, "Training is complete and saved"),
+        (None, make_end("stopped"), HUB, NextAction.ANNOUNCE_STOP, 75, "after step 7; the state is saved"),
+        (None, make_end("killed"), HUB, NextAction.EXIT, 1, "Rank 0 died"),
+        (None, make_end("error", exclusion="Faulty."), HUB, NextAction.FORWARD, 1, "A bug."),
+        (None, make_end("killed", has_ranks=False), SCRIPT, NextAction.EXIT, 1, "died while it was joining"),
+        (
+            "SIGTERM",
+            make_end("killed", has_trained=True),
+            SCRIPT,
+            NextAction.EXIT,
+            75,
+            "Training is complete and saved",
+        ),
     ],
 )
-def test_ending_beside_one_other_host(signal, end, role, sequel, code, message):
+def test_ending_beside_one_other_host(signal, end, role, next_action, code, message):
     attempt = decide_ending(signal, end, role, peers=1)
-    assert (attempt.sequel, attempt.verdict.exit_code) == (sequel, code)
+    assert (attempt.next_action, attempt.verdict.exit_code) == (next_action, code)
     assert message in attempt.verdict.message

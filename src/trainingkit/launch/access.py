@@ -230,7 +230,9 @@ class InvitedAccess(Access):
         earlier: Invitation | None = None,
         timeout_s: float = math.inf,
     ) -> None:
-        self._options, self.is_hub, self._hub_is_gone = options, is_hub, False
+        self._options = options
+        self.is_hub = is_hub
+        self._hub_is_gone = False
         self._is_reused = bool(options.invitation or earlier)
         self._lost_hub = threading.Event()
         self._has_finished = False

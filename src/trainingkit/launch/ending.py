@@ -21,7 +21,7 @@ FINISHED = Verdict(exitcodes.DONE, "done", "")
 STOPS_ALL_HOSTS = "SIGUSR1"
 
 
-class Sequel(enum.Enum):
+class NextAction(enum.Enum):
     """What a host does after its workers have ended. All but `REJOIN` end the command with the verdict."""
 
     EXIT = enum.auto()
@@ -38,9 +38,9 @@ class Sequel(enum.Enum):
     def state(self) -> State:
         """The state that the host reports to the others meanwhile."""
         states = {
-            Sequel.REJOIN: State.SEARCHING,
-            Sequel.SHARE_RESULT: State.FINISHED,
-            Sequel.ANNOUNCE_STOP: State.STOPPED,
+            NextAction.REJOIN: State.SEARCHING,
+            NextAction.SHARE_RESULT: State.FINISHED,
+            NextAction.ANNOUNCE_STOP: State.STOPPED,
         }
         return states.get(self, State.LEFT)
 
@@ -54,8 +54,8 @@ class Attempt:
         should_restart: Whether a restart could help.
         step: The last step that any rank reported, or 0.
         lost_hosts: The hosts whose launchers have disconnected, if that is all that went wrong.
-        sequel: What a host of an elastic run does next.
-        notice: What it prints first.
+        next_action: What a host of an elastic run does next.
+        notice: The message that the host prints before that action.
     """
 
     verdict: Verdict
@@ -63,7 +63,7 @@ class Attempt:
     should_restart: bool = False
     step: int = 0
     lost_hosts: tuple[int, ...] = ()
-    sequel: Sequel = Sequel.EXIT
+    next_action: NextAction = NextAction.EXIT
     notice: str = ""
 
 
@@ -115,18 +115,20 @@ def decide_ending(signal: str | None, end: WorkersEnd, role: Role, peers: int) -
     verdict = _judge_host(signal, end, role)
     if verdict.status == REJOINING:
         notice = "" if end.rejoin_reason else verdict.message
-        return Attempt(verdict, sequel=Sequel.REJOIN, notice=notice)
+        return Attempt(verdict, next_action=NextAction.REJOIN, notice=notice)
     if verdict.exit_code == exitcodes.DONE:
-        return Attempt(verdict, sequel=Sequel.SHARE_RESULT if role.is_open and not signal else Sequel.EXIT)
+        return Attempt(verdict, next_action=NextAction.SHARE_RESULT if role.is_open and not signal else NextAction.EXIT)
     if verdict.exit_code == exitcodes.PREEMPTED:
         stops_run = role.is_open and verdict.status != DEPARTED and signal in (None, STOPS_ALL_HOSTS)
-        return Attempt(verdict, sequel=Sequel.ANNOUNCE_STOP if stops_run else Sequel.EXIT)
+        return Attempt(verdict, next_action=NextAction.ANNOUNCE_STOP if stops_run else NextAction.EXIT)
     if verdict.status == outcome.SAVED_ELSEWHERE:
         return Attempt(verdict)
     # A single other host trains as well alone, and this command can return sooner if it exits.
     is_needed = peers > 0 if end.exclusion else role.is_open and peers > 1
-    sequel = Sequel.FORWARD if role.is_hub and is_needed and not signal else Sequel.EXIT
-    return Attempt(verdict, sequel=sequel, notice=role.return_advice if verdict.exit_code == exitcodes.FAILED else "")
+    next_action = NextAction.FORWARD if role.is_hub and is_needed and not signal else NextAction.EXIT
+    return Attempt(
+        verdict, next_action=next_action, notice=role.return_advice if verdict.exit_code == exitcodes.FAILED else ""
+    )
 
 
 def _judge_host(signal: str | None, end: WorkersEnd, role: Role) -> Verdict:

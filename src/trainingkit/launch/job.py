@@ -134,21 +134,21 @@ class Job:
         with open_workers(script, group, offer, record.position) as workers:
             replace(record, position=workers.position).write(self.run)
             self._status = JobStatus("starting", hosts=len(group.names), workers=len(workers.settings.host_of_rank))
-            start = _Start(workers, group, offer, script.config.membership.grace_s)
+            monitor = _JobMonitor(workers, group, offer, script.config.membership.grace_s)
             summary_due_s = FIRST_SUMMARY_S
-            for own in start.watch(self.run.stop):
-                self._record_progress(start, group)
+            for own in monitor.watch(self.run.stop):
+                self._record_progress(monitor, group)
                 if own.ranks and own.ranks[0].training_s > summary_due_s:
                     summary_due_s = 4 * own.ranks[0].training_s
                     self._print_summary()
         self._print_summary()
-        return start.judge()
+        return monitor.judge()
 
-    def _record_progress(self, start: _Start, group: HostGroup) -> None:
-        steps = max((each.steps for each in start.own.ranks), default=0)
-        self._status = replace(self._status, steps=steps, summary=summarize(group.names, start.reports, group.index))
-        if start.silent:
-            self._record("waiting", f"No answer from {', '.join(group.names[host] for host in start.silent)}.")
+    def _record_progress(self, monitor: _JobMonitor, group: HostGroup) -> None:
+        steps = max((each.steps for each in monitor.own.ranks), default=0)
+        self._status = replace(self._status, steps=steps, summary=summarize(group.names, monitor.reports, group.index))
+        if monitor.silent:
+            self._record("waiting", f"No answer from {', '.join(group.names[host] for host in monitor.silent)}.")
         else:
             self._record("training" if steps else "starting")
 
@@ -285,7 +285,7 @@ def order_hosts(positions: Sequence[int | None]) -> list[int]:
     return [kept[position] if position in kept else next(newcomers) for position in range(len(positions))]
 
 
-class _Start:
+class _JobMonitor:
     """Watches the workers of all hosts during one start of a job.
 
     Attributes:

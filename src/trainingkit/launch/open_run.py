@@ -36,7 +36,7 @@ from trainingkit.launch.access import InvitedAccess
 from trainingkit.launch.checks import announce_folder, has_snapshots
 from trainingkit.launch.continuation import begin_command
 from trainingkit.launch.elastic import ElasticJob, Interruption, ReadStatuses
-from trainingkit.launch.ending import FINISHED, Attempt, Sequel
+from trainingkit.launch.ending import FINISHED, Attempt, NextAction
 from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
 from trainingkit.launch.lobby import REMINDER_S
@@ -89,7 +89,7 @@ class OpenRun:
         self._search_s, self._is_joiner = search_s, is_joiner
         self._launched: tuple[ElasticJob, HostStatus | None] | None = None
         self._lacks_outputs = False
-        self._sequel = Sequel.EXIT
+        self._next_action = NextAction.EXIT
         self._spare_copies = SpareCopies(run, workload.config.snapshot.keep)
         wait_s = workload.config.membership.wait_s
         self._no_contact_s = no_contact_s if wait_s == MembershipSection().wait_s else wait_s
@@ -133,12 +133,12 @@ class OpenRun:
             if action == Action.STOP:
                 with contextlib.suppress(OSError):
                     self._run.stop.unlink()
-                self._sequel = Sequel.EXIT
+                self._next_action = NextAction.EXIT
                 return Verdict(exitcodes.PREEMPTED, "preempted", "The run was stopped while this host was joining.")
             if action != Action.FETCH:
                 return self._prepare_launch(other)
             if other is not None and self._fetch(other):
-                self._sequel = Sequel.SHARE_RESULT
+                self._next_action = NextAction.SHARE_RESULT
                 return FINISHED
 
     def close(self) -> None:
@@ -157,7 +157,7 @@ class OpenRun:
             return False
         print_line(f"Training has already finished, after step {self._peers.status.step}.")
         self._lacks_outputs = True
-        self._sequel = Sequel.SHARE_RESULT
+        self._next_action = NextAction.SHARE_RESULT
         return True
 
     def _was_first(self) -> bool:
@@ -167,15 +167,15 @@ class OpenRun:
 
     def _serve_others(self, verdict: Verdict) -> None:
         """Do what the other hosts still need of this one before its command ends."""
-        if self._sequel == Sequel.SHARE_RESULT:
+        if self._next_action == NextAction.SHARE_RESULT:
             self._share_result()
             return
-        self._peers.status = HostStatus(self._host_id, self._sequel.state)
+        self._peers.status = HostStatus(self._host_id, self._next_action.state)
         if verdict.exit_code == exitcodes.DONE:
             self._access.announce_finish()
-        elif self._sequel == Sequel.ANNOUNCE_STOP:
+        elif self._next_action == NextAction.ANNOUNCE_STOP:
             self._wait_for_joiners_to_stop()
-        elif self._sequel == Sequel.FORWARD and self._can_others_continue():
+        elif self._next_action == NextAction.FORWARD and self._can_others_continue():
             summary = verdict.message.partition("\n\n")[0]
             print_line(f"{summary}\nThis host no longer trains. To change that, press Ctrl-C and repeat the command.")
             self._access.keep_forwarding(self._can_others_continue)
@@ -259,12 +259,12 @@ class OpenRun:
         if job.members:
             self._may_train_alone = not any(member.shares_folder for member in job.members)
         self._spare_copies.cancel()
-        self._sequel = attempt.sequel
-        if attempt.sequel == Sequel.REJOIN and self._owns_folder and not outcome.trained_step(self._run):
+        self._next_action = attempt.next_action
+        if attempt.next_action == NextAction.REJOIN and self._owns_folder and not outcome.trained_step(self._run):
             outcome.clear(self._run)  # `status` would report a lost peer as this command's failure.
-        if attempt.sequel == Sequel.REJOIN and other is not None and not job.rejoin_reason:
+        if attempt.next_action == NextAction.REJOIN and other is not None and not job.rejoin_reason:
             self._count_failure(other)
-        return attempt.sequel == Sequel.REJOIN or self._workload.adapt_to_failure(attempt.verdict)
+        return attempt.next_action == NextAction.REJOIN or self._workload.adapt_to_failure(attempt.verdict)
 
     def _compare_branches(self, read_workers: ReadStatuses) -> Interruption | None:
         """Publish the status of this host's workers, and return an interruption if they must end."""

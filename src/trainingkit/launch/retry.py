@@ -38,7 +38,8 @@ class Countdown:
 
     def restart(self) -> None:
         """Begin again, because a host has answered."""
-        self._began_s = self._reminded_s = time.monotonic()
+        self._began_s = time.monotonic()
+        self._reminded_s = self._began_s
 
     def tick(self) -> None:
         """Show the remaining time now and then, and raise `ClusterError` once it is up."""

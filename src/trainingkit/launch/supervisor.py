@@ -34,7 +34,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.access import Access, InvitedAccess
 from trainingkit.launch.elastic import ElasticJob, accepting_joins
-from trainingkit.launch.ending import Attempt, Role, Sequel, WorkersEnd, decide_ending, judge_launch
+from trainingkit.launch.ending import Attempt, NextAction, Role, WorkersEnd, decide_ending, judge_launch
 from trainingkit.launch.host_group import GATHER_S, HostGroup
 from trainingkit.launch.host_record import is_model_parallel
 from trainingkit.launch.offer import Offer
@@ -223,7 +223,7 @@ class Supervisor:
             print_line(printable(attempt.notice))
         if not self._is_open:  # an open run launches this group again, and informs the other hosts itself
             self._group.abort()  # only hosts whose workers have not met yet act on this
-            if attempt.sequel == Sequel.FORWARD:
+            if attempt.next_action == NextAction.FORWARD:
                 access.keep_forwarding()
         return attempt, results.crashed
 

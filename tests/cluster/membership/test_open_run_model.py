@@ -123,7 +123,7 @@ class Model:
 
     def state_after(self, host, end):
         """Return what a launcher does after its worker has ended like this, or None if its command exits."""
-        state = decide_ending(None, end, Role(is_open=True), len(self.neighbors(host))).sequel.state
+        state = decide_ending(None, end, Role(is_open=True), len(self.neighbors(host))).next_action.state
         return None if state == State.LEFT else state
 
     def mishap(self):

@@ -32,7 +32,7 @@ DATA_ADVICE = "Give every host the same data, for example with --share."
 
 
 @dataclass(frozen=True)
-class _Start:
+class _RankSetup:
     """What one rank starts to train.
 
     Args:
@@ -73,7 +73,7 @@ class StartComparison:
         dense = [each for each in parameters if type(each.data) is torch.Tensor and each.numel() and not each.is_sparse]
         chosen = dense[:: 1 + len(dense) // MAX_COMPARED_PARAMETERS]
         weights = [sample_elements(each).float().tolist() for each in chosen]
-        own = _Start(weights, _describe_state(optimizer), sorted(self._split_lengths), sorted(self._loaded_lengths))
+        own = _RankSetup(weights, _describe_state(optimizer), sorted(self._split_lengths), sorted(self._loaded_lengths))
         if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0" and not optimizer.state:
             notify("Note: The optimizer is new after the restart. Check that the script resumes from its checkpoint.")
         store = default_store()
@@ -85,7 +85,7 @@ class StartComparison:
         except dist.DistStoreError:
             notify("Warning: Not all ranks have reached their first step, so their models and data were not compared.")
             return
-        first, *others = (_Start(**json.loads(each)) for each in store.multi_get(keys))
+        first, *others = (_RankSetup(**json.loads(each)) for each in store.multi_get(keys))
         names = [f"rank {rank} on {self._host_of_rank[rank]}" for rank in ranks]
         for other, name in zip(others, names[1:], strict=True):
             _compare_models(first, other, (names[0], name), is_certain=are_replicas)
@@ -117,7 +117,7 @@ def _describe_state(optimizer: Optimizer) -> str:
     return "a resumed optimizer" if states else "a new optimizer"
 
 
-def _compare_models(first: _Start, other: _Start, names: tuple[str, str], *, is_certain: bool) -> None:
+def _compare_models(first: _RankSetup, other: _RankSetup, names: tuple[str, str], *, is_certain: bool) -> None:
     if first.optimizer != other.optimizer:
         found = f"{names[0]} has {first.optimizer}, and {names[1]} has {other.optimizer}"
     elif _weights_differ(first.weights, other.weights):
@@ -134,7 +134,7 @@ def _weights_differ(first: list[list[float]], other: list[list[float]]) -> bool:
     return any(exceeds_weight_tolerance(one - two, one) for one, two in pairs)
 
 
-def _compare_data(first: _Start, other: _Start, names: tuple[str, str]) -> None:
+def _compare_data(first: _RankSetup, other: _RankSetup, names: tuple[str, str]) -> None:
     kinds = ((first.split_lengths, other.split_lengths, True), (first.loaded_lengths, other.loaded_lengths, False))
     for one, two, is_certain in kinds:
         only_first = set(one) - set(two)

@@ -53,7 +53,7 @@ OWN_REDUCTION = (
 
 
 class Replicas:
-    """Takes charge of every DDP model that the script constructs, until `undo` closes.
+    """Compresses and monitors every DDP model that the script constructs, until `undo` closes.
 
     Args:
         sends_only_differences: Replace DDP's initial broadcast with one of the weights that differ.
@@ -146,7 +146,7 @@ class _Totals:
 
 
 class _Replica:
-    """This rank's copy of one DDP model. All ranks of its group must construct it."""
+    """This rank's replica of one DDP model. All ranks of its group must construct it."""
 
     def __init__(self, ddp: DistributedDataParallel, codec: str) -> None:
         self.ddp = ddp
@@ -285,7 +285,7 @@ class _WaitTimer:
                 self._hooks.enter_context(parameter.register_hook(self._on_gradient))
 
     def take_seconds(self) -> float:
-        """Return the waiting time that the device has passed since the last call."""
+        """Return the total duration of the waits that have ended on the device since the last call."""
         intervals = [marks for marks in self._intervals if len(marks) == 2]
         times_s = self._clock.read([mark for marks in intervals for mark in marks])
         waits_s = [end_s - begin_s for begin_s, end_s in zip(times_s[::2], times_s[1::2], strict=True)]

@@ -1,4 +1,4 @@
-"""The workers of one host before they train: their GPUs, and their turns at the files that they share.
+"""Give each worker of a host its GPU, and order their access to shared files before training.
 
 They have no process group yet, so they use files in a folder that lasts for one launch.
 """
@@ -27,7 +27,7 @@ POLL_S = 0.1
 
 
 class LocalWorkers:
-    """One worker's part among several on its host, until `undo` is closed."""
+    """Coordinates one worker with the others on its host, until `undo` is closed."""
 
     def __init__(self, folder: Path, local_rank: int, undo: contextlib.ExitStack) -> None:
         self._folder = folder

@@ -1,7 +1,7 @@
 """Predict at a script's first call of `train()` that a second one follows, so that it can be refused at once.
 
-The prediction reads the source and the variables of the calling frames. When in doubt it says no, and the second
-call is refused when it comes.
+The prediction reads the source and the variables of the calling frames. If they are inconclusive, training starts,
+and the second call is refused when it happens.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ class Savings:
         self._user_state = script_pass.state
         self._checked_code = self._code.places
         self._chooser = chooser
-        self._is_rough = False
+        self._checked_in_16_bits = False
         self._wanted = [name for name in (UNPAD, KEEP, FUSE, INT8) if getattr(settings, name)]
         self._models = trained_and_reference(trainer)
         self._undo = {name: ExitStack() for name in self._wanted}
@@ -100,7 +100,7 @@ class Savings:
             select_attention_kernels(self._device, skips_padding=False)
         if not self._candidates() or (check := self._record_reference(partial(probe, self._samples))) is None:
             return
-        self._is_rough = not check.in_fp32
+        self._checked_in_16_bits = not check.in_fp32
         if check.reads_padding and UNPAD in self._candidates():
             self._unused[UNPAD] = READS_PADDING
         exact = {name: self._installers(name) for name in self._candidates() if name != INT8}
@@ -149,7 +149,7 @@ class Savings:
                 f"On the first batch, these savings change the loss and gradient by {self._error:.0e} (relative). "
                 f"To turn one off, add for example --set script.{next(iter(self._used))}=false."
             )
-            if self._is_rough:
+            if self._checked_in_16_bits:
                 lines.append("That figure includes rounding to 16 bits, because the check could not run in fp32.")
         return lines + [f"script.{name} is not used: {reason}." for name, reason in self._unused.items()]
 

@@ -2,7 +2,7 @@
 
 It leaves the mean gradient of the share in `.grad`. The step (`trainer/loop/step.py`) then averages over the workers,
 clips and updates. If user code has taken part, the workers first verify that savings and splits did not affect it.
-Otherwise they give those up, and start over.
+If that check fails, they disable the saving or the split, and repeat the passes.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class _Report(NamedTuple):
     Attributes:
         results: Its `PartResult`s.
         splits: Each of its parts that is not a whole micro-batch, with the recorded calls of the model.
-        obstacle: Why one of those should have stayed whole, or "".
+        obstacle: Why one of these micro-batches should not have been split, or "".
         changes: The paths of the script's variables that its passes have changed.
         variables: Their values, in a sequential step.
     """
@@ -82,7 +82,7 @@ class TrainerSource:
 
     Attributes:
         results: This worker's parts of the latest step.
-        all_results: Those of all workers, if this worker already knows them.
+        all_results: The parts of all workers, if this worker already knows them.
     """
 
     _accumulator: Accumulator
@@ -416,7 +416,7 @@ class TrainerSource:
             scaler.update(loss_scale * scaler.get_growth_factor())
 
     def _refuse_lost_state(self) -> None:
-        """Raise if this worker would continue from another's passes without one of their variables or hooks."""
+        """Raise if a resume or a change of the first host has lost one of the script's variables or hooks."""
         self._lost_places = [each for each in self._lost_places if each not in self._pass.code.places]
         if self._kit.rank > 0:  # While something cannot be shared, only the first worker computes.
             return

@@ -144,7 +144,7 @@ class StepPlanner:
         obstacle = splitter.obstacle
         # Later, a single row may just be the end of an epoch.
         is_first_step = self._dealt_attempt is None
-        if is_first_step and micro_batches[0].size == 1 < self._trainer.args.train_batch_size:
+        if is_first_step and micro_batches[0].size == 1 and self._trainer.args.train_batch_size > 1:
             obstacle = obstacle or "they do not have one row per sample"
         return _Decision(rules, obstacle, splitter.dependency, self._code.takes_part)
 

@@ -26,7 +26,7 @@ class Uploads:
         self._guards: set[Callable[..., Any]] = set()
 
     def guard_client(self, module: Any) -> None:
-        """Guard the methods of `huggingface_hub.hf_api`, and the functions that it makes of them."""
+        """Guard the methods of `huggingface_hub.hf_api`, and their module-level aliases."""
         for name in CLIENT_METHODS:
             if hasattr(module, name):
                 self._guard(module.HfApi, name, partial(_skip_request, module, name))

@@ -35,7 +35,7 @@ from trainingkit.recovery import jsonstate
 MAX_COPIED_BYTES = 64 << 20
 """A larger array is watched, but cannot be restored."""
 MAX_COPIED_ITEMS = 10_000
-"""Of a longer container, only the length is watched."""
+"""A longer container is compared only by its length."""
 MAX_FOLLOWED_ITEMS = 256
 """The items of a longer container are not examined."""
 MAX_DEPTH = 4
@@ -406,7 +406,7 @@ class _Backup:
                 self._children = [_Backup(each, depth + 1) for each in _items(value)]
 
     def differs(self, value: Any) -> bool:
-        """Return whether `value` is another one than that of the backup, or has changed in place."""
+        """Return whether `value` has replaced the saved value, or has changed in place."""
         if not _is_same(value, self.value) or self._has_changed():
             return True
         return any(child.differs(child.value) for child in self._children)
@@ -443,7 +443,7 @@ class _Backup:
 
 
 def _is_rebuilt(value: Any) -> bool:
-    """Return whether the script computes a value anew instead of carrying it between steps.
+    """Return whether the script recomputes a value instead of carrying it between steps.
 
     That holds for activations, whose graph is gone after backward, and for a criterion without parameters.
     """

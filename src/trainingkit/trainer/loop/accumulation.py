@@ -1,4 +1,4 @@
-"""Accumulate a step's gradient over micro-batches, whoever computes them.
+"""Accumulate a step's gradient over micro-batches, for recipes and scripts alike.
 
 A `GradientSource` runs forward and backward. There are two: `loss_source.py` calls a loss function, and
 `integrations/unchanged/source.py` calls a Trainer's `training_step`. The `Accumulator` has the loop over their

@@ -343,7 +343,8 @@ class FaultGuard(StepGuard):
             ]
         tensors = [tensor.cpu() for batch in batches for tensor in batch.values()]
         send_tensors(tensors, group, source=suspect, receivers=[witness], label="")
-        norm = replayed = None
+        norm = None
+        replayed = None
         loss_fn = attempt.micro_batches[-1].loss_fn if attempt.micro_batches else call_model
         if rank in (suspect, witness):
             inputs = [MicroBatch(loss_fn, *each) for each in zip(batches, denominators, strict=True)]
