@@ -228,6 +228,14 @@ def test_user_code_inside_the_backbone_turns_the_savings_off(change, monkeypatch
         assert "own code or hook in model.model.layers.0.mlp" in savings.describe()[0]
 
 
+def test_a_patched_function_of_the_library_turns_the_savings_off(monkeypatch):
+    trainer = plain_trainer(tiny_model("llama"))
+    monkeypatch.setattr(f"{type(trainer.model).__module__}.apply_rotary_pos_emb", lambda query, key, *_: (query, key))
+    with verified(trainer, tokens(SHORT)) as savings:
+        assert not used(savings)
+        assert "self_attn" in savings.describe()[0]
+
+
 def test_bf16_weights_are_checked_in_fp32(monkeypatch):
     model = tiny_model("llama").bfloat16()
     with verified(plain_trainer(model), tokens(SHORT)) as savings:

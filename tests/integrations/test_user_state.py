@@ -19,6 +19,8 @@ STATEFUL_LOSSES = {
     "tensor": "queue = torch.ones(3)\ndef loss():\n queue[0] += 1\n return queue.sum().item()",
     "array": "counts = numpy.ones(3)\ndef loss():\n counts[1] *= 2\n return counts.sum()",
     "class": "class Loss:\n n = 0\n def __call__(self):\n  Loss.n += 1\n  return self.n\nloss = Loss()",
+    "slot": "class Count: __slots__ = ('n',)\nc = Count()\nc.n = 0\ndef loss():\n c.n += 1\n return c.n",
+    "frozen parameter": "p = torch.nn.Parameter(torch.ones(1), False)\ndef loss():\n p[0] += 1\n return p.item()",
     "new attribute": "def loss():\n loss.n = getattr(loss, 'n', 0) + 1\n return loss.n",
 }
 

@@ -7,11 +7,16 @@ takes part, a saving or a split needs a guard in every step, or is not used.
 from __future__ import annotations
 
 import functools
+import inspect
+import sys
+import sysconfig
 from itertools import chain, repeat
+from operator import attrgetter
 from types import FunctionType, MethodType
 from typing import Any
 
 from torch import nn
+from torch.jit import ScriptModule
 
 from trainingkit.compat import trainer as private
 from trainingkit.compat.modules import child_table, forward_pre_hooks, global_hook_tables, gradient_hooks, hook_tables
@@ -37,6 +42,15 @@ def package_of(code: Any) -> str:
     if HUB_KERNELS in code.__code__.co_filename:
         return "kernels"
     return str(code.__globals__.get("__name__")).partition(".")[0]
+
+
+@functools.cache
+def is_installed(package: str) -> bool:
+    """Return whether a package belongs to Python or to the environment, as opposed to the user's project."""
+    path = getattr(sys.modules.get(package), "__file__", None)
+    if path is None:
+        return package in sys.stdlib_module_names
+    return "-packages" in path or path.startswith(sysconfig.get_path("stdlib"))
 
 
 def is_library_code(code: Any) -> bool:
@@ -98,6 +112,7 @@ class UserCode:
         self.hooks_summed_gradients = False
         self._trainer = trainer
         self._modules: list[nn.Module] = []
+        self._classes: list[type[nn.Module]] = []
         self._parameters: list[nn.Parameter] = []
         self._child_tables: list[Any] = []
         self._hook_tables: list[Any] = []
@@ -138,6 +153,7 @@ class UserCode:
             *chain.from_iterable(map(dict.values, self._child_tables)),
             *chain.from_iterable(self._hook_tables),
             *map(dict.get, map(vars, self._modules), repeat("forward")),
+            *map(attrgetter("forward"), self._classes),
             len(before_sum),
             len(after_sum),
         ]
@@ -150,14 +166,16 @@ class UserCode:
         if isinstance(reference := getattr(self._trainer, "ref_model", None), nn.Module):
             named |= dict(reference.named_modules(prefix="ref_model"))
         self._modules = list(named.values())
+        self._classes = [kind for kind in set(map(type, self._modules)) if not issubclass(kind, ScriptModule)]
         self._parameters = list(model.parameters())
         self._child_tables = [table for table in map(child_table, self._modules) if isinstance(table, dict)]
         self._hook_tables = [*global_hook_tables(), *chain.from_iterable(map(hook_tables, self._modules))]
         self.input_hooks = find_user_callables(*forward_pre_hooks(model))
         self.in_model = {}
-        class_code = {kind: _find_class_code(kind) for kind in set(map(type, self._modules))}
+        class_code = {kind: _find_class_code(kind) for kind in self._classes}
         for name, module in named.items():
-            code = class_code[type(module)] + _find_instance_code(module)
+            # TorchScript hides the origin of its code.
+            code = class_code.get(type(module), [type(module)]) + _find_instance_code(module)
             if module is model:
                 code = [each for each in code if each not in self.input_hooks]
             if code:
@@ -185,8 +203,9 @@ def _find_class_code(kind: type[nn.Module]) -> list[Any]:
     functions = [each for each in (kind.forward, *vars(kind).values()) if isinstance(each, FunctionType)]
     if package_of(kind) not in LIBRARIES:
         return [kind]
-    called = [function.__globals__.get(name) for function in functions for name in function.__code__.co_names]
-    patches = [each for each in called if isinstance(each, FunctionType) and package_of(each) == "__main__"]
+    bodies = [each for each in map(inspect.unwrap, functions) if isinstance(each, FunctionType)]
+    called = [body.__globals__.get(name) for body in bodies for name in body.__code__.co_names]
+    patches = [each for each in called if isinstance(each, FunctionType) and not is_installed(package_of(each))]
     methods = [each for each in functions if not each.__name__.startswith("__")]
     return find_user_callables(*methods, *patches)
 

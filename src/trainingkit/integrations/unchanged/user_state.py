@@ -14,8 +14,6 @@ import dis
 import functools
 import io
 import random
-import sys
-import sysconfig
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
@@ -26,10 +24,16 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.compat import trainer as private
-from trainingkit.compat.modules import buffer_table, child_table
+from trainingkit.compat.modules import buffer_table, child_table, parameter_table
 from trainingkit.compat.tensors import version
 from trainingkit.core.errors import CheckpointError, StepError
-from trainingkit.integrations.unchanged.user_code import LIBRARIES, UserCode, find_user_callables, package_of
+from trainingkit.integrations.unchanged.user_code import (
+    LIBRARIES,
+    UserCode,
+    find_user_callables,
+    is_installed,
+    package_of,
+)
 from trainingkit.recovery import jsonstate
 
 MAX_COPIED_BYTES = 64 << 20
@@ -57,7 +61,7 @@ _UNWATCHED = frozenset(("train", "training", "log", *private.STEP_ATTRIBUTES))
 
 
 class Variable(NamedTuple):
-    """An entry of a dict, an attribute of a class, or the contents of a closure's cell."""
+    """An entry of a dict, an attribute of a class, an object's slot, or the contents of a closure's cell."""
 
     owner: Any
     name: str
@@ -69,8 +73,11 @@ class Variable(NamedTuple):
                 return self.owner.cell_contents
             except ValueError:
                 return _MISSING
-        table = vars(self.owner) if isinstance(self.owner, type) else self.owner
-        return table.get(self.name, _MISSING)
+        if isinstance(self.owner, type):
+            return vars(self.owner).get(self.name, _MISSING)
+        if isinstance(self.owner, dict):
+            return self.owner.get(self.name, _MISSING)
+        return getattr(self.owner, self.name, _MISSING)
 
     def write(self, value: Any) -> None:
         """Set the value, or delete it if it is `_MISSING`."""
@@ -225,15 +232,6 @@ def _read_names(code: CodeType) -> _Names:
     return _Names(frozenset(used | assigned), frozenset(assigned), frozenset(global_names))
 
 
-@functools.cache
-def _is_installed(package: str) -> bool:
-    """Return whether a package belongs to Python or to the environment, as opposed to the user's project."""
-    path = getattr(sys.modules.get(package), "__file__", None)
-    if path is None:
-        return package in sys.stdlib_module_names
-    return "-packages" in path or path.startswith(sysconfig.get_path("stdlib"))
-
-
 class _VariableSearch:
     """Follows names from user code to variables. Equal programs get equal paths, whatever their process.
 
@@ -279,7 +277,7 @@ class _VariableSearch:
         return set(self._trainer.model.modules())
 
     def _is_followed(self, package: str) -> bool:
-        return package not in LIBRARIES and (package in self._packages or not _is_installed(package))
+        return package not in LIBRARIES and (package in self._packages or not is_installed(package))
 
     def _add(self, path: str, owner: Any, name: str) -> None:
         if (id(owner), name) in self._added:
@@ -337,14 +335,17 @@ class _VariableSearch:
         elif isinstance(value, ModuleType):
             if self._is_followed(value.__name__.partition(".")[0]):
                 self._owners.append((value.__name__, value))
-        elif hasattr(value, "__dict__"):
+        elif hasattr(value, "__dict__") or hasattr(value, "__slots__"):
             self._visit_instance_or_class(path, value)
 
     def _visit_instance_or_class(self, path: str, value: Any) -> None:
         classes = (value if isinstance(value, type) else type(value)).__mro__
         followed = [kind for kind in classes if self._is_followed(package_of(kind))]
         self._waiting += ((f"{kind.__module__}.{kind.__qualname__}", kind) for kind in followed)
-        if followed or not isinstance(value, type):
+        if not hasattr(value, "__dict__"):
+            for name in (name for kind in followed for name in getattr(kind, "__slots__", ())):
+                self._add(path, value, name)
+        elif followed or not isinstance(value, type):
             self._owners.append((path, value))
         if isinstance(value, nn.Module) and value not in self._trained_modules:
             self.has_other_model |= any(each.dim() > 1 for each in value.parameters())
@@ -362,6 +363,8 @@ class _VariableSearch:
                 self._add(path, child_table(owner), name)
             if package_of(type(owner)) not in LIBRARIES:  # For example, a metric's `update` changes its tensors.
                 names |= {name for name, value in vars(owner).items() if isinstance(value, Tensor | list)}
+            for name in sorted(self.assigned.intersection(parameter_table(owner).keys())):
+                self._add(path, parameter_table(owner), name)
             for name in buffer_table(owner):
                 if name in self.names or package_of(type(owner)) not in LIBRARIES:
                     self._add(path, buffer_table(owner), name)
@@ -430,7 +433,9 @@ class _Backup:
     def _read_mark(self) -> Any:
         """Return a tensor's version or a container's length. The optimizer's tensors are not watched."""
         value = self.value
-        if type(value) is Tensor and not (value.requires_grad or value.is_inference() or value.is_sparse):
+        if type(value) in (Tensor, nn.Parameter) and not (
+            value.requires_grad or value.is_inference() or value.is_sparse
+        ):
             return version(value)
         return len(value) if isinstance(value, _CONTAINERS) else None
 
@@ -482,6 +487,9 @@ def _assign(current: Any, value: Any) -> Any:
     if isinstance(current, dict) and isinstance(value, dict):
         look_up = current.__getitem__ if isinstance(current, defaultdict) else current.get
         _refill(current, {key: _assign(look_up(key), each) for key, each in value.items()})
+        return current
+    if isinstance(current, nn.Parameter) and isinstance(value, Tensor):
+        current.detach().copy_(value)
         return current
     if isinstance(current, list | set | deque) and isinstance(value, list):
         _refill(current, value)
