@@ -238,3 +238,7 @@ def test_workers_of_one_host_do_not_vouch_for_each_other() -> None:
 def test_host_with_vanishing_gradients_does_not_incriminate_the_other() -> None:
     assert not find_suspects([NormReport("a", 1.0, 10, 1.2, 10), NormReport("b", 1e-6, 10)])
     assert not find_suspects([NormReport("a", 1.0, 10), NormReport("b", 0.0, 10)])
+
+
+def test_jump_is_suspect_although_the_other_hosts_gradient_is_zero() -> None:
+    assert list(find_suspects([NormReport("a", 1.0, 10, 1e-6, 10), NormReport("b", 0.0, 10)])) == [0]

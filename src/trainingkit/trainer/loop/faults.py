@@ -119,7 +119,9 @@ def find_suspects(reports: Sequence[NormReport]) -> dict[int, float]:
     suspects = {}
     for rank, own in enumerate(reports):
         others = [each for each in reports if each.host_id != own.host_id and each.weight and 0 < each.norm < math.inf]
-        if not (own.weight and others):
+        # A model that fits its data can have a gradient of exactly zero. The rank's own history then decides.
+        has_zero = any(each.host_id != own.host_id and each.weight and not each.norm for each in reports)
+        if not (own.weight and (others or (has_zero and own.usual_norm))):
             continue
         expected = [
             expected_norm(max(each.norm, each.usual_norm), max(each.weight, each.usual_weight), own.weight)
@@ -235,16 +237,17 @@ class FaultGuard(StepGuard):
         recent, is_meaningless = self._state.recent_norms, attempt.out_of_memory or attempt.mispredicted
         norm = attempt.own_norm if math.isfinite(attempt.own_norm) else math.inf
         slopes = self._state.recent_slopes
+        slope = statistics.median_high(slopes) if slopes and all(slopes) else 0.0
         return NormReport(
             self._host_id,
             norm,
             0.0 if is_meaningless else math.fsum(attempt.denominators),
-            max((each for each, _ in recent), default=0.0),
+            max([slope * MIN_LOSS, *(each for each, _ in recent)]),
             max((weight for _, weight in recent), default=0.0),
             self._state.scaler is not None and norm == math.inf and not attempt.is_retry,
             attempt.in_fp16,
             attempt.loss,
-            statistics.median_high(slopes) if slopes and all(slopes) else 0.0,
+            slope,
         )
 
     def _is_audit_due(self, attempt: Attempt) -> bool:
@@ -361,7 +364,11 @@ class FaultGuard(StepGuard):
         results = self._collectives.gather((norm, replayed), doing="comparing gradients")
         own_norm, replayed = results[suspect]
         other_norm, _ = results[witness]
-        return None if own_norm is None or not other_norm else _Repetition(own_norm, other_norm, replayed or 0.0)
+        if own_norm is None or other_norm is None:
+            return None
+        repeated = _Repetition(own_norm, other_norm, replayed or 0.0)
+        # A witness without any gradient may be the faulty one.
+        return None if not other_norm and repeated.disagrees(suspects[suspect]) else repeated
 
     def _repeat(self, inputs: Sequence[MicroBatch], in_fp32: bool) -> float:
         """Return the norm of the mean gradient of these micro-batches, which is exchanged with no rank."""
