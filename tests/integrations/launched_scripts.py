@@ -256,7 +256,7 @@ _DDP = "dist.init_process_group('gloo'); model = DDP(network())\n"
 _STEPS = "\ntrain(model, torch.optim.SGD(model.parameters(), 0.1), range(9))"
 REFUSED = {
     "have different weights": _DDP + "model.module.load_state_dict(network(RANK).state_dict())" + _STEPS,
-    "40 samples for rank 0": _DDP + "torch.utils.data.DistributedSampler(range(40 + RANK))" + _STEPS,
+    "40 samples for rank 0": _DDP + "[torch.utils.data.DistributedSampler(range(n)) for n in (40 + RANK, 41)]" + _STEPS,
     "drifted apart": _DDP + "train(model, torch.optim.SGD(model.parameters(), 1 + RANK), range(9))",
     "no process group": "model = network()" + _STEPS,
     "numbers its ranks itself": "dist.init_process_group(rank=int(os.environ['LOCAL_RANK']), world_size=RANKS)",
@@ -275,6 +275,19 @@ if __name__ == "__main__":
 }
 
 ON_GPUS = """
+if "SIMULATED_CUDA_LIBRARY" in os.environ:  # The simulated GPU lacks SyncBatchNorm's kernels. These suit this model.
+    def gather_stats(x, means, scales, *_):
+        return means.mean(0), (scales.pow(-2) + (means - means.mean(0)).square()).mean(0).rsqrt()
+    def reduce(dy, x, mean, scale, *_):
+        return dy.sum(0), (dy * (x - mean)).sum(0), (dy * (x - mean)).sum(0) * scale, dy.sum(0)
+    def backward(dy, x, mean, scale, weight, total, moment, counts):
+        return (dy - (total + (x - mean) * scale.square() * moment) / counts.sum()) * scale * weight
+    torch.batch_norm_stats = lambda x, eps: (x.mean(0), (x.var(0, correction=0) + eps).rsqrt())
+    torch.batch_norm_elemt = lambda x, weight, bias, mean, scale, eps: (x - mean) * scale * weight + bias
+    torch.batch_norm_gather_stats_with_counts = gather_stats
+    torch.batch_norm_backward_reduce = reduce
+    torch.batch_norm_backward_elemt = backward
+
 device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 torch.cuda.set_device(device)
 dist.init_process_group("nccl", device_id=device)

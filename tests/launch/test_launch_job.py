@@ -83,13 +83,13 @@ def test_joining_host_follows_the_checkpoints_and_keeps_its_own_files(tmp_path):
     assert start() == ["out/1", "out/2", "out/last"]
     (first / "out/1/model").unlink()
     write(first / "out", {"3/model": "three", "last": "3"})
-    write(run.work / "out", {"2/rng": "own", "3/rng": "own", "4/rng": "unfinished"})
+    write(run.work / "out", {"2/rng": "own", "3/rng": "own", "4/rng": "unfinished", "5.pt": "newer"})
     write(tmp_path / "mine", {"data": "linked"})
     (run.work / "out/link").symlink_to(tmp_path / "mine")
     assert start() == ["out/3", "out/last"] and start() == []
     assert read(run.work / "out") == read(first / "out") | {"2/rng": "own", "3/rng": "own", "link/data": "linked"}
     assert sorted(each.name for each in (run.work / "out").iterdir()) == ["2", "3", "last", "link"]
-    assert read(run.root / "aside") == {"out/4/rng": "unfinished"}
+    assert read(run.root / "aside") == {"out/4/rng": "unfinished", "out/5.pt": "newer"}
 
 
 @pytest.mark.parametrize(("path", "may_be_missing"), [("typo", False), ("../out", True), (".hidden", True)])

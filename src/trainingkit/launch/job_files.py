@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from trainingkit.launch.program import find_program
 
 MAX_PARTS = 32
 """The entries of a folder that has at most this many are sent separately, so that unchanged ones are not sent again."""
+_PER_RANK_NAME = re.compile(r"rank|rng|random", re.IGNORECASE)
 
 
 def name_roots(record: ScriptRecord, *, may_be_missing: bool) -> list[str]:
@@ -66,8 +68,8 @@ def list_parts(record: ScriptRecord, roots: list[str], run: RunFolder) -> list[s
 def replacing_shared(run: RunFolder, roots: Mapping[str, bool], digests: Mapping[str, str]) -> Iterator[None]:
     """Clear the outdated files from a joining host's shared paths, so that the context can receive the current ones.
 
-    A file that this host has written is never deleted. It stays in its place if the first host has its folder but no
-    file of its name, and is otherwise moved to RUN/aside.
+    A file that this host has written is never deleted. It stays in its place if it completes one of the first host's
+    checkpoints, and is otherwise moved to RUN/aside.
 
     Args:
         roots: The shared paths, and whether each is a folder on the first host.
@@ -75,13 +77,13 @@ def replacing_shared(run: RunFolder, roots: Mapping[str, bool], digests: Mapping
     """
     script_files.require_inside([*roots, *digests])
     work = run.work.resolve()
-    aside = run.root.resolve() / "aside"
+    held = run.root.resolve() / "held"
     manifest = run.root / "received.json"
     with run.written():
         received = read_report(dict[str, int], manifest) or {}
         for name, changed_ns in _list_files(work, roots).items():
             if received.get(name) != changed_ns:
-                _move(work / name, aside / name)
+                _move(work / name, held / name)
         current = {name for name, digest in digests.items() if script_files.digest_path(work / name) == digest}
         for name in _list_files(work, roots):
             if name not in current and current.isdisjoint(map(str, Path(name).parents)):
@@ -91,11 +93,19 @@ def replacing_shared(run: RunFolder, roots: Mapping[str, bool], digests: Mapping
     yield
     with run.written():
         write_report(manifest, _list_files(work, roots))
-        for name in _list_files(aside, roots):
-            if name not in roots and (work / name).parent.is_dir() and not os.path.lexists(work / name):
-                _move(aside / name, work / name)
+        for name in _list_files(held, roots):
+            target = work if _completes_checkpoint(Path(name), work, roots) else run.root / "aside"
+            _move(held / name, target / name)
+        _remove_empty_folders(held)
         for root in filter(roots.get, roots):
             (work / root).mkdir(parents=True, exist_ok=True)
+
+
+def _completes_checkpoint(name: Path, work: Path, roots: Mapping[str, bool]) -> bool:
+    """Return whether a file is missing from a received folder. Directly in a root, it may be a newer checkpoint."""
+    if str(name) in roots or os.path.lexists(work / name) or not (work / name.parent).is_dir():
+        return False
+    return str(name.parent) not in roots or _PER_RANK_NAME.search(name.name) is not None
 
 
 def _list_files(folder: Path, roots: Mapping[str, bool]) -> dict[str, int]:

@@ -10,6 +10,7 @@ import contextlib
 import datetime
 import json
 import os
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -52,8 +53,8 @@ class StartComparison:
 
     def __init__(self, host_of_rank: Sequence[str], undo: contextlib.ExitStack) -> None:
         self._host_of_rank = host_of_rank
-        self._split_lengths: set[int] = set()
-        self._loaded_lengths: set[int] = set()
+        self._split_lengths: list[int] = []
+        self._loaded_lengths: list[int] = []
 
         def patch_accelerate(module: Any) -> None:
             undo.enter_context(wrapped(module.BatchSamplerShard, "__init__", self._construct_shard))
@@ -105,9 +106,9 @@ class StartComparison:
         return original(loader)
 
 
-def _add_length(lengths: set[int], dataset: Any) -> None:
+def _add_length(lengths: list[int], dataset: Any) -> None:
     with contextlib.suppress(Exception):  # Datasets without a length raise all kinds of errors.
-        lengths.add(len(dataset))
+        lengths.append(len(dataset))
 
 
 def _describe_state(optimizer: Optimizer) -> str:
@@ -137,8 +138,8 @@ def _weights_differ(first: list[list[float]], other: list[list[float]]) -> bool:
 def _compare_data(first: _RankSetup, other: _RankSetup, names: tuple[str, str]) -> None:
     kinds = ((first.split_lengths, other.split_lengths, True), (first.loaded_lengths, other.loaded_lengths, False))
     for one, two, is_certain in kinds:
-        only_first = set(one) - set(two)
-        only_other = set(two) - set(one)
+        only_first = Counter(one) - Counter(two)
+        only_other = Counter(two) - Counter(one)
         if only_first and only_other:  # One rank alone may have a further dataset, for example to evaluate.
             found = f"{max(only_first):,} samples for {names[0]}, and {max(only_other):,} for {names[1]}"
             report_difference("The ranks' datasets differ in length.", found, DATA_ADVICE, is_certain=is_certain)
