@@ -21,9 +21,10 @@ sizes = dict(vocab_size=12, hidden_size=16, intermediate_size=16, num_hidden_lay
 model = hf.BertForMaskedLM(hf.BertConfig(**sizes, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0))
 rows = [dict(input_ids=each, labels=each.clone()) for each in torch.randint(1, 12, (8, 6))]
 settings = dict(max_steps=4, logging_steps=2, use_cpu=True, disable_tqdm=True)
+callbacks = []
 result = None
 {changes}
-trainer = hf.Trainer(model, hf.TrainingArguments("out", **settings), train_dataset=rows)
+trainer = hf.Trainer(model, hf.TrainingArguments("out", **settings), train_dataset=rows, callbacks=callbacks)
 trainer.train()
 pathlib.Path("result.json").write_text(json.dumps(result or [each["loss"] for each in trainer.state.log_history[:-1]]))
 """
@@ -130,3 +131,19 @@ model.cls.register_forward_hook(scale_by_age)
 
     assert "two equal passes gave different losses" in output
     assert "the first worker computes alone" in output
+
+
+@pytest.mark.long
+def test_a_guarded_callback_writes_once_on_two_workers(tmp_path):
+    changes = """
+class Writer(hf.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if state.is_world_process_zero:
+            with open("steps.txt", "a") as file:
+                print(state.global_step, file=file)
+callbacks = [Writer()]
+"""
+    _, output = run(tmp_path, changes, "--workers", "2")
+
+    assert (tmp_path / "steps.txt").read_text().split() == ["1", "2", "3", "4"]
+    assert output.count("'grad_norm'") == 2

@@ -80,8 +80,8 @@ from trainingkit.sync.transport import (
 from trainingkit.tuning import Tuner
 
 NOTHING_COMPRESSED = (
-    "Gradients of this model are sent in bf16 and not compressed further: outside embeddings and the head it has no "
-    f"trainable matrix of {MIN_COMPRESSED_ELEMENTS} elements or more."
+    "While compression is on, this model's gradients are sent in bf16 and not compressed further: outside embeddings "
+    f"and the head it has no trainable matrix of {MIN_COMPRESSED_ELEMENTS} elements or more."
 )
 LARGE_EMBEDDINGS = 1_000_000
 """Embeddings with fewer trainable elements than this are not worth a notice."""

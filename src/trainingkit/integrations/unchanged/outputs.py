@@ -6,7 +6,8 @@ import contextlib
 import fcntl
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,9 +30,11 @@ class Outputs:
     Args:
         undo: Is closed when the script ends.
         reports: Whether this worker starts as the one that reports.
+        is_first_on_host: Whether it starts as the first worker of its host, which callbacks see as process zero.
     """
 
-    def __init__(self, undo: contextlib.ExitStack, *, reports: bool) -> None:
+    def __init__(self, undo: contextlib.ExitStack, *, reports: bool, is_first_on_host: bool = True) -> None:
+        self._is_first_on_host = is_first_on_host
         self._undo, self._reports = undo, reports
         self._writes, self._shares_folder = True, False
         self._trackers: list[Any] = []
@@ -61,7 +64,9 @@ class Outputs:
         self._saved_steps = set()
         self._trackers = [each for each in trainer.callback_handler.callbacks if _is_tracker(each)]
         self._idle_trackers = [] if self._reports else list(map(trainer.pop_callback, self._trackers))
+        handler = trainer.callback_handler
         with (
+            private.replaced(handler, "call_event", partial(self._call_event, handler.call_event)),
             private.replaced(trainer, private.SAVE_CHECKPOINT, save_once),
             private.replaced(type(trainer.args), "should_save", property(lambda _: self._writes)),
         ):
@@ -72,8 +77,21 @@ class Outputs:
             with contextlib.suppress(OSError):  # Some network file systems cannot lock a folder.
                 fcntl.flock(folder, fcntl.LOCK_EX)
 
+    def _call_event(self, call: Callable[..., Any], event: str, args: Any, state: Any, *rest: Any, **named: Any) -> Any:
+        """Run the callbacks, so that what they guard with `is_world_process_zero` happens once on each host."""
+        with (
+            private.replaced(state, "is_world_process_zero", self._is_first_on_host),
+            private.replaced(state, "is_local_process_zero", self._is_first_on_host),
+        ):
+            return call(event, args, state, *rest, **named)
+
     def update_reporting(self, trainer: Any, group: WorkerGroup) -> None:
         """Start or stop reporting if this worker has become, or no longer is, the first one."""
+        if group.kit.session.place.local_rank == 0 and not self._is_first_on_host:
+            from transformers import ProgressCallback
+
+            self._is_first_on_host = True
+            trainer.pop_callback(ProgressCallback)  # Only the first worker has created a progress bar.
         if self._reports == (group.kit.rank == 0):
             return
         self._reports, handler = group.kit.rank == 0, trainer.callback_handler

@@ -43,7 +43,7 @@ def padding_obstacle(model: nn.Module) -> str:
 
     inner = transformers_model(model)
     if not isinstance(inner, PreTrainedModel) or inner.main_input_name != "input_ids":
-        return "the model is not a text model of transformers"
+        return "the outermost module is not a text model of transformers"
     if any(hasattr(inner.config, name) for name in SHAPE_DEPENDENT):
         return "the model depends on the padded length"
     return ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import io
+import logging
 from collections.abc import Iterator
 from typing import Any
 
@@ -95,6 +96,8 @@ class ScriptPass:
             undo.enter_context(private.replaced(trainer.accelerator, "scaler", None))
             if self.code.reads_outputs:
                 undo.enter_context(contextlib.redirect_stdout(io.StringIO()))
+                undo.callback(logging.disable, logging.root.manager.disable)
+                logging.disable(max(logging.INFO, logging.root.manager.disable))
             yield
 
     def probe(self, batch: MicroBatch) -> Tensor:

@@ -60,7 +60,7 @@ class Splitter:
         if self._obstacle:
             return self._obstacle
         if code.in_model:
-            return f"the script's own code in {next(iter(code.in_model))} may couple their samples"
+            return f"the script's own code in `{next(iter(code.in_model))}` may couple their samples"
         if code.loss and self._pass.state.has_other_model:
             return "the script's own loss uses a second model"
         if code.loss and private.METRICS in self._pass.state.names:

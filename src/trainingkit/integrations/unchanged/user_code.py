@@ -186,7 +186,7 @@ class UserCode:
         before_sum, after_sum = gradient_hooks(self._parameters)
         self.hooks_summed_gradients = bool(find_user_callables(*after_sum))
         if hooks := find_user_callables(*before_sum, *after_sum):
-            self.in_model["a parameter's hook"] = hooks
+            self.in_model["model.parameters()"] = hooks
 
 
 def _overridden_loss_helpers(trainer: Any) -> list[Any]:

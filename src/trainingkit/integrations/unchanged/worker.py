@@ -69,7 +69,7 @@ class Worker:
         self._has_hosts = elastic.max_hosts != 1 if elastic else place.world_size > place.local_world_size
         self._is_shared = self._has_hosts or place.world_size > 1
         is_first = place.rank == 0 and not (elastic and elastic.join) and COPIED_RESULT_VARIABLE not in os.environ
-        self._outputs = Outputs(undo, reports=is_first)
+        self._outputs = Outputs(undo, reports=is_first, is_first_on_host=place.local_rank == 0)
         self._uploads = Uploads(undo, lambda: self._outputs.reports)
         self._may_not_upload = self._is_shared or not is_first
         self._hidden = {name: os.environ.pop(name) for name in RANK_VARIABLES if name in os.environ}
