@@ -29,6 +29,7 @@ def activate() -> None:
     operators.register_operators()
     process_groups.patch_process_groups()
     threads.follow_signals()
+    os.environ.setdefault("USE_HUB_KERNELS", "0")  # transformers would download kernels that need a real GPU.
     if os.environ.get("SIMULATED_CUDA_TRITON") == "numba":
         from simulated_cuda import triton_stand_in
 

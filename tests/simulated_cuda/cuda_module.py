@@ -105,6 +105,8 @@ def _properties(device: Device = None) -> SimpleNamespace:
         total_memory=accelerator.get_memory_info(index)[1],
         multi_processor_count=108,
         warp_size=32,
+        memory_clock_rate=1_215_000,
+        memory_bus_width=5120,
     )
 
 
