@@ -18,8 +18,16 @@ from trainingkit.compat.tensors import default_device_is_set
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 _CPU = torch.device("cpu")
-_SCRIPT = threading.local()
 _UNCHANGED = contextlib.nullcontext()
+
+
+class _ScriptDefault(threading.local):
+    """The default device that `cpu_default_device` has replaced in this thread."""
+
+    device: torch.device | None = None
+
+
+_SCRIPT = _ScriptDefault()
 
 
 class cpu_default_device:
@@ -28,18 +36,19 @@ class cpu_default_device:
     If the script has set no default device, a decorated function is called directly, with negligible overhead.
     """
 
-    def __init__(self) -> None:
-        self._stack = contextlib.ExitStack()
+    _stack: contextlib.ExitStack | None = None
 
     def __enter__(self) -> None:
         device = torch.get_default_device() if default_device_is_set() else _CPU
         if device != _CPU:
-            self._stack.callback(setattr, _SCRIPT, "device", getattr(_SCRIPT, "device", None))
+            self._stack = contextlib.ExitStack()
+            self._stack.callback(setattr, _SCRIPT, "device", _SCRIPT.device)
             _SCRIPT.device = device
             self._stack.enter_context(_CPU)
 
     def __exit__(self, *error: Any) -> None:
-        self._stack.__exit__(*error)
+        if self._stack is not None:
+            self._stack.__exit__(*error)
 
     def __call__(self, function: Function) -> Function:
         """Wrap a function so that it runs in this context."""
@@ -56,4 +65,4 @@ class cpu_default_device:
 
 def script_default_device() -> contextlib.AbstractContextManager[object]:
     """Return a context that restores the user's default device, to call user code inside `cpu_default_device`."""
-    return getattr(_SCRIPT, "device", None) or _UNCHANGED
+    return _SCRIPT.device or _UNCHANGED

@@ -160,7 +160,9 @@ class ComputePrecision:
 
     def after_step(self, loss: float, *, committed: bool) -> list[FormatChange]:
         """Apply and return the policy's format changes. Called on all ranks after every step."""
-        format_changes = self.policy.after_step(loss, committed=committed) if self.policy is not None else []
+        if self.policy is None:
+            return []
+        format_changes = self.policy.after_step(loss, committed=committed)
         self._kind = next((change.new for change in format_changes if not change.module), self._kind)
         return format_changes
 

@@ -56,6 +56,8 @@ def fields(batch: Any) -> dict[Any, Any] | None:
 
 def find_labels(batch: Any) -> torch.Tensor | None:
     """Return the labels: the tensor under one of the keys in `LABELS`, or the last of several unnamed tensors."""
+    if type(batch) is torch.Tensor:
+        return None
     named = fields(batch)
     if named is None:
         tensors = [value for value in batch if _has_batch_dimension(value)] if isinstance(batch, (tuple, list)) else []

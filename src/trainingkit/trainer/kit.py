@@ -31,6 +31,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.stateful import Stateful
 from trainingkit.parallel.parallel_model import ParallelModel
+from trainingkit.sync.contract import NULL_CONTEXT
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks
 from trainingkit.trainer.callbacks.progress import Progress
@@ -339,7 +340,7 @@ class Kit:
         """
         if self._loop.is_closed:
             raise _closed_error("step")
-        source = self._runtime.engine.loss_source
+        source = self._loop.runtime.engine.loss_source
         source.submit(loss_fn, batch, weight)
         return self.step_with(source)
 
@@ -348,7 +349,7 @@ class Kit:
         loop = self._loop
         changes = self._changes
         with cpu_default_device():
-            with contextlib.nullcontext() if changes is None else changes.attempting_step():
+            with NULL_CONTEXT if changes is None else changes.attempting_step():
                 loop.before_step()
                 try:
                     with loop.session.watched():

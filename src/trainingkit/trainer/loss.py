@@ -42,7 +42,9 @@ def find_loss(output: Any) -> torch.Tensor:
     Raises:
         StepError: If there is none.
     """
-    candidates: list[Any] = [output, getattr(output, "loss", None)]
+    if isinstance(output, torch.Tensor) and output.ndim == 0:
+        return output
+    candidates: list[Any] = [getattr(output, "loss", None)]
     if isinstance(output, Mapping):
         candidates.append(output.get("loss"))
     elif isinstance(output, (tuple, list)) and output:
@@ -102,6 +104,7 @@ class StepWeights:
     Attributes:
         total: The sum of this rank's weights in the current step.
         previous_total: The previous step's mean `total` per rank. It scales gradients until the true total is known.
+        weights_ranks: Whether this class, not `Sync`, weights the ranks. If so, call `set_total` after backward.
     """
 
     def __init__(self, sync: Sync, model: nn.Module, accumulate: int, *, previous_total: float = 0.0) -> None:
@@ -110,15 +113,11 @@ class StepWeights:
         self._model = model
         self._accumulate = accumulate
         self._plain_ranks = 0 if sync.weighs else sync.ranks
+        self.weights_ranks = self._plain_ranks > 1
         self._alone = not isinstance(sync.module, nn.parallel.DistributedDataParallel)
         self._first = 0.0
         self.previous_total = previous_total
         self._rescaled_by = 1.0
-
-    @property
-    def weights_ranks(self) -> bool:
-        """Whether this class, not `Sync`, weights the ranks. If so, call `set_total` after a step's backward."""
-        return self._plain_ranks > 1
 
     @property
     def lacks_previous_total(self) -> bool:

@@ -134,7 +134,8 @@ class StepDDP(VectorsLastDDP):
         """Accumulate gradients, and exchange them unless under `no_sync`. A constant loss contributes zeros."""
         if not self.require_backward_grad_sync:
             with self._views.accumulating():
-                _backward_if_requires_grad(loss)
+                if loss.requires_grad:
+                    loss.backward()
             return
         trainable = self._trainable_now()
         if self._overlaps is None and not _may_be_reentrant(loss):
@@ -142,11 +143,13 @@ class StepDDP(VectorsLastDDP):
         if self._overlaps:
             self._expect(trainable)
             with self._exchange_context(trainable):
-                _backward_if_requires_grad(loss)
+                if loss.requires_grad:
+                    loss.backward()
         else:
             self._times_reached.clear()
             with self._views.accumulating():
-                _backward_if_requires_grad(loss)
+                if loss.requires_grad:
+                    loss.backward()
             self._overlaps = None if self._overlaps is None and not self._times_reached else self._reached_once
             self._expect(trainable)
         missing = [parameter for parameter in trainable if parameter not in self._times_reached]
@@ -366,11 +369,6 @@ class PythonWarnings(torch.autograd.Function):
     def forward(ctx, call):
         """Run `call`. PyTorch converts pending C++ warnings when an autograd function returns."""
         call()
-
-
-def _backward_if_requires_grad(loss: torch.Tensor) -> None:
-    if loss.requires_grad:
-        loss.backward()
 
 
 def _is_own_hook(hook: Any) -> bool:

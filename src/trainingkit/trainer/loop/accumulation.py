@@ -8,7 +8,7 @@ micro-batches, and starts it again on request. It also keeps the totals by which
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
@@ -134,6 +134,7 @@ class Accumulator:
         self._own_norm = GradientNorm() if measures_own_norm else None
         self._in_backward = False
         self._is_last_backward = False
+        self._backward_began: Any = None
         self._gradient_clock: GradientClock | None = None
         if sync.ranks > 1:
             on_gradient = self._on_gradient if session.is_elastic or measures_own_norm else None
@@ -195,16 +196,16 @@ class Accumulator:
             with self.clock.phase("stall"):
                 self.weighting.set_total(self._collectives.sum(self.weighting.total)[0])
 
-    @contextlib.contextmanager
-    def watched_backward(self, *, is_last: bool) -> Iterator[None]:
-        """Time a backward pass. The time after its last gradient is spent waiting for other ranks."""
-        begin = self.clock.mark()
+    def begin_backward(self, *, is_last: bool) -> None:
+        """Start timing a backward pass, and watching its gradients."""
+        self._backward_began = self.clock.mark()
         self._in_backward = True
         self._is_last_backward = is_last
-        try:
-            yield
-        finally:
-            self._in_backward = False
+
+    def end_backward(self) -> None:
+        """End the timing. The time after the last gradient was spent waiting for other ranks."""
+        self._in_backward = False
+        begin = self._backward_began
         end = self.clock.mark()
         ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
         self.clock.add(("backward", "stall"), begin, ready, end)

@@ -447,6 +447,8 @@ class OutOfMemoryCatcher:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if error is None:
+            return False
         if not (isinstance(error, Exception) and is_out_of_memory(error) and self._recoverable()):
             return False
         self.caught = True

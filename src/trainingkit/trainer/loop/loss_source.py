@@ -20,7 +20,7 @@ from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.packing import is_token_batch
 from trainingkit.sync.contract import NULL_CONTEXT, Sync
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 from trainingkit.trainer.batch import count_tokens_on_device, to_device
 from trainingkit.trainer.loop.accumulation import Accumulator, StartOver
 from trainingkit.trainer.loop.denominators import DenominatorPredictor
@@ -69,6 +69,7 @@ class LossSource:
         self._has_peers = session.world_size > 1
         self._chunked_heads = chunked_heads(state.model)
         self._micro_batch_count = state.config.step.accumulate
+        self._infers_weights = reduces_loss or self._micro_batch_count > 1
         self._submitted: Sequence[MicroBatch] = ()
         self._earlier: Sequence[MicroBatch] = ()
         self._is_padding = False
@@ -95,6 +96,7 @@ class LossSource:
     def expect_micro_batches(self, count: int, *, are_padding: bool = False) -> None:
         """Make the next step consist of `count` micro-batches from one loader batch. Padding gets a weight of zero."""
         self._micro_batch_count = count
+        self._infers_weights = self._reduces_loss or count > 1
         self.loader_batches = 1
         self._accumulator.weighting.resize(count)
         self._is_padding = are_padding
@@ -114,13 +116,14 @@ class LossSource:
     def plan(self, accumulator: Accumulator) -> None:
         """Note the step's earlier micro-batches, which a repetition needs. The loader has dealt the samples."""
         totals = accumulator.totals
-        if not totals.losses:
+        completed = len(totals.losses)
+        if not completed:
             self.out_of_memory.reset()
-        if len(totals.denominators) > len(totals.losses):  # The script has caught an earlier error.
-            del totals.denominators[len(totals.losses) :]
+        if totals.denominators[completed:]:  # The script has caught an earlier error.
+            del totals.denominators[completed:]
             accumulator.weighting.begin(totals.denominators)
         self._earlier = list(totals.inputs)
-        self._can_repeat = self._can_repeat and len(self._earlier) == len(totals.losses)
+        self._can_repeat = self._can_repeat and len(self._earlier) == completed
         self._has_sent_control = False
 
     def micro_batches(self) -> Iterator[MicroBatch]:
@@ -145,7 +148,6 @@ class LossSource:
             StartOver: If a pass ran out of memory before the exchange began, and can be repeated.
         """
         accumulator = self._accumulator
-        module = self._sync.module
         is_last = len(accumulator.totals.losses) == self._micro_batch_count - 1
         is_idle = self._has_peers and self._state.balance.is_idle
         fitted = NULL_CONTEXT
@@ -155,12 +157,12 @@ class LossSource:
             loss = self._compute_loss(micro_batch, is_idle=is_idle)
             scaled_loss = self._prepare_backward(loss, is_last=is_last)
             if self._needs_backward(scaled_loss):
-                with self.out_of_memory, script_default_device(), accumulator.watched_backward(is_last=is_last):
-                    if isinstance(module, StepDDP):
-                        module.backward(scaled_loss)
-                    else:
-                        scaled_loss.backward()
-                self.out_of_memory.free_if_caught()
+                accumulator.begin_backward(is_last=is_last)
+                try:
+                    with self.out_of_memory, script_default_device():
+                        backward(self._sync.module, scaled_loss)
+                finally:
+                    accumulator.end_backward()
             loss = self._end_backward(loss, is_last=is_last)
         accumulator.totals.losses.append(loss.detach())
         accumulator.totals.is_exchanged = is_last
@@ -183,11 +185,8 @@ class LossSource:
         """Drop the inputs and the logits."""
         self._submitted = ()
         self._earlier = ()
-        self._expire_logits()
-
-    @property
-    def _infers_weights(self) -> bool:
-        return self._reduces_loss or self._micro_batch_count > 1
+        if self._chunked_heads:
+            self._expire_logits()
 
     def _compute_loss(self, micro_batch: MicroBatch, *, is_idle: bool) -> torch.Tensor:
         """Return the loss, and count its weight. A rank without a loss returns NaN, and still joins the exchange."""
@@ -248,6 +247,7 @@ class LossSource:
             self._start_control(loss)
         if not self.out_of_memory.caught:
             return loss
+        self.out_of_memory.free_if_caught()
         is_local = self._accumulator.kind.is_local
         has_begun_exchange = is_last and self._has_peers and not is_local
         if self._can_repeat and not has_begun_exchange:

@@ -176,8 +176,8 @@ class StepEngine:
             with self._clock.phase("stall"):
                 total = self._channel.wait(with_loss=False).weight
             self._accumulator.weighting.set_total(total)
-        self._update_began = self._kind.end_backward()
-        if (self._journal is not None or self._backlog_probes) and not self._kind.is_hidden:
+        self._update_began = self._accumulator.kind.end_backward()
+        if (self._journal is not None or self._backlog_probes) and not self._accumulator.kind.is_hidden:
             self._record_optimizer_state()
         readback = StepReadback(totals.losses, totals.denominators, totals.tokens) if self._on_gpu else None
         norm = state.clipper.clip(self._sync, scale)
@@ -185,12 +185,12 @@ class StepEngine:
             loss = mean_loss(totals.losses, totals.denominators)
         else:
             loss, totals.tokens = readback.wait()
-        self._session.check_peers(exchanged=not self._kind.is_local)
+        self._session.check_peers(exchanged=not self._accumulator.kind.is_local)
         attempt = Attempt(
             step=state.step + 1,
             loss=loss,
             grad_norm=norm,
-            is_local=self._kind.is_local,
+            is_local=self._accumulator.kind.is_local,
             is_retry=self._accumulator.is_retry,
             out_of_memory=self.loss_source.out_of_memory.caught,
             micro_batches=totals.inputs,
@@ -200,7 +200,7 @@ class StepEngine:
             denominators=totals.denominators,
             in_fp16=totals.in_fp16,
         )
-        if state.spikes is not None and math.isfinite(norm) and not self._kind.is_local:
+        if state.spikes is not None and math.isfinite(norm) and not self._accumulator.kind.is_local:
             control = self.wait_for_control()
             if control.weight and not self.loss_source.has_loss_in_backward:
                 attempt.global_loss = control.weighted_loss / control.weight
@@ -223,10 +223,10 @@ class StepEngine:
         lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
         state.is_updating = skip_reason is None
-        if self._kind.update(is_skipped=skip_reason is not None):
+        if self._accumulator.kind.update(is_skipped=skip_reason is not None):
             self.unreported = attempt
             failpoint("step.applied", state.step)
-        stats = self._sync.commit() if skip_reason is None else self._kind.abort()
+        stats = self._sync.commit() if skip_reason is None else self._accumulator.kind.abort()
         clock.add(("update",), self._update_began, clock.mark())
         if stats.waited_s:
             clock.move("update", "stall", stats.waited_s)
@@ -235,11 +235,11 @@ class StepEngine:
         self._accumulator.reset_totals()
         if skip_reason is not None:
             self._buffers.discard_backup()
-        if not (self._kind.is_local and self.next_is_local):
+        if not (self._accumulator.kind.is_local and self.next_is_local):
             self._control = self.wait_for_control()
             if not self._control.has_gradient:
                 raise detached_loss_error("every rank")
-        elif self._kind.is_hidden and self._control.weight and not self._control.has_gradient:
+        elif self._accumulator.kind.is_hidden and self._control.weight and not self._control.has_gradient:
             raise detached_loss_error("every rank")
         if self._faults is not None and self._control.suspect:
             self._faults.watch()
@@ -257,7 +257,7 @@ class StepEngine:
             probe=read_probe(),
             control=self._control,
             factors=state.clipper.factors,
-            is_hidden=self._kind.is_hidden,
+            is_hidden=self._accumulator.kind.is_hidden,
         )
 
     def _prepare_retry(self, retry: Retry) -> bool:
@@ -276,13 +276,9 @@ class StepEngine:
         return True
 
     @property
-    def _kind(self) -> SynchronousStep:
-        return self._accumulator.kind
-
-    @property
     def is_local_step(self) -> bool:
         """Whether the current or latest step has no exchange during backward, so each rank can skip it on its own."""
-        return self._kind.is_local
+        return self._accumulator.kind.is_local
 
     @property
     def next_is_local(self) -> bool:
@@ -322,7 +318,7 @@ class StepEngine:
 
     def _begin_step(self, *, is_retry: bool) -> None:
         failpoint("step.begin", self._state.step)
-        self._weight_at_start = self.previous_weight
+        self._weight_at_start = self._accumulator.weighting.previous_total
         clear_gradients(self._state.optimizer)
         for matmul in self._int8_matmuls:
             matmul.begin_step(self._state.step)
@@ -331,7 +327,7 @@ class StepEngine:
         if self._faults is not None:
             self._faults.begin_step()
         self._buffers.back_up()
-        previous = self._kind
+        previous = self._accumulator.kind
         hidden = self._hidden if self._hidden is not None and self._hidden.is_next else None
         if self._buffers.shared and hidden is None:  # the broadcast would queue behind the messages in flight
             with self._clock.phase("stall"):
@@ -343,14 +339,14 @@ class StepEngine:
             self._sync.begin()
         kind = hidden or (self._local if self._sync.local_steps else self._synchronous)
         self._accumulator.begin_step(kind, is_retry=is_retry)
-        if previous.is_local and not self._kind.is_local:
+        if previous.is_local and not self._accumulator.kind.is_local:
             self._state.history.broadcast(self._collectives)
 
     def _start_control_all_reduce(self, losses: list[torch.Tensor]) -> None:
         """Start the asynchronous all-reduce of the loss and the control flags, such as requests to stop or save."""
         state = self._state
         totals = self._accumulator.totals
-        if self._kind.is_local:
+        if self._accumulator.kind.is_local:
             self._control = self.wait_for_control()
         weight = self._accumulator.weighting.total
         loss = 0.0

@@ -6,6 +6,7 @@ buffers are broadcast; the others, such as masks and rotary tables, are constant
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -17,6 +18,8 @@ from trainingkit.compat.tensors import copy_all
 from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.alignment import BufferBroadcast
 from trainingkit.sync.control import detect_lost_peers
+
+_SHAPE = attrgetter("shape")
 
 
 class _Backup(NamedTuple):
@@ -71,7 +74,7 @@ class ModelBuffers:
         """
         self._in_step = True
         same = not self._module_cache.changed() and self._reuses_copies
-        if same and [each.shape for each in self._live] == [each.shape for each in self._copies]:
+        if same and list(map(_SHAPE, self._live)) == list(map(_SHAPE, self._copies)):
             copy_all(self._live, self._copies)
         else:
             self._allocate_copies()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -92,7 +93,7 @@ class PhaseClock:
         """Return the step's duration and its seconds per phase, and start the next step."""
         times = self._clock.read([mark for _, marks in self._spans for mark in marks])
         start_s, end_s = self._start_s, self._clock.now()
-        seconds: dict[str, float] = {}
+        seconds: defaultdict[str, float] = defaultdict(float)
         unfinished: list[_Span] = []
         pieces = self._drain(self._pieces) if self._pieces else []
         self.timeline = [piece[1:] for piece in pieces] if self.detailed else []
@@ -105,7 +106,7 @@ class PhaseClock:
             begin = lowest if lowest < highest else highest
             for number, name in enumerate(phases, at + 1):
                 end = highest if number == last else min(max(times[number], lowest), highest)
-                seconds[name] = seconds.get(name, 0.0) + end - begin
+                seconds[name] += end - begin
                 if self.detailed and end > begin:
                     self.timeline.append((name, begin, end))
                 begin = end
@@ -121,9 +122,9 @@ class PhaseClock:
             seconds[source] = seconds.get(source, 0.0) - moved
             seconds[target] = seconds.get(target, 0.0) + moved
         total = end_s - start_s - seconds.pop(EXCLUDED, 0.0)
-        seconds["other"] = seconds.get("other", 0.0) + max(0.0, total - sum(seconds.values()))
+        seconds["other"] += max(0.0, total - sum(seconds.values()))
         self._spans, self._moves, self._start_s = unfinished, [], end_s
-        return total, seconds
+        return total, dict(seconds)
 
     def _drain(self, blocks: list[tuple[str, str, Any, Any]]) -> list[tuple[str, str, float, float]]:
         """Empty `blocks`, and return those that have finished, with their timestamps in seconds."""
