@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from trainingkit.cluster.membership.states import HostStatus, State
 from trainingkit.cluster.network import Address
 from trainingkit.launch.open_peers import choose_hosts_to_ask
@@ -22,3 +24,11 @@ def test_each_poll_asks_every_branch_but_few_hosts_and_all_hosts_get_a_turn() ->
 
 def test_a_few_hosts_are_all_asked_in_every_poll() -> None:
     assert choose_hosts_to_ask(LOBBIES[:3], {}, 5) == LOBBIES[:3]
+
+
+@pytest.mark.parametrize(
+    ("state", "branch", "expected"),
+    [(State.JOINING, "", True), (State.SEARCHING, "", False), (State.SEARCHING, "a1", True), (State.LEFT, "", False)],
+)
+def test_host_that_reports_joining_may_already_be_admitted(state, branch, expected):
+    assert HostStatus("host", state, branch=branch).may_have_state == expected

@@ -184,8 +184,8 @@ class OpenRun:
 
     def _can_others_continue(self) -> bool:
         """Return whether a connected host may have the run's state. Hosts without it wait for this one to return."""
-        has_state = any(each.branch for each in self._poll_peers())
-        return (has_state or self._peers.unknown > 0) and not self._run.stop.exists()
+        may_have_state = any(each.may_have_state for each in self._poll_peers())
+        return (may_have_state or self._peers.unknown > 0) and not self._run.stop.exists()
 
     def _search(self, search_s: float) -> Choice:
         """Poll the other hosts until this host can choose an action, such as joining them or training alone."""

@@ -78,6 +78,11 @@ class HostStatus:
         """The key for comparing hosts' progress: rollback count first, since rollbacks discard steps, then the step."""
         return self.rollbacks, self.step
 
+    @property
+    def may_have_state(self) -> bool:
+        """Whether the host may hold the run's state. A status still says `JOINING` for a moment after an admission."""
+        return bool(self.branch) or self.state == State.JOINING
+
     def is_apart_from(self, other: HostStatus) -> bool:
         """Return whether the two hosts' member lists are disjoint. An overlap may only mean that one is outdated."""
         return set(self.members).isdisjoint(other.members)
