@@ -115,6 +115,23 @@ def test_commands_are_grouped_by_purpose(command: Command) -> None:
     assert ["bench", "network"] in COMMANDS and ["data", "build"] in COMMANDS
 
 
+def test_train_options_are_grouped_by_purpose(command: Command) -> None:
+    shown = command("train", "--help").stdout
+    panels = dict(re.findall(r"(?s)╭─ (.+?) ─(.*?)╰", shown))
+    options = {
+        "What to train": "--model",
+        "Several machines": "--hosts",
+        "Scripts": "--module",
+        "The pretrain recipe": "--size",
+        "Starting and stopping": "--detach",
+        "Workers and speed": "--tune",
+    }
+    assert list(panels) == list(options)
+    for title, option in options.items():
+        assert f"│ {option} " in panels[title]
+    assert "default: True" not in shown  # The recipe decides whether a run tunes.
+
+
 def test_version_flag_prints_the_package_version(command: Command) -> None:
     assert command("--version").stdout.strip() == trainingkit.__version__
 

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from cyclopts import Parameter
+from cyclopts import Group, Parameter
 
 from trainingkit.cli.host_options import (
     Invite,
@@ -54,6 +54,14 @@ Detach = Annotated[
     ),
 ]
 
+# The panels of `train --help`.
+_INPUTS = Parameter(group=Group("What to train", sort_key=0))
+_MACHINES = Parameter(group=Group("Several machines", sort_key=1))
+_SCRIPTS = Parameter(group=Group("Scripts", sort_key=2))
+_PRETRAINING = Parameter(group=Group("The pretrain recipe", sort_key=3))
+_STARTING = Parameter(group=Group("Starting and stopping", sort_key=4))
+_WORKERS = Parameter(group=Group("Workers and speed", sort_key=5))
+
 
 class _Omitted(str):
     """A default that can be told from the same word on the command line."""
@@ -63,33 +71,33 @@ _DEFAULT_RECIPE = _Omitted("default")
 
 
 def train(
-    recipe: str = _DEFAULT_RECIPE,
-    *arguments: str,
-    module: Annotated[str | None, Parameter(name=["--module", MODULE_OPTION])] = None,
-    model: str | None = None,
-    data: DataPaths = None,
-    validation_data: str | None = None,
-    task: str | None = None,
-    size: str | None = None,
-    tokens: str | None = None,
-    tokenizer: str | None = None,
-    hosts: int | str = 1,
-    invite: Invite = False,
-    share: DataPaths = None,
-    share_data: ShareData = False,
-    share_model: ShareModel = False,
-    invite_file: InviteFile = None,
-    public: Public = None,
-    listen: str | None = None,
-    resume: Flag = False,
-    new: Flag = False,
-    workers: str | None = None,
-    grace: str | None = None,
-    plan: str | None = None,
-    set_: Settings = None,
-    detach: Detach = False,
-    dry_run: Flag = False,
-    tune: Annotated[bool, Parameter(name="--tune", negative="--no-tune")] = True,
+    recipe: Annotated[str, _INPUTS] = _DEFAULT_RECIPE,
+    *arguments: Annotated[str, _SCRIPTS],
+    module: Annotated[str | None, Parameter(name=["--module", MODULE_OPTION]), _SCRIPTS] = None,
+    model: Annotated[str | None, _INPUTS] = None,
+    data: Annotated[DataPaths, _INPUTS] = None,
+    validation_data: Annotated[str | None, _INPUTS] = None,
+    task: Annotated[str | None, _INPUTS] = None,
+    size: Annotated[str | None, _PRETRAINING] = None,
+    tokens: Annotated[str | None, _PRETRAINING] = None,
+    tokenizer: Annotated[str | None, _INPUTS] = None,
+    invite: Annotated[Invite, _MACHINES] = False,
+    hosts: Annotated[int | str, _MACHINES] = 1,
+    share: Annotated[DataPaths, _SCRIPTS] = None,
+    share_data: Annotated[ShareData, _MACHINES] = False,
+    share_model: Annotated[ShareModel, _MACHINES] = False,
+    invite_file: Annotated[InviteFile, _MACHINES] = None,
+    public: Annotated[Public, _MACHINES] = None,
+    listen: Annotated[str | None, _MACHINES] = None,
+    resume: Annotated[Flag, _STARTING] = False,
+    new: Annotated[Flag, _STARTING] = False,
+    workers: Annotated[str | None, _WORKERS] = None,
+    grace: Annotated[str | None, _STARTING] = None,
+    plan: Annotated[str | None, _WORKERS] = None,
+    set_: Annotated[Settings, _INPUTS] = None,
+    detach: Annotated[Detach, _STARTING] = False,
+    dry_run: Annotated[Flag, _STARTING] = False,
+    tune: Annotated[bool, Parameter(name="--tune", negative="--no-tune", show_default=False), _WORKERS] = True,
 ) -> int:
     """Train or fine-tune a model from a recipe or a script, on one machine or several, and write an HTML report.
 
@@ -98,20 +106,10 @@ def train(
 
     Examples:
       trainingkit train quickstart
-      trainingkit train pretrain --data corpus/ --size 30M
-      trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --invite --share-data
+      trainingkit train pretrain --data corpus/ --size 30M
       trainingkit train dpo.py --invite --share pairs.jsonl -- --lr 1e-5
-      trainingkit train trl sft --invite --share sft.yaml -- --config sft.yaml
-      trainingkit train my.toml --hosts 2 --invite --share-data --public 203.0.113.5:40123
-      trainingkit train finetune --model ./base --data a.jsonl --data b.parquet --set data.chat_template=chatml
-      trainingkit train my.toml --workers 4 --set optimizer.lr=0.001 --set run.steps=500
-      trainingkit train my.toml --hosts 2:4 --invite INVITE_OF_A_RELAY
-      trainingkit train my.toml --workers 2:4 --grace 90s
-      trainingkit train my.toml --detach
-      trainingkit train my.toml --plan plan.toml
-      trainingkit train --data books/ --dry-run
-      srun trainingkit train my.toml --resume
+      trainingkit train my.toml --workers 4 --set optimizer.lr=0.001
 
     Exit codes: 0 finished, 1 training failed, 2 bad input, 75 stopped and saved (by `trainingkit stop`, SIGTERM,
     SIGUSR1 or Ctrl-C). With --invite, SIGTERM and Ctrl-C make only this machine leave the run, also with code 75.
@@ -142,17 +140,18 @@ def train(
         causal_lm, sft, masked_lm, text_classification, seq2seq or image_classification. By default, the task is
         inferred from the model and the data's columns.
     size
-        With pretrain, the number of parameters, such as 30M or 1.5B. Default: what the corpus supports.
+        The number of parameters, such as 30M or 1.5B. Default: what the corpus supports.
     tokens
-        With pretrain, the number of tokens to train on, such as 600M. Default: 20 per parameter, up to four epochs.
+        The number of tokens to train on, such as 600M. Default: 20 per parameter, up to four epochs.
     tokenizer
         A tokenizer's Hub name or folder. Default: the model's, or with pretrain, one that is trained on the data.
     hosts
-        The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
-        With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
-        With --invite, N alone starts with N machines and continues with as few as one; N:N waits for a replacement.
-        If the model fits on none of the N machines, they may pool their memory, and then wait for any that is lost.
-        --invite without --hosts starts an open run: it trains at once, and invited machines join at any time.
+        Wait for this many machines, including this one. Without it, --invite trains at once.
+          N: need all N to continue.
+          N with --invite: continue while one remains.
+          MIN:MAX: continue while MIN remain.
+          N:N: wait for a lost machine's replacement.
+        Machines that pool their memory for one model always wait for a lost one.
     listen
         With --hosts or --invite, the [IP][:PORT] on which this machine listens. Default: port 29400 of the default
         route's address, or with --invite, of all addresses.
@@ -175,8 +174,9 @@ def train(
     dry_run
         Validate the input, print the resolved recipe and a summary of the model and data, and exit.
     tune
-        Choose kernels, thread counts and torch.compile by timing them once per machine (see `trainingkit tune`).
-        --no-tune times only a large model's fused layers and precision.
+        --no-tune skips the timing of kernels, thread counts and torch.compile (see `trainingkit tune`), apart from a
+        large model's fused layers and precision. Otherwise the recipe's run.tune decides, which is false in finetune
+        and quickstart.
     """
     if new and resume:
         raise ConfigError("`--new` cannot be combined with `--resume`.", field="--new", next_step="Remove one of them.")
