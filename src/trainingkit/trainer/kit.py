@@ -109,7 +109,8 @@ class Kit:
         self._loop = Loop(session, self._events, self._stop, build)
         self._state = self._loop.state
         if session.joins is None:
-            self._state.step = self._state.start_step = first_step
+            self._state.step = first_step
+            self._state.start_step = first_step
         self._changes: MembershipChanges | None = None
         if session.membership is not None and session.is_elastic:
             self._changes = MembershipChanges(self._loop, session.membership)
@@ -123,7 +124,10 @@ class Kit:
     def _start(self, callbacks: list[Callback]) -> None:
         """Resume or join a running job if possible, then start everything that depends on the restored state."""
         failpoint("worker.loaded")
-        loop, state, changes, start = self._loop, self._state, self._changes, None
+        loop = self._loop
+        state = self._state
+        changes = self._changes
+        start = None
         if changes is not None and self.session.joins is not None:
             changes.join()
             if self.session.disks.is_leader and not self.session.run.recipe.exists():
@@ -131,11 +135,15 @@ class Kit:
                     save_recipe(self.session.run, state.config)
         else:
             start = loop.restore(changes.backlog if changes else None)
-        runtime, session = loop.runtime, loop.session
+        runtime = loop.runtime
+        session = loop.session
         self.replayed = start.replayed if start else None
         loop.begin()
-        describe, on_error = lambda: start_record(state, loop.session, loop.runtime.sync), self._events.warn_unwritable
-        builtin = [Recorder(session.run, describe, on_error), Timelines(state, session.run, session.device, on_error)]
+        on_error = self._events.warn_unwritable
+        builtin = [
+            Recorder(session.run, lambda: start_record(state, loop.session, loop.runtime.sync), on_error),
+            Timelines(state, session.run, session.device, on_error),
+        ]
         trackers = [Tracking()] if state.config.trackers else []
         with preserved_random_state() if state.step else contextlib.nullcontext():
             for callback in (self._progress, *builtin, *trackers, *callbacks):
@@ -311,7 +319,10 @@ class Kit:
         is called on the loader's samplers and datasets.
         """
         iterate = partial(iterate_batches, self._loop, loader)
-        yield from iterate() if self._changes is None else self._changes.batches(loader, iterate)
+        if self._changes is None:
+            yield from iterate()
+        else:
+            yield from self._changes.batches(loader, iterate)
 
     def steps(self) -> Iterator[int]:
         """Yield the next step's number until `finished`. This replaces `batches` for a source with its own data.
@@ -380,7 +391,8 @@ class Kit:
                 DistributedSampler repeats to fill up the ranks are skipped.
             loss_fn: As for `step`. By default, the model is called on the batch and returns the loss.
         """
-        state, begin = self._state, time.perf_counter()
+        state = self._state
+        begin = time.perf_counter()
         if self._changes is not None and isinstance(batches, Iterator):
             batches = list(batches)
 
@@ -401,7 +413,9 @@ class Kit:
 
         Internal, and not in the API reference.
         """
-        return operation() if self._changes is None or self._loop.is_closed else self._changes.run(operation, otherwise)
+        if self._changes is None or self._loop.is_closed:
+            return operation()
+        return self._changes.run(operation, otherwise)
 
     @cpu_default_device()
     def settle(self) -> bool:

@@ -122,7 +122,8 @@ class Trainer:
         Raises:
             TrainingKitError: If training fails. Exceptions from user code propagate unchanged.
         """
-        result, stop = None, StopRequest()
+        stop = StopRequest()
+        result = None
         try:
             while result is None:
                 result = self._fit(stop, capture=capture, joins=joins)
@@ -208,24 +209,30 @@ class Trainer:
         recipe = with_total_steps(recipe, corpus.info, session)
         with building_stage(recipe, session):
             model = _build_model(recipe, corpus, session.run)
-        finetuning, ineffective = _describe_finetuning(recipe, model), ineffective_settings(recipe, model)
+        finetuning = _describe_finetuning(recipe, model)
+        ineffective = ineffective_settings(recipe, model)
         model_notes = describe_token_rows(model, corpus.preprocessor)
-        if (new_tensors := getattr(model, NEW_TENSORS, [])) and not list_snapshot_folders(session.run.snapshots):
+        new_tensors = getattr(model, NEW_TENSORS, [])
+        if new_tensors and not list_snapshot_folders(session.run.snapshots):
             model_notes.append(f"Not pretrained, and randomly initialized: {format_names(new_tensors, 4)}.")
         self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model
         is_balanced = session.world_size > 1 and is_adaptive_split(recipe.balance) and not recipe.parallel.spreads
         costs = ModelCosts.of_model(model, recipe) if is_balanced or recipe.batch.global_size is not None else None
         workload = costs.workload(recipe, corpus) if costs else None  # It may read a sample, so it precedes seeding.
         prepared = prepare_model(model, recipe, session, corpus)
-        model, parallel, session = prepared.module, prepared.parallel, prepared.session
+        model = prepared.module
+        parallel = prepared.parallel
+        session = prepared.session
         optimizer = recipe.optimizer_section().build(model)
         if parallel is not None:
             parallel.shards.replace_optimizer_params(optimizer)
         else:  # on a mesh, the allocator retains nothing large
             before_large_gradients(model, return_free_pages)
         assert recipe.run.steps is not None
-        batch, epochs = recipe.samples_per_step(session.data_ranks), recipe.run.epochs
-        rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps, batch=batch, epochs=epochs)
+        batch = recipe.samples_per_step(session.data_ranks)
+        rate = RecipeSchedule(
+            optimizer, recipe.schedule_section(), recipe.run.steps, batch=batch, epochs=recipe.run.epochs
+        )
         seed_all(recipe.run.seed + 1 + session.data_rank)
         resume_full_collections()
         kit = Kit(
@@ -243,7 +250,7 @@ class Trainer:
             save_preprocessing(kit.session.run, corpus)
         if finetuning is not None:
             kit.event("finetuning", " ".join([finetuning, *model_notes]))
-        kit.parts()[1].state.balance.set_workload(workload)
+        kit.loop.state.balance.set_workload(workload)
         if costs is not None and recipe.batch.global_size is not None:
             if parallel is None:
                 self._global_loader = make_global_loader(recipe, corpus, kit.session, costs, model)
@@ -262,7 +269,8 @@ def _describe_finetuning(recipe: Recipe, model: nn.Module) -> str | None:
     pretrained = recipe.model_section().is_pretrained()
     if not pretrained and not recipe.freezes_weights:
         return None
-    counts, lr = describe_model(model), getattr(recipe.optimizer_section(), "lr", 0.0)
+    counts = describe_model(model)
+    lr = getattr(recipe.optimizer_section(), "lr", 0.0)
     method = f" with LoRA of rank {recipe.lora.rank}" if recipe.lora.rank else ""
     text = (
         f"Training {counts['trainable']:,} of {counts['parameters']:,} parameters{method}, peak learning rate {lr:g}."
@@ -295,7 +303,8 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
     assert isinstance(recipe, Recipe)
 
     def validation_batches() -> Iterable[Any]:
-        (index, count), balance = kit.session.data_shard, kit.parts()[1].state.balance
+        index, count = kit.session.data_shard
+        balance = kit.loop.state.balance
         if isinstance(loader, GlobalLoader) and isinstance(balance, Dealer):  # With data.per_host, speeds are equal.
             loader.limit_lengths(balance.longest)  # After a change of members, the loader has the old ranks' limits.
             return loader.eval_batches(
@@ -311,7 +320,8 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
         kit.evaluate(validation_batches)
 
     def evaluation_due() -> bool:
-        step, every = kit.step_number, recipe.eval.every
+        step = kit.step_number
+        every = recipe.eval.every
         is_scheduled = step == recipe.eval.first_step or (every > 0 and step > 0 and step % every == 0)
         return is_scheduled and results.last_step != step and not kit.stopped
 
@@ -330,7 +340,7 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
 
 
 def _fitted_limit(kit: Kit, loader: GlobalLoader) -> MicroBatchLimit:
-    fitter = kit.parts()[1].fitter
+    fitter = kit.loop.fitter
     return loader.limit if fitter is None else fitter.limit(loader.limit)
 
 

@@ -74,7 +74,7 @@ def build_state(
     driver: Driver,
 ) -> TrainState:
     """Build the state of a run before its first step. All ranks call it."""
-    local_model, stages = (parallel.shards, parallel.stages) if parallel else (model, None)
+    local_model = parallel.shards if parallel else model
     clock = PhaseClock(device_clock(session.device))
     compute = build_compute(
         effective_precision(config, session),
@@ -87,6 +87,7 @@ def build_state(
     )
     replicas = 0 if parallel else session.world_size
     may_idle = ranks_that_may_idle(model, replicas, is_script=driver.runs_user_code)
+    stages = parallel.stages if parallel else None
     balance = make_balance(
         session, config, events.defer, stages=stages, may_idle=may_idle, is_dealt=driver.deals_samples
     )
@@ -179,7 +180,10 @@ def make_replica_sync(
         islands: Replaces `sync.islands`.
         link: Replaces the probe of the codec "auto".
     """
-    model, optimizer, config, parallel = state.local_model, state.optimizer, state.config, state.parallel
+    model = state.local_model
+    optimizer = state.optimizer
+    config = state.config
+    parallel = state.parallel
     if islands is not None:
         config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
     make = partial(make_sync, model, optimizer, session, config, shard_two_ranks=state.shard_two_ranks)
@@ -220,7 +224,8 @@ def make_sync(
         must_wait: Whether "auto" must finish each exchange within its step, so that the step can be repeated.
         shard_two_ranks: See `agree_on_two_rank_exchange`.
     """
-    section, is_local = config.sync, takes_local_steps(config.sync.codec)
+    section = config.sync
+    is_local = takes_local_steps(config.sync.codec)
     is_alone = group is None or dist.get_world_size(group) == 1
     if not is_local and (is_alone or (all_agree is not None and not trainable_elements(model))):
         return SingleProcess(model)  # also for a part of a model that has nothing to train
@@ -302,8 +307,10 @@ def agree_on_muon_form(optimizer: torch.optim.Optimizer, session: Session, event
     with detect_lost_peers():
         native = all_gather_json(muon_adamw.has_native_bf16(session.device), session.control_group)
     if all(native):
-        form, reason = "iterated", "all devices support bf16 natively"
+        form = "iterated"
+        reason = "all devices support bf16 natively"
     else:
-        form, reason = "gram", f"the device of rank {native.index(False)} would only emulate bf16"
+        form = "gram"
+        reason = f"the device of rank {native.index(False)} would only emulate bf16"
     if optimizer.resolve_form(lambda _device: form):
         events.record_decision(0, "optimizer.ns_form", form, reason)

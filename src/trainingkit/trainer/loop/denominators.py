@@ -52,14 +52,16 @@ class DenominatorPredictor:
 
     def count_on_host(self, batch: Any, on_device: Any) -> None:
         """Count the targets of `batch` on the host. `on_device` is the copy of it that the training step will use."""
-        source, copy = _labels_or_first_tensor(batch), _labels_or_first_tensor(on_device)
+        source = _labels_or_first_tensor(batch)
+        copy = _labels_or_first_tensor(on_device)
         self._latest = None
         if source is not None and copy is not None and source.is_cpu and not copy.is_inference():
             self._latest = _HostCounts(weakref.ref(copy), version(copy), count_targets(batch), _count_by_rule(batch))
 
     def weigh(self, loss: torch.Tensor, batch: Any) -> float:
         """Return the denominator of the loss. If it is a wrong prediction, the loss's gradient will be NaN."""
-        counts, cross_entropy = self._counts_of(batch), find_cross_entropy(loss)
+        counts = self._counts_of(batch)
+        cross_entropy = find_cross_entropy(loss)
         if cross_entropy is None:
             return float(count_targets(batch) if counts is None else counts.estimate)
         actual = cross_entropy.denominator.detach()
@@ -95,7 +97,8 @@ class DenominatorPredictor:
         return True
 
     def _counts_of(self, batch: Any) -> _HostCounts | None:
-        latest, tensor = self._latest, _labels_or_first_tensor(batch)
+        latest = self._latest
+        tensor = _labels_or_first_tensor(batch)
         if latest is None or tensor is None or latest.tensor() is not tensor:
             return None
         return latest if version(tensor) == latest.version else None

@@ -58,10 +58,13 @@ JUMP = 2.0
 """A mean gradient is audited if its norm is this many times the largest of the last `JUMP_WINDOW`."""
 NORM_ROUNDING = 0.05
 """Unequal devices get the norm of the same gradient within this fraction, even in bf16."""
-JUMP_WINDOW, AUDIT_EVERY, WATCHED_STEPS = 8, 100, 8
+JUMP_WINDOW = 8
+AUDIT_EVERY = 100
+WATCHED_STEPS = 8
 MAX_UNVERIFIED = 5
 """A host is excluded after this many suspect batches in a row that no witness could repeat."""
-MAX_GLITCHES, GLITCH_WINDOW = 3, 200
+GLITCH_WINDOW = 200
+MAX_GLITCHES = 3
 """A host is also excluded after `MAX_GLITCHES` results in `GLITCH_WINDOW` steps that no repetition reproduces."""
 MAX_UNLUCKY = 10
 """Chance does not explain this many large gradients of one rank in a row."""
@@ -128,7 +131,8 @@ def find_suspects(reports: Sequence[NormReport]) -> dict[int, float]:
             for each in others
         ]
         expected.append(expected_norm(own.usual_norm, own.usual_weight, own.weight))
-        if own.norm > (limit := FAR * statistics.median_high(expected)):
+        limit = FAR * statistics.median_high(expected)
+        if own.norm > limit:
             suspects[rank] = limit
     return suspects
 
@@ -149,7 +153,8 @@ class GradientNorm:
 
     def take(self, device: torch.device) -> torch.Tensor:
         """Return the total norm of the recorded gradients, and forget them."""
-        norms, self._norms = [each.to(device, torch.float32) for each in self._norms.values()], {}
+        norms = [each.to(device, torch.float32) for each in self._norms.values()]
+        self._norms = {}
         return torch.linalg.vector_norm(torch.stack(norms)) if norms else torch.zeros(())
 
 
@@ -165,16 +170,22 @@ class FaultGuard(StepGuard):
         self, state: TrainState, session: Session, sync: Sync, events: Dispatcher, fitter: MemoryFitter | None
     ) -> None:
         assert session.membership is not None
-        self._state, self._session, self._sync, self._events, self._fitter = state, session, sync, events, fitter
+        self._state = state
+        self._session = session
+        self._sync = sync
+        self._events = events
+        self._fitter = fitter
         self._collectives = Collectives(lambda: session.control_group)
-        self._membership, self._roster = session.membership, session.membership.roster
+        self._membership = session.membership
+        self._roster = session.membership.roster
         self._host_id = self._roster.members[session.rank].host_id
         self.has_other_hosts = any(each.host_id != self._host_id for each in self._roster.members)
         needs_all_ranks = any(isinstance(each, nn.SyncBatchNorm) for each in state.model.modules())
         is_repeatable = not (state.driver.runs_user_code or session.data_per_host or needs_all_ranks)
         self.repeats_samples = self.has_other_hosts and is_repeatable
         self._mean_norms: deque[float] = deque(maxlen=JUMP_WINDOW)
-        self._audits_due, self._is_flagged = 1, False
+        self._audits_due = 1
+        self._is_flagged = False
         self._comparisons = 0
         self._unverified: dict[int, int] = {}
         self._glitches: defaultdict[int, list[int]] = defaultdict(list)
@@ -204,7 +215,8 @@ class FaultGuard(StepGuard):
         """
         if not isinstance(verdict, (Commit, Skip)):
             return verdict
-        own, distrusted = self._report(attempt), set[int]()
+        own = self._report(attempt)
+        distrusted: set[int] = set()
         if self.has_other_hosts and self._is_audit_due(attempt):
             self._audits_due = max(0, self._audits_due - 1)
             with self._state.clock.phase("stall"):
@@ -218,7 +230,8 @@ class FaultGuard(StepGuard):
             self._record_as_usual(own)
         if distrusted and self._state.driver.deals_samples:
             return Retry(OUTLIER)
-        if isinstance(verdict, Commit) and (is_distrusted if attempt.is_local else distrusted):
+        uses_distrusted_gradient = is_distrusted if attempt.is_local else bool(distrusted)
+        if isinstance(verdict, Commit) and uses_distrusted_gradient:
             return Skip(OUTLIER)
         if isinstance(verdict, Commit) and not attempt.is_local:
             self._mean_norms.append(attempt.grad_norm)
@@ -234,20 +247,21 @@ class FaultGuard(StepGuard):
             self._state.recent_slopes.append(own.norm / min(own.loss, MAX_LOSS))
 
     def _report(self, attempt: Attempt) -> NormReport:
-        recent, is_meaningless = self._state.recent_norms, attempt.out_of_memory or attempt.mispredicted
+        recent = self._state.recent_norms
+        is_meaningless = attempt.out_of_memory or attempt.mispredicted
         norm = attempt.own_norm if math.isfinite(attempt.own_norm) else math.inf
         slopes = self._state.recent_slopes
         slope = statistics.median_high(slopes) if slopes and all(slopes) else 0.0
         return NormReport(
-            self._host_id,
-            norm,
-            0.0 if is_meaningless else math.fsum(attempt.denominators),
-            max([slope * MIN_LOSS, *(each for each, _ in recent)]),
-            max((weight for _, weight in recent), default=0.0),
-            self._state.scaler is not None and norm == math.inf and not attempt.is_retry,
-            attempt.in_fp16,
-            attempt.loss,
-            slope,
+            host_id=self._host_id,
+            norm=norm,
+            weight=0.0 if is_meaningless else math.fsum(attempt.denominators),
+            usual_norm=max([slope * MIN_LOSS, *(each for each, _ in recent)]),
+            usual_weight=max((weight for _, weight in recent), default=0.0),
+            may_overflow=self._state.scaler is not None and norm == math.inf and not attempt.is_retry,
+            in_fp16=attempt.in_fp16,
+            loss=attempt.loss,
+            slope=slope,
         )
 
     def _is_audit_due(self, attempt: Attempt) -> bool:
@@ -267,7 +281,7 @@ class FaultGuard(StepGuard):
 
     def _audit(self, attempt: Attempt, reports: Sequence[NormReport]) -> set[int]:
         """Return the suspects whose batches do not explain their gradients. Raise if some of them are faulty."""
-        suspects, distrusted, faulty = find_suspects(reports), set[int](), dict[int, str]()
+        suspects = find_suspects(reports)
         unverified, self._unverified = self._unverified, {}
         if not self.repeats_samples:  # A host's own data may explain a norm that has not jumped.
             suspects = {rank: limit for rank, limit in suspects.items() if _has_jumped(reports[rank])}
@@ -278,6 +292,8 @@ class FaultGuard(StepGuard):
         unlucky = self._unlucky
         self._unlucky = {}
         slope = max(each.slope for each in reports)
+        distrusted: set[int] = set()
+        faulty: dict[int, str] = {}
         for rank, limit in suspects.items():
             report = reports[rank]
             may_be_unlucky = is_explained_by_loss(report, slope) and unlucky.get(rank, 0) < MAX_UNLUCKY
@@ -288,7 +304,7 @@ class FaultGuard(StepGuard):
                 if may_be_unlucky:
                     self._audits_due = max(1, self._audits_due)
                     continue
-                self._unverified[rank] = unverified.get(rank, 0) + (not report.may_overflow)
+                self._unverified[rank] = unverified.get(rank, 0) + (0 if report.may_overflow else 1)
                 if self._unverified[rank] >= MAX_UNVERIFIED:
                     faulty[rank] = f"its gradients alone {what} for {MAX_UNVERIFIED} batches in a row"
             elif report.norm <= FAR / 2 * repeated.witness:
@@ -329,7 +345,9 @@ class FaultGuard(StepGuard):
         self, attempt: Attempt, suspect: int, reports: Sequence[NormReport], suspects: dict[int, float], seed: int
     ) -> _Repetition | None:
         """Repeat the suspect's samples on it and on a witness, or return None if that is impossible."""
-        rank, group, host_id = self._session.rank, self._session.control_group, reports[suspect].host_id
+        rank = self._session.rank
+        group = self._session.control_group
+        host_id = reports[suspect].host_id
         clean = [n for n, each in enumerate(reports) if n not in suspects and each.host_id != host_id]
         if not (self.repeats_samples and clean and group is not None):
             return None
@@ -372,10 +390,14 @@ class FaultGuard(StepGuard):
 
     def _repeat(self, inputs: Sequence[MicroBatch], in_fp32: bool) -> float:
         """Return the norm of the mean gradient of these micro-batches, which is exchanged with no rank."""
-        state, device, total = self._state, self._session.device, math.fsum(each.weight or 0.0 for each in inputs)
+        state = self._state
+        device = self._session.device
+        total = math.fsum(each.weight or 0.0 for each in inputs)
         scale = 1.0 if in_fp32 or state.scaler is None else state.scaler.get_scale()
         with state.compute.force_fp32() if in_fp32 else NULL_CONTEXT:
-            for loss_fn, batch, weight in (each for each in inputs if each.weight):
+            for loss_fn, batch, weight in inputs:
+                if not weight:
+                    continue
                 on_device = to_device(batch, device)
                 fitted = NULL_CONTEXT if self._fitter is None else self._fitter.plan(on_device, in_fp32=in_fp32)
                 for head in chunked_heads(state.model):
@@ -383,7 +405,7 @@ class FaultGuard(StepGuard):
                 with fitted, state.compute.weights(), script_default_device():
                     with state.compute.forward():
                         loss = find_loss(loss_fn(state.model, on_device))
-                    (loss.float() * (scale * (weight or 0.0) / total)).backward()
+                    (loss.float() * (scale * weight / total)).backward()
         meter = GradientNorm()
         for parameter in state.model.parameters():
             meter.add(parameter)
@@ -392,7 +414,8 @@ class FaultGuard(StepGuard):
 
     def _exclude(self, faulty: dict[int, str], advice: str) -> None:
         """Name the faulty hosts on all ranks, and then end this step with an error."""
-        members, elastic = self._roster.members, self._membership.elastic
+        members = self._roster.members
+        elastic = self._membership.elastic
         reasons = {members[rank].host_id: reason for rank, reason in faulty.items()}
         texts = {}
         for host_id, reason in reasons.items():

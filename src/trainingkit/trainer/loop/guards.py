@@ -35,7 +35,8 @@ from trainingkit.trainer.state.train_state import TrainState
 if TYPE_CHECKING:
     from trainingkit.parallel.mesh import Mesh
 
-NOT_FINITE, OUT_OF_MEMORY = "the gradient is not finite", "out of memory"
+NOT_FINITE = "the gradient is not finite"
+OUT_OF_MEMORY = "out of memory"
 WRONG_DENOMINATOR = "the loss has a different number of targets than its batch indicated"
 LACK_OF_MEMORY = "a lack of memory"
 """The value of `kit.stopped` if a sample fits on no rank."""
@@ -220,11 +221,15 @@ class FittingGuard(OutOfMemoryGuard):
         stop: StopRequest,
     ) -> None:
         super().__init__(state.balance, session, events)
-        self._state, self._fitter, self._collectives, self._stop = state, fitter, collectives, stop
+        self._state = state
+        self._fitter = fitter
+        self._collectives = collectives
+        self._stop = stop
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
         """Turn a skip into a retry if any rank ran out of memory, and stop the run if the retry cannot succeed."""
-        loader, balance = self._state.position.rewindable_loader, self._balance
+        loader = self._state.position.rewindable_loader
+        balance = self._balance
         if not isinstance(verdict, Skip) or attempt.is_retry or loader is None:
             return super().check(attempt, verdict)
         is_stuck = attempt.out_of_memory and not (self._fitter.recover() or self._can_pass_on())
@@ -251,7 +256,8 @@ class FittingGuard(OutOfMemoryGuard):
 
     def _can_pass_on(self) -> bool:
         """Return whether other ranks will take the oversized sample. Raise if this rank must leave the run first."""
-        balance, tokens = self._balance, self._fitter.failed_length
+        balance = self._balance
+        tokens = self._fitter.failed_length
         if isinstance(balance, Dealer) and balance.can_pass_on(tokens):
             return True
         if isinstance(balance, Dealer) and self._session.is_elastic and balance.fits_elsewhere(tokens):
@@ -310,10 +316,11 @@ class Fp32Retry(StepGuard):
     def after_step(self, attempt: Attempt, verdict: Verdict) -> None:
         """Adjust the loss scale or, after an fp32 retry, respond to the overflows that the retry found."""
         committed = isinstance(verdict, Commit)
-        self._unlocated *= attempt.is_retry
         if attempt.is_retry:
             self._after_retry(attempt, committed=committed)
-        elif self._scaler is not None and committed:
+            return
+        self._unlocated = 0
+        if self._scaler is not None and committed:
             self._scaler.record_finite_step()
         elif self._scaler is not None and self._loss_was_finite and not math.isfinite(attempt.grad_norm):
             self._scaler.record_overflow()
@@ -353,7 +360,8 @@ class Fp32Retry(StepGuard):
 
     def _adapt_precision(self, step: int) -> str:
         """Lower the loss scale or keep the overflowing modules in fp32, and return a description of the change."""
-        overflows, scaler = self._overflows, self._scaler
+        overflows = self._overflows
+        scaler = self._scaler
         in_backward = self._loss_was_finite and (overflows.gradients or not overflows.outputs)
         if in_backward and scaler is not None and not scaler.at_minimum:
             where = f" in {_format_module_name(next(iter(overflows.gradients)))}" if overflows.gradients else ""
@@ -363,12 +371,14 @@ class Fp32Retry(StepGuard):
             return f"a gradient was too large for fp16{where}. The loss scale {scale}."
         modules = overflows.gradients if in_backward else overflows.outputs
         if modules:
-            (first, *_), names = self._modules_to_pin(list(modules))
+            suspects, names = self._modules_to_pin(list(modules))
+            first = suspects[0]
             what = "gradient" if in_backward else "output"
             reason = f"the {what} of {_format_module_name(first)} reached {modules[first]:.3g} in step {step}"
         else:
             self._unlocated += 1
-            names, reason = [""], "a value was NaN or Inf, but no module's output shows where"
+            names = [""]
+            reason = "a value was NaN or Inf, but no module's output shows where"
             if self._unlocated < MAX_UNLOCATED_OVERFLOWS:
                 return f"{reason}."
         self._compute.pin_to_fp32(names)

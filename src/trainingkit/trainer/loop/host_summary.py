@@ -21,7 +21,8 @@ from trainingkit.trainer.state.train_state import TrainState
 SKIPPED_STEPS = 2
 """The first steps compile kernels and open connections."""
 MIN_STEPS = 3
-FIRST_INTERVAL_S, MAX_INTERVAL_S = 2.0, 60.0
+FIRST_INTERVAL_S = 2.0
+MAX_INTERVAL_S = 60.0
 
 
 class HostSummary:
@@ -32,9 +33,12 @@ class HostSummary:
     """
 
     def __init__(self, state: TrainState, events: Dispatcher, ranks: int) -> None:
-        self._state, self._events = state, events
+        self._state = state
+        self._events = events
         self._samples = state.config.samples_per_step(ranks) if isinstance(state.config, Recipe) else 0
-        self._steps, self._seconds, self._interval_s = -SKIPPED_STEPS, 0.0, FIRST_INTERVAL_S
+        self._steps = -SKIPPED_STEPS
+        self._seconds = 0.0
+        self._interval_s = FIRST_INTERVAL_S
         self._work: list[Sequence[Sequence[float]]] = []
         self.own_seconds = (0.0, 0.0)
 
@@ -63,5 +67,7 @@ class HostSummary:
             }
             text = "The shares and links of the hosts were recorded."
             self._events.event(self._state.step, HOSTS_EVENT, text, show=False, detail=detail)
-            self._steps, self._seconds, self._work = 0, 0.0, []
+            self._steps = 0
+            self._seconds = 0.0
+            self._work = []
             self._interval_s = min(2 * self._interval_s, MAX_INTERVAL_S)

@@ -43,7 +43,11 @@ class LateUpdate:
         backlog: Backlog | None,
         notify: Callable[[str], object],
     ) -> None:
-        self._state, self._sync, self._journal, self._backlog, self._notify = state, sync, journal, backlog, notify
+        self._state = state
+        self._sync = sync
+        self._journal = journal
+        self._backlog = backlog
+        self._notify = notify
         if sync.hidden is not None:
             is_rounded = isinstance(state.bf16_updates, StochasticRoundingUpdates)
             sync.hidden.set_update(self._apply, self._take_rounded_trial_step if is_rounded else None)
@@ -62,7 +66,8 @@ class LateUpdate:
         if self._sync.ranks > 1:  # their own gradients differ, and this synchronizer cannot exchange them
             self._notify(f"The update of step {self._state.step} was skipped, because its exchange was interrupted.")
             return
-        optimizer, names = self._state.optimizer, parameter_names(self._state.model)
+        optimizer = self._state.optimizer
+        names = parameter_names(self._state.model)
         updates: list[tuple[Any, Settings]] = []
         if UNFINISHED in sync_state:
             unsent = (sync_state.get(UNSENT) or {}).get("gradients", {})
@@ -76,12 +81,15 @@ class LateUpdate:
 
     def _apply(self) -> None:
         """Clip and apply `.grad`, unless no rank has contributed to it or it is not finite."""
-        state, optimizer = self._state, self._state.optimizer
+        state = self._state
+        optimizer = self._state.optimizer
         lrs = [float(group["lr"]) for group in optimizer.param_groups]
-        before = (get_hyperparameters(optimizer), probe(optimizer)) if self._backlog is not None else ((), {})
+        groups = () if self._backlog is None else get_hyperparameters(optimizer)
+        checksums = {} if self._backlog is None else probe(optimizer)
         has_gradient = bool(self._sync.named_gradients())
         norm = state.clipper.clip(self._sync, 1.0) if has_gradient else math.nan
-        if committed := math.isfinite(norm):
+        committed = math.isfinite(norm)
+        if committed:
             was_updating = state.is_updating
             state.is_updating = True
             apply_update(optimizer, state.bf16_updates, None)
@@ -94,8 +102,19 @@ class LateUpdate:
         if self._journal is not None:
             self._journal.discard_step()
         if self._backlog is not None:
-            factors = state.clipper.factors
-            result = StepResult(math.nan, 0, norm, committed, None, NOTHING_SENT, lrs, *before, Control(), factors)
+            result = StepResult(
+                loss=math.nan,
+                tokens=0,
+                grad_norm=norm,
+                committed=committed,
+                reason=None,
+                stats=NOTHING_SENT,
+                lrs=lrs,
+                groups=groups,
+                probe=checksums,
+                control=Control(),
+                factors=state.clipper.factors,
+            )
             self._add_to_backlog(self._backlog, result)
 
     def _add_to_backlog(self, backlog: Backlog, result: StepResult) -> None:

@@ -113,7 +113,10 @@ class Loop:
         self.state = build_state(self.collectives, events)
         self.fitter = make_fitter(self.state, lambda: self.session, partial(events.notify, "memory"))
         self.budget: MemoryBudget | None = None
-        self.is_running = self.is_leave_due = self.is_closed = self.is_spare = False
+        self.is_running = False
+        self.is_leave_due = False
+        self.is_closed = False
+        self.is_spare = False
         self.timed_steps: deque[TimedStep] = deque(maxlen=MAX_TIMED_STEPS)
         self._resumed_random_state: dict[str, Any] | None = None
         self._step_start: _StepStart | None = None
@@ -136,7 +139,8 @@ class Loop:
 
     def begin(self) -> None:
         """Set up what depends on the restored state."""
-        state, session = self.state, self.session
+        state = self.state
+        session = self.session
         self._load_batch_skipper()
         self._memory = MemoryAccounting(
             state.model,
@@ -157,10 +161,12 @@ class Loop:
             self.runtime.settle()
         reason, step = saved.get(FINISH_KEY) or (None, state.step)
         if reason is not None and step < state.step:  # the other ranks had already heard of it
-            state.finish_request, state.finish_request_step = reason, step
+            state.finish_request = reason
+            state.finish_request_step = step
         self.agree_on_finish()
         if reason is not None:
-            state.finish_request, state.finish_request_step = reason, step
+            state.finish_request = reason
+            state.finish_request_step = step
         if state.step and state.driver.runs_user_code:
             self._resumed_random_state = random_state()
 
@@ -173,7 +179,8 @@ class Loop:
 
     def install(self, runtime: Runtime) -> None:
         """Continue on a new runtime."""
-        self.runtime, self.is_leave_due = runtime, False
+        self.runtime = runtime
+        self.is_leave_due = False
         self.timed_steps.clear()
         self._load_batch_skipper()  # the position may precede a skip
         if self.is_running:
@@ -197,7 +204,9 @@ class Loop:
     def after_step(self, step: FinishedStep) -> None:
         """Count and report a finished step, adjust the settings for the next one, and write the journal or snapshot."""
         attempt, verdict, result = step
-        state, runtime, events = self.state, self.runtime, self.events
+        state = self.state
+        runtime = self.runtime
+        events = self.events
         state.step += 1
         state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
         if result.committed and not result.is_hidden:
@@ -227,7 +236,8 @@ class Loop:
         state.is_updating = False
         if runtime.journal is not None:
             runtime.saving.journal_step(state.step, result)
-        if state.all_done if state.stopped is None else state.restarting:
+        must_settle = state.all_done if state.stopped is None else state.restarting
+        if must_settle:
             runtime.settle()
         if state.stopped is not RestartReason.ROLLBACK:
             if state.skipped_in_a_row or state.skipped_means_in_a_row:
@@ -249,7 +259,8 @@ class Loop:
         Returns:
             None if the host leaves, and otherwise a lowercase clause that says why it must stay.
         """
-        membership, agent = self.session.membership, active_agent()
+        membership = self.session.membership
+        agent = active_agent()
         if membership is None or membership.elastic is None:
             return "the hosts of this run are fixed"
         members = membership.roster.members
@@ -286,7 +297,8 @@ class Loop:
 
     def report_interrupted(self) -> None:
         """Report a step that was applied before a peer failure interrupted it, using this rank's local metrics."""
-        attempt, self.runtime.engine.unreported = self.runtime.engine.unreported, None
+        attempt = self.runtime.engine.unreported
+        self.runtime.engine.unreported = None
         if attempt is None:
             return
         state = self.state
@@ -294,7 +306,8 @@ class Loop:
         seconds, phases = state.clock.lap()
         lr = max((float(group["lr"]) for group in state.optimizer.param_groups), default=0.0)
         metrics = StepMetrics(state.step, attempt.loss, attempt.tokens, lr, attempt.grad_norm, seconds, phases)
-        metrics.local_loss, metrics.local_tokens = attempt.loss, attempt.tokens
+        metrics.local_loss = attempt.loss
+        metrics.local_tokens = attempt.tokens
         self.events.step_end(metrics)
 
     def settle(self) -> bool:
@@ -307,7 +320,8 @@ class Loop:
         Raises:
             StepError: If the data ended before the first step of the run was complete.
         """
-        state, engine = self.state, self.runtime.engine
+        state = self.state
+        engine = self.runtime.engine
         if engine.between_steps:
             return
         engine.cancel()
@@ -333,8 +347,12 @@ class Loop:
             RunFolderError: If the outcome could not be written.
             StepError, OutOfMemory: If a rank stopped the run because of its memory budget or its device's memory.
         """
-        state, runtime, events, session = self.state, self.runtime, self.events, self.runtime.session
-        stopped, rolls_back = state.stop_text, state.stopped is RestartReason.ROLLBACK
+        state = self.state
+        runtime = self.runtime
+        events = self.events
+        session = self.runtime.session
+        stopped = state.stop_text
+        rolls_back = state.stopped is RestartReason.ROLLBACK
         failpoint("end.begin")
         self.drop_partial_step()
         if stopped is None:
@@ -351,7 +369,9 @@ class Loop:
         events.flush()
         if state.all_done or state.finished_early:
             if not state.restarting and any(overrun.is_fatal for overrun in overruns.values()):
-                stopped = state.stopped = None  # the budget's stop came with the last step
+                # The budget's stop came with the last step, so the run is complete.
+                stopped = None
+                state.stopped = None
         elif stopped is not None and not rolls_back:
             _raise_if_fatal(overruns, state.step)
         for rank, overrun in overruns.items():
@@ -368,7 +388,10 @@ class Loop:
         outcome = Outcome(session.rank, "preempted" if stopped else "done", script_exit_code(stopped), state.step)
         write_outcomes(runtime, outcome, partial(events.event, state.step, "snapshot"), is_final=not state.restarting)
         failpoint("end.recorded")
-        events.end("restarting" if state.restarting else "stopped" if stopped else "done")
+        if state.restarting:
+            events.end("restarting")
+        else:
+            events.end("stopped" if stopped else "done")
 
     def mark_step_start(self) -> None:
         """Keep what `save_committed_step` needs, before a recipe's next batch is fetched."""
@@ -406,7 +429,9 @@ class Loop:
 
     def end_after_error(self, error: BaseException) -> None:
         """Write the outcome and end the callbacks, without collectives and without a snapshot."""
-        state, events, session = self.state, self.events, self.runtime.session
+        state = self.state
+        events = self.events
+        session = self.runtime.session
         if self.is_spare:  # It has no rank, and its launcher reports the end of the run.
             events.end("stopped")
             session.fail()
@@ -436,7 +461,8 @@ class Loop:
 
     def _choose_signal_action(self) -> None:
         """Set whether a signal stops the run or only this host (`membership.on_signal`), and tell the launcher."""
-        action, membership = self.state.config.membership.on_signal, self.session.membership
+        action = self.state.config.membership.on_signal
+        membership = self.session.membership
         if membership is not None and membership.elastic is not None:
             self.stop.leaves_on_signal = action == "leave" or (action == "auto" and active_agent() is not None)
             membership.elastic.report(LEAVES, self.stop.leaves_on_signal)
@@ -445,7 +471,8 @@ class Loop:
             self.events.defer("compatibility", f"{text} A signal stops all of them.")
 
     def _load_batch_skipper(self) -> None:
-        spans, accumulate = read_skips(self.runtime.session.run), self.state.config.step.accumulate
+        spans = read_skips(self.runtime.session.run)
+        accumulate = self.state.config.step.accumulate
         self.skipper = BatchSkipper(spans, accumulate=accumulate, notify=self.events.notify)
 
     def _track_snapshot_memory(self) -> None:
@@ -453,7 +480,8 @@ class Loop:
             self.runtime.saving.watch = partial(self.budget.phase, SNAPSHOT)
 
     def _handle_control_requests(self, attempt: Attempt, verdict: Verdict, result: StepResult) -> None:
-        state, control = self.state, result.control
+        state = self.state
+        control = result.control
         # Only `kit.batches` lets a host leave. The run stops instead if the script bypasses it, or if all ranks ask.
         was_bypassed = self.is_leave_due and not state.in_loop_body
         stops = control.stop or (control.leave and (was_bypassed or control.leave == self.session.world_size))
@@ -463,7 +491,8 @@ class Loop:
             state.stopped = self.stop.requested or OTHER_RANK
         elif control.finish:
             self.finish_early()
-        state.admitting, self.is_leave_due = control.admit > 0, control.leave > 0
+        state.admitting = control.admit > 0
+        self.is_leave_due = control.leave > 0
         # Local steps receive the sums one step late, so a request that was just served arrives a second time.
         self._saves_on_request = control.save > 0 and not (attempt.is_local and self._saves_on_request)
         if self._saves_on_request:
@@ -471,17 +500,23 @@ class Loop:
 
     def _collect_step_metrics(self, attempt: Attempt, result: StepResult) -> StepMetrics:
         """End the step's timing and collect its metrics."""
-        state, session, stats = self.state, self.runtime.session, result.stats
+        state = self.state
+        session = self.runtime.session
+        stats = result.stats
         if state.step == state.start_step + STEPS_BEFORE_GC_FREEZE:
             with state.clock.excluded():
                 collect_garbage(freeze=not session.is_elastic)  # a frozen runtime could not be freed after a change
-        loss, tokens = result.loss, result.tokens
+        loss = result.loss
+        tokens = result.tokens
         if session.control_group is not None:
-            control, every = result.control, state.config.run.log_every
+            control = result.control
+            every = state.config.run.log_every
             if attempt.is_local and (not control.weight or state.all_done or (every and state.step % every == 0)):
                 # A printed step must not show the previous step's loss.
                 control = self.runtime.engine.wait_for_control()
-            loss, tokens = control.weighted_loss / control.weight if control.weight else loss, int(control.tokens)
+            if control.weight:
+                loss = control.weighted_loss / control.weight
+            tokens = int(control.tokens)
         seconds, phases = state.clock.lap()
         return StepMetrics(
             step=state.step,
@@ -506,14 +541,16 @@ class Loop:
         """Adjust batch shares, learning rate, number formats and activation checkpointing for the next step."""
         state = self.state
         if state.balance.adapts:
-            ran_out, speeds = attempt.out_of_memory and attempt.is_local, result.control.speeds
-            if result.is_hidden and (hidden := self.runtime.sync.hidden) is not None and hidden.prefix.steps == 1:
+            hidden = self.runtime.sync.hidden if result.is_hidden else None
+            if hidden is not None and hidden.prefix.steps == 1:
                 state.balance.record_hidden_exchange(result.stats.intervals)
+            ran_out = attempt.out_of_memory and attempt.is_local
             change = state.balance.record_step(
-                state.step, metrics.phases, speeds, left=state.steps_left, ran_out=ran_out
+                state.step, metrics.phases, result.control.speeds, left=state.steps_left, ran_out=ran_out
             )
             self.report_split(change)
-            if (slow := state.balance.straggler) is not None and not state.all_done:
+            slow = state.balance.straggler
+            if slow is not None and not state.all_done:
                 name = state.balance.name(slow.rank)
                 if text := handle_straggler(self.session, state.config, slow, name, self.drop_host):
                     self.events.notify("balance", text)
@@ -522,14 +559,16 @@ class Loop:
         if isinstance(state.rate, PlateauSchedule):
             state.rate.after_step(result.loss, in_epoch=state.position.in_epochs)
         # After a retry, the sampled operands include those of the attempt that overflowed.
-        if format_changes := state.compute.after_step(result.loss, committed=result.committed and not attempt.is_retry):
+        format_changes = state.compute.after_step(result.loss, committed=result.committed and not attempt.is_retry)
+        if format_changes:
             report_formats(format_changes, state.compute, self.events, state.step)
             if self._usage is not None:
                 self._usage.update_precision()
         for head in self._chunked_heads:
             if (notice := head.take_notice()) is not None:
                 self.events.notify("memory", notice)
-        if self.budget is not None and (notice := self.budget.after_step()) is not None:
+        notice = None if self.budget is None else self.budget.after_step()
+        if notice is not None:
             self.events.notify("memory", notice)
 
     def _check_skips(self, reason: str) -> None:
@@ -539,9 +578,9 @@ class Loop:
         if skipped < state.config.step.max_aborts:
             return
         fp32_untried = state.compute.uses_low_precision and not self.runtime.engine.loss_source.keeps_inputs
+        fp32_advice = ", or set precision.compute = 'fp32'" if fp32_untried else ""
         advice = {
-            NOT_FINITE: "Lower optimizer.lr, or lengthen the warm-up"
-            + (", or set precision.compute = 'fp32'." if fp32_untried else "."),
+            NOT_FINITE: f"Lower optimizer.lr, or lengthen the warm-up{fp32_advice}.",
             OUT_OF_MEMORY: "Use smaller micro-batches or shorter samples.",
             WRONG_DENOMINATOR: "Raise step.max_aborts, because each rank corrects its count after one such step.",
         }
@@ -565,14 +604,17 @@ class Loop:
         except NotWritten as error:
             if not state.restarting:
                 raise
-            state.stopped = state.balance.restart_s = None
+            state.stopped = None
+            state.balance.restart_s = None
             self.events.notify("balance", f"{error.problem} The pipeline keeps its current partition.")
 
     def _gather_overruns(self) -> dict[int, Overrun]:
         """Gather the memory overruns by rank. All ranks must call this, even those without a budget."""
-        runtime, own = self.runtime, None if self.budget is None else self.budget.finish()
+        runtime = self.runtime
+        own = None if self.budget is None else self.budget.finish()
         if self.fitter is not None and self.fitter.has_stopped_run:
-            peak, tokens = peak_bytes(self.session.device), self.fitter.failed_length
+            peak = peak_bytes(self.session.device)
+            tokens = self.fitter.failed_length
             sample = f"a sample of {tokens:,} tokens, " if self.state.data and self.state.data.seq_len else ""
             found = sample + self._memory.format_breakdown(peak)
             own = Overrun(found, None, self._memory.advice(peak, tokens=tokens), is_fatal=True)

@@ -25,11 +25,13 @@ def write_outcomes(runtime: Runtime, own: Outcome, notify: Callable[[str], None]
         SavedElsewhere: If this rank's disk lacks the last snapshot.
         RunFolderError: If an outcome could not be written.
     """
-    session, missing = runtime.session, runtime.checkpointer.missing_snapshot if is_final else None
-    ranks = [(own, str(session.run.root.absolute()), missing)]
+    session = runtime.session
+    missing = runtime.checkpointer.missing_snapshot if is_final else None
+    own_row = own, str(session.run.root.absolute()), missing
+    ranks = [own_row]
     if not session.disks.shared:
         with contextlib.suppress(PeerLost):
-            ranks = runtime.collectives.gather(ranks[0], doing="ending the run")
+            ranks = runtime.collectives.gather(own_row, doing="ending the run")
     places = list(dict.fromkeys(f"{each.host} in {folder}" for each, folder, error in ranks if error is None))
     if missing is None:
         for problem in dict.fromkeys(error.problem for _, _, error in ranks if error is not None):
@@ -46,7 +48,9 @@ def write_outcomes(runtime: Runtime, own: Outcome, notify: Callable[[str], None]
 
 
 def _saved_elsewhere(outcome: Outcome, cause: CheckpointError, places: Sequence[str]) -> SavedElsewhere:
-    ended, action = ("finished", "Export the model") if outcome.status == "done" else ("stopped", "Resume the run")
+    is_done = outcome.status == "done"
+    ended = "finished" if is_done else "stopped"
+    action = "Export the model" if is_done else "Resume the run"
     return SavedElsewhere(
         f"The run has {ended} after step {outcome.step}, and the result is on "
         f"{', and on '.join(places) or 'another host'}, but not on this host.\n{cause.problem}",

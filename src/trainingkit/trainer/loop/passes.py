@@ -36,7 +36,8 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
         loader, split = state.balance.wrap_loader(loader, loop.session.control_group)
     loop.report_split(split)
     for batch in loop.skipper.filter(state.position.batches(loader, loop.is_finished), partial(_next_step, loop)):
-        for micro_batch in [batch] if shares is None else _iterate_share(loop, batch, shares):
+        micro_batches = [batch] if shares is None else _iterate_share(loop, batch, shares)
+        for micro_batch in micro_batches:
             with state.clock.phase("input"):
                 on_device = loop.runtime.engine.loss_source.load_batch(micro_batch)
             state.in_loop_body = state.driver.runs_user_code
@@ -73,7 +74,10 @@ def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
     own = describe_divided_data(loader, loop.session.world_size)
     with cpu_default_device():
         hosts = loop.runtime.collectives.gather((socket.gethostname(), own), doing="comparing the data")
-    first_ranks = {data: f"rank {rank} ({host})" for rank, (host, data) in reversed(list(enumerate(hosts))) if data}
+    first_ranks: dict[str, str] = {}
+    for rank, (host, data) in enumerate(hosts):
+        if data:
+            first_ranks.setdefault(data, f"rank {rank} ({host})")
     if len(first_ranks) > 1:
         found = "; ".join(sorted(f"{rank} has {data}" for data, rank in first_ranks.items()))
         loop.events.notify(
@@ -118,9 +122,12 @@ def compute_eval_metrics(
     loop: Loop, batches: Iterable[Any] | Callable[[], Iterable[Any]], loss_fn: LossFn, *, alone: bool = False
 ) -> tuple[dict[str, float], int]:
     """Return the validation metrics and the number of samples, over all ranks unless `alone` is set."""
-    state, runtime, session = loop.state, loop.runtime, loop.session
+    state = loop.state
+    runtime = loop.runtime
+    session = loop.session
     failpoint("evaluation.begin", state.step)
-    with loop.budget.phase(EVALUATION) if loop.budget else contextlib.nullcontext(), runtime.sync.global_weights():
+    budget_phase = loop.budget.phase(EVALUATION) if loop.budget else contextlib.nullcontext()
+    with budget_phase, runtime.sync.global_weights():
         if not alone:
             runtime.buffers.align()
         measure = partial(
@@ -148,9 +155,11 @@ def compute_eval_metrics(
 
 def after_evaluation(loop: Loop, loss: float) -> None:
     """Pass the validation loss to checkpointing, and serve the callbacks' requests to stop. All ranks call it."""
-    state, runtime = loop.state, loop.runtime
+    state = loop.state
+    runtime = loop.runtime
     failpoint("evaluation.end", state.step)
-    config, is_baseline = state.config, False
+    config = state.config
+    is_baseline = False
     if isinstance(config, Recipe) and state.step == config.eval.first_step != config.run.steps:
         is_baseline = not config.eval.every or state.step % config.eval.every != 0
     if runtime.engine.between_steps and not (state.restarting or loop.is_closed or is_baseline):

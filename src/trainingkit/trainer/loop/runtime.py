@@ -91,9 +91,10 @@ class Runtime:
         self._state = state
         self._events = events
         self.collectives = Collectives(lambda: session.control_group)
-        islands, link = (handover.islands, handover.link) if handover else (None, None)
         self.topology = agree_on_topology(state, session, events)
         self.host_summary = None if self.topology is None else HostSummary(state, events, session.world_size)
+        islands = handover.islands if handover else None
+        link = handover.link if handover else None
         self.sync, buffer_group = make_replica_sync(state, session, islands=islands, link=link, topology=self.topology)
         owners = self.sync.describe().get("owners")
         state.owned_share = (session.rank in owners) / len(owners) if owners else None
@@ -155,7 +156,8 @@ class Runtime:
         sent_before = int(self.sync.stats().get("sent_bytes", 0))
         with detect_lost_peers():
             changed = self.sync.settle()
-        if sent := int(self.sync.stats().get("sent_bytes", 0)) - sent_before:  # no step's record includes these
+        sent = int(self.sync.stats().get("sent_bytes", 0)) - sent_before
+        if sent:  # no step's record includes these
             size = format_bytes(sent)
             text = f"Final synchronization: all ranks have the same model now. This rank sent {size} for it."
             self._events.notify("sync", text)
@@ -172,11 +174,12 @@ class Runtime:
         self.checkpointer.wait()
         self.close()
         remove_reducer(self.sync.module)
-        # A snapshot of this step may have opened an empty journal segment, which the successor opens again.
-        empty = self.session.rank, self.session.attempt, self._state.step + 1
-        for slot in slots(self.session.run.journal) if self.journal is not None else ():
-            if (slot.rank, slot.attempt, slot.first_step) == empty:
-                slot.path.unlink()
+        if self.journal is not None:
+            # A snapshot of this step may have opened an empty journal segment, which the successor opens again.
+            empty = self.session.rank, self.session.attempt, self._state.step + 1
+            for slot in slots(self.session.run.journal):
+                if (slot.rank, slot.attempt, slot.first_step) == empty:
+                    slot.path.unlink()
         return handover
 
     def salvage(self) -> dict[str, Any]:
@@ -210,7 +213,8 @@ class Runtime:
         self.sync.load_state_dict(handover.sync)
         self.engine.restore_previous_weight(handover.usual_weight)
         self.checkpointer.load_state_dict(handover.checkpointer)
-        if not (self.sync.local_steps if handover.members_changed else self.engine.next_is_local):
+        keeps_own_history = self.sync.local_steps if handover.members_changed else self.engine.next_is_local
+        if not keeps_own_history:
             self._state.history.broadcast(self.collectives)
         self._late_update.finish_alone(handover.sync)
         set_random_state(handover.random)

@@ -105,6 +105,7 @@ class StepEngine:
         self._backlog = backlog
         self._backlog_probes = backlog is not None and backlog.listen(sync, state, session.world_size)
         self._int8_matmuls = int8_matmuls(state.model)
+        # The hyperparameters before the update, and a function that returns the optimizer's checksums (none so far).
         self._probed = (), dict[str, int]
         self._clock = state.clock
         self._channel = ControlChannel(session.control_group, speeds=state.balance.width, loss_group=session.loss_group)
@@ -337,7 +338,12 @@ class StepEngine:
                 self._sync.begin()
         else:
             self._sync.begin()
-        kind = hidden or (self._local if self._sync.local_steps else self._synchronous)
+        if hidden is not None:
+            kind = hidden
+        elif self._sync.local_steps:
+            kind = self._local
+        else:
+            kind = self._synchronous
         self._accumulator.begin_step(kind, is_retry=is_retry)
         if previous.is_local and not self._accumulator.kind.is_local:
             self._state.history.broadcast(self._collectives)
@@ -378,4 +384,6 @@ class StepEngine:
         """Record the optimizer's hyperparameters and start checksumming its state, so that a replay can verify both."""
         optimizer = self._state.optimizer
         needs_checksums = self._backlog_probes or (self._journal is not None and self._journal.probes)
-        self._probed = get_hyperparameters(optimizer), start_probe(optimizer) if needs_checksums else dict
+        groups = get_hyperparameters(optimizer)
+        read_probe = start_probe(optimizer) if needs_checksums else dict
+        self._probed = groups, read_probe

@@ -26,10 +26,13 @@ class SynchronousStep:
         is_hidden: Whether the exchange overlaps with the next step.
     """
 
-    is_local = is_hidden = False
+    is_local = False
+    is_hidden = False
 
     def __init__(self, state: TrainState, sync: Sync, buffers: ModelBuffers) -> None:
-        self._state, self._sync, self._buffers = state, sync, buffers
+        self._state = state
+        self._sync = sync
+        self._buffers = buffers
 
     def end_backward(self) -> Any:
         """Prepare the gradient for clipping, and return the timestamp at which the update began."""
@@ -70,7 +73,8 @@ class LocalStep(SynchronousStep):
 class HiddenStep(SynchronousStep):
     """A step that applies the previous mean gradient, and whose own exchange overlaps with the next step."""
 
-    is_local = is_hidden = True
+    is_local = True
+    is_hidden = True
 
     def __init__(self, state: TrainState, sync: Sync, buffers: ModelBuffers, late_update: LateUpdate) -> None:
         super().__init__(state, sync, buffers)
@@ -85,7 +89,8 @@ class HiddenStep(SynchronousStep):
 
     def end_backward(self) -> Any:
         """Wait for the previous exchange and apply its mean, unless this step only accumulates its gradient."""
-        exchange, clock = self._exchange, self._state.clock
+        exchange = self._exchange
+        clock = self._state.clock
         exchange.mark_computed()
         if exchange.ends_period:
             with clock.phase("stall"):

@@ -45,7 +45,8 @@ def agree_on_owners(config: KitConfig, session: Session, events: Dispatcher) -> 
 
 def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -> Topology | None:
     """Return the topology of invited hosts that each hold whole replicas, or else None. All ranks call this."""
-    agent, group = active_agent(), session.control_group
+    agent = active_agent()
+    group = session.control_group
     if agent is None or group is None or session.world_size == 1 or state.parallel is not None:
         return None
     size = round(PROBE_BYTES_PER_PARAMETER * trainable_elements(state.model))
@@ -61,13 +62,15 @@ def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -
 
 def describe_traffic(state: TrainState, sync: Sync, topology: Topology) -> Traffic:
     """Return what the synchronizer sends at its current compression level. This runs no collective."""
-    section, details = state.config.sync, sync.describe()
+    section = state.config.sync
+    details = sync.describe()
     if section.codec == AUTO_CODEC:
         level = sync.policy.first_change(0).level if sync.policy else Level(PLAIN)
     else:
         level = fixed_level(section.codec)
     is_measured = topology.slowest_upload is not None
-    if not is_measured and sync.policy and (link := sync.policy.measured_link):
+    link = sync.policy.measured_link if not is_measured and sync.policy else None
+    if link:
         # Only "auto" has measured the link of two hosts, and it cannot tell which end limits it.
         rate = link.bytes_per_s
         hosts = tuple(replace(host, upload=rate, download=rate) if host.ranks else host for host in topology.hosts)
@@ -104,7 +107,8 @@ def _message_bytes(state: TrainState, level: Level, *, embeddings: bool) -> int:
     trainable = trainable_by_name(state.model)
     if level.codec == PLAIN:
         return sum(each.nbytes for each in trainable.values())
-    compressed, shapes = compressed_names(state.model, with_embeddings=embeddings), matrix_shapes(state.model)
+    compressed = compressed_names(state.model, with_embeddings=embeddings)
+    shapes = matrix_shapes(state.model)
     spec = parse(level.codec)
     return sum(
         matrix_bytes(spec, *shapes[name]) if name in compressed and name in shapes else 2 * each.numel()

@@ -27,8 +27,11 @@ class UsageReporter:
     """Prints the summary once, and then the first fallback of each speed-up. Each event's detail has all lines."""
 
     def __init__(self, state: TrainState, session: Session, events: Dispatcher) -> None:
-        self._state, self._events, self._rank = state, events, session.rank
-        device, threads = session.device, format_plural(session.threads, "thread")
+        self._state = state
+        self._events = events
+        self._rank = session.rank
+        device = session.device
+        threads = format_plural(session.threads, "thread")
         self._device = f"{gpu_name(device)} ({device})" if is_gpu(device) else f"CPU, {threads}"
         self._unused = dict(session.unused)
         self._used: set[str] = set()
@@ -41,24 +44,30 @@ class UsageReporter:
 
     def after_step(self, *, is_ordinary: bool) -> None:
         """Report what the step has used, unless that has been reported already."""
-        state, TALLY.is_counting = self._state, False
+        state = self._state
+        TALLY.is_counting = False
         if not self._lines:
             is_last = state.all_done or state.stopped is not None or state.finished_early
-            if not state.balance.is_idle and (
-                is_ordinary or is_last or state.step - state.start_step >= MAX_UNUSUAL_STEPS
-            ):
-                self._used, self._missed = set(TALLY.used), dict(TALLY.missed)
+            is_overdue = state.step - state.start_step >= MAX_UNUSUAL_STEPS
+            if not state.balance.is_idle and (is_ordinary or is_last or is_overdue):
+                self._used = set(TALLY.used)
+                self._missed = dict(TALLY.missed)
                 lines = (f"  {name}: {text}." for name, text in self._describe().items())
                 self._report("\n".join([f"Step {state.step} ran with:", *lines]))
         elif not is_ordinary:
             self.update_precision()
-        elif TALLY.missed and (new := {name: why for name, why in TALLY.missed.items() if name not in self._missed}):
-            self._missed |= new
-            self._report(f"Note: step {state.step} did not always use {_list_by_reason(new)}.")
+        elif TALLY.missed:
+            new = {name: why for name, why in TALLY.missed.items() if name not in self._missed}
+            if new:
+                self._missed |= new
+                self._report(f"Note: step {state.step} did not always use {_list_by_reason(new)}.")
 
     def update_precision(self) -> None:
         """Record a change of number formats, which has its own announcement."""
-        if self._lines and self._lines["Precision"] != (precision := self._state.compute.describe()):
+        if not self._lines:
+            return
+        precision = self._state.compute.describe()
+        if precision != self._lines["Precision"]:
             self._report(f"The precision is now {precision}.", show=False)
 
     def _report(self, text: str, *, show: bool = True) -> None:
@@ -67,8 +76,12 @@ class UsageReporter:
         self._events.event(self._state.step, USAGE_EVENT, text, show=show, detail=detail)
 
     def _describe(self) -> dict[str, str]:
-        used, reasons = self._used, self._unused | self._missed
-        fused = ", ".join(name + " (partly)" * (name in reasons) for name in FUSIONS if name in used)
+        used = self._used
+        reasons = self._unused | self._missed
+        fused = ", ".join(f"{name} (partly)" if name in reasons else name for name in FUSIONS if name in used)
+        chunked_loss = self._status_of(speedups.CHUNKED_LOSS)
+        if speedups.FUSED_LOSS in used:
+            chunked_loss += ", fused with its gradient"
         lines = {
             "Device": self._device,
             "Precision": self._state.compute.describe(),
@@ -76,8 +89,7 @@ class UsageReporter:
             speedups.VARLEN_ATTENTION: self._status_of(speedups.VARLEN_ATTENTION),
             speedups.FUSED_KERNELS: fused or self._status_of(speedups.FUSED_KERNELS),
             "Not fused": _list_by_reason({name: reasons[name] for name in FUSIONS if name in reasons}),
-            speedups.CHUNKED_LOSS: self._status_of(speedups.CHUNKED_LOSS)
-            + ", fused with its gradient" * (speedups.FUSED_LOSS in used),
+            speedups.CHUNKED_LOSS: chunked_loss,
             speedups.COMPILE: self._status_of(speedups.COMPILE),
             speedups.INT8: self._status_of(speedups.INT8),
         }
