@@ -124,7 +124,8 @@ class _StageClock:
         self._last_s = began_s
 
     def end(self, stage: str) -> None:
-        before_s, self._last_s = self._last_s, time.monotonic()
+        before_s = self._last_s
+        self._last_s = time.monotonic()
         self.seconds[stage] = self.seconds.get(stage, 0.0) + self._last_s - before_s
 
 
@@ -138,9 +139,14 @@ class MembershipChanges:
     def __init__(self, loop: Loop, membership: Membership) -> None:
         assert membership.elastic is not None
         state = loop.state
-        self._loop, self._state, self._events, self._stop = loop, state, loop.events, loop.stop
-        self._membership, self._elastic = membership, membership.elastic
-        self._section, self._timeout_s = state.config.membership, state.config.sync.timeout_s
+        self._loop = loop
+        self._state = state
+        self._events = loop.events
+        self._stop = loop.stop
+        self._membership = membership
+        self._elastic = membership.elastic
+        self._section = state.config.membership
+        self._timeout_s = state.config.sync.timeout_s
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
         self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
         self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
@@ -153,7 +159,8 @@ class MembershipChanges:
         self._pretrained: Mapping[str, str] = {}
         self._roster: Roster | None = None
         self._first_roster: Roster | None = None
-        self._worker_state, self._pass = State.STARTING, _Pass.NONE
+        self._worker_state = State.STARTING
+        self._pass = _Pass.NONE
         self._has_old_runtime = False
         self._failures = 0
         self._reported_at = -math.inf
@@ -167,9 +174,11 @@ class MembershipChanges:
 
     def begin(self) -> None:
         """Start as one of the run's initial workers, once the state has been restored. All of them call this."""
-        state, runtime = self._state, self._loop.runtime
+        state = self._state
+        runtime = self._loop.runtime
         self._progress = LoopProgress(state.step, state.position.state_dict())
-        self._roster = self._first_roster = self._membership.roster
+        self._roster = self._membership.roster
+        self._first_roster = self._roster
         self._begin_branch(runtime.session, read_lineage(runtime.session.run))
         download.share_tracker_id(runtime, has_trackers=bool(state.config.trackers))
         self._offer_downloads(runtime)
@@ -205,9 +214,11 @@ class MembershipChanges:
             else:
                 self._progress.results.append(result)
                 return result
+            # Recovery comes after the handler, whose traceback holds the interrupted operation's tensors.
             if completed := self._recover():
-                self._progress.results.append(completed[0])
-                return completed[0]
+                (result,) = completed
+                self._progress.results.append(result)
+                return result
         return otherwise()
 
     @contextlib.contextmanager
@@ -241,7 +252,8 @@ class MembershipChanges:
 
     def iterate(self, open_pass: Callable[[], Generator[Any]]) -> Iterator[Any]:
         """Yield the items of `open_pass()`, and let workers join and leave between them. Each change calls it again."""
-        self._pass, batches = _Pass.OUTDATED, None
+        self._pass = _Pass.OUTDATED
+        batches = None
         try:
             while True:
                 self._enter(State.TRAINING)
@@ -302,11 +314,18 @@ class MembershipChanges:
         """Report this worker's step and branch to the launcher of an open run, for comparison with other hosts."""
         if not self._elastic.open_run:
             return
-        self._reported_at, status = time.monotonic(), HostStatus(self._elastic.host_id, State.JOINING)
-        if self._roster is not None:
-            members = tuple(Address(each.ip, each.port) for each in self._roster.members)
-            position = self._progress.step, self._donor.hello["rollbacks"], self._roster.branch
-            status = HostStatus(self._elastic.host_id, self._worker_state, *position, members)
+        self._reported_at = time.monotonic()
+        if self._roster is None:
+            status = HostStatus(self._elastic.host_id, State.JOINING)
+        else:
+            status = HostStatus(
+                self._elastic.host_id,
+                self._worker_state,
+                step=self._progress.step,
+                rollbacks=self._donor.hello["rollbacks"],
+                branch=self._roster.branch,
+                members=tuple(Address(each.ip, each.port) for each in self._roster.members),
+            )
         self._elastic.report(STATUS, dataclasses.asdict(status))
 
     @contextlib.contextmanager
@@ -321,13 +340,15 @@ class MembershipChanges:
 
     def _begin_branch(self, session: Session, lineage: list[Branch]) -> None:
         """In an open run, append the current workers' `Branch` to the training history `lineage`, and save it."""
-        if not (run_id := self._elastic.open_run):
+        run_id = self._elastic.open_run
+        if not run_id:
             return
         self._lineage = extend_lineage(lineage, Branch(self._membership.branch, self._state.step))
         if session.disks.is_leader:
             write_lineage(session.run, self._lineage)
             with contextlib.suppress(OSError):  # a host that starts without a snapshot has drawn an ID of its own
-                if (history := read_history(session.run)).run != run_id:
+                history = read_history(session.run)
+                if history.run != run_id:
                     write_history(session.run, dataclasses.replace(history, run=run_id))
 
     def _reopen_pass(self, old: Generator[Any] | None, open_pass: Callable[[], Generator[Any]]) -> Generator[Any]:
@@ -382,44 +403,55 @@ class MembershipChanges:
     @cpu_default_device()
     def _between_steps(self) -> None:
         """Serve downloads, let hosts leave, admit the workers that are ready, and wait while there are too few."""
-        state, runtime = self._state, self._loop.runtime
+        state = self._state
+        runtime = self._loop.runtime
         if not runtime.engine.between_steps or state.stopped or state.finished_early or state.all_done:
             return
         with state.clock.excluded():
             self._donor.between_steps(state.step, self._state_views)
         is_changing = state.admitting or self._loop.is_leave_due
-        if not is_changing and (shortage := self._elastic.shortage(self._membership.roster.members)):
+        shortage = None if is_changing else self._elastic.shortage(self._membership.roster.members)
+        if shortage:
             self._wait_for_workers(shortage)
         if self._loop.is_leave_due:
             self._let_hosts_leave()
         elif state.admitting:
-            began_s = time.monotonic()
-            self._standby.begin_trial()
-            runtime.saving.save_due()
-            runtime.engine.wait_for_control()
-            runtime.sync.rest()
-            runtime.checkpointer.wait()
-            runtime.collectives.barrier()
-            self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
-            self._restore_data_position()
-        elif not state.stopped and (choice := self._review()) is not None:
-            self._send_away_spares(choice)
+            self._admit_joiners()
+        elif not state.stopped:
+            with state.clock.excluded():
+                choice = self._standby.review()
+            if choice is not None:
+                self._send_away_spares(choice)
 
-    def _review(self) -> SpareChoice | None:
-        with self._state.clock.excluded():
-            return self._standby.review()
+    def _admit_joiners(self) -> None:
+        """Pause training, and continue with the workers that are ready to join. All members call this."""
+        began_s = time.monotonic()
+        runtime = self._loop.runtime
+        self._standby.begin_trial()
+        # The runtime is closed as after a failure (`Runtime.salvage`), so everything in flight must finish first.
+        runtime.saving.save_due()
+        runtime.engine.wait_for_control()
+        runtime.sync.rest()
+        runtime.checkpointer.wait()
+        runtime.collectives.barrier()
+        self._continue_with_new_members(began_s)
+
+    def _continue_with_new_members(self, began_s: float) -> None:
+        """Carry out a change that all members have paused for since `began_s`."""
+        self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
+        self._restore_data_position()
 
     def _send_away_spares(self, choice: SpareChoice) -> None:
         """Continue without the chosen workers, or raise `_BecameSpare` on one of them. All members call this."""
-        began_s, roster = time.monotonic(), self._membership.roster
+        began_s = time.monotonic()
+        roster = self._membership.roster
         leaving.merge_work(self._loop)
         spares = [roster.members[rank] for rank in choice.ranks]
         if self._membership.member in spares:
             self._standby.step_aside(choice.spare)
             raise _BecameSpare(leaving.is_last_on_disk(self._loop.session, roster.members, spares))
         self._roster = dataclasses.replace(roster, members=tuple(each for each in roster.members if each not in spares))
-        self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
-        self._restore_data_position()
+        self._continue_with_new_members(began_s)
 
     @cpu_default_device()
     def _wait_as_spare(self, *, must_save: bool) -> None:
@@ -434,13 +466,14 @@ class MembershipChanges:
 
     def _let_hosts_leave(self) -> None:
         """Continue without the workers that have asked to leave, or leave as one of them. All members call this."""
-        began_s, loop = time.monotonic(), self._loop
-        if (departure := leaving.hand_over(loop, self._membership)) is None:
+        began_s = time.monotonic()
+        loop = self._loop
+        departure = leaving.hand_over(loop, self._membership)
+        if departure is None:
             return
         self._standby.end_trial()
         if self._membership.member not in departure.members:
-            self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
-            self._restore_data_position()
+            self._continue_with_new_members(began_s)
             return
 
         def close(saves: bool) -> None:
@@ -461,8 +494,13 @@ class MembershipChanges:
         Args:
             shortage: Describes the remaining workers for the user.
         """
-        state, runtime, events, stop = self._state, self._loop.runtime, self._events, self._stop
-        wait_s, began_s, reminded_s = state.config.membership.wait_s, time.monotonic(), -math.inf
+        state = self._state
+        runtime = self._loop.runtime
+        events = self._events
+        stop = self._stop
+        wait_s = state.config.membership.wait_s
+        began_s = time.monotonic()
+        reminded_s = -math.inf
         with state.clock.excluded():
             saved = f"Step {state.step} is saved."
             try:
@@ -472,17 +510,23 @@ class MembershipChanges:
             while not (state.admitting or state.stopped or self._loop.is_leave_due):
                 waited_s = time.monotonic() - began_s
                 if waited_s > reminded_s + REMINDER_S:
-                    reminded_s, left = waited_s, format_seconds(max(0.0, wait_s - waited_s))
+                    reminded_s = waited_s
+                    left = format_seconds(max(0.0, wait_s - waited_s))
                     text = f"Only {shortage} remain. {saved} Waiting up to {left} for one to join."
                     events.notify("waiting", text)
                 time.sleep(POLL_S)
                 self._donor.between_steps(state.step, self._state_views, is_waiting=True)
-                flags = stop.poll() and not stop.leaves, stop.leaves, waited_s > wait_s, runtime.session.has_joiner()
-                stops, leaves, expired, ready = runtime.collectives.sum(*flags)
+                wants_stop = stop.poll() and not stop.leaves
+                # Members see signals, the deadline and joiners at different times, so they act only on the sums.
+                stops, leaves, expired, ready = runtime.collectives.sum(
+                    wants_stop, stop.leaves, waited_s > wait_s, runtime.session.has_joiner()
+                )
                 state.admitting = bool(ready and not stops)
                 self._loop.is_leave_due = bool(leaves and not (stops or expired))
-                if stops or (expired and not ready):
-                    state.stopped = stop.requested or (OTHER_RANK if stops else TOO_FEW_WORKERS)
+                if stops:
+                    state.stopped = stop.requested or OTHER_RANK
+                elif expired and not ready:
+                    state.stopped = stop.requested or TOO_FEW_WORKERS
 
     def _state_views(self) -> tuple[SharedState, dict[str, Any]]:
         shared = SharedState.from_live_state(self._state, self._loop.runtime.sync.state_views(), self._pretrained)
@@ -496,8 +540,10 @@ class MembershipChanges:
         self._standby.end_trial()
         self._loop.report_interrupted()
         self._record_completed_step()
-        step, done = self._progress.step, len(self._progress.results)
-        leader_progress = self._change_members(self._close_and_keep_state(), Phase.REGROUPING, began_s).leader_progress
+        step = self._progress.step
+        done = len(self._progress.results)
+        merged = self._change_members(self._close_and_keep_state(), Phase.REGROUPING, began_s)
+        leader_progress = merged.leader_progress
         is_at_same_step = step == leader_progress["step"] and self.is_in_lockstep
         completed = leader_progress["results"][done : done + 1] if is_at_same_step else []
         if not (is_fetch and completed):  # a fetch has a result only at the end of the pass
@@ -518,7 +564,9 @@ class MembershipChanges:
 
     def _change_members(self, replica: Replica, phase: Phase, began_s: float) -> MergeResult:
         """Agree on the new set of workers and install a runtime for them, retrying if further workers fail."""
-        membership, seen, stages = self._membership, self._roster, _StageClock(began_s)
+        membership = self._membership
+        seen = self._roster
+        stages = _StageClock(began_s)
         stages.end("close")
         if self._worker_state == State.TRAINING:
             self._enter(State.REGROUPING)
@@ -527,25 +575,20 @@ class MembershipChanges:
                 with contextlib.ExitStack() as stack:
                     incoming = None
                     if phase == Phase.READY:
-                        if (incoming := self._download(replica, stack)) is None:
+                        incoming = self._download(replica, stack)
+                        if incoming is None:
                             continue
                         stages = _StageClock(time.monotonic())
                     roster = self._agree(replica, phase)
                     stages.end("agree")
                     failpoint("regroup.agreed")
                     if seen is None or roster.ids != seen.ids:
-                        seen, self._failures = roster, 0
+                        seen = roster
+                        self._failures = 0
                     runtime, merged = self._rebuild(replica, incoming, stages)
                 break
             except Dropped:
-                self._notify("The other workers have continued without this one. It joins them again.")
-                is_sole_writer = (
-                    len(self._loop.session.disks.local_ranks) == 1 and self._worker_state == State.REGROUPING
-                )
-                if self._elastic.open_run and is_sole_writer and not replica.lacks_last_update:
-                    self._save_alone(replica)  # if the join fails, this host continues from there
-                membership.start_over()
-                self._become_joiner(replica)
+                self._start_over(replica)
                 phase = Phase.READY
             except Exception as error:
                 with self._join_errors_as_peer_lost():
@@ -557,17 +600,38 @@ class MembershipChanges:
         self._install(runtime, merged.handover)
         stages.end("install")
         failpoint("regroup.installed")
-        change = self._roster, replica, merged, self._progress
-        report_change(self._events, membership, *change, stages.seconds, data_per_host=runtime.session.data_per_host)
-        was_shared = self._roster is not None and any(each.shares_folder for each in self._roster.members)
-        if self._elastic.open_run and membership.policy == Policy.MAJORITY and not was_shared:
-            text = "Two hosts share a run folder, so the majority rule applies: only one side of a partition continues."
-            self._events.defer("membership", text)
+        report_change(
+            self._events,
+            membership,
+            self._roster,
+            replica,
+            merged,
+            self._progress,
+            stages.seconds,
+            data_per_host=runtime.session.data_per_host,
+        )
+        self._report_majority_rule()
         self._report_separation(roster)
         self._events.flush_if_started()
         self._roster = roster
         self._enter(State.TRAINING if self._worker_state == State.REGROUPING else State.ADMITTED)
         return merged
+
+    def _start_over(self, replica: Replica) -> None:
+        """Become a joiner after the other workers have dropped this one."""
+        self._notify("The other workers have continued without this one. It joins them again.")
+        is_sole_writer = len(self._loop.session.disks.local_ranks) == 1 and self._worker_state == State.REGROUPING
+        if self._elastic.open_run and is_sole_writer and not replica.lacks_last_update:
+            self._save_alone(replica)  # if the join fails, this host continues from there
+        self._membership.start_over()
+        self._become_joiner(replica)
+
+    def _report_majority_rule(self) -> None:
+        """Say if this change has put an open run under the majority rule."""
+        was_shared = self._roster is not None and any(each.shares_folder for each in self._roster.members)
+        if self._elastic.open_run and self._membership.policy == Policy.MAJORITY and not was_shared:
+            text = "Two hosts share a run folder, so the majority rule applies: only one side of a partition continues."
+            self._events.defer("membership", text)
 
     def _report_separation(self, roster: Roster) -> None:
         """Say if hosts were dropped only because the hub, which connected them, is gone."""
@@ -575,17 +639,22 @@ class MembershipChanges:
             return
         dropped = [each for each in self._roster.members if each not in roster.members]
         silent = {each.ip for each in dropped if not self._membership.has_exited(each)}
-        if silent and is_hub_lost() and silent != {leaving.find_routes((), self._membership.member)[0]}:
+        if not (silent and is_hub_lost()):
+            return
+        hub_ip, _ = leaving.find_routes((), self._membership.member)
+        if silent != {hub_ip}:
             self._events.defer("membership", SEPARATED)
 
     def _become_joiner(self, replica: Replica) -> None:
-        self._progress.is_current, self._roster = False, None
+        self._progress.is_current = False
+        self._roster = None
         replica.forget_own_work()
         self._enter(State.JOINING)
 
     def _agree(self, replica: Replica, phase: Phase) -> Roster:
         """Agree on the new member list. In a tunnel, first save a snapshot if the hub or the majority is lost."""
-        membership, was_blocked = self._membership, False
+        membership = self._membership
+        was_blocked = False
 
         def check(waited_s: float) -> None:
             if waited_s > LOSS_REPORT_WAIT_S and (membership.blocked_since is not None or is_hub_lost()):
@@ -633,10 +702,12 @@ class MembershipChanges:
         failpoint("join.connected")
         download.check_and_prepare(hello, members[0], self._state, self._loop.session)
         adopt_precision(self._state, self._loop.session, self._loop.collectives, self._events, hello["formats"])
-        self._pretrained = replica.omitted = hello[PRETRAINED]
+        self._pretrained = hello[PRETRAINED]
+        replica.omitted = self._pretrained
         self._membership.wait_for_other_joiners()
         size = format_bytes(hello["state_bytes"])
-        pause, is_auto = f"The run pauses to send up to about {size}.", self._state.config.sync.codec == AUTO_CODEC
+        pause = f"The run pauses to send up to about {size}."
+        is_auto = self._state.config.sync.codec == AUTO_CODEC
         copies_state = hello["can_follow"] and not replica.has_optimizer
         can_catch_up = incoming.can_catch_up(hello["state_bytes"], needs_rate=is_auto, copies_state=copies_state)
         self._standby.check_link(incoming.probed_rate(hello["state_bytes"]), hello.get("need"))
@@ -656,7 +727,9 @@ class MembershipChanges:
     def _rebuild(
         self, replica: Replica, incoming: download.Download | None, stages: _StageClock
     ) -> tuple[Runtime, MergeResult]:
-        state, loop, was_current = self._state, self._loop, self._progress.is_current
+        state = self._state
+        loop = self._loop
+        was_current = self._progress.is_current
         replica.use_global_weights()
         if self._has_memory_limit:
             gc.collect()  # the new buckets may not fit beside the activations of an interrupted step
@@ -665,7 +738,8 @@ class MembershipChanges:
             settings: dict[str, Any] = {"codec": state.config.sync.codec, "timeout_s": self._timeout_s}
             if incoming is not None:
                 settings["on_connected"] = partial(incoming.finish, replica, wait=False)
-            session = loop.session = reopen_session(loop.session, self._membership, is_current=was_current, **settings)
+            session = reopen_session(loop.session, self._membership, is_current=was_current, **settings)
+            loop.session = session
             stages.end("connect")
             failpoint("regroup.connected")
             with self._mirroring_records(session):
@@ -680,8 +754,9 @@ class MembershipChanges:
     @contextlib.contextmanager
     def _mirroring_records(self, session: Session) -> Iterator[None]:
         """Copy the newest records to all disks in this context, because workers may continue in another rank's file."""
-        disks = session.run, session.disks, session.snapshot_group
-        mirror = partial(mirror_records, *disks, training=False, barrier=False)
+        mirror = partial(
+            mirror_records, session.run, session.disks, session.snapshot_group, training=False, barrier=False
+        )
         has_joiner = self._roster is None or not set(self._membership.roster.ids) <= set(self._roster.ids)
         if self._elastic.open_run and has_joiner:  # a joiner keeps its own records until it has the state
             yield
@@ -695,9 +770,12 @@ class MembershipChanges:
         mirrored.result()
 
     def _merge(self, replica: Replica, incoming: download.Download | None, session: Session) -> MergeResult:
-        state, progress, group = self._state, self._progress, session.control_group
+        state = self._state
+        progress = self._progress
+        group = session.control_group
         assert group is not None
-        was_current, link = progress.is_current, 0.0
+        was_current = progress.is_current  # `merge` sets it
+        link = 0.0
         if incoming is not None:
             incoming.finish(replica)
             link = incoming.bytes_per_s
@@ -706,17 +784,22 @@ class MembershipChanges:
         state.is_updating = False
         self._handover = merged.handover
         if not was_current:
-            switches = self._elastic.open_run and session.disks.is_leader
-            if switches and (aside := switch_branch(session.run, merged.handover.lineage, state.step)):
-                self._notify(f"The steps that this host trained separately are set aside in {short_path(aside)}.")
+            if self._elastic.open_run and session.disks.is_leader:
+                aside = switch_branch(session.run, merged.handover.lineage, state.step)
+                if aside:
+                    self._notify(f"The steps that this host trained separately are set aside in {short_path(aside)}.")
             state.position.move_to(progress.position)
             seed_new_rank(state.config.run.seed, session.rank, state.step)
         return merged
 
     def _install(self, runtime: Runtime, handover: RunHandover) -> None:
-        state, session, config = self._state, runtime.session, self._state.config
+        state = self._state
+        session = runtime.session
+        config = self._state.config
         state.resize(session.world_size)
-        state.start_step, state.admitting, state.skipped_in_a_row = state.step, False, 0
+        state.start_step = state.step
+        state.admitting = False
+        state.skipped_in_a_row = 0
         # The snapshot waits until after the next step, to keep the pause short. The journal continues from it.
         state.save_request = state.save_request or config.snapshot.every != 0 or runtime.journal is not None
         state.clock.restart()
@@ -734,14 +817,20 @@ class MembershipChanges:
         """Record the values that the next runtime inherits from `runtime`, and that joining workers receive."""
         checkpointer = {key: value for key, value in runtime.checkpointer.state_dict().items() if key != "memory"}
         self._pretrained = checkpointer[PRETRAINED]
-        ranks, has_islands = runtime.session.world_size, len(runtime.sync.describe().get("islands", ())) > 1
+        ranks = runtime.session.world_size
+        has_islands = len(runtime.sync.describe().get("islands", ())) > 1
         link = runtime.sync.policy and runtime.sync.policy.measured_link
-        flat_sizes, last_link = (self._handover.flat_sizes, self._handover.link) if self._handover else ([], None)
+        last_link = self._handover.link if self._handover else None
+        flat_sizes = set(self._handover.flat_sizes if self._handover else ())
+        if has_islands:
+            flat_sizes.discard(ranks)
+        else:
+            flat_sizes.add(ranks)
         self._handover = RunHandover(
             checkpointer=checkpointer,
             world_size=ranks,
             has_islands=has_islands,
-            flat_sizes=sorted({*flat_sizes, ranks} - ({ranks} if has_islands else set())),
+            flat_sizes=sorted(flat_sizes),
             link=list(dataclasses.astuple(link)) if link else last_link,
             tracker_id=download.read_tracker_id(runtime.session),
             lineage=self._lineage,
@@ -769,6 +858,7 @@ def reshard(loader: Any, session: Session) -> None:
         if isinstance(sampler, DistributedSampler):
             dataset: Any = sampler.dataset
             share = len(dataset) / session.world_size
-            sampler.rank, sampler.num_replicas = session.rank, session.world_size
+            sampler.rank = session.rank
+            sampler.num_replicas = session.world_size
             sampler.num_samples = math.floor(share) if sampler.drop_last else math.ceil(share)
             sampler.total_size = sampler.num_samples * session.world_size

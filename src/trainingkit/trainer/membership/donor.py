@@ -21,7 +21,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -51,10 +51,20 @@ LONG_POLL_S = 2.0
 """How long "messages" waits for a new entry."""
 GAIN_PER_ENTRY = 0.5
 """With each new entry, a joiner must come closer by this many entries, or training waits for it."""
-MIN_DELAY_S, MAX_DELAYS = 1.0, 3
-"""A step is delayed by this long or by half its duration at most, and only this often without news from the joiner."""
+MIN_DELAY_S = 1.0
+"""A step is delayed by at most this long, or by half its duration if that is longer."""
+MAX_DELAYS = 3
+"""Only this many steps are delayed without news from the joiner."""
 
 _StateCopy = tuple[SharedState, dict[str, Any]]
+"""The shared state and the loop's progress."""
+
+
+class _CopyRequest(NamedTuple):
+    """The step after which the state is to be copied, and the future that receives the copy."""
+
+    step: int
+    copied: Future[_StateCopy | None]
 
 
 @dataclass
@@ -62,12 +72,12 @@ class _Joiner:
     """One download in progress.
 
     Attributes:
-        wanted: The step after which the state is to be copied, and the future that receives the copy.
+        wanted: The request for a copy of the state, until the training thread serves it.
         received: The value of `Backlog.added` up to which the joiner has the entries.
         first_lag: That attribute at the joiner's first request for messages, and how far it could be behind then.
     """
 
-    wanted: tuple[int, Future[_StateCopy | None]] | None = None
+    wanted: _CopyRequest | None = None
     copy: _StateCopy | None = None
     received: float = math.inf
     first_lag: tuple[int, int] | None = None
@@ -93,7 +103,9 @@ class Donor:
         self._timeout_s = timeout_s
         self._joiners: list[_Joiner] = []
         self._changed = threading.Condition()
-        self._step, self._step_s, self._stepped_at = 0, math.inf, -math.inf
+        self._step = 0
+        self._step_s = math.inf
+        self._stepped_at = -math.inf
         self._is_waiting = False
 
     def start(self, joiner: Status, own: Member) -> None:
@@ -109,10 +121,11 @@ class Donor:
         """
         self._is_waiting = is_waiting
         if step != self._step:
-            self._step, self._step_s = step, time.monotonic() - self._stepped_at
+            self._step_s = time.monotonic() - self._stepped_at
+            self._step = step
         if self._joiners:
             with self._changed:
-                due = [each for each in self._joiners if each.wanted and (is_waiting or each.wanted[0] <= step)]
+                due = [each for each in self._joiners if each.wanted and (is_waiting or each.wanted.step <= step)]
             if due:
                 self._copy_state_for(due, views)
             self._wait_for_lagging_joiners()
@@ -125,7 +138,7 @@ class Donor:
         for joiner in joiners:
             wanted, joiner.wanted = joiner.wanted, None
             assert wanted is not None
-            wanted[1].set_result(copy)
+            wanted.copied.set_result(copy)
 
     def _wait_for_lagging_joiners(self) -> None:
         def list_behind() -> list[_Joiner]:
@@ -138,7 +151,8 @@ class Donor:
                 joiner.delays_left -= 1
 
     def _serve(self, status: Status, own: Member) -> None:
-        member, joiner = status.member, _Joiner()
+        member = status.member
+        joiner = _Joiner()
         key = f"{member.id}/{status.request}"
         self._backlog.downloads[key] = 2 * self.hello["state_bytes"]
         with self._changed:
@@ -161,7 +175,8 @@ class Donor:
                 self._changed.notify_all()
 
     def _reply_to(self, request: Mapping[str, Any], joiner: _Joiner) -> Any:
-        kind, copy, joiner.copy = request["kind"], joiner.copy, None
+        kind = request["kind"]
+        copy, joiner.copy = joiner.copy, None  # a copy is kept only for the request that follows it
         if kind == "hello":
             can_follow = self._is_waiting or self._backlog.expects_entries
             return self.hello | {"can_follow": can_follow, "is_waiting": self._is_waiting}
@@ -174,14 +189,9 @@ class Donor:
         if kind == "messages":
             return self._next_entries(request, joiner)
         if kind == "copy":
-            copied: Future[_StateCopy | None] = Future()
-            with self._changed:
-                joiner.wanted, joiner.first_lag = (request["step"], copied), None
-                self._changed.notify_all()
-            joiner.copy = copy = copied.result(self._timeout_s)
-            return copy and {"outline": copy[0].outline, "loop": copy[1]}
+            return self._wait_for_copy(request["step"], joiner)
         assert copy is not None
-        shared = copy[0]
+        shared, _ = copy
         # Under local steps each donor has its own optimizer, and the moments of different ones do not belong together.
         own = [name for name in shared.tensors if shared.outline["local_steps"] and name.startswith(OPTIMIZER)]
         names = select_part(shared.tensors, *request["part"], first=own)
@@ -190,19 +200,37 @@ class Donor:
         compresses = request["compress"] and tensor_bytes(tensors) <= MAX_COPY_MEMORY_SHARE * available_memory()
         return {name: compress_exponents(each) if compresses else each for name, each in tensors.items()}
 
+    def _wait_for_copy(self, step: int, joiner: _Joiner) -> dict[str, Any] | None:
+        """Have the training thread copy the state after `step`. Describe the copy, or return None if it did not fit."""
+        copied: Future[_StateCopy | None] = Future()
+        with self._changed:
+            joiner.wanted = _CopyRequest(step, copied)
+            joiner.first_lag = None
+            self._changed.notify_all()
+        copy = copied.result(self._timeout_s)
+        joiner.copy = copy
+        if copy is None:
+            return None
+        shared, progress = copy
+        return {"outline": shared.outline, "loop": progress}
+
     def _next_entries(self, request: Mapping[str, Any], joiner: _Joiner) -> dict[str, Any] | None:
-        backlog, (index, parts) = self._backlog, request["part"]
+        backlog = self._backlog
+        index, parts = request["part"]
         max_bytes = self.hello["state_bytes"] if request["is_cheapest_only"] else math.inf
 
         def list_entries() -> tuple[int, list[Entry] | None]:
-            added, entries = backlog.added, backlog.since(request["cursor"], max_bytes=max_bytes)
+            added = backlog.added  # first, so that `Backlog.wait` notices an entry that arrives in between
+            entries = backlog.since(request["cursor"], max_bytes=max_bytes)
             return added, entries and entries[request["skip"] :]
 
         def count_in_reply(entries: Sequence[Entry]) -> int:
             fitting = REPLY_BYTES * parts // max(1, tensor_bytes(entries[-1]["blobs"])) if entries else 0
             return min(len(entries), max(1, fitting))
 
-        is_changing, (added, entries) = not backlog.is_listening, list_entries()
+        # This is read before the entries, because the joiner concludes from it that no further entry will follow them.
+        is_changing = not backlog.is_listening
+        added, entries = list_entries()
         with self._changed:
             joiner.received = math.inf if entries is None else added - len(entries)
             joiner.delays_left = MAX_DELAYS
@@ -211,7 +239,8 @@ class Donor:
             self._changed.notify_all()
         if entries == [] and request["waits"]:
             backlog.wait(added, LONG_POLL_S)
-            is_changing, (_, entries) = not backlog.is_listening, list_entries()
+            is_changing = not backlog.is_listening
+            _, entries = list_entries()
         if entries is None:
             return None
         sent = [_part_of(entry, index, parts) for entry in entries[: count_in_reply(entries)]]
@@ -249,7 +278,8 @@ def restore_exponents(sent: Any) -> torch.Tensor:
     tensor = torch.empty(sent["low"].shape[:-1], dtype=torch.float32, device="cpu")
     columns = tensor.numpy()[..., None].view(np.uint8)
     high = zlib.decompressobj().decompress(sent["high"].numpy(), tensor.numel())
-    columns[..., :3], columns[..., 3] = sent["low"].numpy(), np.frombuffer(high, np.uint8).reshape(tensor.shape)
+    columns[..., :3] = sent["low"].numpy()
+    columns[..., 3] = np.frombuffer(high, np.uint8).reshape(tensor.shape)
     return tensor
 
 

@@ -73,13 +73,15 @@ MAX_STEPS_BEHIND = 2
 """A joiner asks to be admitted once it is at most this many entries behind."""
 MAX_STALLED_REQUESTS = 6
 """It also does so after this many requests in a row that have not brought it closer than before."""
-MAX_READY_REQUESTS, FOLLOW_S = 30, MAX_WAIT_FACTOR * MAX_WAIT_S
-"""After this many further requests and seconds it stops following, because the run may have no free place."""
+MAX_READY_REQUESTS = 30
+FOLLOW_S = MAX_WAIT_FACTOR * MAX_WAIT_S
+"""It stops following after both `MAX_READY_REQUESTS` and this long, because the run may have no free place."""
 MIN_PROBED_STATE_BYTES = 16 << 20
 """A smaller state is downloaded whatever the link's rate."""
 MIN_COMPARED_STATE_BYTES = 2 << 20
 """For a smaller state, the probes would be too short to compare the donors."""
-FIRST_PROBE_BYTES, PROBE_S = 256 << 10, 1.0
+FIRST_PROBE_BYTES = 256 << 10
+PROBE_S = 1.0
 """Probes grow until one takes this much longer than an empty one, or their budget is spent."""
 PROBE_SHARE = 1 / 8
 """The budget of all probes that a joiner receives, as a share of the state."""
@@ -88,8 +90,10 @@ MAX_COMPRESSED_RATE = 15e6
 """Above these bytes per second, compressing the state takes longer than it saves."""
 MAX_MESSAGE_SHARE = 1.0
 """Replay cannot catch up if the run's messages exceed this share of what training leaves of the link."""
-COPY_NOTICE_S, COPY_MARGIN = 0.1, 0.25
-"""Donors copy their state after the same step. They learn of it this long and this part of a step before it ends."""
+COPY_NOTICE_S = 0.1
+"""Donors copy their state after the same step. They learn of it at least this long before that step ends."""
+COPY_MARGIN = 0.25
+"""The notice is longer by this part of a step."""
 
 
 class _Connection:
@@ -106,9 +110,12 @@ class _Connection:
         if request["kind"] == "probe":
             send_filler(self._group, request)
         label = ""
-        if request["kind"] == "tensors" and request["part"][0] == 0:  # the parts take about equally long
-            parts = request["part"][1]
-            label = f"Downloading the state from {self.donor.host}" + (f" (one of {parts} parts)" if parts > 1 else "")
+        if request["kind"] == "tensors":
+            index, parts = request["part"]
+            if index == 0:  # the parts take about equally long
+                label = f"Downloading the state from {self.donor.host}"
+                if parts > 1:
+                    label += f" (one of {parts} parts)"
         return send_value(None, self._group, source=DONOR, label=label)
 
     def measure(self, source: int, budget_bytes: int) -> tuple[float, dict[str, Any]]:
@@ -122,7 +129,8 @@ class _Connection:
             reply = self.request({"kind": "probe", "bytes": n_bytes, "source": source})
             return time.monotonic() - began_s, reply
 
-        (empty_s, reply), rate = probe(1), 0.0
+        empty_s, reply = probe(1)
+        rate = 0.0
         for n_bytes in probe_sizes(budget_bytes):
             seconds, reply = probe(n_bytes)
             rate = _transfer_rate(n_bytes, seconds, empty_s)
@@ -138,12 +146,14 @@ class Download:
     """
 
     def __init__(self, membership: Membership, donors: Sequence[Member], *, timeout_s: float) -> None:
-        self._download_rate, self._upload_rate = 0.0, math.inf
+        self._download_rate = 0.0
+        self._upload_rate = math.inf
         self._membership = membership
         self._round_trip_s = 0.0
         self._in_flight: dict[_Connection, Future[Any]] = {}
         self._position: dict[str, Any] | None = None
-        own, number = membership.member, membership.request_download(donors)
+        own = membership.member
+        number = membership.request_download(donors)
 
         def connect(donor: Member) -> _Connection:
             try:  # each thread has its own client, because one that waits for a key blocks all its other calls
@@ -159,7 +169,7 @@ class Download:
         connecting = [in_background(partial(connect, donor), name="download") for donor in donors]
         self._connections = [each.result() for each in connecting if each.exception() is None]
         if not self._connections:
-            connecting[0].result()
+            connecting[0].result()  # raises the first donor's error
 
     @property
     def bytes_per_s(self) -> float:
@@ -188,7 +198,8 @@ class Download:
             needs_rate: Whether `bytes_per_s` is needed, for both directions.
             copies_state: Whether `update` will download the whole state, which measures the link too.
         """
-        is_large, budget_bytes = state_bytes >= MIN_PROBED_STATE_BYTES, int(PROBE_SHARE * state_bytes)
+        is_large = state_bytes >= MIN_PROBED_STATE_BYTES
+        budget_bytes = int(PROBE_SHARE * state_bytes)
         chooses_donors = is_large or (len(self._connections) > 1 and state_bytes >= MIN_COMPARED_STATE_BYTES)
         donors = self._connections if chooses_donors else self._connections[:1]
         each_bytes = budget_bytes // len(donors) if chooses_donors or (needs_rate and not copies_state) else 0
@@ -196,11 +207,13 @@ class Download:
         rates, replies = zip(*self._collect(), strict=True)
         if chooses_donors:
             self._keep([rate >= MIN_DONOR_RATE_SHARE * max(rates) for rate in rates])
-        self._download_rate, self._round_trip_s = sum(rates), max(reply["round_trip_s"] for reply in replies)
+        self._download_rate = sum(rates)
+        self._round_trip_s = max(reply["round_trip_s"] for reply in replies)
         if needs_rate:
             upload_bytes = max(budget_bytes, MIN_UPLOAD_PROBE_BYTES)
             self._start(self._connections[:1], lambda each, _: each.measure(JOINER, upload_bytes))
-            self._upload_rate = self._collect()[0][0]
+            (measured,) = self._collect()
+            self._upload_rate, _ = measured
         return not is_large or replies[0]["bytes_per_s"] < MAX_MESSAGE_SHARE * self._download_rate
 
     def update(self, replica: Replica, progress: LoopProgress, *, should_stop: Callable[[], bool]) -> None:
@@ -220,7 +233,8 @@ class Download:
             for _ in range(MAX_READY_REQUESTS):
                 if not (wait or all(each.done() for each in self._in_flight.values())):
                     return
-                if not (replies := self._collect(until=lambda: self._membership.interrupted)):
+                replies = self._collect(until=lambda: self._membership.interrupted)
+                if not replies:
                     return
                 has_more = any(reply["later"] or not reply["is_changing"] for reply in filter(None, replies))
                 self._replay(replica, replies, asks_again=has_more)
@@ -237,17 +251,22 @@ class Download:
         """
         self._position = {"cursor": replica.cursor(), "skip": 0}
         self._request_messages(is_first=True, is_cheapest_only=is_cheapest_only)
-        closest, stalled, ready, ready_at = math.inf, 0, 0, math.inf
+        closest = math.inf  # the fewest entries that this worker has been behind
+        stalled = 0  # requests in a row that have not lowered `closest`
+        ready = 0  # requests since it has asked for admission
+        ready_at = math.inf
         while (ready < MAX_READY_REQUESTS or time.monotonic() < ready_at + FOLLOW_S) and not should_stop():
             try:
-                if not (replies := self._collect(until=self._membership.is_proposed)):
-                    return True
+                replies = self._collect(until=self._membership.is_proposed)
             except PeerLost:
                 if not ready:
                     raise
                 break  # the members may be admitting this worker already
+            if not replies:  # Admission has begun. The requests stay pending for `finish`.
+                return True
             behind = min((len(reply["entries"]) + reply["later"] for reply in replies if reply), default=math.inf)
-            closest, stalled = min(closest, behind), 0 if behind < closest else stalled + 1
+            stalled = 0 if behind < closest else stalled + 1
+            closest = min(closest, behind)
             if behind == 0 and ready:
                 time.sleep(POLL_S / 5)  # donors reply at once while the members change
             if not self._replay(replica, replies, asks_again=True):
@@ -255,7 +274,8 @@ class Download:
                     return False
                 break
             if ready or behind <= MAX_STEPS_BEHIND or stalled >= MAX_STALLED_REQUESTS:
-                ready, ready_at = ready + 1, min(ready_at, time.monotonic())
+                ready += 1
+                ready_at = min(ready_at, time.monotonic())
                 self._membership.ask_for_admission()
         self.close()
         return True
@@ -287,7 +307,8 @@ class Download:
         (clock,) = self._ask(self._connections[:1], {"kind": "step"})
         step = 1 + math.floor(COPY_MARGIN + clock["step"] + (COPY_NOTICE_S + self._round_trip_s) / clock["step_s"])
         copies = self._ask(self._connections, {"kind": "copy", "step": step})
-        if (first := next(filter(None, copies), None)) is None:
+        first = next(filter(None, copies), None)
+        if first is None:
             return False
         same = [each for each, copy in zip(self._connections, copies, strict=True) if copy and _is_same(copy, first)]
         LOG.info("%d of %d donors have copied step %d", len(same), len(copies), first["loop"]["step"])
@@ -317,10 +338,11 @@ class Download:
             if not futures.wait(self._in_flight.values(), WAIT_S).not_done:
                 done, self._in_flight = self._in_flight, {}
                 return [each.result() for each in done.values()]
-            for donor in (each.donor for each in self._in_flight if self._membership.is_lost(each.donor)):
-                raise PeerLost(
-                    f"{printable(donor.host)} was lost during the download.", next_step="Join the run again."
-                )
+            for each in self._in_flight:
+                if self._membership.is_lost(each.donor):
+                    raise PeerLost(
+                        f"{printable(each.donor.host)} was lost during the download.", next_step="Join the run again."
+                    )
         return []
 
     def _keep(self, flags: Sequence[bool]) -> None:
@@ -331,8 +353,9 @@ class Download:
                 pending.result()
             connection.request(None)
 
-        for each in (each for each, keeps in zip(self._connections, flags, strict=True) if not keeps):
-            in_background(partial(close, each, self._in_flight.pop(each, None)), name="download")
+        for each, keeps in zip(self._connections, flags, strict=True):
+            if not keeps:
+                in_background(partial(close, each, self._in_flight.pop(each, None)), name="download")
         self._connections = list(itertools.compress(self._connections, flags))
 
 
@@ -346,7 +369,8 @@ def choose_donors(members: Sequence[Member], own: Member) -> list[Member]:
         return [by_host[own.host_id]]
     donors = list(by_host.values())
     with contextlib.suppress(OSError):
-        state = (agent := agent_for(own.ip)) and agent.state(timeout_s=AGENT_S)
+        agent = agent_for(own.ip)
+        state = agent.state(timeout_s=AGENT_S) if agent else None
         if state and any(each.ip == state.hub_ip for each in donors):
             donors = [each for each in donors if state.next_hop(each.ip) == each.ip]
     return donors[:MAX_DONORS]
@@ -411,7 +435,8 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
         CheckpointError: If the pretrained weights differ, which are never sent.
     """
     run = session.joins or session.run
-    history, has_snapshots = read_history(run), bool(published_paths(run.snapshots))
+    history = read_history(run)
+    has_snapshots = bool(published_paths(run.snapshots))
     own_run = (history.run or "none") if has_snapshots else ""
     # A folder with more rollbacks would take precedence over the members' folders.
     rollbacks = max(hello["rollbacks"], len(history.rollbacks) if has_snapshots else 0)
@@ -427,10 +452,14 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
     state.shard_two_ranks = hello["shard_two_ranks"]
     section = state.config.sync
     codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.message_codec
-    names, moments = [codec], section.normalise
-    if codec == AUTO_CODEC:  # it may choose another level for the new members
-        names, moments = [hello["level"][0], START_CODEC], hello["level"][1]
-    if codecs := [Codec(name) for name in dict.fromkeys(names) if name not in (None, NO_CODEC, PLAIN)]:
+    if codec == AUTO_CODEC:
+        current_codec, moments = hello["level"]
+        names = [current_codec, START_CODEC]  # it may choose another level for the new members
+    else:
+        moments = section.normalise
+        names = [codec]
+    codecs = [Codec(name) for name in dict.fromkeys(names) if name not in (None, NO_CODEC, PLAIN)]
+    if codecs:
         device = codec_device(state.model, section.residuals)
         load_kernels([*codecs, Codec(EXEMPT_CODEC)], moments=moments, tuner=session.tuner, device=device)
 

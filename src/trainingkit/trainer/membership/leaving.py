@@ -50,20 +50,25 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     Raises:
         PeerLost: If a member is lost. The request to leave then still holds, and is served after the next step.
     """
-    state, runtime, session, roster = loop.state, loop.runtime, loop.session, membership.roster
+    state = loop.state
+    runtime = loop.runtime
+    session = loop.session
+    roster = membership.roster
     elastic = membership.elastic
     assert elastic is not None
     loop.is_leave_due = False
     runtime.saving.save_due()
     runtime.engine.wait_for_control()
-    own = loop.stop.requested if loop.stop.leaves else None, *find_routes(roster.members, membership.member)
-    answers = runtime.collectives.gather(own, doing="letting a host leave")
+    own_request = loop.stop.requested if loop.stop.leaves else None
+    own_routes = find_routes(roster.members, membership.member)
+    answers = runtime.collectives.gather((own_request, *own_routes), doing="letting a host leave")
     requests, hub_ips, relayed = zip(*answers, strict=True)
     reasons = {member: reason for member, reason in zip(roster.members, requests, strict=True) if reason}
     hosts = {member.host_id for member in reasons} if elastic.host_id else ()  # a launcher's workers leave together
     leaving = [member for member in roster.members if member in reasons or member.host_id in hosts]
     staying = {rank: member for rank, member in enumerate(roster.members) if member not in leaving}
-    names, hub_leaves = describe_members(leaving, roster), any(member.ip == hub_ips[0] for member in leaving)
+    names = describe_members(leaving, roster)
+    hub_leaves = any(member.ip == hub_ips[0] for member in leaving)
     needs_hub = hub_leaves and any(other in staying for rank in staying for other in relayed[rank])
     needs_hub = needs_hub and membership.policy == Policy.MAJORITY
     if needs_hub:
@@ -75,7 +80,8 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     if needs_hub or not staying or not reasons:  # without reasons, a request to stop has replaced the leave
         state.stopped = loop.stop.requested or OTHER_RANK
         return None
-    reason, shortage = next(iter(reasons.values())), elastic.shortage(list(staying.values()))
+    reason = next(iter(reasons.values()))
+    shortage = elastic.shortage(list(staying.values()))
     sequel = "The run continues on the remaining hosts."
     if shortage:
         sequel = f"Only {shortage} remain, so they save and wait for a host to join."
@@ -91,7 +97,8 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
 
 def merge_work(loop: Loop) -> None:
     """Merge the work in flight and copy the records, so that any worker can leave. All members call this."""
-    runtime, session = loop.runtime, loop.session
+    runtime = loop.runtime
+    session = loop.session
     runtime.saving.save_due()
     runtime.engine.wait_for_control()
     with detect_lost_peers():
@@ -112,16 +119,19 @@ def leave(loop: Loop, membership: Membership, departure: Departure, close: Calla
     Args:
         close: Closes the runtime and, if its argument is true, writes a snapshot of this worker alone.
     """
-    state, session, members = loop.state, loop.session, membership.roster.members
+    state = loop.state
+    session = loop.session
+    members = membership.roster.members
     assert membership.elastic is not None
     state.stopped = loop.stop.requested or departure.reason
     membership.close()  # first, because the others regroup as soon as this worker's port is closed
     membership.elastic.report(LEFT, f"This host left the run after step {state.step}.")
     saves = is_last_on_disk(session, members, departure.members)
     close(saves)
-    with contextlib.suppress(OSError):
-        for rank in range(session.world_size) if saves else ():
-            Outcome(rank, "preempted", exitcodes.PREEMPTED, state.step).write(session.run)
+    if saves:
+        with contextlib.suppress(OSError):
+            for rank in range(session.world_size):
+                Outcome(rank, "preempted", exitcodes.PREEMPTED, state.step).write(session.run)
     loop.events.flush()
 
 

@@ -56,7 +56,8 @@ def save_alone(
     It has no residuals. If a hidden exchange was interrupted, it also lacks the update of that step, and is marked so.
     Applying this worker's own gradient would change the state from which training continues if the hub returns.
     """
-    state, step = replica.state, progress.step
+    state = replica.state
+    step = progress.step
     newest, _ = newest_good(session.run.snapshots)
     if newest is None or newest.step < step:
         alone = dataclasses.replace(

@@ -63,15 +63,17 @@ from trainingkit.trainer.membership.replica import LoopProgress, Replica, state_
 from trainingkit.trainer.session.session import Session, clear_outcomes
 from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.state.rng import random_state
-from trainingkit.trainer.state.train_state import PLAIN, TENSORS
+from trainingkit.trainer.state.train_state import PLAIN, TENSORS, TrainState
 
 CONNECT_S = 10.0
 """How long new groups may take to connect. All members are ready by then, so a longer wait means another failure."""
 CONNECT_S_PER_RANK = 2.5
 """The limit for many ranks. Each connects to one after another, and the hub forwards all those connections."""
 COPY_LABEL = "Copying the training state"
-INLINE_BYTES, FIRST_CHUNK_BYTES = 8 << 10, 8 << 20
-"""How much of a value's JSON and of its tensors is sent at once. The first fits into a new TCP connection's window."""
+INLINE_BYTES = 8 << 10
+"""How much of a value's JSON is sent at once. It fits into a new TCP connection's window."""
+FIRST_CHUNK_BYTES = 8 << 20
+"""How much of a value's tensors is sent at once."""
 MIN_JOINER_LINK_SHARE = 0.25
 """The codec "auto" probes the link again only if a joiner, which competes with training, measures a smaller share."""
 
@@ -93,9 +95,15 @@ def reopen_session(
         is_current: Whether this worker was training with the others.
         on_connected: Called before the run folders are compared, to start transfers that can overlap with that.
     """
-    roster, own = membership.roster, membership.member
-    first, rank, ranks = roster.members[0], roster.members.index(own), len(roster.members)
-    past = _PastSession(0 if old.joins else old.attempt, old.disks.leader if is_current and not old.joins else None)
+    roster = membership.roster
+    own = membership.member
+    first = roster.members[0]
+    rank = roster.members.index(own)
+    ranks = len(roster.members)
+    if old.joins:
+        past = _PastSession(attempt=0, disk=None)
+    else:
+        past = _PastSession(attempt=old.attempt, disk=old.disks.leader if is_current else None)
     client, pasts = _connect(membership, past, count=_count_groups(codec, on_gpu=is_gpu(old.device)))
     membership.confirm()
     store = PrefixStore(f"roster/{first.id}/{roster.generation}", client)
@@ -105,7 +113,9 @@ def reopen_session(
     if backends is not None:
         backends.use()
     on_connected()
-    attempt, leaders, run = 1 + max(each.attempt for each in pasts), [each.disk for each in pasts], old.joins or old.run
+    attempt = 1 + max(each.attempt for each in pasts)
+    leaders = [each.disk for each in pasts]
+    run = old.joins or old.run
     if None not in leaders and len({each.attempt for each in pasts}) == 1:  # all come from one session
         disks = Disks(rank, tuple(map(leaders.index, leaders)))
     else:
@@ -150,8 +160,11 @@ class _PastSession(NamedTuple):
 
 def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple[TCPStore, list[_PastSession]]:
     """Connect the store and `count` Gloo backends in parallel. Return the store and all members' previous sessions."""
-    roster, pasts = membership.roster, [past]
-    first, rank, ranks = roster.members[0], roster.members.index(membership.member), len(roster.members)
+    roster = membership.roster
+    pasts = [past]
+    first = roster.members[0]
+    rank = roster.members.index(membership.member)
+    ranks = len(roster.members)
     timeout_s = max(CONNECT_S, CONNECT_S_PER_RANK * ranks)
 
     def all_gather(addresses: str) -> list[str]:
@@ -171,8 +184,13 @@ def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple
 
 def _count_groups(codec: str, *, on_gpu: bool) -> int:
     """Return how many all-rank Gloo groups to connect in advance. Additional groups work, but connect more slowly."""
-    session, exchange = 3 + on_gpu, 0 if codec == NO_CODEC else 2
-    return session + exchange + (2 if codec == AUTO_CODEC else split_hidden(codec)[1])
+    count = 4 if on_gpu else 3  # the session's groups
+    if codec != NO_CODEC:
+        count += 2  # the exchange's groups
+    if codec == AUTO_CODEC:
+        return count + 2
+    _, is_hidden = split_hidden(codec)
+    return count + 1 if is_hidden else count
 
 
 class _MemberProgress(NamedTuple):
@@ -257,18 +275,19 @@ def merge(
         ClusterError: If no member has the training state.
         PeerLost: If a member is lost.
     """
-    state, rank = replica.state, group.rank()
+    state = replica.state
+    rank = group.rank()
     request = replica.request()
     own = _MemberProgress(
-        progress.is_current,
-        progress.step,
-        len(progress.results),
-        replica.takes_local_steps,
-        replica.landed,
-        replica.cursor(),
-        handover is None,
-        _summarize(request),
-        None if progress.is_current else link_bytes_per_s,
+        is_current=progress.is_current,
+        step=progress.step,
+        operations=len(progress.results),
+        takes_local_steps=replica.takes_local_steps,
+        landed=replica.landed,
+        cursor=replica.cursor(),
+        is_new=handover is None,
+        summary=_summarize(request),
+        link_bytes_per_s=None if progress.is_current else link_bytes_per_s,
     )
     members = [_MemberProgress(*each) for each in all_gather_json(own, group)]
     leader, source = _choose_leader_and_source(members)
@@ -280,11 +299,12 @@ def merge(
     summaries = [member.summary for member in members]
     for receiver, member in enumerate(members):
         if receiver != source and list(member.cursor) != list(members[source].cursor):
-            summaries[receiver], request = None, None if rank == receiver else request
-            state_bytes = tensor_bytes(replica.shared().tensors) if rank == source else 0
-            entries = backlog.since(member.cursor, max_bytes=state_bytes) if rank == source else None
-            entries = send_value(entries, group, source=source, receivers=[receiver], label=COPY_LABEL)
-            if rank == receiver and entries and catch_up(replica, entries) and state.step == leader_progress["step"]:
+            # Replay changes the receiver's tensors, so its digests must be computed and compared again.
+            summaries[receiver] = None
+            if rank == receiver:
+                request = None
+            has_replayed = _send_and_replay(replica, backlog, group, source, receiver, member.cursor)
+            if has_replayed and state.step == leader_progress["step"]:
                 progress.follow(state, leader_progress)  # the source may be lost before the rest is compared
     # A worker that is one hidden step behind may still have the same shared state, to which its residuals apply.
     is_behind = own.step != leader_progress["step"] and list(own.cursor) != list(members[source].cursor)
@@ -301,24 +321,47 @@ def merge(
     progress.follow(state, leader_progress)
     if own.cursor != replica.cursor():
         backlog.clear()
-    for receiver in (each for each, member in enumerate(members) if member.is_new or not member.is_current):
-        kept = {}
-        if keeps_tensors:
-            kept = send_value(state.kept.tensors(), group, source=leader, receivers=[receiver], label=COPY_LABEL)
-        if rank == receiver:
-            state.kept.load({PLAIN: leader_progress["kept"], TENSORS: kept})
-    progress.is_current, replica.landed = True, members[source].landed
+    joiners = [index for index, each in enumerate(members) if each.is_new or not each.is_current]
+    _send_kept_state(state, group, leader, joiners, leader_progress["kept"], has_tensors=keeps_tensors)
+    progress.is_current = True
+    replica.landed = members[source].landed
     behind = [index for index, each in enumerate(members) if each.is_current and each.step < leader_progress["step"]]
     skipped = behind if replica.takes_local_steps else []
     link = min((each.link_bytes_per_s for each in members if each.link_bytes_per_s is not None), default=math.inf)
     return MergeResult(
-        leader_progress,
-        leader_progress["step"] - members[source].step,
-        digest,
-        skipped,
-        link,
-        RunHandover.from_table(table),
+        leader_progress=leader_progress,
+        steps_ahead=leader_progress["step"] - members[source].step,
+        digest=digest,
+        skipped=skipped,
+        joiners_bytes_per_s=link,
+        handover=RunHandover.from_table(table),
     )
+
+
+def _send_and_replay(
+    replica: Replica, backlog: Backlog, group: ProcessGroup, source: int, receiver: int, cursor: Sequence[Any]
+) -> bool:
+    """Send the messages since `cursor` to the receiver, and return whether this rank has replayed them."""
+    rank = group.rank()
+    entries = None
+    if rank == source:
+        entries = backlog.since(cursor, max_bytes=tensor_bytes(replica.shared().tensors))
+    entries = send_value(entries, group, source=source, receivers=[receiver], label=COPY_LABEL)
+    if rank != receiver or not entries:
+        return False
+    return catch_up(replica, entries)
+
+
+def _send_kept_state(
+    state: TrainState, group: ProcessGroup, leader: int, receivers: Sequence[int], plain: Any, *, has_tensors: bool
+) -> None:
+    """Give the receivers the leader's state of `kit.keep`, whose JSON values (`plain`) all ranks have already."""
+    for receiver in receivers:
+        tensors = {}
+        if has_tensors:
+            tensors = send_value(state.kept.tensors(), group, source=leader, receivers=[receiver], label=COPY_LABEL)
+        if group.rank() == receiver:
+            state.kept.load({PLAIN: plain, TENSORS: tensors})
 
 
 def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
@@ -367,17 +410,23 @@ def _copy_differences(
         outline: That of the source's shared state.
     """
     failpoint("regroup.copy")
-    rank, shared = group.rank(), replica.shared()
+    rank = group.rank()
+    shared = replica.shared()
     received: Any = {}
-    for receiver in (each for each, summary in enumerate(summaries) if summary != summaries[source]):
+    for receiver, summary in enumerate(summaries):
+        if summary == summaries[source]:
+            continue
         wanted = send_value(request, group, source=receiver, receivers=[source])
         missing = shared.missing_from(wanted, request["digests"]) if rank == source else None
         missing = send_value(missing, group, source=source, receivers=[receiver], label=COPY_LABEL)
-        received = missing if rank == receiver else received
+        if rank == receiver:
+            received = missing
     replica.load(outline, received)
     replica.received_bytes += tensor_bytes(received)
     replica.copied_bytes += tensor_bytes(received)
-    return state_digest((request if summaries[rank] == summaries[source] else replica.request())["digests"])
+    if summaries[rank] != summaries[source]:
+        request = replica.request()
+    return state_digest(request["digests"])
 
 
 def resize_state(
@@ -390,7 +439,9 @@ def resize_state(
     Args:
         was_current: Whether this worker was training with the others before the change.
     """
-    state, last, ranks = replica.state, merged.handover, session.world_size
+    state = replica.state
+    last = merged.handover
+    ranks = session.world_size
     if isinstance(state.config, Recipe) and state.config.run.epochs is not None and state.data is not None:
         state.config = with_total_steps(state.config, state.data, session, step=state.step if was_current else -1)
     may_idle = ranks_that_may_idle(state.model, ranks, is_script=state.driver.runs_user_code)
@@ -399,7 +450,8 @@ def resize_state(
     as_local_steps = ranks > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
     sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
     balance.take_over(state.balance)
-    state.balance, state.link_rates = balance, last.link_rates
+    state.balance = balance
+    state.link_rates = last.link_rates
     islands = AUTO_ISLANDS if state.config.sync.islands != NO_ISLANDS and _may_have_islands(ranks, last) else NO_ISLANDS
     link = Link(*last.link) if last.link else None
     if link is not None and merged.joiners_bytes_per_s < MIN_JOINER_LINK_SHARE * link.bytes_per_s:
@@ -429,14 +481,19 @@ def report_change(
 
     The text is the same on all members, so that the HTML report shows it once.
     """
-    now, seconds = membership.roster, sum(stages_s.values())
+    now = membership.roster
+    seconds = sum(stages_s.values())
     old = before.members if before else [each for each in now.members if each != membership.member]
-    left, joined = [each for each in old if each not in now.members], [each for each in now.members if each not in old]
-    count, step = len(now.members), progress.step
-    ending = f"{count} worker{'s continue' if count > 1 else ' continues'} after step {step}."
+    left = [each for each in old if each not in now.members]
+    joined = [each for each in now.members if each not in old]
+    count = len(now.members)
+    step = progress.step
+    continuing = "workers continue" if count > 1 else "worker continues"
+    ending = f"{count} {continuing} after step {step}."
     if merged.skipped:
         ending += f" Rank {', '.join(map(str, merged.skipped))} was one local step behind and skips that batch."
-    if data_per_host and (resized := resized_hosts(old, now.members)):
+    resized = resized_hosts(old, now.members) if data_per_host else []
+    if resized:
         ending += f" With data.per_host, {', '.join(resized)} now repeats or skips some samples."
     detail: dict[str, Any] = {
         "world_size": count,
@@ -458,7 +515,9 @@ def report_change(
         )
     if joined:
         changes.append(("join", f"{describe_members(joined, now)} has joined.", {"hosts": host_names(joined)}))
-    for event, text, more in changes or [("regroup", "The workers have reconnected.", {"hosts": []})]:
+    if not changes:
+        changes.append(("regroup", "The workers have reconnected.", {"hosts": []}))
+    for event, text, more in changes:
         events.defer(event, f"{text} {ending}", detail=detail | more)
     if replica.received_bytes:
         replayed = f", and replayed {replica.replayed_steps} updates" if replica.replayed_steps else ""
@@ -469,7 +528,8 @@ def report_change(
 
 def resized_hosts(old: Sequence[Member], new: Sequence[Member]) -> list[str]:
     """Return the hosts that are members before and after a change, but with another number of workers."""
-    before, after = Counter(each.host_id for each in old), Counter(each.host_id for each in new)
+    before = Counter(each.host_id for each in old)
+    after = Counter(each.host_id for each in new)
     return sorted({each.host for each in new if before[each.host_id] not in (0, after[each.host_id])})
 
 
@@ -496,7 +556,8 @@ def send_value(
         PeerLost: If a rank fails or the link stalls.
         ValueError: If the JSON part is too large, or the value has tensors despite `allow_tensors`.
     """
-    sends, header = group.rank() == source, None
+    sends = group.rank() == source
+    header = None
     tensors: dict[str, torch.Tensor] = {}
     if sends:
         tensors, plain = detach_tensors(value, "")

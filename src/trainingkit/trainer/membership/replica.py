@@ -93,7 +93,8 @@ class LoopProgress:
     def follow(self, state: TrainState, leader_progress: Mapping[str, Any]) -> None:
         """Adopt the progress of the worker that is furthest ahead. At the same step, keep the local data position."""
         if not self.is_current or self.step != leader_progress["step"]:
-            self.step, self.position = leader_progress["step"], leader_progress["position"]
+            self.step = leader_progress["step"]
+            self.position = leader_progress["position"]
             self.results = [] if self.is_current else list(leader_progress["results"])
             state.history.load_state_dict(leader_progress["history"])
         state.step = self.step
@@ -142,11 +143,13 @@ class SharedState:
 
     def missing_from(self, request: Mapping[str, Any], digests: Mapping[str, str]) -> dict[str, Tensor]:
         """Return the tensors that a worker lacks, given its `Replica.request` and the result of `digests`."""
-        return {
-            name: tensor
-            for name, tensor in self.tensors.items()
-            if (request["digests"].get(name) != digests[name] if name in digests else not request["has_optimizer"])
-        }
+
+        def is_missing(name: str) -> bool:
+            if name in digests:
+                return request["digests"].get(name) != digests[name]
+            return not request["has_optimizer"]  # under local steps, the optimizer's tensors have no digests
+
+        return {name: tensor for name, tensor in self.tensors.items() if is_missing(name)}
 
 
 class Replica:
@@ -171,7 +174,9 @@ class Replica:
         self.omitted = omitted
         self.has_optimizer = has_optimizer
         self.landed: int = sync_state.get("landed", 0)
-        self.received_bytes = self.copied_bytes = self.replayed_steps = 0
+        self.received_bytes = 0
+        self.copied_bytes = 0
+        self.replayed_steps = 0
         local = on_host(sync_state.get("local", {}), copy=True)
         sync_state = on_host({key: value for key, value in sync_state.items() if key != "local"}, copy=False)
         self._shared = SyncState(sync_state).shared
@@ -213,14 +218,20 @@ class Replica:
 
     def use_global_weights(self) -> None:
         """Under local steps, load the global weights into the model, so that it is equal on all members."""
+        if not self.takes_local_steps:
+            return
         parameters = dict(unwrap_model(self.state.model).named_parameters())
-        for name, flat in self._shared[AGREED]["parameters"].items() if self.takes_local_steps else ():
+        for name, flat in self._shared[AGREED]["parameters"].items():
             parameters[name].detach().copy_(flat.view(parameters[name].shape))
 
     def forget_own_work(self) -> None:
         """Discard this worker's residuals and unsynchronized local steps, because the others trained on without it."""
-        self._residuals = self._update = ResidualState(own={}, answer={})
-        self._local, self._tokens, self._abandoned, self._unsent = {}, [], {}, None
+        self._residuals = ResidualState(own={}, answer={})
+        self._update = ResidualState(own={}, answer={})
+        self._local = {}
+        self._tokens = []
+        self._abandoned = {}
+        self._unsent = None
         self._accumulated = None
 
     def replay(self, entries: Iterable[Entry | Step]) -> None:
@@ -235,8 +246,10 @@ class Replica:
                 if isinstance(each, Step):
                     assert decoder is not None and wire is not None
                     self.forget_own_work()  # the residuals were sent with the step, and the new ones are lost
-                    apply_recorded(self.state, each, wire[1], decoder)
-                    self._shared["moment"], self.state.step = decoder.moment, each.step
+                    _, ranks = wire
+                    apply_recorded(self.state, each, ranks, decoder)
+                    self._shared["moment"] = decoder.moment
+                    self.state.step = each.step
                     self._shared.pop(UNFINISHED, None)
                 else:
                     recorded_round = each["wire"], each["fragment"], list(each["blobs"].values())
@@ -248,7 +261,8 @@ class Replica:
 
     def load(self, outline: Mapping[str, Any], received: Mapping[str, Tensor]) -> None:
         """Load another worker's shared state. `received` holds only the tensors that differ from this worker's."""
-        own, previous = self.shared(), self._shared
+        own = self.shared()
+        previous = self._shared
         available = own.tensors | dict(received)
         tensors = {name: available[name] for name in outline["names"] if name in available}
         self._shared = attach_tensors(jsonstate.loads(outline["sync"], where="sync"), tensors)
@@ -259,7 +273,8 @@ class Replica:
         elif self.takes_local_steps or is_local_steps(previous) or own.tensors.keys() != tensors.keys():
             self.forget_own_work()
         if received or (not self.takes_local_steps and own.tensors.keys() != tensors.keys()):
-            rest, omitted = outline["training"], set(self._shared.get(AGREED, {}).get("parameters", ()))
+            rest = outline["training"]
+            omitted = set(self._shared.get(AGREED, {}).get("parameters", ()))
             if self.takes_local_steps and self.has_optimizer:
                 rest = {**rest, "optimizer": own.outline["training"]["optimizer"]}
                 tensors = {name: each for name, each in tensors.items() if not name.startswith(OPTIMIZER)}
@@ -279,8 +294,11 @@ class Replica:
         shared = self._shared
         gradients = {**shared.get(GRADIENTS_KEY, shared), **_fold_residuals(self._residuals, ranks)}
         if not self.takes_local_steps:
-            gradients |= {ACCUMULATED: self._accumulated} if PERIOD in shared else {}
-            return gradients | ({UNSENT: self._unsent} if UNFINISHED in shared else {})
+            if PERIOD in shared:
+                gradients[ACCUMULATED] = self._accumulated
+            if UNFINISHED in shared:
+                gradients[UNSENT] = self._unsent
+            return gradients
         update = _fold_residuals(self._update, ranks)
         agreed: dict[str, torch.Tensor] = shared[AGREED]["parameters"]
         local = {name: self._local.get(name, flat) for name, flat in agreed.items()}
@@ -297,9 +315,10 @@ class Replica:
             if isinstance(each, dict)
         ]
         own = {"fragments": fragments, "update": update, "local": local, "launched": {}}
-        return {**shared, **own, "steps": shared["steps"] + steps_ahead} | (
-            {GRADIENTS_KEY: gradients} if GRADIENTS_KEY in shared else {}
-        )
+        result = {**shared, **own, "steps": shared["steps"] + steps_ahead}
+        if GRADIENTS_KEY in shared:
+            result[GRADIENTS_KEY] = gradients
+        return result
 
     def _finish_abandoned_rounds(self, fragments: set[int]) -> None:
         """Update the local weights for sync rounds that were interrupted here but applied by another worker."""
@@ -325,7 +344,8 @@ def load_stored(empty: Replica, run: RunFolder) -> Replica:
         stored = _read_any_rank(snapshot) if snapshot else None
         if snapshot is None or stored is None:
             return empty
-        (restored, saved), state = stored, empty.state
+        restored, saved = stored
+        state = empty.state
         omitted = read_shared(snapshot.path, verify=False).get(PRETRAINED, {})
         restore_training(state.model, state.optimizer, restored.training, restored.rest, omitted=omitted)
         state.history.load_state_dict(saved)

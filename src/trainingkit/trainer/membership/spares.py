@@ -24,14 +24,18 @@ from trainingkit.core.exchange_plan import Traffic
 from trainingkit.core.units import format_plural, format_rate
 
 MAX_SLOWDOWN = 1.05
-FIRST_REVIEW, LAST_TRIAL_REVIEW = 16, 64
-"""The steps after a change at which reviews begin, and at which new hosts are accepted. The intervals double."""
+FIRST_REVIEW = 16
+"""Reviews begin this many steps after a change. Their intervals double, up to `REVIEW_EVERY`."""
+LAST_TRIAL_REVIEW = 64
+"""New hosts are accepted this many steps after a change."""
 REVIEW_EVERY = 256
 MIN_TIMED_STEPS, MAX_TIMED_STEPS = 3, 32
 ERROR_MARGIN = 2.0
 """A slowdown counts only beyond this many standard errors of both measurements."""
-IDLE_SHARE, IDLE_RECALL = 0.8, 1.1
-"""A host is idle if it has no samples in `IDLE_SHARE` of the steps. A slowdown by `IDLE_RECALL` can recall it."""
+IDLE_SHARE = 0.8
+"""A host is idle if it has no samples in this share of the steps."""
+IDLE_RECALL = 1.1
+"""A slowdown by this factor can recall an idle host."""
 LINK_MARGIN = 1.5
 """A joiner's probe competes with training, so its link must be too slow by this factor."""
 SLOW_LINK_SHARE = 0.5
@@ -140,10 +144,13 @@ def choose_spares(reports: Sequence[WorkerReport], load: Load, now: Pace, before
         staying = len(reports) - len(ranks)
         return SpareChoice(ranks, Spare(reason, staying, recall_s)) if staying else None
 
-    if idle := [rank for ranks in free if all(reports[n].idle_share >= IDLE_SHARE for n in ranks) for rank in ranks]:
+    idle_hosts = [ranks for ranks in free if all(reports[rank].idle_share >= IDLE_SHARE for rank in ranks)]
+    if idle_hosts:
+        idle = [rank for ranks in idle_hosts for rank in ranks]
         return choose(idle, "no share of the batch for it would shorten a step", IDLE_RECALL * now.sample_s)
     for ranks in free:
-        if (delay := _link_delay(ranks, reports, load)) > MAX_SLOWDOWN:
+        delay = _link_delay(ranks, reports, load)
+        if delay > MAX_SLOWDOWN:
             reason = f"the run would take about {delay - 1:.0%} longer with its slow link, or need more compression"
             return choose(ranks, reason, now.sample_s)
     new = [ranks for ranks in free if all(reports[rank].is_new for rank in ranks)]
@@ -155,25 +162,33 @@ def choose_spares(reports: Sequence[WorkerReport], load: Load, now: Pace, before
 
 
 def _link_delay(ranks: Sequence[int], reports: Sequence[WorkerReport], load: Load) -> float:
-    """Predict the time per sample with a host over that without it, if its link is slow. Otherwise return 1."""
-    if (traffic := load.traffic) is None or traffic.plan.topology.slowest_upload is None:
+    """Predict the factor by which the host of `ranks` lengthens the run. Return 1 unless its link is slow."""
+    traffic = load.traffic
+    if traffic is None or traffic.plan.topology.slowest_upload is None:
         return 1.0
     topology = traffic.plan.topology
-    index, rates = topology.host_of(ranks[0]), topology.rates()
+    index = topology.host_of(ranks[0])
+    rates = topology.rates()
     others = [rates[n] for n, host in enumerate(topology.hosts) if host.ranks and n != index]
     usual = [statistics.median_low(direction) for direction in zip(*others, strict=True)]
     if not any(own < SLOW_LINK_SHARE * rate < math.inf for own, rate in zip(rates[index], usual, strict=False)):
         return 1.0
     work = [each.tokens for each in reports] if any(each.tokens for each in reports) else [1.0] * len(reports)
-    if not (rest := math.fsum(each for rank, each in enumerate(work) if rank not in ranks) / math.fsum(work)):
+    others_share = math.fsum(each for rank, each in enumerate(work) if rank not in ranks) / math.fsum(work)
+    if not others_share:
         return 1.0
-    compute_s, without = max(each.busy_s for each in reports), traffic.on(topology.without(index))
-    without_s = without.step_s(compute_s / rest) if load.is_fixed else without.step_s(compute_s) / rest
+    compute_s = max(each.busy_s for each in reports)
+    without = traffic.on(topology.without(index))
+    without_s = without.step_s(compute_s / others_share) if load.is_fixed else without.step_s(compute_s) / others_share
     return traffic.step_s(compute_s) / without_s
 
 
 def choose_recalls(spares: Sequence[Spare], workers: int, pace: Pace | None) -> list[int]:
-    """Return the indices of the spares that would help a run that has, or is about to have, `workers` workers."""
+    """Return the indices of the spares that would help the run now.
+
+    Args:
+        workers: The number of members, plus the workers that are joining.
+    """
     recalled: list[int] = []
     for index in sorted(range(len(spares)), key=lambda each: spares[each].sample_s):
         spare = spares[index]

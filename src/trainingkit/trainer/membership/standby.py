@@ -41,27 +41,32 @@ class Standby:
     def __init__(self, loop: Loop, membership: Membership) -> None:
         config = loop.state.config
         self.spare: Spare | None = None
-        self._loop, self._membership = loop, membership
+        self._loop = loop
+        self._membership = membership
         is_open = bool(membership.elastic and membership.elastic.open_run)
         self._is_enabled = is_open and config.balance != NO_BALANCE and not loop.session.data_per_host
         self._judges_speed = self._is_enabled and is_adaptive_split(config.balance)
         self._max_workers = config.batch.global_size
         self._pace_before: Pace | None = None
-        self._is_new = self._was_recalled = False
+        self._is_new = False
+        self._was_recalled = False
         self._announced: set[tuple[str, str]] = set()
 
     def review(self) -> SpareChoice | None:
         """Announce and recall spares, and return the members that become spares now. All members call this."""
         if not self._is_enabled:
             return None
-        loop, members = self._loop, self._membership.roster.members
+        loop = self._loop
+        members = self._membership.roster.members
         self._was_recalled = False
         self._announce_and_recall()
-        choice, steps = spares.find_surplus(len(members), self._max_workers), loop.state.step - loop.state.start_step
+        choice = spares.find_surplus(len(members), self._max_workers)
+        steps = loop.state.step - loop.state.start_step
         if choice is None and self._judges_speed and spares.is_review_due(steps) and len(host_names(members)) > 1:
             rows = loop.runtime.collectives.gather(self._report(), doing="comparing the hosts")
-            _, now, before = rows[0]
-            choice = now and spares.choose_spares([report for report, _, _ in rows], self._load(), now, before)
+            _, now, before = rows[0]  # All members use rank 0's paces, so that they choose alike.
+            if now is not None:
+                choice = spares.choose_spares([report for report, _, _ in rows], self._load(), now, before)
             if choice is None and steps >= spares.LAST_TRIAL_REVIEW:
                 self.end_trial()
         if choice is not None:
@@ -72,20 +77,26 @@ class Standby:
         """Remember the pace before workers are admitted, unless earlier ones have not been reviewed yet."""
         is_on_trial = self._is_new or self._pace_before is not None
         if not is_on_trial or self._loop.state.step - self._loop.state.start_step > spares.FIRST_REVIEW:
-            self._pace_before, self._is_new = self._pace(), False
+            self._pace_before = self._pace()
+            self._is_new = False
 
     def end_trial(self) -> None:
         """Stop comparing with the pace before the latest join, because it was accepted or a member is gone."""
-        self._pace_before, self._is_new = None, False
+        self._pace_before = None
+        self._is_new = False
 
     def describe_need(self) -> list[Any] | None:
         """Return the bytes per second that "auto" needs of a joiner's link, and the run's pace.
 
         The result is None if no worker is joining. It is also None on a single host, which has no compression level.
         """
-        if not (self._judges_speed and self._membership.list_outsiders()[1]):
+        if not self._judges_speed:
             return None
-        pace, traffic = self._pace(), self._loop.runtime.traffic()
+        _, joining = self._membership.list_outsiders()
+        if not joining:
+            return None
+        pace = self._pace()
+        traffic = self._loop.runtime.traffic()
         if pace is None or traffic is None or len(host_names(self._membership.roster.members)) < 2:
             return None
         step_bytes = min(self._int4_bytes(), traffic.message_bytes / traffic.every)
@@ -99,7 +110,8 @@ class Standby:
         """
         if self.spare is not None or self._max_workers is None or self._was_recalled:
             return
-        own, members = self._membership.member, self._membership.running_members()
+        own = self._membership.member
+        members = self._membership.running_members()
         here = sum(each.host_id == own.host_id for each in members)
         workers = len(members) + 1 + max(0, self._loop.session.place.local_rank - here)
         if self._is_enabled:
@@ -111,7 +123,8 @@ class Standby:
         """Become a spare if this joining worker's link is too slow for `need`, a member's `describe_need`."""
         if need is not None and not self._was_recalled:
             workers = len(self._membership.running_members())
-            self.spare = spares.check_link(bytes_per_s, need[0], Pace(*need[1]), workers)
+            needed_per_s, pace = need
+            self.spare = spares.check_link(bytes_per_s, needed_per_s, Pace(*pace), workers)
 
     def wait(self) -> None:
         """If this worker is a spare, wait until the first member recalls it.
@@ -119,14 +132,17 @@ class Standby:
         Raises:
             ClusterError: If the run has ended, or this worker is asked to stop.
         """
-        loop, membership, self._is_new = self._loop, self._membership, True
+        loop = self._loop
+        membership = self._membership
+        self._is_new = True
         if self.spare is None:
             return
         if not self.spare.is_announced:
             membership.notify(f"This host is a spare, because {self.spare.reason}. {SEQUEL}", ())
         membership.stand_by(self.spare)
         self._report_to_launcher(wants_snapshot=True)
-        loop.is_spare, run = True, loop.session.joins or loop.session.run
+        loop.is_spare = True
+        run = loop.session.joins or loop.session.run
         while not membership.is_recalled():
             if loop.stop.poll() or run.stop.exists():
                 if loop.stop.leaves and membership.elastic is not None:
@@ -134,14 +150,17 @@ class Standby:
                 raise ClusterError("This spare was asked to stop.", next_step="To wait again, repeat this command.")
             membership.running_members()
             time.sleep(POLL_S)
-        self.spare, loop.is_spare, self._was_recalled = None, False, True
+        self.spare = None
+        loop.is_spare = False
+        self._was_recalled = True
         self._report_to_launcher(wants_snapshot=False)
         membership.stand_by(None)
         membership.notify("This spare is needed now, and joins the run.", ())
 
     def step_aside(self, spare: Spare) -> None:
         """Leave the roster, after the members have chosen this worker as a spare."""
-        self.spare, self._pace_before = replace(spare, is_announced=True), None
+        self.spare = replace(spare, is_announced=True)
+        self._pace_before = None
         self._membership.start_over()
         self._membership.stand_by(self.spare)
 
@@ -152,21 +171,27 @@ class Standby:
     def _announce_and_recall(self) -> None:
         """Announce the workers that became spares before admission. On the first member, also recall spares."""
         waiting, joining = self._membership.list_outsiders()
-        for member, spare in () if joining else waiting.items():  # Other workers of their hosts may yet be admitted.
-            if not spare.is_announced and (member.host_id, spare.reason) not in self._announced:
-                self._announce([member], spare)
-                self._loop.state.save_request = True  # The spare's launcher copies that snapshot.
+        if not joining:  # Otherwise, other workers of the spares' hosts may yet be admitted.
+            for member, spare in waiting.items():
+                if not spare.is_announced and (member.host_id, spare.reason) not in self._announced:
+                    self._announce([member], spare)
+                    self._loop.state.save_request = True  # The spare's launcher copies that snapshot.
         if self._loop.session.rank == 0:
-            workers, members = self._loop.session.world_size + joining, list(waiting)
+            workers = self._loop.session.world_size + joining
+            members = list(waiting)
             recalled = spares.choose_recalls(list(waiting.values()), workers, self._pace() if waiting else None)
             self._membership.recall([members[index] for index in recalled])
 
     def _announce(self, members: Sequence[Member], spare: Spare) -> None:
-        roster, reason = self._membership.roster, printable(spare.reason)
+        roster = self._membership.roster
+        reason = printable(spare.reason)
         self._announced |= {(each.host_id, spare.reason) for each in members}
         staying = {each.host_id for each in roster.members if each not in members}
         is_part = any(each.host_id in staying for each in members)
-        text = f"{'Part of ' * is_part}{describe_members(members, roster)} is a spare, because {reason}. {SEQUEL}"
+        subject = describe_members(members, roster)
+        if is_part:
+            subject = f"Part of {subject}"
+        text = f"{subject} is a spare, because {reason}. {SEQUEL}"
         detail = {"hosts": host_names(members), "reason": reason, "is_partial": is_part}
         detail["has_left"] = self._membership.member in members and not is_part
         self._loop.events.event(self._loop.state.step, "spare", text, detail=detail)
@@ -181,22 +206,29 @@ class Standby:
 
     def _load(self) -> Load:
         """Describe a step. Under "auto", links are judged in int4, so that it cannot hide a slow one."""
-        traffic, int4_bytes = self._loop.runtime.traffic(), self._int4_bytes()
-        if traffic is not None and isinstance(policy := self._loop.runtime.sync.policy, AutoPolicy):
+        traffic = self._loop.runtime.traffic()
+        int4_bytes = self._int4_bytes()
+        policy = self._loop.runtime.sync.policy
+        if traffic is not None and isinstance(policy, AutoPolicy):
             traffic = replace(traffic, message_bytes=int4_bytes, every=policy.level.accumulate, overlaps=True)
         return Load(self._max_workers is not None, traffic)
 
     def _pace(self) -> Pace | None:
-        config, ranks, policy = self._loop.state.config, self._loop.session.world_size, self._loop.runtime.sync.policy
+        config = self._loop.state.config
+        ranks = self._loop.session.world_size
+        policy = self._loop.runtime.sync.policy
         samples = config.samples_per_step(ranks) if isinstance(config, Recipe) else self._max_workers or ranks
         extra_steps = policy.extra_steps if isinstance(policy, AutoPolicy) else 0.0
         return Pace.measure([each.seconds for each in self._timed_steps()], samples / (1.0 + extra_steps))
 
     def _report(self) -> tuple[WorkerReport, Pace | None, Pace | None]:
-        own, steps, policy = self._membership.member, self._timed_steps(), self._loop.runtime.sync.policy
+        own = self._membership.member
+        steps = self._timed_steps()
+        policy = self._loop.runtime.sync.policy
+        hub_ip, _ = find_routes((), own)
         report = WorkerReport(
             own.host_id,
-            must_stay=find_routes((), own)[0] == own.ip,
+            must_stay=hub_ip == own.ip,
             is_new=self._is_new,
             idle_share=statistics.fmean(each.is_idle for each in steps),
             busy_s=statistics.fmean(each.busy_s for each in steps),
