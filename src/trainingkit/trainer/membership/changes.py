@@ -1,11 +1,12 @@
 """Run a training loop's steps and collectives so that they can recover when workers fail, leave or join.
 
-After a failure every worker closes its runtime, agrees on the new members, merges the state and builds a new runtime.
+This module decides when the members change, and where the loop continues. `elastic_worker.py` carries out each change.
+
 Members may have been interrupted in different operations, but at most one collective operation apart. One that the
 others had completed returns their result, and any other is repeated. An interrupted step is repeated with new batches.
 
 Workers are admitted only while a batch is being fetched, which is also where a new worker's loop begins. Training
-pauses there while the run has fewer workers than its minimum. `cluster/membership/states.py` names the states.
+pauses there while the run has fewer workers than its minimum.
 """
 
 from __future__ import annotations
@@ -17,84 +18,31 @@ import gc
 import math
 import signal
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from concurrent import futures
-from functools import partial
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, TypeVar
 
 from torch.utils.data import DistributedSampler
 
-from trainingkit.cluster import groups
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.machine import available_memory
-from trainingkit.cluster.membership.membership import (
-    BLOCKED,
-    JOIN_VARIABLE,
-    POLL_S,
-    REMINDER_S,
-    STATUS,
-    YIELD_SIGNAL,
-    Dropped,
-    Membership,
-)
-from trainingkit.cluster.membership.roster import Phase, Policy, Roster
-from trainingkit.cluster.membership.states import WORKER_TRANSITIONS, HostStatus, State
-from trainingkit.cluster.network import Address
-from trainingkit.core.background import in_background
-from trainingkit.core.errors import ClusterError, PeerLost
-from trainingkit.core.failpoints import failpoint
-from trainingkit.core.files import short_path
-from trainingkit.core.logging import LOG
-from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.cluster.membership.membership import POLL_S, REMINDER_S, YIELD_SIGNAL, Membership
+from trainingkit.cluster.membership.roster import Phase
+from trainingkit.cluster.membership.states import State
+from trainingkit.core.units import format_seconds
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.data.script_loaders import iter_samplers
-from trainingkit.device import is_gpu
-from trainingkit.recovery.branches import Branch, extend_lineage, read_lineage, switch_branch, write_lineage
 from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.recovery.journal.rollback import read_history, write_history
-from trainingkit.recovery.mirror import mirror_records
-from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
-from trainingkit.sync.section import AUTO_CODEC
-from trainingkit.trainer.checkpoint.backlog import Backlog
-from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
-from trainingkit.trainer.loop.build import adopt_precision
 from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
-from trainingkit.trainer.loop.runtime import Runtime
 from trainingkit.trainer.membership import download, leaving
-from trainingkit.trainer.membership.donor import Donor
-from trainingkit.trainer.membership.join_memory import MISSING_BYTES, JoinMemory, wait_for_room
-from trainingkit.trainer.membership.lost_hub import HubLost, is_hub_lost, save_alone, writes_alone
-from trainingkit.trainer.membership.regroup import (
-    CONNECT_S,
-    MergeResult,
-    RunHandover,
-    merge,
-    reopen_session,
-    report_change,
-    resize_state,
-)
-from trainingkit.trainer.membership.replica import LoopProgress, Replica, SharedState, load_stored
+from trainingkit.trainer.membership.elastic_worker import ElasticWorker
 from trainingkit.trainer.membership.spares import SpareChoice
-from trainingkit.trainer.membership.standby import Standby
 from trainingkit.trainer.session.session import Session
 
-LOSS_REPORT_WAIT_S = 1.0
-"""How long an unexplained RuntimeError waits for news of a lost worker, which would explain it."""
-BLOCKED_S = 10.0
-"""How long a worker must lack a majority before its launcher may end it to meet the other hosts again."""
-REPORT_S = 0.5
-"""The shortest time between two reports of the step to the launcher."""
-MAX_FAILURES = 8
-"""The limit on consecutive failures without a completed step or a change of members."""
 SMALL_STATE_SHARE = 0.05
 """A training state below this share of the available host memory leaves room for the buckets of two runtimes."""
 
 TOO_FEW_WORKERS = "a lack of workers"
 """The value of `kit.stopped` if no worker has joined in time."""
-SEPARATED = (
-    "Note: The inviting host or the relay does not answer, so hosts without a direct link now duplicate each other's "
-    "work. They train together again once it is back."
-)
 
 T = TypeVar("T")
 _END = object()
@@ -116,19 +64,6 @@ class _BecameSpare(Exception):
     must_save: bool
 
 
-class _StageClock:
-    """Times each stage of a membership change."""
-
-    def __init__(self, began_s: float) -> None:
-        self.seconds: dict[str, float] = {}
-        self._last_s = began_s
-
-    def end(self, stage: str) -> None:
-        before_s = self._last_s
-        self._last_s = time.monotonic()
-        self.seconds[stage] = self.seconds.get(stage, 0.0) + self._last_s - before_s
-
-
 class MembershipChanges:
     """Keeps one worker's loop running while the members change.
 
@@ -138,67 +73,29 @@ class MembershipChanges:
 
     def __init__(self, loop: Loop, membership: Membership) -> None:
         assert membership.elastic is not None
-        state = loop.state
         self._loop = loop
-        self._state = state
-        self._events = loop.events
-        self._stop = loop.stop
+        self._state = loop.state
         self._membership = membership
         self._elastic = membership.elastic
-        self._section = state.config.membership
-        self._timeout_s = state.config.sync.timeout_s
-        has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
-        self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
-        self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
-        self._join_memory = JoinMemory(loop.state)
-        self._standby = Standby(loop, membership)
-        self._progress = LoopProgress(0, state.position.state_dict(), is_current=False)
-        self._handover: RunHandover | None = None
-        self._replica: Replica | None = None  # It holds the state while there is no runtime.
-        self._lineage: list[Branch] = []
-        self._pretrained: Mapping[str, str] = {}
-        self._roster: Roster | None = None
-        self._first_roster: Roster | None = None
-        self._worker_state = State.STARTING
+        self._worker = ElasticWorker(loop, membership, self._mark_runtime_replaced)
+        self.backlog = self._worker.backlog
         self._pass = _Pass.NONE
         self._has_old_runtime = False
-        self._failures = 0
-        self._reported_at = -math.inf
         if self._elastic.open_run:
             signal.signal(YIELD_SIGNAL, lambda *_: loop.stop.request(leaving.OTHER_BRANCH, leave=True))
 
     @property
     def is_in_lockstep(self) -> bool:
         """Whether this worker runs the same collectives as the members. See `State.ADMITTED`."""
-        return self._worker_state not in (State.ADMITTED, State.LEFT)
+        return self._worker.status not in (State.ADMITTED, State.LEFT)
 
     def begin(self) -> None:
         """Start as one of the run's initial workers, once the state has been restored. All of them call this."""
-        state = self._state
-        runtime = self._loop.runtime
-        self._progress = LoopProgress(state.step, state.position.state_dict())
-        self._roster = self._membership.roster
-        self._first_roster = self._roster
-        self._begin_branch(runtime.session, read_lineage(runtime.session.run))
-        download.share_tracker_id(runtime, has_trackers=bool(state.config.trackers))
-        self._offer_downloads(runtime)
-        self._enter(State.TRAINING)
-        if not self._elastic.host_id:  # otherwise the launcher says how to join
-            own = self._membership.member
-            self._events.notify(
-                "membership", f"To add a worker, start it with {JOIN_VARIABLE}={Address(own.ip, own.port)}"
-            )
+        self._worker.begin()
 
     def join(self) -> None:
         """Download the state of a running job, wait to be admitted, and build this worker's `Runtime`."""
-        session = self._loop.session
-        assert session.joins is not None
-        self._enter(State.JOINING)
-        with self._join_errors_as_peer_lost():
-            self._membership.introduce(self._elastic.join)
-        self._pretrained = pretrained_digests(self._state.model)
-        empty = Replica(self._state, {}, self._pretrained, has_optimizer=False)
-        self._change_members(load_stored(empty, session.joins), Phase.READY, time.monotonic())
+        self._worker.join()
 
     def run(self, operation: Callable[[], T], otherwise: Callable[[], T]) -> T:
         """Run a collective operation, such as an evaluation, recovering from lost workers. It must return JSON values.
@@ -210,14 +107,14 @@ class MembershipChanges:
             try:
                 result = operation()
             except Exception as error:
-                self._check_recoverable(error)
+                self._worker.check_recoverable(error)
             else:
-                self._progress.results.append(result)
+                self._worker.progress.results.append(result)
                 return result
             # Recovery comes after the handler, whose traceback holds the interrupted operation's tensors.
             if completed := self._recover():
                 (result,) = completed
-                self._progress.results.append(result)
+                self._worker.progress.results.append(result)
                 return result
         return otherwise()
 
@@ -229,9 +126,9 @@ class MembershipChanges:
         try:
             yield
         except Exception as error:
-            self._check_recoverable(error)
+            self._worker.check_recoverable(error)
         else:
-            self._record_completed_step()
+            self._worker.record_completed_step()
 
     def recover_step(self) -> None:
         """Regroup after an interrupted step. The next batch then starts a step."""
@@ -239,7 +136,7 @@ class MembershipChanges:
 
     def batches(self, loader: Iterable[Any], open_pass: Callable[[], Generator[Any]]) -> Iterator[Any]:
         """Yield the batches of `open_pass()`, which is called again at the saved position after each change."""
-        if self._worker_state == State.LEFT:
+        if self._worker.status == State.LEFT:
             return
 
         def reshard_and_open() -> Generator[Any]:
@@ -247,7 +144,7 @@ class MembershipChanges:
             return open_pass()
 
         self.reshard(loader)
-        self._progress.position = self._state.position.opening(loader)
+        self._worker.progress.position = self._state.position.opening(loader)
         yield from self.iterate(reshard_and_open)
 
     def iterate(self, open_pass: Callable[[], Generator[Any]]) -> Iterator[Any]:
@@ -256,14 +153,14 @@ class MembershipChanges:
         batches = None
         try:
             while True:
-                self._enter(State.TRAINING)
+                self._worker.enter(State.TRAINING)
                 try:
                     if batches is not None and self._pass == _Pass.OPEN:
                         self._between_steps()
-                        if self._worker_state == State.LEFT:
+                        if self._worker.status == State.LEFT:
                             batches.close()
                             return
-                    if batches is None or self._pass != _Pass.OPEN:
+                    if batches is None or self._pass != _Pass.OPEN:  # A change has outdated the open pass, if any.
                         batches = self._reopen_pass(batches, open_pass)
                         continue
                     batch = next(batches, _END)
@@ -271,85 +168,28 @@ class MembershipChanges:
                     self._wait_as_spare(must_save=change.must_save)
                     continue
                 except Exception as error:
-                    if self._worker_state == State.JOINING:  # It was dropped, and has no members to regroup with.
+                    if self._worker.status == State.JOINING:  # It was dropped, and has no members to regroup with.
                         raise
-                    self._check_recoverable(error)
+                    self._worker.check_recoverable(error)
                 else:
                     if batch is _END:
                         break
                     yield batch
                     continue
-                if self._recover(is_fetch=True):
+                if self._recover(is_fetch=True):  # Another member had already reached the end of the pass.
                     break
-            self._progress.results.append(None)
+            self._worker.progress.results.append(None)  # The end of a pass counts as a completed operation.
         finally:
             self._pass = _Pass.NONE
 
     def save_committed_step(self) -> None:
         """Leave the members after an error, and save the last committed step if this worker writes its host's disk."""
-        session = self._loop.session
-        if not (self._worker_state.is_member and writes_alone(session)):
-            return
-        self._membership.abandon()
-        if len(session.disks.local_ranks) == 1:  # Otherwise the others must wait, because they write to this disk too.
-            self._membership.close()
-        if self._replica is None:
-            self._record_completed_step()
-        replica = self._replica or self._close_and_keep_state()
-        if not replica.lacks_last_update:
-            self._save_alone(replica)
+        self._worker.save_committed_step()
 
     def reshard(self, loader: Any) -> None:
         """Point a loader at this worker's current shard of the data, if any worker has left or joined the run."""
-        if self._roster is not self._first_roster:
+        if not self._worker.has_first_members:
             reshard(loader, self._loop.session)
-
-    def _enter(self, state: State) -> None:
-        if state != self._worker_state:
-            assert state in WORKER_TRANSITIONS[self._worker_state], f"{self._worker_state} -> {state}"
-            self._worker_state = state
-            self._report_status()
-
-    def _report_status(self) -> None:
-        """Report this worker's step and branch to the launcher of an open run, for comparison with other hosts."""
-        if not self._elastic.open_run:
-            return
-        self._reported_at = time.monotonic()
-        if self._roster is None:
-            status = HostStatus(self._elastic.host_id, State.JOINING)
-        else:
-            status = HostStatus(
-                self._elastic.host_id,
-                self._worker_state,
-                step=self._progress.step,
-                rollbacks=self._donor.hello["rollbacks"],
-                branch=self._roster.branch,
-                members=tuple(Address(each.ip, each.port) for each in self._roster.members),
-            )
-        self._elastic.report(STATUS, dataclasses.asdict(status))
-
-    @contextlib.contextmanager
-    def _join_errors_as_peer_lost(self) -> Iterator[None]:
-        """In an open run, convert a failed join to `PeerLost`, so that the launcher tries again."""
-        try:
-            yield
-        except ClusterError as error:
-            if not self._elastic.open_run or self._progress.is_current:
-                raise
-            raise PeerLost(error.problem, found=error.found, next_step=error.next_step) from error
-
-    def _begin_branch(self, session: Session, lineage: list[Branch]) -> None:
-        """In an open run, append the current workers' `Branch` to the training history `lineage`, and save it."""
-        run_id = self._elastic.open_run
-        if not run_id:
-            return
-        self._lineage = extend_lineage(lineage, Branch(self._membership.branch, self._state.step))
-        if session.disks.is_leader:
-            write_lineage(session.run, self._lineage)
-            with contextlib.suppress(OSError):  # a host that starts without a snapshot has drawn an ID of its own
-                history = read_history(session.run)
-                if history.run != run_id:
-                    write_history(session.run, dataclasses.replace(history, run=run_id))
 
     def _reopen_pass(self, old: Generator[Any] | None, open_pass: Callable[[], Generator[Any]]) -> Generator[Any]:
         if old is not None:
@@ -358,6 +198,12 @@ class MembershipChanges:
         self._pass = _Pass.OPEN
         return batches
 
+    def _mark_runtime_replaced(self) -> None:
+        """Make the next step free the old runtime, and the next fetch reopen the loader."""
+        self._has_old_runtime = True
+        if self._pass == _Pass.OPEN:
+            self._pass = _Pass.OUTDATED
+
     def _free_old_runtime(self) -> None:
         """Free the old buckets and residuals, so that the first step after a change reuses their memory.
 
@@ -365,40 +211,9 @@ class MembershipChanges:
         collection takes up to half a second. With ample memory, the one that the loop runs a few steps later is enough.
         """
         self._has_old_runtime = False
-        if self._has_memory_limit or download.state_bytes(self._state) > SMALL_STATE_SHARE * available_memory():
+        if self._worker.has_memory_limit or download.state_bytes(self._state) > SMALL_STATE_SHARE * available_memory():
             with self._state.clock.excluded():
                 gc.collect()
-
-    @property
-    def _has_memory_limit(self) -> bool:
-        return is_gpu(self._loop.session.device) or self._state.config.memory.budget is not None
-
-    def _record_completed_step(self) -> None:
-        state = self._state
-        if state.step != self._progress.step:
-            self._progress = LoopProgress(state.step, state.position.state_dict())
-            self._failures = 0
-            self._donor.hello |= download.describe_trained(state, self._pretrained)
-            self._donor.hello[MISSING_BYTES] = self._join_memory.missing_bytes(self._loop.session)
-            if time.monotonic() - self._reported_at > REPORT_S:
-                self._report_status()
-            if state.step <= state.start_step + 2:  # a hidden step updates the optimizer one step late
-                self._donor.hello["state_bytes"] = download.state_bytes(state)
-            if state.config.sync.codec == AUTO_CODEC:
-                self._donor.hello["level"] = download.current_level(self._loop.runtime)
-                self._donor.hello["need"] = self._standby.describe_need()
-
-    def _check_recoverable(self, error: Exception) -> None:
-        """Raise `error` again unless a lost worker has caused it."""
-        is_lost = isinstance(error, PeerLost) or (
-            isinstance(error, RuntimeError) and self._membership.wait_for_interruption(LOSS_REPORT_WAIT_S)
-        )
-        self._failures += 1
-        if not is_lost or self._failures > MAX_FAILURES:
-            raise error
-        # The error's next step is omitted, because it advises resuming a run that is about to continue.
-        cause = f"{error.problem} {error.found or ''}".rstrip() if isinstance(error, PeerLost) else error
-        LOG.info("interrupted after step %d: %s", self._state.step, cause)
 
     @cpu_default_device()
     def _between_steps(self) -> None:
@@ -408,7 +223,7 @@ class MembershipChanges:
         if not runtime.engine.between_steps or state.stopped or state.finished_early or state.all_done:
             return
         with state.clock.excluded():
-            self._donor.between_steps(state.step, self._state_views)
+            self._worker.donor.between_steps(state.step, self._worker.state_views)
         is_changing = state.admitting or self._loop.is_leave_due
         shortage = None if is_changing else self._elastic.shortage(self._membership.roster.members)
         if shortage:
@@ -419,7 +234,7 @@ class MembershipChanges:
             self._admit_joiners()
         elif not state.stopped:
             with state.clock.excluded():
-                choice = self._standby.review()
+                choice = self._worker.standby.review()
             if choice is not None:
                 self._send_away_spares(choice)
 
@@ -427,7 +242,7 @@ class MembershipChanges:
         """Pause training, and continue with the workers that are ready to join. All members call this."""
         began_s = time.monotonic()
         runtime = self._loop.runtime
-        self._standby.begin_trial()
+        self._worker.standby.begin_trial()
         # The runtime is closed as after a failure (`Runtime.salvage`), so everything in flight must finish first.
         runtime.saving.save_due()
         runtime.engine.wait_for_control()
@@ -438,7 +253,7 @@ class MembershipChanges:
 
     def _continue_with_new_members(self, began_s: float) -> None:
         """Carry out a change that all members have paused for since `began_s`."""
-        self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
+        self._worker.change_members(self._worker.close_and_keep_state(), Phase.PAUSING, began_s)
         self._restore_data_position()
 
     def _send_away_spares(self, choice: SpareChoice) -> None:
@@ -448,20 +263,20 @@ class MembershipChanges:
         leaving.merge_work(self._loop)
         spares = [roster.members[rank] for rank in choice.ranks]
         if self._membership.member in spares:
-            self._standby.step_aside(choice.spare)
+            self._worker.standby.step_aside(choice.spare)
             raise _BecameSpare(leaving.is_last_on_disk(self._loop.session, roster.members, spares))
-        self._roster = dataclasses.replace(roster, members=tuple(each for each in roster.members if each not in spares))
+        self._worker.forget_spares(roster, spares)
         self._continue_with_new_members(began_s)
 
     @cpu_default_device()
     def _wait_as_spare(self, *, must_save: bool) -> None:
         """Close the runtime, wait until the run needs this worker, and join it again."""
-        self._enter(State.REGROUPING)
-        replica = self._close_and_keep_state()
+        self._worker.enter(State.REGROUPING)
+        replica = self._worker.close_and_keep_state()
         if must_save:  # if all members are lost, this host continues from there
-            self._save_alone(replica)
-        self._become_joiner(replica)
-        self._change_members(replica, Phase.READY, time.monotonic())
+            self._worker.save_alone(replica)
+        self._worker.become_joiner(replica)
+        self._worker.change_members(replica, Phase.READY, time.monotonic())
         self._restore_data_position()
 
     def _let_hosts_leave(self) -> None:
@@ -471,22 +286,18 @@ class MembershipChanges:
         departure = leaving.hand_over(loop, self._membership)
         if departure is None:
             return
-        self._standby.end_trial()
+        self._worker.standby.end_trial()
         if self._membership.member not in departure.members:
             self._continue_with_new_members(began_s)
             return
 
         def close(saves: bool) -> None:
-            replica = self._close_and_keep_state()
+            replica = self._worker.close_and_keep_state()
             if saves:
-                self._save_alone(replica)
+                self._worker.save_alone(replica)
 
-        self._enter(State.LEFT)
+        self._worker.enter(State.LEFT)
         leaving.leave(loop, self._membership, departure, close)
-
-    def _save_alone(self, replica: Replica) -> None:
-        assert self._handover is not None
-        save_alone(replica, self._progress, self._loop.session, self._handover.checkpointer, self._notify)
 
     def _wait_for_workers(self, shortage: str) -> None:
         """Save a snapshot, then serve downloads until the members change or stop. All of them call this.
@@ -496,8 +307,7 @@ class MembershipChanges:
         """
         state = self._state
         runtime = self._loop.runtime
-        events = self._events
-        stop = self._stop
+        stop = self._loop.stop
         wait_s = state.config.membership.wait_s
         began_s = time.monotonic()
         reminded_s = -math.inf
@@ -513,9 +323,9 @@ class MembershipChanges:
                     reminded_s = waited_s
                     left = format_seconds(max(0.0, wait_s - waited_s))
                     text = f"Only {shortage} remain. {saved} Waiting up to {left} for one to join."
-                    events.notify("waiting", text)
+                    self._loop.events.notify("waiting", text)
                 time.sleep(POLL_S)
-                self._donor.between_steps(state.step, self._state_views, is_waiting=True)
+                self._worker.donor.between_steps(state.step, self._worker.state_views, is_waiting=True)
                 wants_stop = stop.poll() and not stop.leaves
                 # Members see signals, the deadline and joiners at different times, so they act only on the sums.
                 stops, leaves, expired, ready = runtime.collectives.sum(
@@ -528,21 +338,17 @@ class MembershipChanges:
                 elif expired and not ready:
                     state.stopped = stop.requested or TOO_FEW_WORKERS
 
-    def _state_views(self) -> tuple[SharedState, dict[str, Any]]:
-        shared = SharedState.from_live_state(self._state, self._loop.runtime.sync.state_views(), self._pretrained)
-        return shared, self._progress.describe(self._state) | {"results": []}
-
     @cpu_default_device()
     def _recover(self, *, is_fetch: bool = False) -> list[Any]:
         """Regroup after a failure. Return `[result]` if a member completed the interrupted operation, else `[]`."""
         began_s = time.monotonic()
         self._membership.abandon()
-        self._standby.end_trial()
+        self._worker.standby.end_trial()
         self._loop.report_interrupted()
-        self._record_completed_step()
-        step = self._progress.step
-        done = len(self._progress.results)
-        merged = self._change_members(self._close_and_keep_state(), Phase.REGROUPING, began_s)
+        self._worker.record_completed_step()
+        step = self._worker.progress.step
+        done = len(self._worker.progress.results)
+        merged = self._worker.change_members(self._worker.close_and_keep_state(), Phase.REGROUPING, began_s)
         leader_progress = merged.leader_progress
         is_at_same_step = step == leader_progress["step"] and self.is_in_lockstep
         completed = leader_progress["results"][done : done + 1] if is_at_same_step else []
@@ -552,299 +358,7 @@ class MembershipChanges:
 
     def _restore_data_position(self) -> None:
         if self._pass != _Pass.NONE:
-            self._state.position.move_to(self._progress.position)
-
-    def _close_and_keep_state(self) -> Replica:
-        runtime = self._loop.runtime
-        self._save_handover_values(runtime)
-        replica = Replica(self._state, runtime.salvage(), self._pretrained, has_optimizer=True)
-        self.backlog.release()
-        self._replica = replica
-        return replica
-
-    def _change_members(self, replica: Replica, phase: Phase, began_s: float) -> MergeResult:
-        """Agree on the new set of workers and install a runtime for them, retrying if further workers fail."""
-        membership = self._membership
-        seen = self._roster
-        stages = _StageClock(began_s)
-        stages.end("close")
-        if self._worker_state == State.TRAINING:
-            self._enter(State.REGROUPING)
-        while True:
-            try:
-                with contextlib.ExitStack() as stack:
-                    incoming = None
-                    if phase == Phase.READY:
-                        incoming = self._download(replica, stack)
-                        if incoming is None:
-                            continue
-                        stages = _StageClock(time.monotonic())
-                    roster = self._agree(replica, phase)
-                    stages.end("agree")
-                    failpoint("regroup.agreed")
-                    if seen is None or roster.ids != seen.ids:
-                        seen = roster
-                        self._failures = 0
-                    runtime, merged = self._rebuild(replica, incoming, stages)
-                break
-            except Dropped:
-                self._start_over(replica)
-                phase = Phase.READY
-            except Exception as error:
-                with self._join_errors_as_peer_lost():
-                    self._check_recoverable(error)
-                if membership.has_roster:
-                    membership.abandon()
-                    phase = Phase.REGROUPING
-                stages.end("failed")
-        self._install(runtime, merged.handover)
-        stages.end("install")
-        failpoint("regroup.installed")
-        report_change(
-            self._events,
-            membership,
-            self._roster,
-            replica,
-            merged,
-            self._progress,
-            stages.seconds,
-            data_per_host=runtime.session.data_per_host,
-        )
-        self._report_majority_rule()
-        self._report_separation(roster)
-        self._events.flush_if_started()
-        self._roster = roster
-        self._enter(State.TRAINING if self._worker_state == State.REGROUPING else State.ADMITTED)
-        return merged
-
-    def _start_over(self, replica: Replica) -> None:
-        """Become a joiner after the other workers have dropped this one."""
-        self._notify("The other workers have continued without this one. It joins them again.")
-        is_sole_writer = len(self._loop.session.disks.local_ranks) == 1 and self._worker_state == State.REGROUPING
-        if self._elastic.open_run and is_sole_writer and not replica.lacks_last_update:
-            self._save_alone(replica)  # if the join fails, this host continues from there
-        self._membership.start_over()
-        self._become_joiner(replica)
-
-    def _report_majority_rule(self) -> None:
-        """Say if this change has put an open run under the majority rule."""
-        was_shared = self._roster is not None and any(each.shares_folder for each in self._roster.members)
-        if self._elastic.open_run and self._membership.policy == Policy.MAJORITY and not was_shared:
-            text = "Two hosts share a run folder, so the majority rule applies: only one side of a partition continues."
-            self._events.defer("membership", text)
-
-    def _report_separation(self, roster: Roster) -> None:
-        """Say if hosts were dropped only because the hub, which connected them, is gone."""
-        if self._roster is None or self._membership.policy != Policy.ANY_SIDE:
-            return
-        dropped = [each for each in self._roster.members if each not in roster.members]
-        silent = {each.ip for each in dropped if not self._membership.has_exited(each)}
-        if not (silent and is_hub_lost()):
-            return
-        hub_ip, _ = leaving.find_routes((), self._membership.member)
-        if silent != {hub_ip}:
-            self._events.defer("membership", SEPARATED)
-
-    def _become_joiner(self, replica: Replica) -> None:
-        self._progress.is_current = False
-        self._roster = None
-        replica.forget_own_work()
-        self._enter(State.JOINING)
-
-    def _agree(self, replica: Replica, phase: Phase) -> Roster:
-        """Agree on the new member list. In a tunnel, first save a snapshot if the hub or the majority is lost."""
-        membership = self._membership
-        was_blocked = False
-
-        def check(waited_s: float) -> None:
-            if waited_s > LOSS_REPORT_WAIT_S and (membership.blocked_since is not None or is_hub_lost()):
-                raise HubLost
-            self._raise_if_timed_out(waited_s)
-
-        def check_after_saving(waited_s: float) -> None:
-            nonlocal was_blocked
-            is_blocked = time.monotonic() - (membership.blocked_since or math.inf) > BLOCKED_S
-            if is_blocked != was_blocked:
-                was_blocked = is_blocked
-                self._elastic.report(BLOCKED, is_blocked)
-            self._raise_if_timed_out(waited_s)
-
-        if membership.policy == Policy.MAJORITY and self._progress.is_current and writes_alone(self._loop.session):
-            with contextlib.suppress(HubLost):
-                return self._membership.agree(phase, patience_s=self._timeout_s, check=check)
-            self._save_alone(replica)
-        try:
-            return membership.agree(phase, patience_s=self._timeout_s, check=check_after_saving)
-        finally:
-            if was_blocked:
-                self._elastic.report(BLOCKED, False)
-
-    def _raise_if_timed_out(self, waited_s: float) -> None:
-        if (self._stop.poll() and waited_s > LOSS_REPORT_WAIT_S + CONNECT_S) or waited_s > self._section.wait_s:
-            why = f"{self._stop.requested} arrived" if self._stop.requested else "membership.wait_s has passed"
-            raise ClusterError(
-                f"The workers had not agreed on new members when {why}.",
-                next_step="If the other hosts are still training, join them with their invitation or address: "
-                "`trainingkit join INVITE`. Otherwise continue with `trainingkit resume`.",
-            )
-
-    def _download(self, replica: Replica, stack: contextlib.ExitStack) -> download.Download | None:
-        """Connect to donors, and download the state while they train if the link allows. `stack` closes the result.
-
-        A spare first waits until it is needed. The result is None if this worker has become one because of its link.
-        """
-        self._standby.check_count()
-        self._standby.wait()
-        members = download.choose_donors(self._membership.running_members(), self._membership.member)
-        incoming = download.Download(self._membership, members, timeout_s=self._timeout_s)
-        stack.callback(incoming.close)
-        hello = wait_for_room(incoming.hello, self._stop.poll)
-        failpoint("join.connected")
-        download.check_and_prepare(hello, members[0], self._state, self._loop.session)
-        adopt_precision(self._state, self._loop.session, self._loop.collectives, self._events, hello["formats"])
-        self._pretrained = hello[PRETRAINED]
-        replica.omitted = self._pretrained
-        self._membership.wait_for_other_joiners()
-        size = format_bytes(hello["state_bytes"])
-        pause = f"The run pauses to send up to about {size}."
-        is_auto = self._state.config.sync.codec == AUTO_CODEC
-        copies_state = hello["can_follow"] and not replica.has_optimizer
-        can_catch_up = incoming.can_catch_up(hello["state_bytes"], needs_rate=is_auto, copies_state=copies_state)
-        self._standby.check_link(incoming.probed_rate(hello["state_bytes"]), hello.get("need"))
-        if self._standby.spare is not None:
-            return None
-        if not can_catch_up:
-            self._notify(f"The link to {incoming.hosts} is too slow to catch up while the run continues. {pause}")
-        elif not hello["can_follow"]:
-            self._notify(f"This host receives the training state when it is admitted. {pause}")
-        else:
-            self._notify(
-                f"Catching up with {incoming.hosts} while the run continues. The full training state is {size}."
-            )
-            incoming.update(replica, self._progress, should_stop=self._stop.poll)
-        return incoming
-
-    def _rebuild(
-        self, replica: Replica, incoming: download.Download | None, stages: _StageClock
-    ) -> tuple[Runtime, MergeResult]:
-        state = self._state
-        loop = self._loop
-        was_current = self._progress.is_current
-        replica.use_global_weights()
-        if self._has_memory_limit:
-            gc.collect()  # the new buckets may not fit beside the activations of an interrupted step
-        groups.discard_groups()
-        with groups.connecting_within(CONNECT_S):
-            settings: dict[str, Any] = {"codec": state.config.sync.codec, "timeout_s": self._timeout_s}
-            if incoming is not None:
-                settings["on_connected"] = partial(incoming.finish, replica, wait=False)
-            session = reopen_session(loop.session, self._membership, is_current=was_current, **settings)
-            loop.session = session
-            stages.end("connect")
-            failpoint("regroup.connected")
-            with self._mirroring_records(session):
-                merged = self._merge(replica, incoming, session)
-            stages.end("merge")
-            failpoint("regroup.merged")
-            handover = resize_state(replica, merged, session, self._events, was_current=was_current)
-            runtime = loop.build_runtime(handover, self.backlog)
-        stages.end("runtime")
-        return runtime, merged
-
-    @contextlib.contextmanager
-    def _mirroring_records(self, session: Session) -> Iterator[None]:
-        """Copy the newest records to all disks in this context, because workers may continue in another rank's file."""
-        mirror = partial(
-            mirror_records, session.run, session.disks, session.snapshot_group, training=False, barrier=False
-        )
-        has_joiner = self._roster is None or not set(self._membership.roster.ids) <= set(self._roster.ids)
-        if self._elastic.open_run and has_joiner:  # a joiner keeps its own records until it has the state
-            yield
-            mirror()
-            return
-        mirrored = in_background(mirror, name="mirror")
-        try:
-            yield
-        finally:
-            futures.wait([mirrored])
-        mirrored.result()
-
-    def _merge(self, replica: Replica, incoming: download.Download | None, session: Session) -> MergeResult:
-        state = self._state
-        progress = self._progress
-        group = session.control_group
-        assert group is not None
-        was_current = progress.is_current  # `merge` sets it
-        link = 0.0
-        if incoming is not None:
-            incoming.finish(replica)
-            link = incoming.bytes_per_s
-        state.is_updating = True
-        merged = merge(replica, progress, self.backlog, group, self._handover, link_bytes_per_s=link)
-        state.is_updating = False
-        self._handover = merged.handover
-        if not was_current:
-            if self._elastic.open_run and session.disks.is_leader:
-                aside = switch_branch(session.run, merged.handover.lineage, state.step)
-                if aside:
-                    self._notify(f"The steps that this host trained separately are set aside in {short_path(aside)}.")
-            state.position.move_to(progress.position)
-            seed_new_rank(state.config.run.seed, session.rank, state.step)
-        return merged
-
-    def _install(self, runtime: Runtime, handover: RunHandover) -> None:
-        state = self._state
-        session = runtime.session
-        config = self._state.config
-        state.resize(session.world_size)
-        state.start_step = state.step
-        state.admitting = False
-        state.skipped_in_a_row = 0
-        # The snapshot waits until after the next step, to keep the pause short. The journal continues from it.
-        state.save_request = state.save_request or config.snapshot.every != 0 or runtime.journal is not None
-        state.clock.restart()
-        self._has_old_runtime = True
-        if self._pass == _Pass.OPEN:
-            self._pass = _Pass.OUTDATED
-        self._begin_branch(session, handover.lineage)
-        download.store_tracker_id(session, handover.tracker_id)
-        self._events.start_attempt(session.run, session.attempt)
-        self._loop.install(runtime)
-        self._replica = None
-        self._offer_downloads(runtime)
-
-    def _save_handover_values(self, runtime: Runtime) -> None:
-        """Record the values that the next runtime inherits from `runtime`, and that joining workers receive."""
-        checkpointer = {key: value for key, value in runtime.checkpointer.state_dict().items() if key != "memory"}
-        self._pretrained = checkpointer[PRETRAINED]
-        ranks = runtime.session.world_size
-        has_islands = len(runtime.sync.describe().get("islands", ())) > 1
-        link = runtime.sync.policy and runtime.sync.policy.measured_link
-        last_link = self._handover.link if self._handover else None
-        flat_sizes = set(self._handover.flat_sizes if self._handover else ())
-        if has_islands:
-            flat_sizes.discard(ranks)
-        else:
-            flat_sizes.add(ranks)
-        self._handover = RunHandover(
-            checkpointer=checkpointer,
-            world_size=ranks,
-            has_islands=has_islands,
-            flat_sizes=sorted(flat_sizes),
-            link=list(dataclasses.astuple(link)) if link else last_link,
-            tracker_id=download.read_tracker_id(runtime.session),
-            lineage=self._lineage,
-            link_rates=self._state.link_rates,
-        )
-
-    def _offer_downloads(self, runtime: Runtime) -> None:
-        self._save_handover_values(runtime)
-        memory = {MISSING_BYTES: self._join_memory.missing_bytes(runtime.session)}
-        self._donor.hello = download.describe_run(self._state, runtime, self._pretrained) | memory
-        self._membership.on_download = lambda joiner: self._donor.start(joiner, self._membership.member)
-
-    def _notify(self, text: str) -> None:
-        self._membership.notify(text, ())
+            self._state.position.move_to(self._worker.progress.position)
 
 
 def reshard(loader: Any, session: Session) -> None:
