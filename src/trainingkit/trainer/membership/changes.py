@@ -160,7 +160,7 @@ class MembershipChanges:
                         if self._worker.status == State.LEFT:
                             batches.close()
                             return
-                    if batches is None or self._pass != _Pass.OPEN:  # A change has outdated the open pass, if any.
+                    if batches is None or self._pass != _Pass.OPEN:  # at the start, and after each change
                         batches = self._reopen_pass(batches, open_pass)
                         continue
                     batch = next(batches, _END)
