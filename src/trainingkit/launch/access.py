@@ -127,8 +127,10 @@ class Access:
             AlreadyTraining: If a host with the same invitation reports that the run is training.
         """
         print_line(f"{join_heading(hosts)}\n  {self._join_command(self.lobby.address)}")
-        if not self._address.host and (others := host_addresses()[1:]):
-            print_line(f"To use another address of this machine, restart with --listen: {', '.join(others)}")
+        if not self._address.host:
+            others = host_addresses()[1:]  # The lobby listens on the first one.
+            if others:
+                print_line(f"To use another address of this machine, restart with --listen: {', '.join(others)}")
         if self._command != "doctor":
             print_line(OPEN_PORT_WARNING.format(port=self.lobby.address.port))
         return self.lobby.wait_for_hosts(
@@ -236,7 +238,8 @@ class InvitedAccess(Access):
         self._is_reused = bool(options.invitation or earlier)
         self._lost_hub = threading.Event()
         self._has_finished = False
-        self._join_port = self._announced_port = 0
+        self._join_port = 0
+        self._announced_port = 0
         self._reminded_at = -math.inf
         self._saved: Path | None = None
         self._probed: set[Address] = set()
@@ -272,7 +275,7 @@ class InvitedAccess(Access):
                 min_hosts=min_hosts,
                 last_call_s=last_call_s,
                 timeout_s=timeout_s,
-                check=self._check,
+                check=self._raise_if_already_training,
                 may_start=lambda: self._command == "doctor" or self._claim(offer["launch_id"]),
             )
         finally:
@@ -348,7 +351,8 @@ class InvitedAccess(Access):
         Raises:
             LobbyClosed: If the hub has gone meanwhile.
         """
-        deadline, remind_at = time.monotonic() + timeout_s, time.monotonic() + LOOKUP_S + RETRY_S
+        deadline = time.monotonic() + timeout_s
+        remind_at = time.monotonic() + LOOKUP_S + RETRY_S
         give_up_at = min(deadline, time.monotonic() + self._timeout_s)
         advice = "It may still be loading the model. A model-parallel run accepts a host only in place of a lost one."
         if self.has_relay:
@@ -410,7 +414,8 @@ class InvitedAccess(Access):
         server = JoinServer(Address(ip, 0), offer, lambda peer_ip: on_offer(self._tunnel.real_address(peer_ip)))
         with contextlib.closing(server):
             self._tunnel.claim(launch_id)
-            self._join_port, self._announced_port = server.address.port, 0
+            self._join_port = server.address.port
+            self._announced_port = 0
             condition = ", provided that the script uses `attach`" if self._command == LAUNCH else ""
             print_line(
                 f"If a host fails or a place is free, another host can join with the same invitation{condition}."
@@ -423,13 +428,17 @@ class InvitedAccess(Access):
     def rejoin_command(self, member_ip: str) -> str | None:
         """Return the command that joins with the saved invitation's file, or None on the hub."""
         words = [str(self._saved or "INVITE"), *self._options.join_options]
-        words += ["--listen", "none"] if self._options.listen == NO_PORT else []
+        if self._options.listen == NO_PORT:
+            words += ["--listen", "none"]
         return None if self.is_hub else self._join_command(shlex.join(words))
 
     def remember(self, record: HostRecord, saved: Path) -> HostRecord:
         """Save the invitation to the file `saved`, and return `record` with the options that a resume needs."""
         save_invitation(saved, self._tunnel.invitation)
-        self._saved, options, listen, public = saved, self._options, "", ""
+        self._saved = saved
+        options = self._options
+        listen = ""
+        public = ""
         if self.is_hub and self._tunnel.address is not None:  # the port that was bound, so that hosts find it again
             listen = str(Address(options.listen.host if options.listen else "", self._tunnel.address.port))
             public = str(options.public or "")
@@ -454,7 +463,8 @@ class InvitedAccess(Access):
 
     def _claim(self, launch_id: str) -> bool:
         """Request the hub's training lock, and return whether this launch has it."""
-        if (state := self._tunnel.state()).own_launch != launch_id:
+        state = self._tunnel.state()
+        if state.own_launch != launch_id:
             self._tunnel.claim(launch_id)
             state = self._tunnel.state()
         if state.is_superseded and time.monotonic() > self._reminded_at + REMINDER_S:
@@ -462,7 +472,8 @@ class InvitedAccess(Access):
             print_line("Other hosts are still in an earlier launch of the run. Waiting until they continue or stop.")
         return state.launch == launch_id
 
-    def _check(self) -> None:
+    def _raise_if_already_training(self) -> None:
+        """Raise `AlreadyTraining` if another host is training the run. Hosts are asked at most every `RETRY_S`."""
         if time.monotonic() - self._probed_at > RETRY_S:
             self._find_other_run()
 
@@ -503,7 +514,8 @@ def first_host(
     Args:
         earlier: Where an earlier launch may have saved its invitation, which is used unless the options name one.
     """
-    if (invite := options.invite) is None:
+    invite = options.invite
+    if invite is None:
         access = Access(options.listen, command, arguments)
     else:
         saved = read_saved(earlier) if earlier and invite.invitation is None else None
@@ -511,7 +523,8 @@ def first_host(
             print_line(f"Using the relay at {saved.address} again. To listen here instead, delete {earlier}.")
             invite = replace(invite, invitation=saved)
         is_hub = invite.invitation is None or not invite.invitation.is_relay
-        saved = None if saved is None or saved.is_relay else saved
+        if saved is not None and saved.is_relay:
+            saved = None  # A hub reuses only a hub's secret, and never a relay's.
         access = InvitedAccess(invite, command, arguments, is_hub=is_hub, earlier=saved, timeout_s=timeout_s)
     with contextlib.closing(access):
         access.open_lobby()

@@ -71,7 +71,10 @@ def check_resume(recipe: Recipe) -> None:
 def check_resumed_data(recipe: Recipe, run: RunFolder) -> None:
     """Raise DataError if the data cannot be read, or if the newest snapshot's data position does not fit it."""
     info = open_data(recipe).info
-    files = [file for path in sorted(published_paths(run.snapshots))[-1:] for file in path.glob("rank-*.json")]
+    snapshots = published_paths(run.snapshots)
+    if not snapshots:
+        return
+    files = list(max(snapshots).glob("rank-*.json"))
     if files and not recipe.data_section().per_host:
         with contextlib.suppress(OSError, ValueError, AttributeError):  # The workers deal with a damaged snapshot.
             require_same_length(json.loads(min(files).read_bytes()), info)
@@ -80,7 +83,10 @@ def check_resumed_data(recipe: Recipe, run: RunFolder) -> None:
 def download_weights(recipe: Recipe, *, hosts: int) -> None:
     """Download the pretrained weights. In a multi-host pipeline, the workers fetch their own layers later."""
     section = recipe.model_section()
-    (section.download_common if _is_multi_host_pipeline(recipe, hosts=hosts) else section.download)()
+    if _is_multi_host_pipeline(recipe, hosts=hosts):
+        section.download_common()
+    else:
+        section.download()
 
 
 def check_host(
@@ -133,8 +139,10 @@ def report_changes(run: RunFolder, changes: Sequence[SettingChange], *, record: 
         latest, _ = newest_good(run.snapshots)
         record_setting_changes(run, changes, step=latest.step if latest else 0)
     changed = {each.setting: "" for each in changes if each.reason != NEUTRAL_REASON and each.setting != "workers"}
-    if changed and (hosts := HostRecord.read(run)).origin:  # the first command no longer describes this run
-        dataclasses.replace(hosts, origin=hosts.origin | changed).write(run)
+    if changed:
+        hosts = HostRecord.read(run)
+        if hosts.origin:  # the first command no longer describes this run
+            dataclasses.replace(hosts, origin=hosts.origin | changed).write(run)
     for change in changes:
         print_line(printable(f"Changed: {change}"))
 
@@ -180,7 +188,10 @@ def _check_download(recipe: Recipe, *, hosts: int) -> list[str]:
     """Return a line about the weights that will be downloaded. Raise ConfigError if the disk has no room for them."""
     model = recipe.model_section()
     folder = model.pretrained_folder() if model.is_pretrained() and model.hub_commit() else None
-    if folder is None or not (size := hub.missing_weight_bytes(recipe.model["path"], folder)):
+    if folder is None:
+        return []
+    size = hub.missing_weight_bytes(recipe.model["path"], folder)
+    if not size:
         return []
     if _is_multi_host_pipeline(recipe, hosts=hosts):
         return [f"Download: this host's part of {format_bytes(size)} of weights."]

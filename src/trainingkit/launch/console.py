@@ -76,7 +76,9 @@ def outlive_terminal(command: str, *, detach: bool = False, listed: bool = True)
     groups = [(1, 2)] if os.path.sameopenfile(1, 2) else [(1,), (2,)]  # one channel keeps the order of their lines
     pipes = [_open_channel(group[0], may_be_terminal=not detach) for group in groups]
     streams = [(reader, os.dup(group[0])) for group, (reader, _) in zip(groups, pipes, strict=True)]
-    passed = [descriptor for stream in streams for descriptor in stream] + ([] if detached is None else [detached])
+    passed = [descriptor for stream in streams for descriptor in stream]
+    if detached is not None:
+        passed.append(detached)
     arguments = json.dumps([str(run_index.new_startup_log()) if listed else None, streams, detached])
     _console.tee = subprocess.Popen(
         [sys.executable, "-I", "-S", str(Path(__file__).with_name("console_tee.py")), arguments],
@@ -109,7 +111,8 @@ def record(run: RunFolder, *, owns_folder: bool = True) -> None:
     report_result(folder=str(run.root))
     if _console.tee is not None:
         log = run.output if owns_folder else run.output.with_name(f"output-{socket.gethostname()}.log")
-        _console.run, _console.log = run, log
+        _console.run = run
+        _console.log = log
         with contextlib.suppress(OSError):
             log.touch()
         _request("log", str(log.absolute()))
@@ -166,7 +169,8 @@ def _open_missing_streams() -> None:
 def _reopen_streams() -> None:
     """Reopen stdout and stderr line-buffered, because the old objects may treat the new pipes as seekable files."""
     for name, descriptor in (("stdout", 1), ("stderr", 2)):
-        if (old := getattr(sys, name)) is getattr(sys, f"__{name}__"):
+        old = getattr(sys, name)
+        if old is getattr(sys, f"__{name}__"):
             encoding = old.encoding if old else "utf-8"
             setattr(sys, name, os.fdopen(descriptor, "w", 1, encoding, errors="backslashreplace", closefd=False))
 
@@ -186,7 +190,8 @@ def _open_channel(descriptor: int, *, may_be_terminal: bool) -> tuple[int, int]:
 def _continue_in_background() -> int:
     """Fork, and return a pipe in the child. The parent exits when the child writes to it (with 0) or exits itself."""
     reader, writer = os.pipe()
-    if (child := os.fork()) == 0:
+    child = os.fork()
+    if child == 0:
         os.close(reader)
         os.setsid()
         with open(os.devnull, "rb") as nothing:
@@ -195,7 +200,11 @@ def _continue_in_background() -> int:
     os.close(writer)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda received, _frame: os.kill(child, received))
-    code = 0 if os.read(reader, 1) else os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if os.read(reader, 1):  # The command has detached.
+        code = 0
+    else:
+        _, status = os.waitpid(child, 0)
+        code = os.waitstatus_to_exitcode(status)
     os._exit(code if code >= 0 else 128 - code)
 
 

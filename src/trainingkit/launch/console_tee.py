@@ -52,7 +52,8 @@ class Transcript:
         *lines, rest = text.split(b"\n")
         self._pending = rest[rest.rfind(b"\r", 0, -1) + 1 :] + start + unfinished
         if len(self._pending) > CHUNK_BYTES:
-            lines, self._pending = [*lines, self._pending], b""
+            lines.append(self._pending)
+            self._pending = b""
         if frames and time.monotonic() - self._logged_s >= FRAME_EVERY_S:
             self._logged_s = time.monotonic()
             lines.append(b" ".join(frames[-1].decode("ascii", "ignore").encode().split()))
@@ -68,7 +69,8 @@ class Log:
     """The log file. Until the run has a folder, it is a locked temporary file, which `trainingkit status` reads."""
 
     def __init__(self, temporary: Path | None) -> None:
-        self._path = self._temporary = temporary
+        self._path = temporary
+        self._temporary = temporary
         self._early = bytearray()
         if temporary is None:
             return
@@ -102,11 +104,14 @@ class Channel:
     """Copies one of the command's output streams to the log and, from a background thread, to its destination."""
 
     def __init__(self, source: int, destination: int, log: Log) -> None:
-        self.source, self.is_open = source, True
-        self._destination, self._log = destination, log
+        self.source = source
+        self.is_open = True
+        self._destination = destination
+        self._log = log
         self._transcript = Transcript()
         self._chunks: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-        self._queued_bytes = self._delivered_bytes = 0
+        self._queued_bytes = 0
+        self._delivered_bytes = 0
         self._writer = threading.Thread(target=self._deliver)
         self._writer.start()
 
@@ -136,7 +141,8 @@ class Channel:
         self.disconnect()
 
     def _copy(self, data: bytes) -> None:
-        if (frame := self._transcript.frame) and data.endswith(b"\n") and b"\x1b" not in data:
+        frame = self._transcript.frame
+        if frame and data.endswith(b"\n") and b"\x1b" not in data:
             # A line from another process than the bar's goes above the bar, whose next frame would otherwise erase it.
             erase = b"\r\x1b[2K" + b"\x1b[1A\x1b[2K" * frame.count(b"\n")
             data = erase + data.strip(b"\n") + b"\n" + FRAME_START + frame + FRAME_END
@@ -171,13 +177,19 @@ def main(temporary: str | None, streams: list[tuple[int, int]], detached: int | 
     log = Log(Path(temporary) if temporary else None)
     channels = [Channel(source, destination, log) for source, destination in streams]
     with open(0, "rb", buffering=0) as requests:
-        control, request = [0], []
-        while request != ["finish"] and (sources := [each.source for each in channels if each.is_open]):
+        control = [0]
+        request = []
+        while request != ["finish"]:
+            sources = [each.source for each in channels if each.is_open]
+            if not sources:
+                break
             request = []
-            if 0 in select.select([*control, *sources], [], [])[0]:
+            readable, _, _ = select.select([*control, *sources], [], [])
+            if 0 in readable:
                 request = json.loads(requests.readline() or "[]")
-                control = control if request else []
-            for channel in channels:
+                if not request:  # The command has closed the pipe, but its workers may still print.
+                    control = []
+            for channel in channels:  # Output that was printed before a request is copied before it is carried out.
                 channel.copy_available()
             if request[:1] == ["log"]:
                 log.move(Path(request[1]))

@@ -77,11 +77,11 @@ def started_run(origin: Mapping[str, str], folder: Path | None) -> RunFolder | N
         _require_idle(run, "add --new and --listen :PORT with a free port" + _folder_hint("run.folder", folder))
         _announce(run, _folder_hint("run.folder", folder))
         return run
-    for run, record in runs[:1]:
+    if runs:
+        run, record = runs[0]  # the one that was launched last
         if has_snapshots(run) and not _is_finished(run) and not run.is_in_use():
-            keys = format_names(
-                [key for key in {**origin, **record.origin} if origin.get(key) != record.origin.get(key)], 3
-            )
+            differing = [key for key in {**origin, **record.origin} if origin.get(key) != record.origin.get(key)]
+            keys = format_names(differing, 3)
             command = shlex.join(["trainingkit", "resume", short_path(run.root), *record.resume_options])
             problem = f"The unfinished run {short_path(run.root)} has other settings or inputs ({keys})."
             if folder is not None:
@@ -158,7 +158,8 @@ def begin_command(run: RunFolder, fingerprint: Mapping[str, Any]) -> bool:
 def _recorded_runs(folder: Path | None) -> list[tuple[RunFolder, HostRecord]]:
     """Return the runs that have a host record, starting with the one that was launched last."""
     launched_at = {}
-    for root in [folder] if folder else RUNS.glob("*"):
+    roots = [folder] if folder else RUNS.glob("*")
+    for root in roots:
         with contextlib.suppress(OSError, ValueError):
             run = RunFolder(root.absolute())
             launched_at[run] = run.hosts.stat().st_mtime_ns
@@ -171,7 +172,8 @@ def _is_finished(run: RunFolder) -> bool:
 
 def _is_launched(run: RunFolder) -> bool:
     """Return whether the run belongs to `launch`, which has no `--new`."""
-    return (script := ScriptRecord.read(run)) is not None and script.is_launched
+    script = ScriptRecord.read(run)
+    return script is not None and script.is_launched
 
 
 def _require_idle(run: RunFolder, how_to_start_another: str) -> None:

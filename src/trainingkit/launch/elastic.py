@@ -86,7 +86,10 @@ class ElasticJob:
     ) -> None:
         self.joins_late = bool(elastic.join)
         self._compare = compare
-        self.rejoin_reason = self.departure = self.exclusion = self.refusal = ""
+        self.rejoin_reason = ""
+        self.departure = ""
+        self.exclusion = ""
+        self.refusal = ""
         self._access = access
         self._next_hub_poll = 0.0
         self.members: list[Member] = []
@@ -122,7 +125,10 @@ class ElasticJob:
             on_change: Called after `members` has changed.
             needs_first: Whether the first worker writes the outputs after training, so that only its result counts.
         """
-        results, fatal, first = WorkerResults(), None, None
+        results = WorkerResults()
+        # `fatal` is set when this launcher stops all its workers. It hides the exits that this causes.
+        fatal: WorkerResults | None = None
+        first: WorkerResults | None = None
         with tempfile.TemporaryDirectory() as reports, contextlib.ExitStack() as stack:
             self._elastic = replace(self._elastic, reports=reports)
             with contextlib.suppress(OSError):
@@ -160,13 +166,18 @@ class ElasticJob:
                     results.outcomes |= result.outcomes
                     results.crashed |= result.crashed
         finished = {rank: each for rank, each in results.outcomes.items() if each.status != "failed"}
-        return fatal or first or (WorkerResults(finished) if finished else results)
+        if finished:
+            results = WorkerResults(finished)
+        return fatal or first or results
 
     def _stop_to_rejoin(self, pool: WorkerPool) -> bool:
         """Stop the workers if this host must rejoin the run with new ones, and return whether they were stopped."""
         if pool.signal is not None or time.monotonic() < self._next_hub_poll:
             return False
-        interruption = self._compare(lambda: self._read_statuses(pool)) if self._compare else self._follow_run(pool)
+        if self._compare:
+            interruption = self._compare(lambda: self._read_statuses(pool))
+        else:
+            interruption = self._follow_run(pool)
         self._next_hub_poll = time.monotonic() + HUB_POLL_S
         if interruption is not None:
             self.rejoin_reason = interruption.reason
@@ -193,14 +204,18 @@ class ElasticJob:
         """Update `members` from the workers' newest report, and return whether they have changed."""
         reports = filter(None, (self._elastic.read_report(worker.process.pid, "members") for worker in workers))
         _, newest, _ = max(reports, key=lambda report: report[0], default=(0, None, 0))
-        before, self.members = self.members, parse_body(list[Member], newest) if newest else self.members
+        before = self.members
+        if newest:
+            self.members = parse_body(list[Member], newest)
         return self.members != before
 
     def _read_result(self, worker: Worker, rank: int) -> WorkerResults:
         if report := self._elastic.read_report(worker.process.pid, "outcome"):
             return WorkerResults({rank: Outcome(**report)})
-        if self._elastic.max_hosts != 1 and (report := self._elastic.read_report(worker.process.pid, "members")):
-            _, _, rank = report
+        if self._elastic.max_hosts != 1:
+            report = self._elastic.read_report(worker.process.pid, "members")
+            if report:
+                _, _, rank = report
         return WorkerResults(crashed={rank: describe_exit(worker.process.poll())})
 
     def _continues_without(self, worker: Worker, result: WorkerResults, pool: WorkerPool) -> bool:

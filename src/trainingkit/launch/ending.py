@@ -117,21 +117,25 @@ def decide_ending(signal: str | None, end: WorkersEnd, role: Role, peers: int) -
         notice = "" if end.rejoin_reason else verdict.message
         return Attempt(verdict, next_action=NextAction.REJOIN, notice=notice)
     if verdict.exit_code == exitcodes.DONE:
-        return Attempt(verdict, next_action=NextAction.SHARE_RESULT if role.is_open and not signal else NextAction.EXIT)
+        shares_result = role.is_open and not signal
+        return Attempt(verdict, next_action=NextAction.SHARE_RESULT if shares_result else NextAction.EXIT)
     if verdict.exit_code == exitcodes.PREEMPTED:
         stops_run = role.is_open and verdict.status != DEPARTED and signal in (None, STOPS_ALL_HOSTS)
         return Attempt(verdict, next_action=NextAction.ANNOUNCE_STOP if stops_run else NextAction.EXIT)
     if verdict.status == outcome.SAVED_ELSEWHERE:
         return Attempt(verdict)
-    # A single other host trains as well alone, and this command can return sooner if it exits.
-    is_needed = peers > 0 if end.exclusion else role.is_open and peers > 1
+    if end.exclusion:
+        is_needed = peers > 0
+    else:
+        # A single other host trains as well alone, and this command can return sooner if it exits.
+        is_needed = role.is_open and peers > 1
     next_action = NextAction.FORWARD if role.is_hub and is_needed and not signal else NextAction.EXIT
-    return Attempt(
-        verdict, next_action=next_action, notice=role.return_advice if verdict.exit_code == exitcodes.FAILED else ""
-    )
+    notice = role.return_advice if verdict.exit_code == exitcodes.FAILED else ""
+    return Attempt(verdict, next_action=next_action, notice=notice)
 
 
 def _judge_host(signal: str | None, end: WorkersEnd, role: Role) -> Verdict:
+    """Return this host's verdict. Leaving the run or rejoining it takes precedence over the workers' outcomes."""
     if end.departure and not (role.is_open and end.rejoin_reason):
         message = f"{end.departure} Later steps are saved only on the other hosts."
         if role.rejoin_command:

@@ -36,11 +36,13 @@ def token_overrides(run: RunFolder, tokens: object) -> list[str]:
     """Translate `--tokens`, the new total of a stored run, into an override of its steps."""
     if tokens is None:
         return []
-    total, per_step = check(PretrainSection, {"tokens": tokens}).tokens, _tokens_per_step(run)
+    total = check(PretrainSection, {"tokens": tokens}).tokens
+    per_step = _tokens_per_step(run)
     if not total or not per_step:
         advice = "Use --set run.steps=N instead."
         raise ConfigError("`--tokens` applies only to a pretraining run.", field="--tokens", next_step=advice)
-    steps, done = max(1, total // per_step), _newest_step(run)
+    steps = max(1, total // per_step)
+    done = _newest_step(run)
     if steps < done:
         raise ConfigError(
             "The run has already trained on more tokens than `--tokens`.",
@@ -65,7 +67,8 @@ def repeated_overrides(table: toml.Table, run: RunFolder) -> list[str]:
 
 def extension_command(run: RunFolder) -> str | None:
     """Return the command that trains a finished pretraining run on twice as many tokens, or None for other runs."""
-    if not (tokens := _newest_step(run) * _tokens_per_step(run)):
+    tokens = _newest_step(run) * _tokens_per_step(run)
+    if not tokens:
         return None
     options = ["--tokens", format_count(2 * tokens).replace(" ", ""), *HostRecord.read(run).resume_options]
     return shlex.join(["trainingkit", "resume", short_path(run.root), *options])
@@ -87,7 +90,10 @@ def rewind_if_extended(run: RunFolder, recipe: Recipe, *, has_peers: bool = Fals
     Args:
         has_peers: Whether this process is one of several ranks, even if no launcher has started it.
     """
-    if not recipe.snapshot.keep_stable or (info := saved_data_info(run)) is None:
+    if not recipe.snapshot.keep_stable:
+        return
+    info = saved_data_info(run)
+    if info is None:
         return
     stored = load_run_recipe(run)
     before, after = (each.total_steps(info, each.workers) for each in (stored, recipe))
@@ -117,9 +123,11 @@ def _tokens_per_step(run: RunFolder) -> int:
     table = toml.read(run.recipe) if run.recipe.is_file() else {}
     if table.get("data", {}).get("kind") != "corpus":
         return 0
-    recipe, replicas = check(Recipe, table), 1
+    recipe = check(Recipe, table)
+    replicas = 1
     if recipe.batch.global_size is None:  # A model-parallel run stores the batch of one replica.
-        starts = [each for each in read_records(run.metrics(0))[0] if isinstance(each, StartRecord)]
+        records, _ = read_records(run.metrics(0))
+        starts = [each for each in records if isinstance(each, StartRecord)]
         replicas = starts[-1].world_size // (recipe.parallel.tensor * recipe.parallel.pipeline) if starts else 0
     return recipe.samples_per_step(replicas) * recipe.data["seq_len"]
 

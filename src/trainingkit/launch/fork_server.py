@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 
 NO_FORK_VARIABLE = "TRAININGKIT_NO_FORK"
 """If this environment variable is set, every worker starts as a new interpreter."""
-PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
+PR_SET_NAME = 15
+PR_SET_CHILD_SUBREAPER = 36
 FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 """Importing pyarrow starts this thread, and its allocator handles forks."""
 POLL_S = 0.01
@@ -180,7 +181,8 @@ def forked_workers() -> Iterator[None]:
     """Make torchrun's subprocess handler start workers through the fork server, if that serves their command."""
 
     def popen(fallback: Callable[..., Any], args: Sequence[str], **options: Any) -> Any:
-        words = (args[0], "-u", *args[2 if args[1] == "-u" else 1 :])
+        arguments = args[2:] if args[1] == "-u" else args[1:]
+        words = (args[0], "-u", *arguments)
         redirected = options.get("stdout") or options.get("stderr")
         if _servers and words[:4] == (sys.executable, "-u", "-m", _servers[0].module) and not redirected:
             try:
@@ -294,10 +296,18 @@ def without_cuda_driver() -> Iterator[None]:
 
 def _fork_can_use_cuda() -> bool:
     """Check in a temporary fork that no import has initialized the CUDA driver. True if there is no GPU."""
+
+    def has_lost_gpus() -> bool:
+        if cuda_lost_in_fork():
+            return True
+        cuda = find_cuda()
+        return cuda.count < cuda.seen
+
     pid = os.fork()
     if pid == 0:
-        _exit_after(lambda: os._exit(int(cuda_lost_in_fork() or (cuda := find_cuda()).count < cuda.seen)))
-    return os.waitpid(pid, 0)[1] == 0
+        _exit_after(lambda: os._exit(int(has_lost_gpus())))
+    _, status = os.waitpid(pid, 0)
+    return status == 0
 
 
 def _has_other_threads() -> bool:

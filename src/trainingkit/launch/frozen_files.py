@@ -95,7 +95,8 @@ class FrozenFiles:
             if not source.sha256:
                 # Replacing or deleting a file changes its status time, but not the contents that are kept open.
                 after = _version(source.path if source.descriptor is None else source.descriptor)
-                source.sha256 = digest if after[:3] == source.version[:3] else ""
+                is_unmodified = after[:3] == source.version[:3]  # the inode, size and modification time
+                source.sha256 = digest if is_unmodified else ""
             if digest != source.sha256 or not digest:
                 return self._find_restored(source)
             source.version = before
@@ -114,7 +115,8 @@ class FrozenFiles:
         current = _Source(source.path, source.n_bytes, version=_version(source.path))
         if source.descriptor is None or not source.sha256 or _digest(current) != source.sha256:
             return ""
-        source.descriptor, source.version = None, current.version
+        source.descriptor = None
+        source.version = current.version
         return source.sha256
 
     def _copy_small_files(self) -> None:
@@ -122,11 +124,13 @@ class FrozenFiles:
         limit = min(MAX_COPY_BYTES, MAX_FREE_SPACE_SHARE * shutil.disk_usage(cache_folder("")).free)
         with open(descriptor, "wb", closefd=False) as copies:
             for source in self._sources.values():
-                if (offset := copies.tell()) + source.n_bytes > limit:
+                offset = copies.tell()
+                if offset + source.n_bytes > limit:
                     return
                 copies.writelines(_read_blocks(source))
                 copies.flush()
-                source.descriptor, source.offset = descriptor, offset
+                source.descriptor = descriptor
+                source.offset = offset
 
     def _hold(self, source: _Source, *, clone: bool) -> None:
         source.descriptor = os.open(source.path, os.O_RDONLY)
@@ -136,7 +140,9 @@ class FrozenFiles:
             unused = private
             with contextlib.suppress(OSError):
                 fcntl.ioctl(private, _FICLONE, source.descriptor)
-                unused, source.descriptor, source.version = source.descriptor, private, None
+                unused = source.descriptor
+                source.descriptor = private
+                source.version = None
             self._descriptors.remove(unused)
             os.close(unused)
 
@@ -168,7 +174,8 @@ def _read_blocks(source: _Source, start: int = 0) -> Iterator[bytes]:
         if descriptor is None:
             descriptor = stack.enter_context(open(source.path, "rb")).fileno()
         while start < source.n_bytes:
-            if not (block := os.pread(descriptor, min(BLOCK_BYTES, source.n_bytes - start), source.offset + start)):
+            block = os.pread(descriptor, min(BLOCK_BYTES, source.n_bytes - start), source.offset + start)
+            if not block:
                 raise OSError(f"{source.path} has been truncated")
             start += len(block)
             yield block

@@ -122,7 +122,8 @@ def train_with_group(
     if any(host.is_postponed for host in hosts):
         is_new = not any(host.has_snapshots for host in hosts)
         recipe = agree_layout(recipe, run, group, order, is_new=is_new, is_postponed=is_postponed)
-        offer = replace(offer, recipe=shared_table(recipe), max_hosts=0) if recipe.parallel.spreads else offer
+        if recipe.parallel.spreads:
+            offer = replace(offer, recipe=shared_table(recipe), max_hosts=0)
     check_compatibility(recipe, world_size=len(host_of_rank))
     if owns_folder:
         position = order.index(group.index)
@@ -150,7 +151,8 @@ def train_with_group(
 
 def join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool) -> Verdict:
     """Join a run that is already training. Its members are fetched again, as loading the model may have taken long."""
-    if (current := access.fetch_offer()) is not None:
+    current = access.fetch_offer()
+    if current is not None:
         offer = replace(offer, members=[*parse_body(Offer, current).members, *offer.members])
     if owns_folder:
         with run.written():

@@ -94,7 +94,9 @@ class HostGroup:
         if among is not None and self.index == 0:  # hosts that a restart leaves out no longer count as disconnected
             for host in set(range(1, len(values))) - set(among):
                 self._disconnected_at[self._channels[host - 1]] = math.inf
-        if lost := [host for host in among or range(len(values)) if values[host] is None]:
+        required = among or range(len(values))
+        lost = [host for host in required if values[host] is None]
+        if lost:
             raise ClusterError(
                 f"Lost the connection to {self.names[min(lost)]}.",
                 next_step="Check that host's output and the network, then start again on all hosts.",
@@ -124,7 +126,8 @@ class HostGroup:
         self._send("report", report)
         (coordinator,) = self._channels
         table = parse_body(list[tuple[Any, float]], self._reports.get(coordinator, [(None, 0.0)] * len(self.names)))
-        table[0] = (table[0][0], ages_s[coordinator])
+        coordinator_report, _ = table[0]
+        table[0] = (coordinator_report, ages_s[coordinator])
         table[self.index] = (report, 0.0)
         return table
 
@@ -147,7 +150,8 @@ class HostGroup:
 
     def drop_silent(self, heard_ips: Collection[str], grace_s: float) -> None:
         """Disconnect from the hosts that have not been heard for `grace_s`, and have the workers killed at once."""
-        now, silent = time.monotonic(), (each for each in self._channels if each.peer_ip not in heard_ips)
+        now = time.monotonic()
+        silent = (each for each in self._channels if each.peer_ip not in heard_ips)
         self._silent_since = {each: self._silent_since.get(each, now) for each in silent}
         for channel, since in self._silent_since.items():
             if now - since > grace_s:
@@ -258,7 +262,12 @@ def open_endpoints(group: HostGroup) -> Iterator[list[Endpoint]]:
                 server = stack.enter_context(contextlib.closing(LinkServer(ip)))
                 own = Endpoint(server.address, server.token, "" if ip == group.local_ip else forced)
         peer_ips = parse_body(list[list[str]], group.gather_from_all(group.peer_ips))
-        seen_as = peer_ips[0][group.index - 1] if group.index else peer_ips[1][0]
+        if group.index == 0:
+            seen_by_first_joiner = peer_ips[1]  # It has one channel, which leads to this host.
+            seen_as = seen_by_first_joiner[0]
+        else:
+            seen_by_coordinator = peer_ips[0]  # Its channels lead to hosts 1, 2, ...
+            seen_as = seen_by_coordinator[group.index - 1]
         if seen_as != group.local_ip and not ipaddress.ip_address(group.local_ip).is_loopback:
             own = replace(own, translated=seen_as)
         yield parse_body(list[Endpoint], group.gather_from_all(asdict(own)))

@@ -88,14 +88,20 @@ class HostRecord:
         """The command-line options that make `trainingkit resume` use the same host count and connection method."""
         if self.hosts == 1:
             return []
-        if self.invited:  # a hub reuses its --listen and --public by itself
-            return [
-                *([] if self.is_open else ["--hosts", self.option]),
-                "--invite",
-                *["--share-data"] * self.share_data,
-                *["--share-model"] * self.share_model,
-            ]
-        return ["--hosts", self.option, *(["--listen", self.listen] if self.listen else [])]
+        if not self.invited:
+            options = ["--hosts", self.option]
+            if self.listen:
+                options += ["--listen", self.listen]
+            return options
+        options = []  # a hub reuses its --listen and --public by itself
+        if not self.is_open:
+            options += ["--hosts", self.option]
+        options.append("--invite")
+        if self.share_data:
+            options.append("--share-data")
+        if self.share_model:
+            options.append("--share-model")
+        return options
 
     @staticmethod
     def read(run: RunFolder) -> HostRecord:

@@ -147,13 +147,13 @@ def run_host(host: Host, conclude: Conclude) -> int:
                 with contextlib.ExitStack() as stack:
                     meeting = host.meet_and_train(stack, wait)
                     if meeting.verdict.status not in (REJOINING, LOST_STAGE):
-                        code = conclude_meeting(meeting, conclude)
+                        code = conclude_meeting(meeting, conclude)  # `stack` still holds the folder's lock.
                         if not _awaits_hub(meeting):
                             return code
                 host = host.prepare_return(meeting)
             except TrainingKitError as error:
                 host.wait_or_raise(error)
-    return wait.exit_code
+    return wait.exit_code  # `StageWait` has suppressed the error that ended its wait, and has concluded the run.
 
 
 def coordinate_run(
@@ -177,12 +177,14 @@ def coordinate_run(
             field="--share-data",
             next_step="Remove one of them.",
         )
-    if is_open := options.is_open:
+    is_open = options.is_open  # It is read first, because `with_majority_rule` changes the number of hosts.
+    if is_open:
         if continues_in_process(recipe) and not recipe.data_section().per_host:
             check_compatibility(recipe, world_size=recipe.workers)
             return run_host(OpenHost(RecipeWorkload(recipe), run, options, resuming, changes), conclude)
         options = with_majority_rule(options, recipe)
-    max_hosts = options.count if options.min_hosts or (invite is not None and continues_in_process(recipe)) else 0
+    hosts_may_change = options.min_hosts or (invite is not None and continues_in_process(recipe))
+    max_hosts = options.count if hosts_may_change else 0
     return run_host(_FirstHost(recipe, run, options, resuming, changes, max_hosts, is_open), conclude)
 
 
@@ -218,8 +220,13 @@ class _FirstHost(Host):
     timeout_s: float = math.inf
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
-        recipe, run, resuming = self.recipe, self.run, self.resuming
-        options, earlier = _with_earlier_invitation(self.options, run) if resuming else (self.options, None)
+        recipe = self.recipe
+        run = self.run
+        resuming = self.resuming
+        options = self.options
+        earlier = None
+        if resuming:
+            options, earlier = _with_earlier_invitation(options, run)
         access = stack.enter_context(first_host(options, earlier=earlier, timeout_s=self.timeout_s))
         announce_checks()
         may_split = options.count > 1 and not options.min_hosts
@@ -238,12 +245,15 @@ class _FirstHost(Host):
         return Meeting(run, access, recipe, verdict)
 
     def prepare_return(self, meeting: Meeting) -> Host:
-        invite, access, status = self.options.invite, meeting.access, meeting.verdict.status
+        invite = self.options.invite
+        access = meeting.access
+        status = meeting.verdict.status
         if status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
             target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or run
             return _JoiningHost(target, (), self.run.root, allow_code=bool(named_code(shared_table(self.recipe))))
         if settings := chosen_settings(self.recipe, self.run):
-            self.recipe, self.max_hosts = self.recipe.with_layout(settings), 0
+            self.recipe = self.recipe.with_layout(settings)
+            self.max_hosts = 0
         if status == LOST_STAGE:
             self.recipe = load_run_recipe(self.run)  # the workers may have chosen the layout
         options = replace(self.options, invite=invite and replace(invite, early_port=None))
@@ -262,8 +272,13 @@ class OpenHost(Host):
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         """Print the invitation, and train at once."""
-        workload, run, resuming = self.workload, self.run, self.resuming
-        options, earlier = _with_earlier_invitation(self.options, run) if resuming else (self.options, None)
+        workload = self.workload
+        run = self.run
+        resuming = self.resuming
+        options = self.options
+        earlier = None
+        if resuming:
+            options, earlier = _with_earlier_invitation(options, run)
         assert options.invite is not None
         options = replace(options, invite=replace(options.invite, needs_hub=False))
         access = stack.enter_context(first_host(options, workload.command, workload.join_arguments, earlier=earlier))
@@ -298,9 +313,16 @@ class _JoiningHost(JobMember):
         download: Download | None = None,
     ) -> None:
         if isinstance(target, InviteOptions):
-            repeated = (*(("--folder", str(folder)) if folder else ()), *["--allow-code"] * allow_code)
-            target = replace(target, join_options=repeated)
-        self._target, self._overrides, self._folder, self._allow_code = target, overrides, folder, allow_code
+            join_options = []
+            if folder:
+                join_options += ["--folder", str(folder)]
+            if allow_code:
+                join_options.append("--allow-code")
+            target = replace(target, join_options=tuple(join_options))
+        self._target = target
+        self._overrides = overrides
+        self._folder = folder
+        self._allow_code = allow_code
         self._invite = target if isinstance(target, InviteOptions) else None
         self._download = download if self._invite else None
         self._folders: dict[str, Path] = {}
@@ -310,6 +332,7 @@ class _JoiningHost(JobMember):
         self._has_connected = False
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        """Fetch the offer, and join what it describes: a job of `launch`, an open run, or a run with `--hosts`."""
         earlier = _run_to_continue(self._invite, self._folder)
         route = replace(self._invite, needs_hub=False) if self._invite and earlier else self._target
         no_contact_s = self._retry.no_contact_s
@@ -363,7 +386,8 @@ class _JoiningHost(JobMember):
         return with_host_workers(recipe, self._overrides, keep="workers" in recipe.model_fields_set)
 
     def _stored_workload(self, run: RunFolder) -> Workload:
-        if (record := ScriptRecord.read(run)) is None:
+        record = ScriptRecord.read(run)
+        if record is None:
             offer = replace(open_offer(run, resuming=True), recipe=shared_table(load_run_recipe(run)))
             return RecipeWorkload(self._local_recipe(offer, run))
         script = ScriptWorkload(record.with_overrides(link_local_inputs(run, self._overrides)))
@@ -381,13 +405,19 @@ def join_open_run(
 ) -> Meeting:
     """Train the open run that another host offers, or without an offer, the one that this host has joined earlier."""
     fingerprint = workload.check(run, resuming=True)
-    search_s, is_sharing = (SEARCH_S, offer.data is not None) if offer else (0.0, True)
-    offer = offer or replace(open_offer(run, resuming=True), fingerprint=fingerprint)
+    if offer is None:
+        search_s = 0.0  # The caller has already searched, and no host has answered.
+        is_sharing = True
+        offer = replace(open_offer(run, resuming=True), fingerprint=fingerprint)
+    else:
+        search_s = SEARCH_S
+        is_sharing = offer.data is not None
     check_open_run(run, offer, fingerprint)
     owns_folder = stack.enter_context(_lock_folder(run, offer, access))
     if is_sharing:
         shared = workload.serve(None, access.ip, stack)  # the sharing host may leave
-        if shared and set(shared.keys) >= set(offer.data.keys if offer.data else ()):
+        offered_keys = offer.data.keys if offer.data else ()
+        if shared and set(shared.keys) >= set(offered_keys):
             offer = replace(offer, data=shared)
     with interruptible(run, "join again"):
         verdict = train_open(
@@ -406,8 +436,13 @@ def join_open_run(
 
 def _run_to_continue(invite: InviteOptions | None, folder: Path | None) -> RunFolder | None:
     """Return the open run that a repeated `join` can continue even if no host answers."""
-    run = joined_run(invite.invitation, folder) if invite and invite.invitation and not invite.new else None
-    return run if run and (run.recipe.is_file() or run.script.is_file()) and read_lineage(run) else None
+    if not (invite and invite.invitation) or invite.new:
+        return None
+    run = joined_run(invite.invitation, folder)
+    if run is None:
+        return None
+    has_workload = run.recipe.is_file() or run.script.is_file()
+    return run if has_workload and read_lineage(run) else None
 
 
 def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[HostOptions, Path | None]:
@@ -415,7 +450,9 @@ def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[Host
 
     A hub keeps its addresses unless another port is given, so that the other hosts find it again.
     """
-    invite, record, saved = options.invite, HostRecord.read(run), saved_path(run.root.resolve())
+    invite = options.invite
+    record = HostRecord.read(run)
+    saved = saved_path(run.root.resolve())
     if invite is None or not record.invited or not os.access(saved, os.R_OK):
         return options, None
     if not record.listen or (invite.invitation is not None and invite.invitation.is_relay):
@@ -423,8 +460,11 @@ def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[Host
     listen = parse_address(record.listen, field="--listen", listening=True)
     if invite.listen is not None and invite.listen.port not in (0, listen.port):
         return options, saved
-    listen = listen._replace(host=invite.listen.host) if invite.listen else listen
-    public = invite.public or (parse_address(record.public, field="--public") if record.public else None)
+    if invite.listen:
+        listen = listen._replace(host=invite.listen.host)
+    public = invite.public
+    if public is None and record.public:
+        public = parse_address(record.public, field="--public")
     return replace(options, invite=replace(invite, listen=listen, public=public)), saved
 
 
@@ -481,7 +521,8 @@ def _reporting_failure(lobby: LobbyClient) -> Iterator[None]:
 
 def conclude_meeting(meeting: Meeting, conclude: Conclude) -> int:
     """Report the end of a launch. The invitation of a finished run is deleted, so that it is never used again."""
-    run, verdict = meeting.run, meeting.verdict
+    run = meeting.run
+    verdict = meeting.verdict
     if meeting.is_reported:
         return verdict.exit_code
     if verdict.exit_code == exitcodes.DONE:
@@ -513,7 +554,8 @@ def _lock_folder(
     run: RunFolder, offer: Offer, access: Access, *, is_open: bool = False, wait: StageWait | None = None
 ) -> Iterator[bool]:
     """Lock the run folder. Yield False if another host of this launch has locked it first, on a shared disk."""
-    is_new, launch_id = not run.root.exists(), offer.launch_id
+    is_new = not run.root.exists()
+    launch_id = offer.launch_id
     run.create()
     with contextlib.ExitStack() as stack:
         owns_folder = False

@@ -174,7 +174,9 @@ def _open_port(
             field="--listen",
             next_step="Remove it." if relay else "Remove it, or pass the invitation of a `trainingkit relay`.",
         )
-    listen, public, note = options.listen or Address("", DEFAULT_PORT), options.public, ""
+    listen = options.listen or Address("", DEFAULT_PORT)
+    public = options.public
+    note = ""
     if public is None:
         listen, public, note = find_mapped_port(options.listen, os.environ)
     if public is None and options.invitation is not None and not listen.host and listen.port:
@@ -191,9 +193,10 @@ def _open_port(
         )
     if public is None and _is_private(port.invitation.address.host):
         who = "this machine" if port.invitation.address.host.startswith("127.") else "machines in this network"
+        alternative = "" if relay else ", or use `trainingkit relay`"
         print_line(
             f"Note: Only {who} can reach {port.invitation.address}. For others, map a public TCP "
-            "port to it and add --public HOST:PORT" + ("." if relay else ", or use `trainingkit relay`.")
+            f"port to it and add --public HOST:PORT{alternative}."
         )
     return port
 
@@ -202,7 +205,8 @@ def join_hub(
     invitation: Invitation, options: InviteOptions, on_event: Callable[[TunnelEvent], None], *, timeout_s: float
 ) -> Tunnel:
     """Dial the hub. Also accept direct connections, with `--listen` or `--public`, or in the hub's private subnet."""
-    listen, public = options.listen, options.public
+    listen = options.listen
+    public = options.public
     if listen == NO_PORT:
         listen = None
     elif public is not None:
@@ -255,7 +259,8 @@ def describe_joining(command: str, invitation: Invitation, options: InviteOption
         return f"  {line}\nFirst copy {options.file} there. It is a password: whoever has it can join."
     if options.invitation is not None:
         given = "INVITE is the invitation that this command was given"
-        if (old := options.invitation.address) != invitation.address:
+        old = options.invitation.address
+        if old != invitation.address:
             given += f", with the new address {invitation.address} in place of {old}"
         return f"  {command.replace('{}', 'INVITE', 1)}\n{given}."
     line = command.replace("{}", shlex.quote(invitation.reveal()), 1)

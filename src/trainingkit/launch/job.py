@@ -153,7 +153,8 @@ class Job:
             self._record("training" if steps else "starting")
 
     def _print_summary(self) -> None:
-        if lines := [f"  {name + ':':<9}{text}" for name, text in self._status.summary.items()]:
+        lines = [f"  {name + ':':<9}{text}" for name, text in self._status.summary.items()]
+        if lines:
             print_line("\n".join([f"After {format_plural(self._status.steps, 'step')} on this host:", *lines]))
 
     def _record(self, state: JobState, message: str = "") -> None:
@@ -234,9 +235,8 @@ def open_workers(
     if len(group.names) > 1:
         require_reachable(group)
     own = [script.workers, store.port if store else DEFAULT_PORT, position]
-    counts, ports, positions = zip(
-        *parse_body(list[tuple[int, int, int | None]], group.gather_from_all(own)), strict=True
-    )
+    gathered = parse_body(list[tuple[int, int, int | None]], group.gather_from_all(own))
+    counts, ports, positions = zip(*gathered, strict=True)
     order = order_hosts(positions)
     position = order.index(group.index)
     names = [name or "this host" for name in group.names]
@@ -326,7 +326,8 @@ class _JobMonitor:
 
     def judge(self) -> Verdict:
         """Decide how the job continues. All hosts that are still connected come to the same decision."""
-        hosts = list(zip((name or "this host" for name in self._group.names), self.reports, strict=True))
+        names = [name or "this host" for name in self._group.names]
+        hosts = list(zip(names, self.reports, strict=True))
         if refusal := next((each.refusal for each in self.reports if each.refusal), ""):
             return Verdict(BAD_INPUT, "refused", refusal)
         if any(each.stops for each in self.reports):
@@ -334,8 +335,10 @@ class _JobMonitor:
         codes = {each.exit_code for each in self.reports}
         if codes == {DONE}:
             return Verdict(DONE, "done", "")
-        exit_code = self._exit_code if codes <= {DONE, PREEMPTED} else self._exit_code or FAILED
-        causes = [f"Lost the connection to {hosts[host][0]}." for host in sorted(self._lost)]
+        exit_code = self._exit_code
+        if exit_code == DONE and not codes <= {DONE, PREEMPTED}:  # Another host has failed or is lost.
+            exit_code = FAILED
+        causes = [f"Lost the connection to {names[host]}." for host in sorted(self._lost)]
         causes += [f"The command on {name} received {each.signal}." for name, each in hosts if each.signal]
         failures = [f"The script failed on {name} ({each.failure})." for name, each in hosts if each.failure]
         cause = " ".join(causes or failures)
@@ -349,7 +352,10 @@ class _JobMonitor:
         return Verdict(exit_code, "failed", f"{cause}\n{advice}")
 
     def _is_over(self) -> bool:
-        awaited = {self._group.index} if 0 in self._lost else set(range(len(self.reports))) - self._lost
+        if 0 in self._lost:  # The other hosts' reports arrive only through the coordinator.
+            awaited = {self._group.index}
+        else:
+            awaited = set(range(len(self.reports))) - self._lost
         return all(self.reports[host].exit_code is not None for host in awaited)
 
     def _poll_workers(self) -> bool:

@@ -157,7 +157,9 @@ def summarize(names: Sequence[str], hosts: Sequence[HostReport], own: int) -> di
     sent_bytes = sum(each.sent_bytes for each in ranks)
     if not sent_bytes:
         return {}
-    summary = {"link": format_rate(ranks[0].link_rate)} if ranks[0].link_rate else {}
+    summary = {}
+    if ranks[0].link_rate:
+        summary["link"] = format_rate(ranks[0].link_rate)
     summary["codec"] = ranks[0].codec
     summary["sent"] = f"{format_bytes(sent_bytes)} of gradients"
     plain_bytes = sum(each.plain_bytes for each in ranks)

@@ -86,9 +86,10 @@ class JobFolder:
 
     def follow(self, on_report: OnReport, is_over: Callable[[], bool]) -> None:
         """Forward rank 0's reports until the job ends."""
-        offset, has_ended = 0, False
+        offset = 0
+        has_ended = False
         while not has_ended:
-            has_ended = is_over()
+            has_ended = is_over()  # It is asked before reading, so that the last reports are not missed.
             lines, offset = self.reports(offset)
             for line in lines:
                 on_report(**line)

@@ -33,8 +33,10 @@ if TYPE_CHECKING:
 
 LAYOUT_CHOICE = "layout"
 """Key in `decisions.jsonl` of the chosen `[parallel]` settings."""
-LINK_WARMUP_S, LINK_TRIAL_S = 0.5, 0.7
-CHOICE_WAIT_S, DOWNLOAD_WAIT_S = 600.0, 7 * 86400.0
+LINK_WARMUP_S = 0.5
+LINK_TRIAL_S = 0.7
+CHOICE_WAIT_S = 600.0
+DOWNLOAD_WAIT_S = 7 * 86400.0
 
 
 @dataclass(frozen=True)
@@ -89,7 +91,8 @@ def check_with_layout(
     with contextlib.suppress(LayoutNeeded):
         return LayoutChoice(), check_start(recipe, run, hosts=hosts, resuming=resuming, may_split=may_split)
     choice = _choose(recipe, [_measure_host(recipe, Link())] * hosts)
-    print_line(f"{prefix}Layout{' on equal hosts with fast links' * (hosts > 1)}: {choice.reason}")
+    heading = "Layout on equal hosts with fast links" if hosts > 1 else "Layout"
+    print_line(f"{prefix}{heading}: {choice.reason}")
     return choice, check_start(choice.apply(recipe), run, hosts=hosts, resuming=resuming)
 
 
@@ -116,10 +119,13 @@ def agree_layout(
     if is_new:
         own = _measure_host(recipe, _measure_link(group, order))
         hosts = parse_body(list[_HostMeasurement], group.gather_from_all(asdict(own)))
-        choice = _choose(recipe, [hosts[index] for index in order]) if group.index == 0 else choice
-        choice = parse_body(LayoutChoice, group.gather_from_all(asdict(choice), timeout_s=CHOICE_WAIT_S)[0])
+        if group.index == 0:
+            choice = _choose(recipe, [hosts[index] for index in order])
+        choices = group.gather_from_all(asdict(choice), timeout_s=CHOICE_WAIT_S)
+        choice = parse_body(LayoutChoice, choices[0])
         print_line(printable(f"Layout: {choice.reason}"))
-    recipe, error = choice.apply(recipe), None
+    recipe = choice.apply(recipe)
+    error = None
     try:
         if is_postponed:
             check_host(recipe, run, resuming=True, shows_data=False)
@@ -152,7 +158,7 @@ def _measure_link(group: HostGroup, order: Sequence[int]) -> Link:
             if source.address is not None:
                 bits, round_trips_s = measure_download(source.address, source.token, LINK_WARMUP_S, LINK_TRIAL_S)
                 link = Link(bits / 8, min(round_trips_s) / 2)
-        group.gather_from_all(True)
+        group.gather_from_all(True)  # This host's server must stay open until the next host has measured.
     return link
 
 
@@ -164,14 +170,17 @@ def _measure_host(recipe: Recipe, link: Link) -> _HostMeasurement:
     from trainingkit.trainer.memory.layouts import host_devices
     from trainingkit.trainer.setup.prepare_model import predicted_compute
 
-    host, speeds = host_memory(recipe), None
+    host = host_memory(recipe)
+    speeds = None
     if not host.gpus:
-        threads, dtype = torch.get_num_threads(), DTYPES[predicted_compute(recipe, on_gpu=False)]
+        threads = torch.get_num_threads()
+        dtype = DTYPES[predicted_compute(recipe, on_gpu=False)]
         torch.set_num_threads(threads_per_worker(recipe.workers, wanted=recipe.run.threads or 0))
         speeds = [matmul_flops(torch.device("cpu"), dtype, host.ram)] * recipe.workers
         torch.set_num_threads(threads)
     elif measured := measure_gpus(recipe.workers):
-        host, speeds = host._replace(gpus=tuple(free for free, _ in measured)), [flops for _, flops in measured]
+        host = host._replace(gpus=tuple(free for free, _ in measured))
+        speeds = [flops for _, flops in measured]
     return _HostMeasurement(host_devices(recipe, host, speeds), link, bool(host.gpus))
 
 
@@ -194,4 +203,6 @@ def _describe(ranked: Sequence[Candidate]) -> str:
     times = [f"{each.name}, about {format_seconds(each.step_s)} per step." for each in ranked]
     if not times:
         return "none is expected to fit."
-    return f"{times[0]} Runner-up: {times[1] if times[1:] else 'none, since no other layout fits.'}"
+    best, *others = times
+    runner_up = others[0] if others else "none, since no other layout fits."
+    return f"{best} Runner-up: {runner_up}"

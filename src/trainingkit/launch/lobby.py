@@ -106,7 +106,9 @@ class Lobby:
             ClusterError: If they are not ready within `timeout_s`.
         """
         console.detach()
-        shown, shown_at, deadline = "", 0.0, time.monotonic() + timeout_s
+        shown = ""
+        shown_at = 0.0
+        deadline = time.monotonic() + timeout_s
         active_at = time.monotonic()
         while len(self._ready) < hosts - 1 or not may_start():
             check()
@@ -123,9 +125,12 @@ class Lobby:
                 status += f" Training starts without them after {format_seconds(last_call_s)}; they can join later."
             if len(self._ready) < hosts - 1 and (status != shown or time.monotonic() - shown_at > REMINDER_S):
                 self._notify(status)
-                shown, shown_at = status, time.monotonic()
+                shown = status
+                shown_at = time.monotonic()
             with contextlib.suppress(queue.Empty):
-                self._handle_message(self._inbox.get(timeout=0 if self._accept() else POLL_S), offer)
+                has_accepted = self._accept()  # If so, more connections may be waiting, so do not block.
+                message = self._inbox.get(timeout=0 if has_accepted else POLL_S)
+                self._handle_message(message, offer)
         self._listener.close()
         del self._ready[hosts - 1 :]
         for channel in list(self._strangers):
@@ -170,7 +175,8 @@ class Lobby:
         return _printable_name(host_name) if self._invited else f"{_printable_name(host_name)} ({ip})"
 
     def _timeout_error(self, hosts: int) -> ClusterError:
-        count, start = f"Only {len(self._ready) + 1} of {hosts} hosts", "Start the command on the other hosts"
+        count = f"Only {len(self._ready) + 1} of {hosts} hosts"
+        start = "Start the command on the other hosts"
         if self._invited:
             return ClusterError(f"{count} connected in time.", next_step=f"{start}, and check --public.")
         return ClusterError(
@@ -283,7 +289,8 @@ class LobbyClient:
         self._channel.close()
 
     def _wait_for(self, kind: str, waiting_message: str) -> Any:
-        message, wait_s = None, RETRY_S
+        message = None
+        wait_s = RETRY_S
         while message is None:
             try:
                 message = self._inbox.get(timeout=wait_s)
@@ -334,7 +341,8 @@ class JoinServer:
 
     def _answer(self, connection: socket.socket, peer_ip: str) -> None:
         connection.settimeout(ANSWER_S)
-        if (version := _read_hello(connection)) is None:
+        version = _read_hello(connection)
+        if version is None:
             return
         while (offer := self._offer(peer_ip)) is None:
             if self._closing.wait(POLL_S):

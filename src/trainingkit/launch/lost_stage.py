@@ -43,7 +43,8 @@ class StageWait:
     def __init__(self, conclude: Conclude) -> None:
         self._conclude = conclude
         self._run: RunFolder | None = None
-        self._watching, self._lock = contextlib.ExitStack(), contextlib.ExitStack()
+        self._watching = contextlib.ExitStack()
+        self._lock = contextlib.ExitStack()
         self.exit_code = exitcodes.FAILED
 
     @property
@@ -53,20 +54,22 @@ class StageWait:
 
     def begin(self, run: RunFolder, recipe: Recipe, verdict: Verdict, *, owns_folder: bool) -> None:
         """Print a waiting notice, and turn later stop requests into a KeyboardInterrupt in the main thread."""
-        step, limit = _saved_step(run), format_seconds(recipe.membership.wait_s)
+        step = _saved_step(run)
+        limit = format_seconds(recipe.membership.wait_s)
         console.record(run, owns_folder=owns_folder)
         print_line(printable(verdict.message))
         if _split_snapshot_times(run):
             print_line("No other disk has the lost host's shards, so a replacement needs a copy of its run folder.")
         start = f"the snapshot of step {step}" if step else "the beginning, since nothing was saved yet"
         print_line(f"Waiting up to {limit} (membership.wait_s). The run then continues from {start}.")
-        self._run, ended = run, threading.Event()
+        ended = threading.Event()
+        self._run = run
         for number in (signal.SIGTERM, signal.SIGUSR1):
             self._watching.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
         watcher = threading.Thread(target=_interrupt_on_stop, args=(run, ended, threading.get_ident()), daemon=True)
         watcher.start()
         self._watching.callback(watcher.join)
-        self._watching.callback(ended.set)
+        self._watching.callback(ended.set)  # Callbacks run in reverse, so the watcher is told to end before the join.
 
     def end(self) -> None:
         """Stop watching for stop requests, which the workers handle from now on."""
@@ -156,7 +159,8 @@ def _split_snapshot_times(run: RunFolder) -> list[float]:
     paths = [each.path for each in _intact_snapshots(run)]
     for path in paths:
         try:
-            index, absent = read_index(path), absent_shards(path, MODEL, FROZEN, STATE)
+            index = read_index(path)
+            absent = absent_shards(path, MODEL, FROZEN, STATE)
         except (ValueError, TypeError):  # The workers report a damaged snapshot.
             return []
         if index is None or all(len(index.holders[name]) > 1 for name in absent):

@@ -270,12 +270,24 @@ def summarize_recipe(recipe: Recipe, run: RunFolder) -> str:
         keys = ("path", "ref", "kind")
         return str(next((table[f"{section}.{key}"] for key in keys if table.get(f"{section}.{key}")), "default"))
 
-    epochs, lora, lr = recipe.run.epochs, recipe.lora.rank, table.get("optimizer.lr")
-    length = f"{recipe.run.steps} steps" if epochs is None else f"{epochs:g} epoch{'s' * (epochs != 1)}"
+    model = describe("model")
+    if recipe.lora.rank:
+        model += f", with LoRA of rank {recipe.lora.rank}"
+    epochs = recipe.run.epochs
+    if epochs is None:
+        length = f"{recipe.run.steps} steps"
+    elif epochs == 1:
+        length = "1 epoch"
+    else:
+        length = f"{epochs:g} epochs"
+    training = f"{length}, {describe('optimizer')}"
+    lr = table.get("optimizer.lr")
+    if lr is not None:
+        training += f" at a learning rate of {lr:g}"
     lines = {
-        "model": describe("model") + (f", with LoRA of rank {lora}" if lora else ""),
+        "model": model,
         "data": describe("data"),
-        "training": f"{length}, {describe('optimizer')}" + ("" if lr is None else f" at a learning rate of {lr:g}"),
+        "training": training,
         "code": ", ".join(f"{key} = {value}" for key, value in named_code(table).items()),
         "folder": f"{short_path(run.root)}; its recipe.toml lists all settings once training starts",
     }
@@ -286,7 +298,8 @@ def inputs_to_share(recipe: Recipe, invite: InviteOptions | None) -> dict[str, P
     """Return the inputs that `--share-data` and `--share-model` select, and say what other hosts will lack."""
     if invite is None:
         return {}
-    data, model = data_inputs(shared_table(recipe)), model_inputs(shared_table(recipe))
+    data = data_inputs(shared_table(recipe))
+    model = model_inputs(shared_table(recipe))
     if invite.share_data and not data:
         print_line("Note: --share-data has no effect, because the run has no local data files.")
     if invite.share_model and not model:
@@ -294,7 +307,12 @@ def inputs_to_share(recipe: Recipe, invite: InviteOptions | None) -> dict[str, P
     if model and not invite.share_model:
         names = ", ".join(dict.fromkeys(short_path(path) for path in model.values()))
         print_line(printable(f"Note: Each machine needs its own copy of {names}, unless you add --share-model."))
-    return (data if invite.share_data else {}) | (model if invite.share_model else {})
+    inputs: dict[str, Path] = {}
+    if invite.share_data:
+        inputs |= data
+    if invite.share_model:
+        inputs |= model
+    return inputs
 
 
 def downloaded_inputs(recipe: Recipe) -> dict[str, Path]:

@@ -99,11 +99,14 @@ class Peers:
         """
         lobbies = [each for each in self._access.reachable_hosts() if each.host not in except_ips]
         chosen = [each for each in lobbies if each.port]
-        chosen = choose_hosts_to_ask(chosen, self._last, next(self._turns)) if only_some else chosen
+        if only_some:
+            chosen = choose_hosts_to_ask(chosen, self._last, next(self._turns))
         asked = {each: in_background(functools.partial(self._request_status, each), name="status") for each in chosen}
-        answers = {lobby: reply for lobby, each in asked.items() if (reply := each.result())}
+        results = {lobby: request.result() for lobby, request in asked.items()}
+        answers = {lobby: reply for lobby, reply in results.items() if reply}
         unasked = {lobby: self._last[lobby] for lobby in lobbies if lobby in self._last and lobby not in asked}
-        self._last, replies = unasked | {lobby: each.status for lobby, each in answers.items()}, list(answers.values())
+        self._last = unasked | {lobby: each.status for lobby, each in answers.items()}
+        replies = list(answers.values())
         self.unknown = sum(self._status_ports.get(each) != 0 for each in lobbies) - len(replies)
         return replies
 
@@ -149,7 +152,8 @@ class Peers:
 
     def _find_status_port(self, lobby: Address) -> int:
         """Return a host's status port, or 0 if it trains another run with the same relay or invitation file."""
-        offer, own = self._access.offer_at(lobby, ANSWER_S), self._offer
+        offer = self._access.offer_at(lobby, ANSWER_S)
+        own = self._offer
         if (offer.launch_id, offer.fingerprint) == (own.launch_id, own.fingerprint):
             return offer.status_port
         what = "this run with other settings or inputs" if offer.launch_id == own.launch_id else "another run"

@@ -56,9 +56,10 @@ SEARCH_S = 3.0
 """How long a host looks for others before it trains alone. It keeps looking afterwards."""
 NEWCOMER_S = 60.0
 """How long a finished host waits for one that is still loading."""
-MAX_FAILURES, AVOID_S = 3, 600.0
-"""After this many failures to join a host or to copy its result, it is ignored for this long."""
-_Goal = tuple[str, bool]
+MAX_FAILURES = 3
+"""After this many failures to join a host or to copy its result, it is ignored for `AVOID_S`."""
+AVOID_S = 600.0
+_FailureKey = tuple[str, bool]
 """A host's ID, and whether it has finished. Failures to join it do not count against copying its result."""
 
 
@@ -85,19 +86,24 @@ class OpenRun:
         is_joiner: bool,
         no_contact_s: float = NO_CONTACT_S,
     ) -> None:
-        self._workload, self._run, self._access, self._offer = workload, run, access, offer
-        self._search_s, self._is_joiner = search_s, is_joiner
+        self._workload = workload
+        self._run = run
+        self._access = access
+        self._offer = offer
+        self._search_s = search_s
+        self._is_joiner = is_joiner
         self._launched: tuple[ElasticJob, HostStatus | None] | None = None
         self._lacks_outputs = False
         self._next_action = NextAction.EXIT
         self._spare_copies = SpareCopies(run, workload.config.snapshot.keep)
         wait_s = workload.config.membership.wait_s
         self._no_contact_s = no_contact_s if wait_s == MembershipSection().wait_s else wait_s
-        self._owns_folder = self._may_train_alone = owns_folder
+        self._owns_folder = owns_folder
+        self._may_train_alone = owns_folder
         self._host_id = uuid.uuid4().hex[:12]
         self._replies: dict[str, Reply] = {}
-        self._failures: collections.Counter[_Goal] = collections.Counter()
-        self._avoided_until: dict[_Goal, float] = {}
+        self._failures: collections.Counter[_FailureKey] = collections.Counter()
+        self._avoided_until: dict[_FailureKey, float] = {}
         self._lost_at_step = math.inf
         self._comparison = BranchComparison()
         self._peers = Peers(access, offer, self._stored_status(State.SEARCHING))
@@ -112,15 +118,18 @@ class OpenRun:
         supervisor = Supervisor(
             self._workload, self._run, group, self._offer, owns_folder=self._owns_folder, access=self._access
         )
-        verdict = FINISHED if self._begin() else supervisor.train(self)
+        has_finished_training = self._take_over_folder()
+        verdict = FINISHED if has_finished_training else supervisor.train(self)
         with _until_signal():
             self._serve_others(verdict)
         if verdict.exit_code != exitcodes.DONE:
             self._peers.status = HostStatus(self._host_id, State.LEFT)
-        elif self._lacks_outputs and (remainder := self._workload.after_copied_result(reports=self._was_first())):
-            print_line("Running the script on the final snapshot, so that it writes its outputs on this host too.")
-            launch = Launch([0], ElasticJob(Elastic(max_hosts=1), max_replacements=0))
-            return Supervisor(remainder, self._run, group).launch(launch).verdict
+        elif self._lacks_outputs:
+            remainder = self._workload.after_copied_result(reports=self._had_rank_zero())
+            if remainder is not None:
+                print_line("Running the script on the final snapshot, so that it writes its outputs on this host too.")
+                launch = Launch([0], ElasticJob(Elastic(max_hosts=1), max_replacements=0))
+                return Supervisor(remainder, self._run, group).launch(launch).verdict
         return verdict
 
     def next_launch(self, previous: Attempt | None) -> Launch | Verdict:
@@ -145,7 +154,7 @@ class OpenRun:
         """Stop answering other hosts."""
         self._peers.close()
 
-    def _begin(self) -> bool:
+    def _take_over_folder(self) -> bool:
         """Take over the run folder, and return whether only what follows training remains to be done."""
         if not self._owns_folder:
             return False
@@ -160,7 +169,7 @@ class OpenRun:
         self._next_action = NextAction.SHARE_RESULT
         return True
 
-    def _was_first(self) -> bool:
+    def _had_rank_zero(self) -> bool:
         """Return whether this host had rank 0 at the end of training. A copied result names no process."""
         first = outcome.read(self._run).get(0)
         return first is not None and first.pid != 0 and first.host == socket.gethostname()
@@ -191,15 +200,19 @@ class OpenRun:
         """Poll the other hosts until this host can choose an action, such as joining them or training alone."""
         own = self._stored_status(State.SEARCHING)
         # Workers finish their step after their branch has lost. Ignore that step, or the branch could win after all.
-        own = self._peers.status = replace(own, step=int(min(own.step, self._lost_at_step)))
-        self._lost_at_step, wait_s = math.inf, self._workload.config.membership.wait_s
+        own = replace(own, step=int(min(own.step, self._lost_at_step)))
+        self._peers.status = own
+        self._lost_at_step = math.inf
+        wait_s = self._workload.config.membership.wait_s
         lacks_state = self._is_joiner and not (own.step or own.branch)
         may_train_alone = self._may_train_alone and not lacks_state
-        began_s = reminded_s = time.monotonic()
+        began_s = time.monotonic()
+        remind_at_s = began_s
         countdown = Countdown(self._no_contact_s)
         failpoint("launcher.search")
         while not self._run.stop.exists():
-            others, waited_s = self._poll_peers(), time.monotonic() - began_s
+            others = self._poll_peers()
+            waited_s = time.monotonic() - began_s
             choice = choose_action(own, others, may_start=may_train_alone and waited_s >= search_s)
             if choice.action != Action.CONTINUE:
                 return choice
@@ -224,8 +237,8 @@ class OpenRun:
                     field="membership.wait_s",
                     next_step="End the commands on those hosts, and run this command again.",
                 )
-            if time.monotonic() > reminded_s:
-                reminded_s = time.monotonic() + REMINDER_S
+            if time.monotonic() > remind_at_s:
+                remind_at_s = time.monotonic() + REMINDER_S
                 if choice.other is None and may_train_alone:
                     print_line(f"Looking for other hosts for {format_seconds(search_s)} before training alone.")
                 elif is_abandoned:
@@ -237,7 +250,7 @@ class OpenRun:
 
     def _prepare_launch(self, other: HostStatus | None) -> Launch:
         """Return a launch whose workers join `other`, or train alone if it is None."""
-        workers, members = self._workload.workers, other.members if other else ()
+        workers = self._workload.workers
         if other is None:
             print_line(f"Starting {format_plural(workers, 'worker')}. Invited machines can join at any time.")
         else:
@@ -246,7 +259,9 @@ class OpenRun:
         self._peers.status = self._stored_status(State.JOINING if other else State.STARTING)
         if self._owns_folder:
             outcome.clear(self._run)
-        offer, shares_folder = self._offer, not self._owns_folder
+        offer = self._offer
+        members = other.members if other else ()
+        shares_folder = not self._owns_folder
         elastic = Elastic(1, offer.max_hosts, join=members, open_run=offer.launch_id, shares_folder=shares_folder)
         job = ElasticJob(elastic, self._workload.config.run.restarts, compare=self._compare_branches)
         self._launched = job, other
@@ -274,7 +289,8 @@ class OpenRun:
             return None
         others = self._poll_peers(except_ips=[member.host for member in self._peers.status.members], only_some=True)
         workers = read_workers()
-        if members := [each for each in workers if each.state.is_member]:
+        members = [each for each in workers if each.state.is_member]
+        if members:
             self._peers.status = replace(max(members, key=lambda each: each.progress), host_id=self._host_id)
             self._failures.clear()
             self._peers.serve_spares(self._run)
@@ -323,29 +339,39 @@ class OpenRun:
 
     def _share_result(self) -> None:
         """Stay until all connected hosts have the same result. Hosts that are away are not waited for."""
-        began_s, wait_s = time.monotonic(), self._workload.config.membership.wait_s
-        reminded_s, own = SEARCH_S, self._publish_result()
+        began_s = time.monotonic()
+        wait_s = self._workload.config.membership.wait_s
+        remind_after_s = SEARCH_S
+        own = self._publish_result()
         failpoint("result.share")
         while True:
-            others, waited_s = self._poll_peers(), time.monotonic() - began_s
+            others = self._poll_peers()
+            waited_s = time.monotonic() - began_s
             _, better = choose_action(own, others)
             if better is not None and self._fetch(better):
                 own = self._publish_result()
-            is_awaited = any(_lacks_result(each, own) for each in others)
-            limit_s = wait_s if is_awaited else min(wait_s, NEWCOMER_S) if self._peers.unknown else 0.0
+            if any(_lacks_result(each, own) for each in others):
+                limit_s = wait_s
+            elif self._peers.unknown:  # A connected host has not answered, and may still be loading.
+                limit_s = min(wait_s, NEWCOMER_S)
+            else:
+                limit_s = 0.0
             if waited_s >= limit_s:
                 return
-            if waited_s > reminded_s:
-                reminded_s, left = waited_s + REMINDER_S, format_seconds(limit_s - waited_s)
+            if waited_s > remind_after_s:
+                remind_after_s = waited_s + REMINDER_S
+                left = format_seconds(limit_s - waited_s)
                 print_line(f"The run has finished. Other hosts get up to {left} to copy the result; Ctrl-C ends that.")
             time.sleep(POLL_S)
 
     def _publish_result(self) -> HostStatus:
+        """Serve the result, and then report this host as finished, which makes the others download it."""
         self._access.announce_finish()
         self._peers.serve_result(self._run)
         members = self._peers.status.members
         if self._launched is not None and not self._lacks_outputs:  # The status may predate the last admission.
-            members = tuple(self._launched[0].addresses)
+            job, _ = self._launched
+            members = tuple(job.addresses)
         self._peers.status = replace(self._stored_status(State.FINISHED), members=members)
         return self._peers.status
 
@@ -362,16 +388,18 @@ class OpenRun:
         replies = self._peers.ask(except_ips=except_ips, only_some=only_some)
         self._replies = {each.status.host_id: each for each in replies}
         now = time.monotonic()
-        others = [each for each, _ in self._replies.values() if now > self._avoided_until.get(_goal(each), 0.0)]
+        statuses = [reply.status for reply in self._replies.values()]
+        others = [each for each in statuses if now > self._avoided_until.get(_failure_key(each), 0.0)]
         if self._owns_folder or self._peers.status.state.is_member:
             return others
         branches = [each.id for each in read_lineage(self._run)[-1:]]
         return [each for each in others if each.branch in branches or each.state == State.STOPPED]
 
     def _count_failure(self, other: HostStatus) -> None:
-        self._failures[_goal(other)] += 1
-        if self._failures[_goal(other)] >= MAX_FAILURES:
-            self._avoided_until[_goal(other)] = time.monotonic() + AVOID_S
+        key = _failure_key(other)
+        self._failures[key] += 1
+        if self._failures[key] >= MAX_FAILURES:
+            self._avoided_until[key] = time.monotonic() + AVOID_S
             print_line(f"After {MAX_FAILURES} failures, that host is not tried again for {format_seconds(AVOID_S)}.")
 
     def _stored_status(self, state: State) -> HostStatus:
@@ -391,7 +419,7 @@ def _until_signal() -> Iterator[None]:
         yield
 
 
-def _goal(other: HostStatus) -> _Goal:
+def _failure_key(other: HostStatus) -> _FailureKey:
     return other.host_id, other.state == State.FINISHED
 
 
@@ -425,7 +453,12 @@ def open_offer(run: RunFolder, *, resuming: bool) -> Offer:
     """Describe the open run in this folder. It keeps its ID and its name, by which the other hosts recognize it."""
     record = HostRecord.read(run) if resuming else HostRecord()
     stored_id = read_history(run).run if has_snapshots(run) else ""
-    run_id = stored_id or (record.launch_id if record.is_open else uuid.uuid4().hex)
+    if stored_id:
+        run_id = stored_id
+    elif record.is_open:
+        run_id = record.launch_id
+    else:
+        run_id = uuid.uuid4().hex
     return Offer({}, record.run_name or run.root.name, run_id, True, 1, OPEN_RUN_HOSTS, is_open=True)
 
 

@@ -26,7 +26,7 @@ class Launch(NamedTuple):
 
     Args:
         host_of_rank: For each rank, the index of its host in the group.
-        job: Runs workers that outlive each other. Without it, all workers stop if one dies.
+        job: Runs elastic workers, which keep training if one of them dies. Without it, all workers then stop.
     """
 
     host_of_rank: list[int]
@@ -60,15 +60,22 @@ class GroupPolicy:
         offer: Offer | None = None,
         access: Access | None = None,
     ) -> None:
-        self._recipe, self._run, self._offer, self._access = recipe, run, offer, access
-        self._host_of_rank, self._index = host_of_rank, index
-        self._restarts, self._max_restarts = 0, restarts
+        self._recipe = recipe
+        self._run = run
+        self._offer = offer
+        self._access = access
+        self._host_of_rank = host_of_rank
+        self._index = index
+        self._restarts = 0
+        self._max_restarts = restarts
 
     def next_launch(self, previous: Attempt | None) -> Launch | Verdict:
         """Return the first launch, or a restart if one can help."""
         if previous is not None:
-            may_restart = self._restarts < self._max_restarts
-            if not (may_restart and (remaining := self._ranks_of_restart(previous, self._host_of_rank))):
+            if self._restarts >= self._max_restarts:
+                return previous.verdict
+            remaining = self._ranks_of_restart(previous, self._host_of_rank)
+            if not remaining:
                 return previous.verdict
             self._restarts += 1
             self._announce_restart(previous, remaining)
@@ -76,7 +83,9 @@ class GroupPolicy:
                 return Verdict(exitcodes.PREEMPTED, "preempted", "The smaller mesh has no place for this host.")
             self._host_of_rank = remaining
         elastic = self._elastic_limits(self._host_of_rank.count(self._index))
-        return Launch(self._host_of_rank, elastic and ElasticJob(elastic, self._recipe.run.restarts, self._access))
+        if elastic is None:
+            return Launch(self._host_of_rank)
+        return Launch(self._host_of_rank, ElasticJob(elastic, self._recipe.run.restarts, self._access))
 
     def _announce_restart(self, attempt: Attempt, remaining: list[int]) -> None:
         reason = f"{attempt.verdict.message.splitlines()[0]} Restart {self._restarts} of at most {self._max_restarts}."
@@ -99,7 +108,8 @@ class GroupPolicy:
 
     def _elastic_limits(self, workers: int) -> Elastic | None:
         """Return the size limits of an elastic run, or None if losing a worker requires a restart."""
-        recipe, offer = self._recipe, self._offer
+        recipe = self._recipe
+        offer = self._offer
         if offer is None:
             min_workers = recipe.run.min_workers or workers
             is_elastic = min_workers < workers and continues_in_process(recipe)

@@ -115,7 +115,8 @@ class WorkerPool:
         self._leaving_since: float | None = None
         self._arguments = tuple(arguments)
         self._environment = _worker_environment(threads, slot)
-        self._variables, self._folder = variables or {}, folder
+        self._variables = variables or {}
+        self._folder = folder
         self._grace_s = grace_s
         self._on_interrupt = on_interrupt
         self._kill_at = float("inf")
@@ -253,7 +254,9 @@ class WorkerPool:
 
 def print_notice(text: str) -> None:
     """Print a line while workers run. On a terminal, leave room for their progress bar, which redraws upward."""
-    print_line("\n" + text + "\n" * (BAR_LINES - 1) if sys.stdout.isatty() else text)
+    if sys.stdout.isatty():
+        text = "\n" + text + "\n" * (BAR_LINES - 1)
+    print_line(text)
 
 
 def launch(
@@ -296,7 +299,8 @@ def _worker_environment(threads: int, slot: HostSlot | None) -> Iterator[None]:
         os.environ[HOST_SLOT] = json.dumps(asdict(slot))
     os.environ[OWN_LAUNCH] = str(os.getpid())
     if "OMP_NUM_THREADS" not in os.environ:
-        os.environ["OMP_NUM_THREADS"] = os.environ[DEFAULT_THREADS] = str(threads)
+        os.environ["OMP_NUM_THREADS"] = str(threads)
+        os.environ[DEFAULT_THREADS] = str(threads)
     try:
         yield
     finally:
@@ -307,7 +311,8 @@ def _worker_environment(threads: int, slot: HostSlot | None) -> Iterator[None]:
 @contextlib.contextmanager
 def _kill_when(condition: Callable[[], bool]) -> Iterator[threading.Event]:
     """Poll `condition` in a thread and kill the workers once it holds. The yielded event records that it did."""
-    killed, finished = threading.Event(), threading.Event()
+    killed = threading.Event()
+    finished = threading.Event()
     before = {child.pid for child in psutil.Process().children(recursive=True)}
 
     def poll() -> None:
@@ -335,4 +340,6 @@ def _kill_children(*, except_pids: Container[int] = ()) -> list[psutil.Process]:
 
 def _on_second_interrupt(number: int, _frame: FrameType | None) -> None:
     _kill_children(except_pids=console.tee_pids())
-    raise KeyboardInterrupt if number == signal.SIGINT else KeyboardInterrupt("a second SIGTERM")
+    if number == signal.SIGINT:
+        raise KeyboardInterrupt
+    raise KeyboardInterrupt("a second SIGTERM")

@@ -115,8 +115,10 @@ def _find_module(name: str, arguments: Sequence[str], folder: Path) -> Program:
 def _find_command(name: str, arguments: Sequence[str]) -> Program | None:
     _refuse_launcher(name)
     # `trl sft` only starts this script in other processes.
-    if name == "trl" and arguments and (path := _locate_module(f"trl.scripts.{arguments[0]}", sys.path)):
-        return Program(f"trl-{path.stem}", path, [str(path), *arguments[1:]], path.parent, package="trl")
+    if name == "trl" and arguments:
+        path = _locate_module(f"trl.scripts.{arguments[0]}", sys.path)
+        if path is not None:
+            return Program(f"trl-{path.stem}", path, [str(path), *arguments[1:]], path.parent, package="trl")
     for entry_point in importlib.metadata.entry_points(group="console_scripts", name=name):
         if path := _locate_module(entry_point.module, sys.path):
             package = entry_point.module.partition(".")[0]

@@ -19,7 +19,8 @@ from trainingkit.core.units import format_seconds
 from trainingkit.launch.lobby import LobbyClosed
 from trainingkit.launch.shared_data import DownloadInterrupted
 
-FIRST_DELAY_S, MAX_DELAY_S = 1.0, 30.0
+FIRST_DELAY_S = 1.0
+MAX_DELAY_S = 30.0
 MIN_ATTEMPT_S = 5.0
 """The time that even the last attempt gets to connect."""
 LONG_ATTEMPT_S = 600.0
@@ -83,7 +84,8 @@ class JoinRetry:
     @property
     def remaining_s(self) -> float:
         """How long the next attempt may wait for an answer."""
-        return max(MIN_ATTEMPT_S, self.limit_s if self._deadline is None else self._deadline - time.monotonic())
+        left_s = self.limit_s if self._deadline is None else self._deadline - time.monotonic()
+        return max(MIN_ATTEMPT_S, left_s)
 
     def wait_or_raise(self, error: TrainingKitError) -> None:
         """Report a network failure, and sleep until the next attempt is due.
@@ -95,8 +97,10 @@ class JoinRetry:
             raise error
         now = time.monotonic()
         was_long = now - self._attempt_began_s > LONG_ATTEMPT_S
-        if self._deadline is None or (error.made_progress if isinstance(error, DownloadInterrupted) else was_long):
-            self._deadline, self._delay_s = now + self.limit_s, FIRST_DELAY_S
+        made_progress = error.made_progress if isinstance(error, DownloadInterrupted) else was_long
+        if self._deadline is None or made_progress:
+            self._deadline = now + self.limit_s
+            self._delay_s = FIRST_DELAY_S
         if now >= self._deadline:
             raise ClusterError(
                 f"{error.problem} Retrying for {format_seconds(self.limit_s)} did not help.",
@@ -104,7 +108,8 @@ class JoinRetry:
                 found=error.found,
                 next_step=f"{error.next_step} To retry for longer, add --set membership.wait_s=SECONDS.",
             ) from error
-        delay_s, left = min(self._delay_s, self._deadline - now), format_seconds(self._deadline - now)
+        delay_s = min(self._delay_s, self._deadline - now)
+        left = format_seconds(self._deadline - now)
         print_line(f"{error.problem} Retrying in {format_seconds(delay_s)}, and for up to {left}.")
         time.sleep(delay_s)
         self._attempt_began_s = time.monotonic()

@@ -35,7 +35,7 @@ SPARE_TIME_SHARE = 0.05
 SPARE_RETRY_S = 30.0
 _STATE_FILES = ("history.json", "skips.json", BRANCHES_FILE, PREPROCESSING_FOLDER)
 _RECORDS = ("metrics", "decisions.jsonl")
-_SNAPSHOT = re.compile(r"snapshots/step-([0-9]{1,18})")
+_SNAPSHOT = re.compile(r"snapshots/step-(?P<step>[0-9]{1,18})")
 _BEST_CHECKPOINT = re.compile(r"best-checkpoint/[0-9]{1,18}")
 _STAGING_PREFIX = ".result-"
 
@@ -60,7 +60,8 @@ def list_served(run: RunFolder, *, is_result: bool) -> dict[str, Path]:
 
 def served_step(served: SharedData) -> int:
     """Return the step of the newest snapshot that a host serves, or -1."""
-    return max((int(match[1]) for key in served.keys if (match := _SNAPSHOT.fullmatch(key))), default=-1)
+    matches = (_SNAPSHOT.fullmatch(key) for key in served.keys)
+    return max((int(match["step"]) for match in matches if match), default=-1)
 
 
 class RunCopy:

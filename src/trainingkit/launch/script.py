@@ -63,11 +63,16 @@ def start_script(record: ScriptRecord, hosts: HostOptions | None, conclude: Conc
         resume: Use `run.folder` or runs/NAME, and continue the run there if there is one.
     """
     script = ScriptWorkload(record)
-    folder = script.config.run.folder or (RUNS / script.name if resume else None)
-    if hosts is not None and (invite := hosts.invite) is not None:
+    folder = script.config.run.folder
+    if folder is None and resume:
+        folder = RUNS / script.name
+    if hosts is not None and hosts.invite is not None:
+        invite = hosts.invite
         origin = script.origin()
-        if not (invite.new or resume) and (run := started_run(origin, folder)):
-            return run_script(script, run, hosts, conclude, resuming=True)
+        if not (invite.new or resume):
+            unfinished = started_run(origin, folder)
+            if unfinished is not None:
+                return run_script(script, unfinished, hosts, conclude, resuming=True)
         hosts = replace(hosts, invite=replace(invite, origin=origin))
     run = RunFolder((folder or new_run_path(RUNS, script.name)).absolute())
     return run_script(script, run, hosts, conclude, resuming=resume)
@@ -131,9 +136,11 @@ def start_job(record: ScriptRecord, hosts: HostOptions | None, options: JobOptio
     offer = Offer({}, f"{script.name}-{digest[:6]}", uuid.uuid4().hex, True, command=LAUNCH, job=options)
     with Job(RUNS / offer.run_name) as job:
         if hosts is None:
-            while (verdict := job.train(script, HostGroup.alone(), offer)).status == REJOINING:
+            while True:
+                verdict = job.train(script, HostGroup.alone(), offer)
+                if verdict.status != REJOINING:
+                    return verdict.exit_code
                 offer = replace(offer, attempt=offer.attempt + 1)
-            return verdict.exit_code
         with _inviting(script, hosts) as access:
             code = run_host(_FirstJobHost(job, script, hosts, access, offer, roots), conclude)
     return _forget_invitation_if_done(script, code)
@@ -311,5 +318,7 @@ def _run_elastic(pool: WorkerPool, access: Access, group: HostGroup, offer: Offe
         return max(codes)
     group.abort()  # only hosts whose workers have not met yet act on this
     advice = "If the others are still training, start the same command again."
-    print_line(f"The script failed on this host. {f'{job.refusal} {TRAIN_ADVICE}' if job.refusal else advice}")
+    if job.refusal:
+        advice = f"{job.refusal} {TRAIN_ADVICE}"
+    print_line(f"The script failed on this host. {advice}")
     return next((code for code in codes if code not in (DONE, PREEMPTED)), FAILED)

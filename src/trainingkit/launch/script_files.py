@@ -49,7 +49,7 @@ def find_code(program: Program) -> tuple[list[Path], dict[str, str]]:
         files = list(dict.fromkeys([program.path, *_module_files(top, program.module.split("."))]))
     else:
         files = [program.path.resolve()]
-    for file in files:
+    for file in files:  # The list grows, so the imported modules are searched too.
         with contextlib.suppress(SyntaxError, ValueError):  # Python reports it when the script runs
             for level, parts, is_required in _find_imports(ast.parse(file.read_bytes())):
                 root = file.parents[min(level, len(file.parents)) - 1] if level else top
@@ -175,10 +175,11 @@ def find_unshared(program: Program, folder: Path, names: Collection[str]) -> lis
     configuration files that any of these name.
     """
     words = [part for each in program.argv[1:] for part in (each, *re.split("[=,@]", each))]
-    for file in find_code(program)[0]:
+    code, _ = find_code(program)
+    for file in code:
         words += _read_strings(file)
     paths: dict[Path, None] = {}
-    for word in words:
+    for word in words:  # The list grows, so the files that it names are searched too.
         for path in _find_named_paths(word, program, folder):
             if path not in paths:
                 paths[path] = None

@@ -43,15 +43,18 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
     Raises:
         SystemExit: If the script exits or fails. Its error has then been printed.
     """
-    elastic, store, pid = Elastic.from_environment(), None, os.getpid()
+    elastic = Elastic.from_environment()
+    pid = os.getpid()
     folder = launcher_settings().get("run", {}).get("folder")
     apply_host_slot()
     place = find_place()
+    store = None
     if not place.alone:
         die_with_parent(signal.SIGKILL if elastic else signal.SIGTERM)
         # Connecting also ties this worker to the tunnel, and routes its Gloo groups through it.
         address = Address(place.master_addr, place.master_port)
-        store = None if elastic and elastic.join else connect_store(address, timeout_s=STORE_TIMEOUT_S)
+        if not (elastic and elastic.join):
+            store = connect_store(address, timeout_s=STORE_TIMEOUT_S)
     program = find_program([script, *arguments], Path.cwd())
     detach_from_root_logger()
     result = outcome.Outcome(place.rank, "done", exitcodes.DONE, 0)
@@ -71,7 +74,9 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
     except BaseException as error:
         result = replace(outcome.failed(place.rank, 0, error), traceback="")
         if folder is not None and isinstance(error, KeyboardInterrupt):
-            folder = elastic = None  # without an outcome, the launcher reports the signal instead of a failure
+            # Record no outcome, so that the launcher reports the signal instead of a failure.
+            folder = None
+            elastic = None
             if not place.alone:
                 raise SystemExit(exitcodes.INTERRUPTED) from None
         if folder is None:

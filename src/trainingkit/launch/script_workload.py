@@ -107,12 +107,11 @@ class ScriptWorkload(Workload):
         command = list(self.record.command)
         if program.package is None and program.module is None:
             command[0] = script_files.name_code(program.path.resolve(), program.import_root, self._folder)
+        settings = _shared_settings(self._settings)
+        digests = {name: script_files.digest_path(path) for name, path in self._files.items()}
+        _, packages = script_files.find_code(program)
         return ScriptOffer(
-            command=command,
-            settings=_shared_settings(self._settings),
-            digests={name: script_files.digest_path(path) for name, path in self._files.items()},
-            packages=script_files.find_code(self._program)[1],
-            hash_seed=self.record.hash_seed,
+            command=command, settings=settings, digests=digests, packages=packages, hash_seed=self.record.hash_seed
         )
 
     def origin(self) -> dict[str, str]:
@@ -148,7 +147,8 @@ class ScriptWorkload(Workload):
 
     def save(self, run: RunFolder) -> None:
         """Store the command."""
-        self._previous_record, self._previous_snapshots = ScriptRecord.read(run), set(published_paths(run.snapshots))
+        self._previous_record = ScriptRecord.read(run)
+        self._previous_snapshots = set(published_paths(run.snapshots))
         self.record.write(run)
 
     def restore_if_refused(self, run: RunFolder, verdict: Verdict) -> Verdict:
@@ -206,7 +206,8 @@ def receive_script(
         ConfigError: Without `allow_code`, if a package is missing, or if the files are not those that were shown.
     """
     assert offer.script is not None
-    script, folder = offer.script, run.work
+    script = offer.script
+    folder = run.work
     stop_fork_server()  # a script may set variables that libraries read on import
     script_files.require_inside([*script.digests, next(iter(script.command), "")])
     require_consent(script, allow_code=allow_code)
@@ -214,7 +215,9 @@ def receive_script(
         missing = [name for name, digest in script.digests.items() if script_files.digest_path(folder / name) != digest]
         local = {name: Path(name) for name in missing if script_files.digest_path(Path(name)) == script.digests[name]}
     remote = [name for name in missing if name not in local]
-    sources = local | dict(download(offer.data.address, remote) if remote and download and offer.data else {})
+    sources = dict(local)
+    if remote and download and offer.data:
+        sources.update(download(offer.data.address, remote))
     with run.written():
         for name in missing:
             if name not in sources or script_files.digest_path(sources[name]) != script.digests[name]:
@@ -232,8 +235,10 @@ def receive_script(
 def link_local_inputs(run: RunFolder, overrides: Sequence[str]) -> list[str]:
     """Link the paths of `join --data` and `--model` into the working folder, and return the other overrides."""
     settings = flatten(toml.apply_overrides({}, overrides))
-    for given in (settings.pop(key, []) for key in _LOCAL_INPUTS):
-        for name in map(os.path.relpath, given if isinstance(given, list) else [str(given)]):
+    for key in _LOCAL_INPUTS:
+        given = settings.pop(key, [])
+        paths = given if isinstance(given, list) else [str(given)]
+        for name in map(os.path.relpath, paths):
             script_files.require_inside([name])
             if not Path(name).exists():
                 raise ConfigError("There is nothing at this path.", found=name, next_step="Check the spelling.")

@@ -90,8 +90,10 @@ class _Entry(NamedTuple):
     same_as: NonNegativeInt | None
 
 
-_KEYS, _POSITION = TypeAdapter(list[str]), TypeAdapter(tuple[NonNegativeInt, NonNegativeInt])
-_LISTING, _ENTRY = TypeAdapter(_Listing), TypeAdapter(_Entry)
+_KEYS = TypeAdapter(list[str])
+_POSITION = TypeAdapter(tuple[NonNegativeInt, NonNegativeInt])
+_LISTING = TypeAdapter(_Listing)
+_ENTRY = TypeAdapter(_Entry)
 
 
 @dataclass(frozen=True)
@@ -126,9 +128,8 @@ def input_files(key: str, path: Path) -> list[DataFile]:
     if key not in MODEL_SETTINGS and not (key == "data.chat_template" and path.is_dir()):
         return find_files(str(path), field=setting_of(key))[0]
     has_weights = key in ("model.path", "lora.adapter")
-    files = (
-        {path} if path.is_file() else set(hub.matching_files(path, _MODEL_FILES if has_weights else hub.METADATA_FILES))
-    )
+    patterns = _MODEL_FILES if has_weights else hub.METADATA_FILES
+    files = {path} if path.is_file() else set(hub.matching_files(path, patterns))
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # there may be no index
         files |= {each for each in weight_files(path) if has_weights and each.is_file()}
     root = path.parent if path.is_file() else path
@@ -147,7 +148,9 @@ def _is_model_file(path: Path) -> bool:
         return False
     with open(path, "rb") as file:
         head = file.read(9)
-    return head[8:] == b"{" if path.suffix == ".safetensors" else not head.startswith(_PICKLE_STARTS)
+    if path.suffix == ".safetensors":
+        return head[8:] == b"{"  # The JSON header follows its length, which takes 8 bytes.
+    return not head.startswith(_PICKLE_STARTS)
 
 
 def data_inputs(table: Mapping[str, Any]) -> dict[str, Path]:
@@ -161,7 +164,8 @@ def data_inputs(table: Mapping[str, Any]) -> dict[str, Path]:
 
 def is_downloaded(path: Path) -> bool:
     """Return whether `path` is part of a finished download. Only such paths are passed on without `--share-data`."""
-    cache, path = cache_folder(CACHE_NAME).resolve(), path.resolve()
+    cache = cache_folder(CACHE_NAME).resolve()
+    path = path.resolve()
     parts = path.relative_to(cache).parts if path.is_relative_to(cache) else ()
     return len(parts) > 1 and _DIGEST.fullmatch(parts[0]) is not None and path.exists()
 
@@ -203,7 +207,9 @@ class DataServer:
 
     def warnings(self) -> list[str]:
         """Name the served files that the user may not expect: those that are not read, and links to other folders."""
-        linked, skipped, validation = [], [], self._inputs.get("data.validation_path")
+        linked = []
+        skipped = []
+        validation = self._inputs.get("data.validation_path")
         for key, path in self._inputs.items():
             if not path.is_dir() or setting_of(key) not in DATA_SETTINGS:
                 continue
@@ -215,12 +221,15 @@ class DataServer:
                     used = {file.path.resolve() for file in (*found.train, *found.validation)}
                     skipped += [file.name for file in self._files[key] if file.path.resolve() not in used]
         kinds = (("that training does not read", skipped), ("that link to places outside the data folder", linked))
-        return [
-            f"Warning: --share-data also sends files {kind}: {', '.join(map(repr, names[:10]))}"
-            f"{f' and {len(names) - 10:,} more' if len(names) > 10 else ''}. Move them if they are private."
-            for kind, names in kinds
-            if names
-        ]
+        warnings = []
+        for kind, names in kinds:
+            if not names:
+                continue
+            listed = ", ".join(map(repr, names[:10]))
+            if len(names) > 10:
+                listed += f" and {len(names) - 10:,} more"
+            warnings.append(f"Warning: --share-data also sends files {kind}: {listed}. Move them if they are private.")
+        return warnings
 
     def close(self) -> None:
         """Stop listening."""
@@ -235,7 +244,8 @@ class DataServer:
             _write(connection, _Listing(paths, len(files), sum(sizes.values())))
             first_index: dict[Path, int] = {}
             for index, file in enumerate(files):
-                if not (digest := self._contents.sha256(file.path)):
+                digest = self._contents.sha256(file.path)
+                if not digest:
                     name = repr(short_path(file.path))
                     print_line(f"Warning: A host cannot join, because {name} has changed. Restore the original.")
                 first = first_index.setdefault(file.path, index)
@@ -249,7 +259,8 @@ class DataServer:
 
     def _assign_folders(self, keys: Sequence[str]) -> tuple[dict[str, str], list[DataFile]]:
         """Give each setting a folder, and return the settings' paths and all files."""
-        paths, files = {}, []
+        paths = {}
+        files = []
         for number, key in enumerate(dict.fromkeys(keys)):
             name, served = self._served[key]
             paths[key] = f"{number}/{name}"
@@ -259,7 +270,12 @@ class DataServer:
 
 def _served_names(source: Path, files: Sequence[DataFile]) -> tuple[str, list[DataFile]]:
     """Return the name of an input in a download, and its files below that. A glob becomes a folder of its matches."""
-    name = source.resolve().name if source.is_dir() else source.name if source.is_file() else "files"
+    if source.is_dir():
+        name = source.resolve().name
+    elif source.is_file():
+        name = source.name
+    else:
+        name = "files"
     prefix = "" if source.is_file() else f"{name}/"
     return name, [DataFile(prefix + each.name, each.path.resolve(), each.n_bytes) for each in files]
 
@@ -276,7 +292,8 @@ def fetch_data(address: Address, keys: Sequence[str], *, max_bytes: int, show: S
     """
     paths = {}
     for kind in ("data", "model"):
-        if group := [key for key in keys if (key in MODEL_SETTINGS) == (kind == "model")]:
+        group = [key for key in keys if (key in MODEL_SETTINGS) == (kind == "model")]
+        if group:
             paths |= _fetch(address, group, kind, max_bytes, ProgressEstimator(show))
     return paths
 
@@ -289,7 +306,8 @@ def _fetch(
 
     def on_block(received: int, total: int) -> None:
         nonlocal made_progress
-        made_progress, amount = True, f"{format_bytes(received)} of {format_bytes(total)}"
+        made_progress = True
+        amount = f"{format_bytes(received)} of {format_bytes(total)}"
         progress(f"Downloading the shared {kind}", received / total, received=amount)
 
     with (
@@ -301,22 +319,26 @@ def _fetch(
         listing = _read(file, _LISTING)
         _check_limits(listing, max_bytes, kind)
         connection.settimeout(TIMEOUT_S)
-        entries, chars = [], 0
+        entries = []
+        chars = 0
         for index in range(listing.files):
             progress(f"Listing the shared {kind}", index / listing.files)
-            entries.append(entry := _read(file, _ENTRY))
+            entry = _read(file, _ENTRY)
+            entries.append(entry)
             if not entry.sha256:
                 raise DataError(
                     "A shared file has changed on the other host since the run started.",
                     found=f"{entry.name.partition('/')[2]!r:.200}",
                     next_step=f"Restore it there and join again, or join with --{kind} PATH of an original copy.",
                 )
-            if (chars := chars + len(entry.name) + len(entry.sha256)) > MAX_LISTING_CHARS:
+            chars += len(entry.name) + len(entry.sha256)
+            if chars > MAX_LISTING_CHARS:
                 raise ValueError(f"a list of more than {MAX_LISTING_CHARS:,} characters")
         _check_entries(listing, entries, keys)
         folder = cache_folder(CACHE_NAME).absolute() / hashlib.sha256(json.dumps(entries).encode()).hexdigest()[:32]
         with _translate_disk_errors(folder), _locked(folder):
-            if _first_missing(folder, entries)[0] < len(entries):
+            complete_files, _ = _first_missing(folder, entries)
+            if complete_files < len(entries):
                 shutil.rmtree(folder, ignore_errors=True)
                 partial = folder.with_suffix(".partial")
                 start, offset = _first_missing(partial, entries)
@@ -355,8 +377,10 @@ def _check_entries(listing: _Listing, entries: Sequence[_Entry], keys: Sequence[
     for name in (*names, *listing.paths.values()):
         if "\0" in name or any(part in ("", ".", "..") for part in name.split("/")):
             raise ValueError(f"the file name {name!r:.200}")
-    if keys[0] in MODEL_SETTINGS and (others := [name for name in names if not name.endswith(_MODEL_SUFFIXES)]):
-        raise ValueError(f"{others[0]!r:.200}, which may be code or a pickle")
+    if keys[0] in MODEL_SETTINGS:
+        others = [name for name in names if not name.endswith(_MODEL_SUFFIXES)]
+        if others:
+            raise ValueError(f"{others[0]!r:.200}, which may be code or a pickle")
     if not entries or len(set(names)) < len(names) or set(listing.paths) != set(keys):
         raise ValueError("repeated or missing names")
     if sum(entry.n_bytes for entry in entries if entry.same_as is None) != listing.n_bytes:
@@ -382,8 +406,10 @@ def _receive(
 ) -> None:
     """Write the files that `source` sends, of which the first already has `offset` bytes, and verify each."""
     files = [entry for entry in entries if entry.same_as is None]
-    total, received = sum(entry.n_bytes for entry in files) - offset, 0
-    if total > (free := shutil.disk_usage(folder.parent).free):
+    total = sum(entry.n_bytes for entry in files) - offset
+    received = 0
+    free = shutil.disk_usage(folder.parent).free
+    if total > free:
         raise _cache_error(folder, f"{format_bytes(free)} free, and {format_bytes(total)} to download")
     for entry in files:
         path = folder / entry.name
@@ -392,7 +418,8 @@ def _receive(
             while offset < entry.n_bytes:
                 block = _read_block(source, min(BLOCK_BYTES, entry.n_bytes - offset))
                 target.write(block)
-                offset, received = offset + len(block), received + len(block)
+                offset += len(block)
+                received += len(block)
                 on_block(received, total)
         offset = 0
         if _sha256(path) != entry.sha256:

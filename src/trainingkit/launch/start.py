@@ -82,12 +82,14 @@ def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None
 
 def start_run(recipe: Recipe, hosts: HostOptions | None, conclude: Conclude) -> int:
     """Start a new run, or continue the open run that the same command has left unfinished. Return the exit code."""
-    if hosts is not None and hosts.is_open and (invite := hosts.invite) is not None:
+    if hosts is not None and hosts.is_open and hosts.invite is not None:
+        invite = hosts.invite
         origin = describe_origin(recipe)
-        if not invite.new and (run := started_run(origin, recipe.run.folder)):
-            if run.recipe.is_file():
-                return resume_run(run, [f"workers={recipe.workers}"], hosts, conclude)
-            return _check_and_run(recipe, run, hosts, conclude, resuming=True)
+        unfinished = None if invite.new else started_run(origin, recipe.run.folder)
+        if unfinished is not None:
+            if unfinished.recipe.is_file():
+                return resume_run(unfinished, [f"workers={recipe.workers}"], hosts, conclude)
+            return _check_and_run(recipe, unfinished, hosts, conclude, resuming=True)
         hosts = replace(hosts, invite=replace(invite, origin=origin))
     run = RunFolder((recipe.run.folder or new_run_path(RUNS, recipe.name)).absolute())
     return _check_and_run(recipe, run, hosts, conclude, resuming=False)
@@ -121,7 +123,10 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
         resumed = with_stored_defaults(given, run, inherited=inherited)
         settings = flatten(resumed.model_dump(mode="json", exclude_none=True))
         changes = as_overrides({key: value for key, value in settings.items() if not covered_by(key, unchanged)})
-        _note_kept_settings(given, run, ignore=(*planned, *(["workers"] if hosts or workers_given(overrides) else [])))
+        ignored = list(planned)
+        if hosts or workers_given(overrides):
+            ignored.append("workers")
+        _note_kept_settings(given, run, ignore=ignored)
         return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
     recipe = load_for_host(name, overrides, hosts)
     return _check_and_run(recipe, run, hosts, conclude, resuming=True)  # another host may have a snapshot
@@ -145,7 +150,9 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
         if any(each.setting.startswith("data.") for each in changes) or (trains_here and "path" in recipe.data):
             check_resumed_data(recipe, run)
         rewind_if_extended(run, recipe)
-        stored, began_s, code = run.recipe.read_text(encoding="utf-8"), time.time(), exitcodes.DONE
+        stored = run.recipe.read_text(encoding="utf-8")
+        began_s = time.time()
+        code = exitcodes.DONE
         try:
             code = _start_training(recipe, run, hosts, conclude, resuming=True, changes=changes)
         except TrainingKitError as error:
@@ -171,7 +178,8 @@ def _restore_recipe(
 
 def _note_kept_settings(given: Recipe, run: RunFolder, *, ignore: Sequence[str]) -> None:
     """Print the saved settings that `train --resume` keeps, although the given recipe omits or changes them."""
-    place, stored = find_place(), flatten(toml.load(run.recipe))
+    place = find_place()
+    stored = flatten(toml.load(run.recipe))
     for key, value in flatten(given.model_dump(mode="json")).items():
         is_kept = value is None or key.endswith("revision") or (key == "workers" and place.alone)
         relevant = place.local_rank == 0 and not covered_by(key, ("run.folder", "run.steps", "run.epochs", *ignore))

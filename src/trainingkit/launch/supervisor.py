@@ -127,9 +127,11 @@ class Supervisor:
     def train(self, policy: MembershipPolicy) -> Verdict:
         """Launch the workers for as long as the policy asks for it."""
         attempt = None
-        while isinstance(decision := policy.next_launch(attempt), Launch):
+        while True:
+            decision = policy.next_launch(attempt)
+            if not isinstance(decision, Launch):
+                return decision
             attempt = self.launch(decision)
-        return decision
 
     def launch(self, launch: Launch) -> Attempt:
         """Run the workers once."""
@@ -150,31 +152,34 @@ class Supervisor:
         ranks = range(pool.first_rank, pool.first_rank + pool.size)
         # A rank whose disk is full may have an outcome only on the other disks.
         outcomes = [each for each in outcome.read(self._run).values() if each.rank in ranks or each.saved_elsewhere]
-        if (
-            sum(each.rank in ranks and (each.status != "failed" or each.saved_elsewhere) for each in outcomes)
-            < pool.size
-        ):
-            self._group.abort()
+        clean_exits = sum(each.rank in ranks and (each.status != "failed" or each.saved_elsewhere) for each in outcomes)
+        if clean_exits < pool.size:
+            self._group.abort()  # This precedes the gather, which waits until the other hosts' workers have ended.
         own = _HostResult(outcomes, result.crashed, result.signal.name if result.signal else None)
         with ignore_stop_signals():
             results = parse_body(list[_HostResult | None], self._group.all_gather(asdict(own), timeout_s=GATHER_S))
         attempt = self._combine_results(results, host_of_rank)
-        return replace(attempt, verdict=self._lost_stage(attempt, results, host_of_rank)), result.crashed
+        return replace(attempt, verdict=self._judge_lost_stage(attempt, results, host_of_rank)), result.crashed
 
     def _waits_for_stages(self) -> bool:
         """Return whether to wait for lost hosts, as a model-parallel run with an invitation and a fixed size does."""
         if not isinstance(self._config, Recipe):
             return False
-        offer, parallel = self._offer, self._config.parallel
+        offer = self._offer
+        parallel = self._config.parallel
         if offer is None or not isinstance(self._access, InvitedAccess) or offer.min_hosts not in (0, offer.max_hosts):
             return False
         return parallel.spreads or (parallel.auto and is_model_parallel(self._run))  # the workers store their choice
 
-    def _lost_stage(self, attempt: Attempt, results: list[_HostResult | None], host_of_rank: list[int]) -> Verdict:
+    def _judge_lost_stage(
+        self, attempt: Attempt, results: list[_HostResult | None], host_of_rank: list[int]
+    ) -> Verdict:
         """Return a `LOST_STAGE` verdict if the run should wait for a lost host, and otherwise the attempt's verdict."""
-        answered, group = [each for each in results if each], self._group
+        answered = [each for each in results if each]
+        group = self._group
         lost = [host for host, result in enumerate(results) if result is None]
-        lost = lost or [host_of_rank[rank] for rank in attempt.lost_ranks if attempt.step]
+        if not lost and attempt.step:
+            lost = [host_of_rank[rank] for rank in attempt.lost_ranks]
         outcomes = (each for result in answered for each in result.outcomes)
         # The loss can surface as any error, above all during startup. One with another cause recurs.
         is_over = any(each.status == "done" for each in outcomes) or any(each.signal for each in answered)
@@ -243,13 +248,17 @@ class Supervisor:
             needs_store: Whether the coordinator serves the store at which the workers meet. Otherwise they meet at the
                 store of their agent, or join a run that is already training.
         """
-        config, group, workers = self._config, self._group, host_of_rank.count(self._group.index)
+        config = self._config
+        group = self._group
+        workers = host_of_rank.count(group.index)
         if self._owns_folder and not joins_late:
             outcome.clear(self._run)
         slot = HostSlot(0, workers, group.local_ip, DEFAULT_PORT, group.local_ip) if joins_late else None
         if needs_store:
-            store = self._store = serve_store(group.local_ip) if group.index == 0 else None
-            port = parse_body(int, group.gather_from_all(store.port if store else 0, among=host_of_rank)[0])
+            store = serve_store(group.local_ip) if group.index == 0 else None
+            self._store = store
+            ports = group.gather_from_all(store.port if store else 0, among=host_of_rank)
+            port = parse_body(int, ports[0])
             first_rank = host_of_rank.index(group.index)
             slot = HostSlot(first_rank, len(host_of_rank), group.coordinator_ip, port, group.local_ip)
         with contextlib.ExitStack() as stack:
@@ -276,7 +285,8 @@ class Supervisor:
 
     def _combine_results(self, results: list[_HostResult | None], host_of_rank: list[int]) -> Attempt:
         """Save the other hosts' outcome files locally, and combine the outcomes of all ranks into one result."""
-        names, own = self._group.names, results[self._group.index]
+        names = self._group.names
+        own = results[self._group.index]
         suffixes = [f" on {name}" if name else "" for name in names]
         answered = [(where, result) for where, result in zip(suffixes, results, strict=True) if result]
         outcomes = {each.rank: each for _, result in answered for each in result.outcomes}
@@ -291,7 +301,8 @@ class Supervisor:
                 for each in outcomes.values():
                     if own is None or each not in own.outcomes:
                         each.write(self._run)
-        if not (lost := sorted({host for host in host_of_rank if results[host] is None})):
+        lost = sorted({host for host in host_of_rank if results[host] is None})
+        if not lost:
             crashed = {rank: how + where for where, result in answered for rank, how in result.crashed.items()}
             return judge_launch(outcomes, len(host_of_rank), crashed, signals[0] if signals else None)
         verdict = outcome.verdict(outcomes, 0, {})

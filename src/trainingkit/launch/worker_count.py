@@ -20,7 +20,8 @@ def workers_given(overrides: Iterable[str]) -> list[str]:
 
 def file_sets_workers(name: str) -> bool:
     """Return whether the user's own recipe files set `workers`. The numbers in bundled recipes are meant for CPUs."""
-    path, bundled = find_recipe(name), bundled_recipes()
+    path = find_recipe(name)
+    bundled = bundled_recipes()
     while path.is_file() and path not in bundled.values():
         table = toml.read(path)
         if "workers" in table or "extends" not in table:
@@ -55,7 +56,10 @@ def with_host_workers(recipe: Recipe, overrides: Sequence[str], *, keep: bool) -
 
 def note_idle_devices(recipe: Recipe, overrides: Iterable[str]) -> None:
     """Print a notice if the recipe leaves GPUs unused and the command line did not ask for that."""
-    if not workers_given(overrides) and recipe.workers < (gpus := _usable_gpus(recipe)):
+    if workers_given(overrides):
+        return
+    gpus = _usable_gpus(recipe)
+    if recipe.workers < gpus:
         action = "Remove parallel.replicate and add" if recipe.parallel.replicate else "Add"
         print_line(f"Note: Training on {recipe.workers} of {gpus} GPUs. {action} --workers {gpus} to use all.")
 
@@ -71,7 +75,8 @@ def fit_workers_to_devices(recipe: Recipe, overrides: Iterable[str]) -> Recipe:
     count = 0 if recipe.workers == 1 else _usable_gpus(recipe)
     if count == 0 or recipe.workers <= count:
         return recipe
-    devices, plural = (f"{count} CUDA devices", "s") if count > 1 else ("1 CUDA device", "")
+    plural = "s" if count > 1 else ""
+    devices = f"{count} CUDA device{plural}"
     if not workers_given(overrides):
         print_line(f"{devices} here: training with {count} worker{plural}, not {recipe.workers}.")
         return recipe.model_copy(update={"workers": count})

@@ -44,7 +44,8 @@ class Workload(abc.ABC):
         needs_first_worker: Whether this host's outputs are written by its first worker, after training.
     """
 
-    command, join_arguments = "train", ""
+    command = "train"
+    join_arguments = ""
     needs_first_worker = False
 
     def __init__(self, config: KitConfig, workers: int) -> None:
