@@ -21,14 +21,16 @@ class ArrivalWindow:
     def __init__(self) -> None:
         self._awaited: set[str] = set()
         self._late: set[str] = set()
-        self._opened_at = self._arrived_at = 0.0
+        self._opened_at = 0.0
+        self._arrived_at = 0.0
         self._wait_factor = 0
 
     def should_wait(self, expected: Collection[str], now: float) -> bool:
         """Return whether to keep waiting for the workers with the IDs `expected`. Call this whenever they change."""
         awaited = set(expected) - self._late
         if not self._awaited:
-            self._opened_at = self._arrived_at = now
+            self._opened_at = now
+            self._arrived_at = now
             self._wait_factor = 0
         elif self._awaited - awaited:
             self._arrived_at = now

@@ -58,13 +58,16 @@ def consult_hub(
     remote = [member for member in own.candidates if member.ip != own.member.ip]
     missing = [member for member in remote if member.id not in heard and member.id not in exited]
     if state is None or state.is_superseded:
-        return HubVerdict(exited, may_continue=state is None and not remote, is_superseded=state is not None)
+        is_superseded = state is not None
+        return HubVerdict(exited, may_continue=not (is_superseded or remote), is_superseded=is_superseded)
     if remote and state.times_reported_ended != times_reported_ended:
         return HubVerdict(exited, may_continue=False, is_dropped=True)
-    if (missing or (remote and not _is_fully_connected(own, heard))) and state.steady_s < SETTLE_S:
+    is_settling = state.steady_s < SETTLE_S
+    could_omit_member = missing or (remote and not _is_fully_connected(own, heard))
+    if is_settling and could_omit_member:
         return HubVerdict(exited, may_continue=False, is_hub_lost=not state.steady_s)
     relayed = [member for member in remote if member.ip == state.hub_ip or member.ip not in state.direct]
-    if state.steady_s < SETTLE_S and any(member.id in heard for member in relayed):
+    if is_settling and any(member.id in heard for member in relayed):
         # Heartbeats return pair by pair, so an early roster would leave out a host, perhaps the most advanced one.
         # They can also return before the agent has registered again, which cancels the connections being opened.
         return HubVerdict(exited, may_continue=False, is_hub_lost=not state.steady_s)

@@ -48,7 +48,8 @@ LATE_S = 4 * TICK_S
 """The silence after which a reporter stops vouching for a peer, and the others connect to that peer themselves."""
 ROUTES_S = 2.0
 """The interval at which a worker asks which hosts it reaches directly."""
-SUBSCRIBE, UNSUBSCRIBE = b"1", b"0"
+SUBSCRIBE = b"1"
+UNSUBSCRIBE = b"0"
 MAX_PEERS = 2048
 MAX_LINE_BYTES = 4 << 20
 RETRY_S = (0.02, 0.5)
@@ -68,7 +69,8 @@ CLEAN_EXIT = -1
 _NUMBER = struct.Struct("!i")
 _HELLO = struct.Struct(f"!{TOKEN_BYTES}siH")
 """The job's token, the sender's rank, and the port at which it listens."""
-_MEMBER, _STATUS = TypeAdapter(Member), TypeAdapter(Status)
+_MEMBER = TypeAdapter(Member)
+_STATUS = TypeAdapter(Status)
 
 
 class LivenessService(abc.ABC):
@@ -83,8 +85,14 @@ class LivenessService(abc.ABC):
 
     def start(self) -> None:
         """Start the thread."""
-        reference = weakref.ref(self)
-        os.register_at_fork(after_in_child=lambda: (service := reference()) and service._release_sockets())
+        reference = weakref.ref(self)  # A fork handler cannot be removed, so it must not keep the service alive.
+
+        def release_sockets() -> None:
+            service = reference()
+            if service is not None:
+                service._release_sockets()
+
+        os.register_at_fork(after_in_child=release_sockets)
         self._thread.start()
 
     def stop(self, timeout_s: float | None = None) -> None:
@@ -118,7 +126,7 @@ class LivenessService(abc.ABC):
         return task
 
     def _run(self) -> None:
-        loop, servers = self._loop, list[asyncio.Server]()
+        servers: list[asyncio.Server] = []
 
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             self._connections.add(writer)
@@ -141,9 +149,9 @@ class LivenessService(abc.ABC):
             await asyncio.sleep(0)
 
         self._spawn(serve())
-        loop.run_forever()
-        loop.run_until_complete(finish())
-        loop.close()
+        self._loop.run_forever()
+        self._loop.run_until_complete(finish())
+        self._loop.close()
 
     def _release_sockets(self) -> None:
         """Release inherited sockets in a forked child, which would otherwise keep them open if its parent died."""
@@ -253,9 +261,8 @@ class Heartbeats(LivenessService):
             status = replace(status, hears=frozenset(self.heard()))
             if status != self.status:
                 # Sending each newly heard peer at once would take N^3 messages while N workers meet.
-                is_urgent = len(self.peers) <= MAX_PEERS_BEHIND_HUB or status != replace(
-                    self.status, hears=status.hears
-                )
+                is_small_run = len(self.peers) <= MAX_PEERS_BEHIND_HUB
+                is_urgent = is_small_run or status != replace(self.status, hears=status.hears)
                 self.status = replace(status, version=self.status.version + 1)
                 if is_urgent:
                     self._send_soon()
@@ -286,7 +293,7 @@ class Heartbeats(LivenessService):
         while True:
             await asyncio.sleep(TICK_S if len(self._watchers) <= FEW_PEERS else 2 * TICK_S)
             self._send(is_heartbeat=True)
-            with self._updating_peers():
+            with self._updating_peers():  # This advances the silence timers and calls `on_change`.
                 pass
 
     async def _track_routes(self, find_direct: Callable[[], Collection[str]]) -> None:
@@ -324,15 +331,18 @@ class Heartbeats(LivenessService):
             reporters = {peer.member.id: peer for peer in self._choose_reporters()}
             for key, peer in self.peers.items():
                 if peer.is_reporter != (key in reporters):
-                    peer.is_reporter, peer.vouches_for = key in reporters, ()
+                    peer.is_reporter = key in reporters
+                    peer.vouches_for = ()
                     if peer.writer is not None and not peer.writer.is_closing():
                         peer.writer.write(SUBSCRIBE if peer.is_reporter else UNSUBSCRIBE)
             vouched = {key for peer in reporters.values() for key in peer.vouches_for}
             for key, peer in self.peers.items():
                 is_covered = key in vouched or (peer.task is None and peer.silent_s <= LATE_S)
-                if not (peer.exited or (reporters and is_covered and self._accepts_reports_of(peer))):
-                    peer.task = peer.task or self._spawn(self._follow(peer))
-                elif peer.task is not None:
+                is_reported = bool(reporters) and is_covered and self._accepts_reports_of(peer)
+                needs_connection = not (peer.exited or is_reported)
+                if needs_connection and peer.task is None:
+                    peer.task = self._spawn(self._follow(peer))
+                elif not needs_connection and peer.task is not None:
                     peer.task.cancel()
                     peer.task = None
 
@@ -345,7 +355,8 @@ class Heartbeats(LivenessService):
         """Hold the lock while peers are updated. Silence timers advance first, in case this process was paused."""
         with self.changed:
             now = time.monotonic()
-            elapsed_s, self._ticked_at = now - self._ticked_at, now
+            elapsed_s = now - self._ticked_at
+            self._ticked_at = now
             doubt_s = max(self.grace_s / 2, self._timeout_s + TICK_S)
             for peer in self.peers.values():
                 if not peer.exited:
@@ -382,7 +393,8 @@ class Heartbeats(LivenessService):
     def _send(self, *, is_heartbeat: bool = False) -> None:
         """Send what has changed to all watchers. This takes no lock, which another thread may hold for long."""
         self._is_send_due = False
-        own, peers = {self.status.member.id: self.status}, self.peers.copy()
+        own = {self.status.member.id: self.status}
+        peers = self.peers.copy()
         passed_on = own | {key: peer.status for key, peer in peers.items() if peer.status and self._vouches_for(peer)}
 
         def absence(key: str) -> float | None:
@@ -409,7 +421,10 @@ class Heartbeats(LivenessService):
                     writer.write(_STATUS.dump_json(self.status) + b"\n")
                     self._watchers[writer] = StatusStream(self.status)
                 while request := await reader.read(1):
-                    (self._subscribers.add if request == SUBSCRIBE else self._subscribers.discard)(writer)
+                    if request == SUBSCRIBE:
+                        self._subscribers.add(writer)
+                    else:
+                        self._subscribers.discard(writer)
                     self._update_connections()
                     self._send_soon()
         finally:
@@ -418,7 +433,8 @@ class Heartbeats(LivenessService):
 
     async def _follow(self, peer: Peer) -> None:
         """Read a peer's heartbeats until it exits, reconnecting after errors to avoid TCP's retransmission backoff."""
-        delay_s = RETRY_S[0]
+        min_delay_s, max_delay_s = RETRY_S
+        delay_s = min_delay_s
         while not peer.exited:
             try:
                 await self._read(peer)
@@ -431,15 +447,20 @@ class Heartbeats(LivenessService):
                 if isinstance(error, TimeoutError) and peer.doubted_at is None:
                     with self._updating_peers():  # a refusal after a silence may come from a firewall
                         peer.doubted_at = time.monotonic()
-                delay_s = RETRY_S[0] if peer.silent_s <= 2 * TICK_S else min(2 * delay_s, RETRY_S[1])
+                delay_s = min_delay_s if peer.silent_s <= 2 * TICK_S else min(2 * delay_s, max_delay_s)
                 await asyncio.sleep(delay_s)
 
     async def _read(self, peer: Peer) -> None:
+        """Read one connection to a peer. Return once the peer is doubted, which only a newer connection resolves."""
         opened_at = time.monotonic()
         reader, writer = await self._connect(Address(peer.member.ip, peer.member.port), self._timeout_s)
-        peer.writer, stream = writer, None
+        peer.writer = writer
+        stream = None
         try:
-            writer.write(_MEMBER.dump_json(self.status.member) + b"\n" + (SUBSCRIBE if peer.is_reporter else b""))
+            hello = _MEMBER.dump_json(self.status.member) + b"\n"
+            if peer.is_reporter:
+                hello += SUBSCRIBE
+            writer.write(hello)
             while (peer.doubted_at or -math.inf) <= opened_at:
                 async with asyncio.timeout(self._timeout_s):
                     line = await reader.readline()
@@ -455,14 +476,16 @@ class Heartbeats(LivenessService):
                     self._receive(peer, stream.latest, absences, opened_at)
         finally:
             if peer.writer is writer:
-                peer.writer, peer.vouches_for = None, ()
+                peer.writer = None
+                peer.vouches_for = ()
             self._disconnect(writer)
 
     def _receive(self, peer: Peer, statuses: dict[str, Status], absences: Absences, opened_at: float) -> None:
         if peer.member.id not in statuses:
             raise ConnectionRefusedError  # another worker has taken over the port
         with self._updating_peers():
-            peer.silent_s, peer.is_firsthand = 0.0, True
+            peer.silent_s = 0.0
+            peer.is_firsthand = True
             if peer.doubted_at is not None and peer.doubted_at < opened_at:
                 peer.doubted_at = None
             self._store_status(peer, statuses[peer.member.id])
@@ -473,11 +496,14 @@ class Heartbeats(LivenessService):
     def _receive_report(self, statuses: dict[str, Status], absences: Absences) -> None:
         self.watch(*(each.member for key, each in statuses.items() if key not in self.peers), are_newcomers=True)
         for key, status in statuses.items():
-            if (peer := self.peers.get(key)) and self._accepts_reports_of(peer):
-                peer.silent_s, peer.is_firsthand = 0.0, False
+            peer = self.peers.get(key)
+            if peer and self._accepts_reports_of(peer):
+                peer.silent_s = 0.0
+                peer.is_firsthand = False
                 self._store_status(peer, status)
         for key, silent_s in absences.items():
-            if (peer := self.peers.get(key)) and self._accepts_reports_of(peer):
+            peer = self.peers.get(key)
+            if peer and self._accepts_reports_of(peer):
                 if silent_s is None:
                     peer.exited = True
                 elif not peer.is_firsthand:  # its silence began before the reporter noticed, unless another hears it
@@ -574,8 +600,11 @@ class PeerWatch(LivenessService):
         with contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(HELLO_S):
                 token, rank, port = _HELLO.unpack(await reader.readexactly(_HELLO.size))
-            if secrets.compare_digest(token, self._token) and (origin := writer.get_extra_info("peername")):
-                await self._watch(rank, Address(origin[0], port), reader, writer)
+            if not secrets.compare_digest(token, self._token):
+                return
+            if origin := writer.get_extra_info("peername"):
+                ip, *_ = origin
+                await self._watch(rank, Address(ip, port), reader, writer)
 
     async def _watch(
         self, rank: int, address: Address, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -592,7 +621,8 @@ class PeerWatch(LivenessService):
             if rank == 0:
                 await self._connect_to_rank_zero(address)
             return
-        self.lost = lost_rank = rank if report is None else int(report)
+        lost_rank = rank if report is None else int(report)
+        self.lost = lost_rank
         if self._rank == 0:
             self._send(lost_rank)
         self._on_lost(lost_rank)

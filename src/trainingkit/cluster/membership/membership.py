@@ -57,8 +57,10 @@ from trainingkit.device import is_gpu
 
 BLOCKED = "blocked"
 """The kind of a worker's report of whether it has long been unable to continue, and has saved what it can."""
-LEAVES, LEFT = "leaves", "left"
-"""The kinds of a worker's reports of whether a signal makes it leave the run, and of the sentence that it has left."""
+LEAVES = "leaves"
+"""The kind of a worker's report of whether a signal makes it leave the run."""
+LEFT = "left"
+"""The kind of a worker's report of the sentence that it has left."""
 EXCLUDED = "excluded"
 """The kind of a worker's report of the sentence that its host was excluded as faulty."""
 STATUS = "status"
@@ -203,9 +205,11 @@ class Membership:
         self._aborting: threading.Thread | None = None
         self._silent_ids: set[str] = set()
         self._downloads: set[tuple[str, int]] = set()
-        self._admission, self._holds_admission = ArrivalWindow(), False
+        self._admission = ArrivalWindow()
+        self._holds_admission = False
         self._agent = agent_for(ip)
-        self._times_reported_ended = self._times_at_last_check = 0
+        self._times_reported_ended = 0
+        self._times_at_last_check = 0
         use_tunnel()
         self._heartbeats = self._start_heartbeats()
 
@@ -264,7 +268,8 @@ class Membership:
 
     def wait_for_other_joiners(self) -> None:
         """Announce that this worker has finished loading, and wait briefly for other joiners that have not."""
-        heartbeats, window = self._heartbeats, ArrivalWindow()
+        heartbeats = self._heartbeats
+        window = ArrivalWindow()
 
         def list_loading() -> list[str]:
             return [key for key, each in heartbeats.heard().items() if each.phase == Phase.LOADING]
@@ -349,7 +354,8 @@ class Membership:
     def request_download(self, donors: Sequence[Member]) -> int:
         """Request the training state from `donors`, and return the request's sequence number."""
         with self._heartbeats.changed:
-            status, ids = self._heartbeats.status, tuple(each.id for each in donors)
+            status = self._heartbeats.status
+            ids = tuple(each.id for each in donors)
             phase = Phase.LOADING if status.phase == Phase.LOADING else Phase.STARTING
             self._heartbeats.publish(replace(status, phase=phase, donors=ids, request=status.request + 1))
             return status.request + 1
@@ -449,12 +455,15 @@ class Membership:
             Dropped: If the others have continued without this worker.
         """
         assert self.elastic is not None
-        heartbeats, began_s, reminded_s = self._heartbeats, time.monotonic(), REPORT_AFTER_S - REMINDER_S
+        heartbeats = self._heartbeats
+        began_s = time.monotonic()
+        explain_after_s = REPORT_AFTER_S
         with heartbeats.changed:
             heartbeats.publish(replace(heartbeats.status, phase=phase))
             self.blocked_since = None
             while True:
-                waited_s, heard = time.monotonic() - began_s, self._reachable_peers()
+                waited_s = time.monotonic() - began_s
+                heard = self._reachable_peers()
                 known = {key: peer.status for key, peer in heartbeats.peers.items() if peer.status}
                 if self._policy == Policy.ANY_SIDE:  # a side that cannot be reached cannot be joined either
                     known = heard if self.policy == Policy.ANY_SIDE else on_same_side(heartbeats.status, known)
@@ -469,20 +478,22 @@ class Membership:
                 if not hub.may_continue:  # without this worker's vote, no leader proposes a roster that includes it
                     heartbeats.publish(replace(heartbeats.status, leader=""))
                 elif not self._awaits_first_status():
-                    heartbeats.publish(
-                        next_status(heartbeats.status, heard, hub.exited, self.elastic.has_room, self._policy)
-                    )
-                if heartbeats.status.phase == Phase.TRAINING:
+                    status = next_status(heartbeats.status, heard, hub.exited, self.elastic.has_room, self._policy)
+                    heartbeats.publish(status)
+                if heartbeats.status.phase == Phase.TRAINING:  # `next_status` has adopted a roster.
                     GROUP_SOCKETS.cut()
                     GROUP_SOCKETS.reset()
                     self.interrupted = False
                     return self.roster
-                self.blocked_since = (self.blocked_since or time.monotonic()) if self._is_blocked(heard, hub) else None
-                if waited_s > reminded_s + REMINDER_S:
-                    reminded_s = waited_s
+                if self._is_blocked(heard, hub):
+                    self.blocked_since = self.blocked_since or time.monotonic()
+                else:
+                    self.blocked_since = None
+                if waited_s > explain_after_s:
+                    explain_after_s = waited_s + REMINDER_S
                     self._explain_wait(heard, exited, hub)
                 if phase == Phase.READY:
-                    self.running_members()
+                    self.running_members()  # This raises if no member is left to admit this worker.
                 check(waited_s)
                 heartbeats.changed.wait(POLL_S)
 
@@ -536,7 +547,8 @@ class Membership:
         heard = self._heartbeats.heard()
         if self._policy == Policy.MAJORITY:
             return heard
-        if self.policy == Policy.ANY_SIDE and (state := self._agent_state()) and state.is_hub_down:
+        state = self._agent_state() if self.policy == Policy.ANY_SIDE else None
+        if state and state.is_hub_down:
             reachable = {self._ip, *state.direct} - {state.hub_ip}
             heard = {key: each for key, each in heard.items() if each.member.ip in reachable}
         return on_same_side(self._heartbeats.status, heard)
@@ -544,7 +556,8 @@ class Membership:
     def _reset_times_reported_ended(self) -> None:
         """Ignore the hub's earlier reports of this host's death, which do not apply to a new worker."""
         if state := self._agent_state():
-            self._times_reported_ended = self._times_at_last_check = state.times_reported_ended
+            self._times_reported_ended = state.times_reported_ended
+            self._times_at_last_check = state.times_reported_ended
 
     def _consult_hub(self, heard: dict[str, Status], exited: Collection[str]) -> HubVerdict:
         if self._agent is None:
@@ -572,7 +585,9 @@ class Membership:
         return peer.phase == Phase.TRAINING and peer.generation <= self._heartbeats.status.generation
 
     def _on_change(self) -> None:
-        status, peers = self._heartbeats.status, self._heartbeats.peers
+        """React to a tick or to a change of a peer. The heartbeats' thread calls this with `changed` held."""
+        status = self._heartbeats.status
+        peers = self._heartbeats.peers
         if not status.rosters:
             return
         members = [peers[key] for key in self.roster.ids if key in peers]
@@ -584,15 +599,19 @@ class Membership:
             self._interrupt_collectives()
         if self.roster.members[0] == status.member:
             self._track_newcomers(self.elastic.has_room)
-        for peer in self._heartbeats.heard().values() if self.on_download else ():
-            if status.member.id in peer.donors and (peer.member.id, peer.request) not in self._downloads:
-                self._downloads.add((peer.member.id, peer.request))
-                assert self.on_download is not None
+        if self.on_download is None:
+            return
+        for peer in self._heartbeats.heard().values():
+            download = (peer.member.id, peer.request)
+            if status.member.id in peer.donors and download not in self._downloads:
+                self._downloads.add(download)
                 self.on_download(peer)
 
     def _track_newcomers(self, has_room: HasRoom) -> None:
         """List the workers that want to join in this one's status, and hold the admission while some download."""
-        status, heard, ids = self._heartbeats.status, self._heartbeats.heard(), self.roster.ids
+        status = self._heartbeats.status
+        heard = self._heartbeats.heard()
+        ids = self.roster.ids
         newcomers = [each for key, each in heard.items() if not (each.rosters or each.spare) and key not in ids]
         self._heartbeats.publish(replace(status, newcomers=tuple(each.member for each in newcomers)))
         members = [status, *(heard[key] for key in ids if key in heard)]
@@ -619,16 +638,21 @@ class Membership:
         if any(peer.member.id not in self._silent_ids for peer in silent):
             self._silent_ids |= {peer.member.id for peer in silent}
             key = "membership.open_grace_s" if self.policy == Policy.ANY_SIDE else "membership.grace_s"
-            limit = f" It is dropped after {format_seconds(self._heartbeats.grace_s)} ({key})." if self.elastic else ""
-            self._notify_about(f"Waiting for {{}}: no heartbeat for {REPORT_AFTER_S:g} s.{limit}", silent)
+            template = f"Waiting for {{}}: no heartbeat for {REPORT_AFTER_S:g} s."
+            if self.elastic:
+                template += f" It is dropped after {format_seconds(self._heartbeats.grace_s)} ({key})."
+            self._notify_about(template, silent)
         if returned:
             self._silent_ids -= {peer.member.id for peer in returned}
             self._notify_about("The heartbeats of {} are back.", returned)
 
     def _explain_wait(self, heard: dict[str, Status], exited: set[str], hub: HubVerdict) -> None:
-        status, peers = self._heartbeats.status, self._heartbeats.peers
+        status = self._heartbeats.status
+        peers = self._heartbeats.peers
         others = [peers[member.id] for member in status.candidates if member.id in peers and member.id not in exited]
         answering = [peer for peer in others if peer.member.id in heard and peer.silent_s < LATE_S]
+        busy = [peer for peer in answering if not heard[peer.member.id].is_stopped]
+        lost = [peer for peer in others if self._heartbeats.is_lost(peer)]
         if hub.is_superseded:
             self.notify("Training is paused: the run was started again without this host.", ())
         elif hub.is_hub_lost:
@@ -640,9 +664,9 @@ class Membership:
             )
         elif status.phase == Phase.READY:
             self.notify("Waiting to be admitted between two steps of the other hosts.", ())
-        elif busy := [peer for peer in answering if not heard[peer.member.id].is_stopped]:
+        elif busy:
             self._notify_about("Waiting for {} to finish computing.", busy)
-        elif self.policy == Policy.MAJORITY and (lost := [peer for peer in others if self._heartbeats.is_lost(peer)]):
+        elif self.policy == Policy.MAJORITY and lost:
             advice = "If those hosts are down for good, stop this command and use `trainingkit resume`."
             if self._agent is not None and self._policy == Policy.MAJORITY:
                 advice = (
@@ -674,5 +698,6 @@ def describe_members(members: Sequence[Member], roster: Roster) -> str:
     parts = []
     for host_id, name in {member.host_id: printable(member.host) for member in members}.items():
         ranks = [str(rank) for rank, each in enumerate(roster.members) if each in members and each.host_id == host_id]
-        parts.append(f"{name} (rank{'s' if len(ranks) > 1 else ''} {', '.join(ranks)})" if ranks else name)
+        noun = "ranks" if len(ranks) > 1 else "rank"
+        parts.append(f"{name} ({noun} {', '.join(ranks)})" if ranks else name)
     return " and ".join(parts)

@@ -164,7 +164,9 @@ def has_quorum(present: Collection[str], roster: Roster, exited: Collection[str]
     """
     voters = [each for each in roster.ids if each not in exited]
     votes = sum(each in present for each in voters)
-    return 2 * votes > len(voters) or (2 * votes == len(voters) and all(each in present for each in voters[:1]))
+    if 2 * votes == len(voters):
+        return not voters or voters[0] in present
+    return 2 * votes > len(voters)
 
 
 def on_same_side(own: Status, peers: Mapping[str, Status]) -> dict[str, Status]:
@@ -209,14 +211,18 @@ def next_status(
         exited: See `has_quorum`.
     """
     me = own.member.id
-    own = replace(own, leader=next((each.id for each in own.candidates if each.id == me or each.id in heard), ""))
+    leader = next((each.id for each in own.candidates if each.id == me or each.id in heard), "")
+    own = replace(own, leader=leader)
     for peer in heard.values():
-        for roster in peer.pending[-1:]:
-            if roster.members[0] == peer.member and me in roster.ids and roster.generation > own.generation:
-                is_current = roster.based_on[roster.ids.index(me)] == own.generation
-                if is_current and own.leader in (peer.member.id, ""):
-                    return _adopt_roster(own, roster)
-                own = replace(own, generation=roster.generation)
+        if not peer.pending:
+            continue
+        roster = peer.pending[-1]
+        is_proposer = roster.members[0] == peer.member
+        if is_proposer and me in roster.ids and roster.generation > own.generation:
+            is_current = roster.based_on[roster.ids.index(me)] == own.generation
+            if is_current and own.leader in (peer.member.id, ""):
+                return _adopt_roster(own, roster)
+            own = replace(own, generation=roster.generation)  # This declines it, as `has_abandoned` tells the others.
     proposal = _new_roster(own, heard, exited, has_room, policy) if own.leader == me else None
     return _adopt_roster(own, proposal) if proposal else own
 
@@ -225,14 +231,16 @@ def joiners(members: Sequence[Status], heard: Mapping[str, Status], has_room: Ha
     """Return the workers that are ready to join and can be admitted in addition to `members`."""
     chosen = list(members)
     for peer in heard.values():
-        if peer.phase == Phase.READY and _is_connected_to_all(peer, chosen):
-            chosen += [peer] if has_room([each.member for each in chosen], peer.member) else []
+        can_join = peer.phase == Phase.READY and _is_connected_to_all(peer, chosen)
+        if can_join and has_room([each.member for each in chosen], peer.member):
+            chosen.append(peer)
     return chosen[len(members) :]
 
 
 def _new_roster(
     own: Status, heard: Mapping[str, Status], exited: Collection[str], has_room: HasRoom, policy: Policy
 ) -> Roster | None:
+    """Return the leader's proposal, or None if a reachable member is not ready for one or a quorum is missing."""
     chosen = [own]
     for peer in (heard[member.id] for member in own.candidates if member.id in heard):
         if not peer.rosters or not _is_connected_to_all(peer, chosen):

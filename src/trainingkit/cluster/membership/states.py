@@ -133,7 +133,9 @@ def choose_action(own: HostStatus, others: Collection[HostStatus], *, may_start:
     if own.state != State.SEARCHING:
         return Choice(Action.CONTINUE)
     starting = next((each for each in others if each.state == State.STARTING and each.progress >= own.progress), None)
-    return Choice(Action.START) if may_start and starting is None else Choice(Action.CONTINUE, starting)
+    if may_start and starting is None:
+        return Choice(Action.START)
+    return Choice(Action.CONTINUE, starting)
 
 
 def resolve_tie(earlier: HostStatus, others: Collection[HostStatus]) -> Choice:
@@ -142,8 +144,9 @@ def resolve_tie(earlier: HostStatus, others: Collection[HostStatus]) -> Choice:
     Args:
         earlier: This host's status from a few polls ago, which is older than the statuses in `others`.
     """
-    level = [each for each in others if each.progress >= earlier.progress and _order(each)[1:] > _order(earlier)[1:]]
-    return Choice(Action.JOIN, max(level, key=_order)) if level else Choice(Action.CONTINUE)
+    level = [each for each in others if each.progress >= earlier.progress]
+    winners = [each for each in level if _tie_breaker(each) > _tie_breaker(earlier)]
+    return Choice(Action.JOIN, max(winners, key=_order)) if winners else Choice(Action.CONTINUE)
 
 
 class BranchComparison:
@@ -160,9 +163,17 @@ class BranchComparison:
             self._undecided.append(own)
         else:
             self._undecided.clear()
-        return resolve_tie(self._undecided[TIE_POLLS // 2], rivals) if len(self._undecided) == TIE_POLLS else choice
+        if len(self._undecided) < TIE_POLLS:
+            return choice
+        earlier = self._undecided[TIE_POLLS // 2]
+        return resolve_tie(earlier, rivals)
 
 
-def _order(status: HostStatus) -> tuple[tuple[int, int], int, str]:
-    """Return the sort key of a host's branch: progress first, then the number of workers, then the branch ID."""
-    return status.progress, len(status.members), status.branch
+def _order(status: HostStatus) -> tuple[tuple[int, int], tuple[int, str]]:
+    """Return the sort key of a host's branch, which compares progress first."""
+    return status.progress, _tie_breaker(status)
+
+
+def _tie_breaker(status: HostStatus) -> tuple[int, str]:
+    """Return the sort key among branches with equal progress: the number of workers, then the branch ID."""
+    return len(status.members), status.branch

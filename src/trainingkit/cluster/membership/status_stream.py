@@ -21,7 +21,8 @@ MAX_ROSTERS = 16
 Absences = dict[str, float | None]
 """For each worker that is no longer passed on, the seconds since the sender heard it, or None if it has exited."""
 
-_STATUS, _ROSTER = TypeAdapter(Status), TypeAdapter(Roster)
+_STATUS = TypeAdapter(Status)
+_ROSTER = TypeAdapter(Roster)
 _LINE = TypeAdapter(tuple[list[tuple[str, dict[str, Any]]], Absences])
 _FIELDS = tuple(each.name for each in dataclasses.fields(Status))
 
