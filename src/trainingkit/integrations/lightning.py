@@ -71,8 +71,11 @@ class Compress(Callback):
                 remove_reducer(self._model)
             optimizer = trainer.optimizers[0] if len(trainer.optimizers) == 1 else None
             scaler = getattr(trainer.precision_plugin, "scaler", None)
-            self.sync, self._model = start_compression(model, self.codec, optimizer, scaler, self._options), model
-        path, self._resumed_from, self._is_training = self._resumed_from, None, True
+            self.sync = start_compression(model, self.codec, optimizer, scaler, self._options)
+            self._model = model
+        path = self._resumed_from
+        self._resumed_from = None
+        self._is_training = True
         if path is not None:
             load_rank_files(self.sync, _rank_folder(Path(path).resolve()), step=trainer.global_step)
 

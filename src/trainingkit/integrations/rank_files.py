@@ -34,7 +34,8 @@ SUFFIX = ".safetensors"
 
 def start_compression(model: nn.Module, codec: str, optimizer: Any, scaler: Any, options: dict[str, Any]) -> Sync:
     """Call `compress` on the model that a framework has wrapped. A single process needs no wrapper."""
-    if isinstance(source := compiled_source(model), DistributedDataParallel):
+    source = compiled_source(model)
+    if isinstance(source, DistributedDataParallel):
         model = source
     if _group() is None and isinstance(model, nn.DataParallel):
         model = model.module
@@ -101,7 +102,8 @@ def _group() -> dist.ProcessGroup | None:
 
 
 def _list_files(folder: Path) -> dict[Place, Path]:
-    return {place: path for path in folder.glob(f"*{SUFFIX}") if (place := Place.parse(path.stem)) is not None}
+    files = {Place.parse(path.stem): path for path in folder.glob(f"*{SUFFIX}")}
+    return {place: path for place, path in files.items() if place is not None}
 
 
 def _read_metadata(path: Path) -> dict[str, str]:

@@ -57,7 +57,8 @@ class Compress(TrainerCallback):
         if trainer.model_wrapped is not self._model:  # a second call of `train` keeps the wrapper
             if self._model is not None:
                 self.sync.close()
-            model, scaler = trainer.model_wrapped, trainer.accelerator.scaler
+            model = trainer.model_wrapped
+            scaler = trainer.accelerator.scaler
             self.sync = start_compression(model, self.codec, trainer.optimizer, scaler, self._options)
             self._model = model
         if not state.global_step:

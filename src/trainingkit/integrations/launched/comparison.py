@@ -87,10 +87,10 @@ class StartComparison:
             notify("Warning: Not all ranks have reached their first step, so their models and data were not compared.")
             return
         first, *others = (_RankSetup(**json.loads(each)) for each in store.multi_get(keys))
-        names = [f"rank {rank} on {self._host_of_rank[rank]}" for rank in ranks]
-        for other, name in zip(others, names[1:], strict=True):
-            _compare_models(first, other, (names[0], name), is_certain=are_replicas)
-            _compare_data(first, other, (names[0], name))
+        first_name, *other_names = [f"rank {rank} on {self._host_of_rank[rank]}" for rank in ranks]
+        for other, other_name in zip(others, other_names, strict=True):
+            _compare_models(first, other, first_name, other_name, is_certain=are_replicas)
+            _compare_data(first, other, first_name, other_name)
 
     def _construct_sampler(self, original: Callable[..., None], sampler: Any, *arguments: Any, **options: Any) -> None:
         original(sampler, *arguments, **options)
@@ -118,11 +118,13 @@ def _describe_state(optimizer: Optimizer) -> str:
     return "a resumed optimizer" if states else "a new optimizer"
 
 
-def _compare_models(first: _RankSetup, other: _RankSetup, names: tuple[str, str], *, is_certain: bool) -> None:
+def _compare_models(
+    first: _RankSetup, other: _RankSetup, first_name: str, other_name: str, *, is_certain: bool
+) -> None:
     if first.optimizer != other.optimizer:
-        found = f"{names[0]} has {first.optimizer}, and {names[1]} has {other.optimizer}"
+        found = f"{first_name} has {first.optimizer}, and {other_name} has {other.optimizer}"
     elif _weights_differ(first.weights, other.weights):
-        found = f"{names[0]} and {names[1]} have different weights at their first step"
+        found = f"{first_name} and {other_name} have different weights at their first step"
     else:
         return
     report_difference("The ranks would train different models.", found, CHECKPOINT_ADVICE, is_certain=is_certain)
@@ -135,12 +137,12 @@ def _weights_differ(first: list[list[float]], other: list[list[float]]) -> bool:
     return any(exceeds_weight_tolerance(one - two, one) for one, two in pairs)
 
 
-def _compare_data(first: _RankSetup, other: _RankSetup, names: tuple[str, str]) -> None:
+def _compare_data(first: _RankSetup, other: _RankSetup, first_name: str, other_name: str) -> None:
     kinds = ((first.split_lengths, other.split_lengths, True), (first.loaded_lengths, other.loaded_lengths, False))
     for one, two, is_certain in kinds:
         only_first = Counter(one) - Counter(two)
         only_other = Counter(two) - Counter(one)
         if only_first and only_other:  # One rank alone may have a further dataset, for example to evaluate.
-            found = f"{max(only_first):,} samples for {names[0]}, and {max(only_other):,} for {names[1]}"
+            found = f"{max(only_first):,} samples for {first_name}, and {max(only_other):,} for {other_name}"
             report_difference("The ranks' datasets differ in length.", found, DATA_ADVICE, is_certain=is_certain)
             return

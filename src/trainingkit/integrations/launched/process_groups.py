@@ -66,7 +66,8 @@ def _create_group(original: Callable[..., Any], *arguments: Any, **keywords: Any
 def _bind_with_gloo(function: Callable[..., Any], arguments: Any, keywords: dict[str, Any]) -> dict[str, Any]:
     """Return a call's arguments by name, with Gloo as the backend and without NCCL's options."""
     given = dict(inspect.signature(function).bind(*arguments, **keywords).arguments)
-    if (backend := str(given.get("backend") or "gloo").lower()) != "gloo":
+    backend = str(given.get("backend") or "gloo").lower()
+    if backend != "gloo":
         notify(f'Note: The script asks for the backend "{backend}". Invited hosts use Gloo instead.')
     given.pop("device_id", None)
     given.pop("pg_options", None)

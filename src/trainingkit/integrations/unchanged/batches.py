@@ -50,7 +50,8 @@ class StepReader:
     """Reads one step at a time, from `position` on. An epoch has at most `epoch_length` micro-batches."""
 
     def __init__(self, trainer: Any, loader: Any, epoch_length: int, position: Position) -> None:
-        self._trainer, self._loader = trainer, loader
+        self._trainer = trainer
+        self._loader = loader
         self.epoch_length = epoch_length
         self.move_to(position)
 
@@ -65,11 +66,13 @@ class StepReader:
 
     def read(self) -> tuple[list[MicroBatch], bool]:
         """Return the next micro-batches, and whether they complete a step. They do not if a stream has ended."""
-        args, position = self._trainer.args, self.position
+        args = self._trainer.args
+        position = self.position
         if self._iterator is None:
             self._iterator = self._open()
         wanted = min(args.gradient_accumulation_steps, self.epoch_length - position.batches)
-        position.last_read, position.last_random = position.batches, rng.random_state()
+        position.last_read = position.batches
+        position.last_random = rng.random_state()
         batches, items = self._trainer.get_batch_samples(self._iterator, wanted, args.device)
         position.batches += len(batches)
         is_complete = bool(batches) and (len(batches) == wanted or steps_at_end_of_stream())
@@ -109,7 +112,8 @@ def _discard(iterator: Iterator[Any], count: int) -> None:
 
 def fingerprint(value: Any) -> tuple[int, float]:
     """Return a checksum of the integers and strings in `value`, and a weighted sum of its floats."""
-    checksum, total = 0, 0.0
+    checksum = 0
+    total = 0.0
     for leaf in _leaves(value):
         if isinstance(leaf, torch.Tensor) and leaf.is_floating_point():
             sample = leaf.detach().flatten()[:: leaf.numel() // COMPARED_FLOATS | 1].cpu().double().nan_to_num(0, 0, 0)
@@ -127,8 +131,10 @@ def _leaves(value: Any) -> Iterator[Any]:
     if isinstance(value, list | tuple):
         for each in value:
             yield from _leaves(each)
+    elif isinstance(value, np.ndarray) and value.dtype.kind in "iu":
+        yield torch.tensor(value.copy())
     else:
-        yield torch.tensor(value.copy()) if isinstance(value, np.ndarray) and value.dtype.kind in "iu" else value
+        yield value
 
 
 def has_stored_rows(dataset: Any) -> bool:

@@ -35,7 +35,10 @@ class TrainerLoop(Callback):
     """
 
     def __init__(self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs) -> None:
-        self._trainer, self._call, self._kit, self._outputs = trainer, call, kit, outputs
+        self._trainer = trainer
+        self._call = call
+        self._kit = kit
+        self._outputs = outputs
         self._group = WorkerGroup(kit)
         self._source = TrainerSource(trainer, call["model"], self._group)
         self._counters = TrainerCounters(trainer)
@@ -46,19 +49,21 @@ class TrainerLoop(Callback):
         self._batches: list[MicroBatch] = []
         self._norm: float | None = None
         self._lr: float | None = None
-        self._has_ended = self._is_outdated = False
+        self._has_ended = False
+        self._must_restore = False  # Whether `_progress` was loaded, but not yet applied to the Trainer.
         if self._checkpoint and not position.batches:
             self._load_checkpoint_random_state()
         self._save_progress()
 
     def run(self) -> None:
         """Train until the Trainer would stop, or until the Kit does."""
-        kit, trainer = self._kit, self._trainer
+        kit = self._kit
+        trainer = self._trainer
         kit.loop.events.add(self, kit.keep)
         if getattr(trainer.args, "sync_ref_model", False) and trainer.ref_model is not None:
             kit.keep("reference", trainer.ref_model)
         with contextlib.closing(self._source):
-            if self._is_outdated:
+            if self._must_restore:
                 self._restore_progress()
                 if kit.session.disks.is_leader and not self._has_ended:
                     self._outputs.adopt_recorded_checkpoint(trainer, kit.session.run)
@@ -89,7 +94,8 @@ class TrainerLoop(Callback):
                     expected=str(state_dict["inputs"][name]),
                     next_step="Undo the change, or start a new run in another run.folder.",
                 )
-        self._progress, self._is_outdated = state_dict, True
+        self._progress = state_dict
+        self._must_restore = True
 
     def on_step_end(self, kit: Any, metrics: StepMetrics) -> None:
         """Note the gradient norm for the Trainer's log."""
@@ -109,7 +115,8 @@ class TrainerLoop(Callback):
         }
 
     def _restore_progress(self) -> None:
-        progress, self._is_outdated = self._progress, False
+        progress = self._progress
+        self._must_restore = False
         if progress["position"]["epoch"] != self._reader.position.epoch and not progress["has_ended"]:
             self._counters.write(progress["counters"])
             self._fire("on_epoch_begin")  # The saved counters already include this call, so they are written again.
@@ -117,12 +124,14 @@ class TrainerLoop(Callback):
             self._parameters.write_flags(progress["trainable"])
         self._reader.move_to(Position(**progress["position"]))
         self._counters.write(progress["counters"])
-        self._random, self._has_ended = progress["random"], progress["has_ended"]
+        self._random = progress["random"]
+        self._has_ended = progress["has_ended"]
         self._batches = []
         self._source.load_state_dict(progress.get("user_code", {}))
         for name in find_tensor_attributes(self._trainer.callback_handler.callbacks):
             self._group.notify_once(f"Warning: a join or a resume does not restore {name}, so it misses earlier steps.")
-        self._checkpoint = self._trainer.state.best_model_checkpoint = None
+        self._checkpoint = None
+        self._trainer.state.best_model_checkpoint = None
 
     def _load_checkpoint_random_state(self) -> None:
         private.load_random_state(self._trainer, self._checkpoint)
@@ -135,14 +144,16 @@ class TrainerLoop(Callback):
 
     def _advance(self) -> None:
         """Take the next step, unless a failure interrupts it. Its batches are then kept for the next call."""
-        if self._is_outdated:
+        if self._must_restore:
             self._restore_progress()
         set_random_state(self._random)
         if not self._batches:
             self._begin_step()
         if self._has_ended:
             return
-        if self._kit.step_number > self._trainer.state.global_step or self._update():
+        # A snapshot may hold an update whose callbacks have not run yet.
+        is_applied = self._kit.step_number > self._trainer.state.global_step
+        if is_applied or self._update():
             self._end_step()
             self._save_progress()
 
@@ -164,7 +175,9 @@ class TrainerLoop(Callback):
 
     def _update(self) -> bool:
         """Compute and apply the step, and return whether it was completed."""
-        kit, before, session = self._kit, self._counters.read(), self._kit.session
+        kit = self._kit
+        counters_before = self._counters.read()
+        session = kit.session
         self._lr = private.learning_rate(self._trainer)
 
         def fire_unless_replayed(event: str, *_: object) -> None:
@@ -177,16 +190,19 @@ class TrainerLoop(Callback):
         ):
             self._source.submit(self._batches)
             kit.step_with(self._source)
-        if self._is_outdated:
+        if self._must_restore:
             raise StateReplaced
         if kit.step_number == self._trainer.state.global_step:
             self._source.roll_back()
-            self._counters.write(before)
+            self._counters.write(counters_before)
             return False
         return True
 
     def _end_step(self) -> None:
-        trainer, reader, group = self._trainer, self._reader, self._group
+        """Do what the Trainer does after an update: count it, call the callbacks, and log, evaluate or save."""
+        trainer = self._trainer
+        reader = self._reader
+        group = self._group
         for batch in self._batches:
             private.count_inputs(trainer, batch.inputs)
         self._batches = []
@@ -200,8 +216,10 @@ class TrainerLoop(Callback):
         trainer.state.global_step += 1
         trainer.state.epoch = reader.position.epoch + reader.position.batches / reader.epoch_length
         self._fire("on_step_end")
-        own = list(map(list, self._source.results)), self._outputs.locate_best_checkpoint(trainer), group.own_seconds
-        results, has_best, seconds = zip(*self._agree(own), strict=True)
+        own_results = list(map(list, self._source.results))
+        owns_best = self._outputs.locate_best_checkpoint(trainer)
+        messages = self._agree((own_results, owns_best, group.own_seconds))
+        results, has_best, seconds = zip(*messages, strict=True)
         if known_results is None:
             self._source.record([PartResult(*each) for worker in results for each in worker], steps_since_log)
         group.record_shares([sum(PartResult(*each).fraction for each in worker) for worker in results], seconds)
@@ -227,11 +245,13 @@ class TrainerLoop(Callback):
 
     def _end_training(self) -> None:
         """Load the best model before the Trainer does, so that the final snapshot holds the result too."""
-        trainer, group = self._trainer, self._group
+        trainer = self._trainer
+        group = self._group
         wants_best = trainer.args.load_best_model_at_end and trainer.state.best_global_step
-        group.between_steps(
-            partial(self._outputs.share_best_checkpoint if wants_best else self._outputs.choose_writers, trainer, group)
-        )
+        if wants_best:
+            group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
+        else:
+            group.between_steps(partial(self._outputs.choose_writers, trainer, group))
         self._source.close()
         if wants_best and self._outputs.locate_best_checkpoint(trainer):
             private.load_best_model(trainer)
@@ -249,13 +269,16 @@ class TrainerLoop(Callback):
         """Adopt the first worker's requests to log, evaluate, save and stop. Return every worker's `message`."""
         control = self._trainer.control
         rows = self._group.between_steps(partial(self._group.gather, (as_json(vars(control)), message)))
-        vars(control).update(rows[0][0])
+        first_control, _ = rows[0]
+        vars(control).update(first_control)
         with preserved_random_state():
             self._outputs.update_reporting(self._trainer, self._group)
         return [each for _, each in rows]
 
     def _log_save_evaluate(self) -> None:
-        trainer, control, group = self._trainer, self._trainer.control, self._group
+        trainer = self._trainer
+        control = trainer.control
+        group = self._group
         if not (control.should_log or control.should_evaluate or control.should_save):
             return
         sends_random = control.should_evaluate and self._kit.rank == 0
@@ -268,6 +291,6 @@ class TrainerLoop(Callback):
                 private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, self._norm, self._lr)
             self._record_best_checkpoint()
             failpoint("evaluation.end", self._kit.step_number)
-            first = self._agree(random_state() if sends_random else None)[0]
-        if first:  # A callback that samples text draws other amounts of random numbers on other hardware.
-            set_random_state(first)
+            first_random, *_ = self._agree(random_state() if sends_random else None)
+        if first_random:  # A callback that samples text draws other amounts of random numbers on other hardware.
+            set_random_state(first_random)

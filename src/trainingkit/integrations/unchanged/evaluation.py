@@ -27,7 +27,9 @@ class SharedEvaluation:
     """
 
     def __init__(self, trainer: Any, group: WorkerGroup, pace: Pace, *, writes: bool) -> None:
-        self._trainer, self._group, self._pace = trainer, group, pace
+        self._trainer = trainer
+        self._group = group
+        self._pace = pace
         self._original: Callable[..., Any] = trainer.evaluation_loop
         has_side_effects = _has_side_effects(trainer)
         self._must_evaluate = (has_side_effects and writes) or not is_library_code(trainer.evaluate)
@@ -37,17 +39,23 @@ class SharedEvaluation:
         """Evaluate, and add the metrics to the run's records. A script's own `evaluate` gets predictions everywhere."""
         from transformers.trainer_utils import EvalLoopOutput
 
-        trainer, group, began = self._trainer, self._group, time.perf_counter()
-        own: list[Any] = []
+        trainer = self._trainer
+        group = self._group
+        began = time.perf_counter()
+        # `between_steps` repeats `evaluate` if a worker is lost. These keep a finished evaluation from running again.
+        own_output: Any = None
+        own_summary: Any = None
         table = private.pending_metrics(trainer, "eval")
 
         def evaluate() -> Any:
+            nonlocal own_output, own_summary
             paces = [pace or math.inf for pace in group.gather(self._pace.seconds_per_unit)]
             source = 0 if self._needs_first_worker else paces.index(min(paces))
-            if not own and (group.kit.rank == source or self._must_evaluate):
+            if own_output is None and (group.kit.rank == source or self._must_evaluate):
                 output = self._original(dataloader, *arguments, **keywords)
-                own.extend([output, as_json([output.metrics, output.num_samples, table, random_state()])])
-            return group.gather(own[1] if group.kit.rank == source else None)[source]
+                own_summary = as_json([output.metrics, output.num_samples, table, random_state()])
+                own_output = output
+            return group.gather(own_summary if group.kit.rank == source else None)[source]
 
         metrics, samples, pending, random = group.between_steps(evaluate)
         set_random_state(random)
@@ -60,7 +68,7 @@ class SharedEvaluation:
             group.kit.loop.events.evaluation(named, samples, time.perf_counter() - began)
         else:
             group.kit.log(numbers)
-        output = own[0] if own else EvalLoopOutput(None, None, dict(metrics), samples)
+        output = EvalLoopOutput(None, None, dict(metrics), samples) if own_output is None else own_output
         output.metrics.update(numbers)
         return output
 

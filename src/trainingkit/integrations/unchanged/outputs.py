@@ -35,8 +35,10 @@ class Outputs:
 
     def __init__(self, undo: contextlib.ExitStack, *, reports: bool, is_first_on_host: bool = True) -> None:
         self._is_first_on_host = is_first_on_host
-        self._undo, self._reports = undo, reports
-        self._writes, self._shares_folder = True, False
+        self._undo = undo
+        self._reports = reports
+        self._writes = True
+        self._shares_folder = False
         self._trackers: list[Any] = []
         self._idle_trackers: list[Any] = []
         self._saved_steps: set[int] = set()
@@ -94,14 +96,16 @@ class Outputs:
             trainer.pop_callback(ProgressCallback)  # Only the first worker has created a progress bar.
         if self._reports == (group.kit.rank == 0):
             return
-        self._reports, handler = group.kit.rank == 0, trainer.callback_handler
+        self._reports = group.kit.rank == 0
+        handler = trainer.callback_handler
         if not self._reports:
             handler.callbacks = [each for each in handler.callbacks if each not in self._trackers]
             return
         try:
             with private.replaced(handler, "callbacks", self._idle_trackers):
                 handler.call_event("on_train_begin", trainer.args, trainer.state, trainer.control)
-            handler.callbacks, self._idle_trackers = handler.callbacks + self._trackers, []
+            handler.callbacks = handler.callbacks + self._trackers
+            self._idle_trackers = []
             if trainer.args.push_to_hub:
                 trainer.init_hf_repo()
         except Exception as error:  # This host may lack the credentials, which must not end the run.
@@ -110,7 +114,8 @@ class Outputs:
 
     def choose_writers(self, trainer: Any, group: WorkerGroup) -> None:
         """Let the first of the workers that see the same `output_dir` write to it. All workers call it."""
-        folder, place = Path(trainer.args.output_dir), group.kit.session.place
+        folder = Path(trainer.args.output_dir)
+        place = group.kit.session.place
         folder.mkdir(parents=True, exist_ok=True)
         disks = find_disks(folder, place.rank, lambda _key, value: group.gather(value))
         self._writes = disks.is_leader
@@ -174,9 +179,9 @@ def _send_folder(folder: Path, group: WorkerGroup, source: int, receivers: list[
     listing = group.gather([(str(path.relative_to(folder)), path.is_file()) for path in paths])[source]
     require_inside(name for name, _ in listing)
     receives = group.kit.rank in receivers
-    partial = folder.with_name(f".{folder.name}.partial")  # An interrupted copy must not pass for a checkpoint.
+    staging = folder.with_name(f".{folder.name}.partial")  # An interrupted copy must not pass for a checkpoint.
     for name, is_file in listing:
-        path = (partial if receives else folder) / name
+        path = (staging if receives else folder) / name
         content = torch.from_numpy(np.fromfile(path, np.uint8)) if sends and is_file else None
         content = group.send([content], source, receivers)[0]
         if not receives:
@@ -188,12 +193,15 @@ def _send_folder(folder: Path, group: WorkerGroup, source: int, receivers: list[
             path.mkdir(exist_ok=True)
     if receives:
         remove_path(folder)
-        partial.rename(folder)
+        staging.rename(folder)
 
 
 def disable_saving(trainer: Any) -> None:
     """Keep a script's `finally` clause from saving or pushing a partly trained model as its result."""
-    trainer.save_model = trainer.push_to_hub = trainer.model.save_pretrained = trainer.model.push_to_hub = _skip_saving
+    trainer.save_model = _skip_saving
+    trainer.push_to_hub = _skip_saving
+    trainer.model.save_pretrained = _skip_saving
+    trainer.model.push_to_hub = _skip_saving
 
 
 def _skip_saving(*_: object, **__: object) -> None:

@@ -58,7 +58,8 @@ class Samples:
             name: host_values(each) for name, each in self._tensors.items() if _is_read_on_host(name, each)
         }
         self._marks = {name: each != 0 for name, each in self._on_host.items() if name.endswith("mask")}
-        if (labels := self._on_host.get("labels")) is not None and not labels.is_floating_point():
+        labels = self._on_host.get("labels")
+        if labels is not None and not labels.is_floating_point():
             self._marks["labels"] = labels != IGNORED
             if labels.dim() == 2:
                 self._marks[NEXT_LABELS] = labels[:, 1:] != IGNORED

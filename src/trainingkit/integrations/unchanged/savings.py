@@ -42,8 +42,12 @@ from trainingkit.precision.int8_calibration import accurate_passes, calibrate
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.setup.packing_and_fusion import KernelChooser, select_attention_kernels
 
-UNPAD, KEEP, FUSE, INT8 = "unpad", "skip_recomputation", "fuse", "int8"
-"""The savings, by the names of their settings."""
+# The savings, by the names of their settings.
+UNPAD = "unpad"
+KEEP = "skip_recomputation"
+FUSE = "fuse"
+INT8 = "int8"
+
 INT8_TOLERANCE = 0.5
 DETACHING_NAMES = frozenset(("detach", "data", "no_grad", "inference_mode", "argmax", private.METRICS))
 """With these, user code can read an output without leaving a gradient on it."""
@@ -96,15 +100,19 @@ class Savings:
         for name in self._wanted:
             if reason := self._obstacle(name) or self._user_code_obstacle(name):
                 self._unused[name] = reason
-        if self._candidates():
-            select_attention_kernels(self._device, skips_padding=False)
-        if not self._candidates() or (check := self._record_reference(partial(probe, self._samples))) is None:
+        if not self._candidates():
+            return
+        select_attention_kernels(self._device, skips_padding=False)
+        check = self._record_reference(partial(probe, self._samples))
+        if check is None:
             return
         self._checked_in_16_bits = not check.in_fp32
         if check.reads_padding and UNPAD in self._candidates():
             self._unused[UNPAD] = READS_PADDING
         exact = {name: self._installers(name) for name in self._candidates() if name != INT8}
-        if exact and self._try({name: forms[0] for name, forms in exact.items()}, check, check.tolerance):
+        fastest = {name: forms[0] for name, forms in exact.items()}
+        failure = self._try(fastest, check, check.tolerance) if fastest else ""
+        if failure:
             for name, forms in exact.items():
                 self._use_first(name, forms, check, check.tolerance)
         if UNPAD in self._used:
@@ -187,7 +195,8 @@ class Savings:
 
     def _obstacle(self, name: str) -> str:
         """Return why a saving is not worth a check, or ""."""
-        args, model = self._trainer.args, self._models[0]
+        args = self._trainer.args
+        model = self._models[0]
         if args.torch_compile or any(is_compile_wrapper(m) or is_compiled_in_place(m) for m in model.modules()):
             return "the script compiles its model"
         if args.n_gpu > 1:
@@ -196,19 +205,20 @@ class Savings:
             noise = "NEFTune's noise depends on the padded length" if args.neftune_noise_alpha else ""
             return next(filter(None, map(padding_obstacle, self._models)), noise)
         if name == KEEP:
-            offloading = "the script offloads its activations" if getattr(args, "activation_offloading", False) else ""
-            return offloading if checkpointed_layers(model) else "the script recomputes no layer of transformers"
+            return _keep_obstacle(model, args)
         if name == FUSE:
             return "" if find_fusions(model) else "no layer of this model has a fused form"
-        return (unsupported_reason(self._device) or "") if _frozen_layers(model) else "no linear layer is frozen"
+        return _int8_obstacle(model, self._device)
 
     def _record_reference(self, probe: Probe) -> GradientCheck | None:
         """Run the unmodified model, in fp32 if that works. Training will report any error of the script itself."""
-        precisions = [True] if can_compute_in_fp32(self._models) else []
+        fp32_choices = []
+        if can_compute_in_fp32(self._models):
+            fp32_choices.append(True)
         if not self._code.reads_outputs:
-            precisions.append(False)
+            fp32_choices.append(False)
         failure = "the script's own code cannot be checked in fp32 with this model's kernels"
-        for in_fp32 in precisions:
+        for in_fp32 in fp32_choices:
             try:
                 return GradientCheck(self._models, probe, self._device, in_fp32=in_fp32)
             except TrainingKitError:
@@ -224,15 +234,22 @@ class Savings:
         if name != UNPAD:
             return [self._keep_activations if name == KEEP else self._fuse]
         inner = [transformers_model(each) for each in self._models]
-        forms = [] if any(map(packing_obstacle, inner)) else [Form.SHARED, Form.PACKED]
-        if inner[0].config.is_encoder_decoder or self._code.in_model:  # Such code may alter equal tokens differently.
-            forms = forms[1:]
-        return [partial(self._unpad, form) for form in (*forms, Form.SORTED)]
+        can_pack = not any(map(packing_obstacle, inner))
+        # User code in the model may alter equal tokens differently.
+        can_share = not (inner[0].config.is_encoder_decoder or self._code.in_model)
+        forms = []
+        if can_pack and can_share:
+            forms.append(Form.SHARED)
+        if can_pack:
+            forms.append(Form.PACKED)
+        forms.append(Form.SORTED)
+        return [partial(self._unpad, form) for form in forms]
 
     def _use_first(self, name: str, forms: Sequence[Installer], check: GradientCheck, tolerance: float) -> None:
         failure = ""
         for install in forms:
-            if not (failure := self._try({name: install}, check, tolerance)):
+            failure = self._try({name: install}, check, tolerance)
+            if not failure:
                 return
         self._unused[name] = failure
 
@@ -241,7 +258,8 @@ class Savings:
         try:
             for name, install in installers.items():
                 self._used[name] = install(self._undo[name])
-            if (difference := check.error()) <= tolerance:
+            difference = check.error()
+            if difference <= tolerance:
                 self._error = difference
                 return ""
             failure = f"it changes the first batch's loss or gradient by {difference:.1%}"
@@ -325,9 +343,8 @@ class Savings:
             undo.callback(unwrap_forward, layer, Slot.FROZEN_MATMUL)
             wrap_forward(layer, Slot.FROZEN_MATMUL, matmul)
         passes = {(layer, direction) for layer in matmuls for direction in (FORWARD, BACKWARD)}
-        terms = (
-            self._samples if hasattr(self._trainer, "ref_model") else check.labels
-        )  # Such losses score whole samples.
+        # A loss with a reference model scores whole samples.
+        terms = self._samples if hasattr(self._trainer, "ref_model") else check.labels
         chosen = accurate_passes(calibrate(matmuls, passes, check.run, terms))
         for layer, direction in passes - chosen:
             matmuls[layer].disable(direction)
@@ -350,6 +367,22 @@ def make_kernel_chooser(trainer: Any, kit: Kit) -> KernelChooser:
     elif trainer.args.bf16 or torch.bfloat16 in dtypes:
         compute = "bf16"
     return KernelChooser(trainer.model, kit.config, dataclasses.replace(kit.session, compute=compute), None)
+
+
+def _keep_obstacle(model: nn.Module, args: Any) -> str:
+    """Return why activations cannot be kept instead of recomputed, or ""."""
+    if not checkpointed_layers(model):
+        return "the script recomputes no layer of transformers"
+    if getattr(args, "activation_offloading", False):
+        return "the script offloads its activations"
+    return ""
+
+
+def _int8_obstacle(model: nn.Module, device: torch.device) -> str:
+    """Return why no matmul can use int8, or ""."""
+    if not _frozen_layers(model):
+        return "no linear layer is frozen"
+    return unsupported_reason(device) or ""
 
 
 def _frozen_layers(model: nn.Module) -> list[Any]:

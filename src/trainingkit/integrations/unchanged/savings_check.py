@@ -92,11 +92,13 @@ class GradientCheck:
             yield
 
     def _count_labels(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
-        if isinstance(labels := kwargs.get("labels"), Tensor):
+        labels = kwargs.get("labels")
+        if isinstance(labels, Tensor):
             self.labels = max(1, int((labels != IGNORED).sum()))
 
     def _watch_output(self, _stack: nn.Module, _args: Any, kwargs: dict[str, Any], output: Any) -> None:
-        hidden, mask = getattr(output, "last_hidden_state", None), kwargs.get("attention_mask")
+        hidden = getattr(output, "last_hidden_state", None)
+        mask = kwargs.get("attention_mask")
         is_aligned = hidden is not None and getattr(mask, "shape", None) == hidden.shape[:-1]
         if hidden is not None and is_aligned and hidden.requires_grad and "encoder_last_hidden_state" not in output:
             hidden.register_hook(partial(self._watch_gradient, torch.as_tensor(mask == 0).to(hidden.device)))

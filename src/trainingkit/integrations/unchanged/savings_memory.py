@@ -23,8 +23,12 @@ from trainingkit.models.packing.stack import dropout_rates
 
 SPARE_SHARE = 0.3
 """The share of the initially free memory that is left for fragmentation, other processes and errors of the estimate."""
-FEATURE_BYTES, SCORE_BYTES, LOGIT_BYTES = 4, 12, 24
-"""The bytes per input or output of a matmul, per materialized attention score, and per logit with its temporaries."""
+FEATURE_BYTES = 4
+"""The bytes per input or output of a matmul."""
+SCORE_BYTES = 12
+"""The bytes per materialized attention score."""
+LOGIT_BYTES = 24
+"""The bytes per logit, with its temporaries."""
 STATE_BYTES = 16
 """The bytes per trained parameter that a step may still allocate: its gradient, two moments and a residual."""
 WORKING_LAYERS = 3
@@ -52,7 +56,9 @@ class ActivationKeeper:
         trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
         self._reserved_bytes = SPARE_SHARE * free_bytes(device) + STATE_BYTES * trained
         self._vocabulary = max(getattr(each, "out_features", 0) for each in model.modules())
-        self._shape, self._has_fused_head, self._is_full = torch.Size(), False, False
+        self._shape = torch.Size()
+        self._has_fused_head = False
+        self._is_full = False
         self._has_recomputed = False
         self._hook = model.register_forward_pre_hook(self._begin_batch, with_kwargs=True)
         for layer in self._layers:
@@ -68,7 +74,8 @@ class ActivationKeeper:
         tokens = (kwargs.get(name) for name in ("input_ids", "decoder_input_ids", "labels"))
         shapes = [each.shape for each in tokens if isinstance(each, Tensor) and each.dim() == 2]
         self._shape = max(shapes, key=torch.Size.numel, default=torch.Size())
-        self._has_fused_head, self._is_full = bool(kwargs.get(FUSED_HEAD)), False
+        self._has_fused_head = bool(kwargs.get(FUSED_HEAD))
+        self._is_full = False
 
     def _run_layer(self, layer: Any, size: _LayerSize, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         recomputes = layer.gradient_checkpointing and layer.training and torch.is_grad_enabled()
@@ -106,7 +113,8 @@ class _LayerSize:
         linear: list[Any] = [each for each in layer.modules() if hasattr(each, "in_features")]  # also quantized ones
         others = (each for each in layer.modules() if not hasattr(each, "in_features"))
         shapes = [each.shape for module in others for each in module.parameters(recurse=False)]
-        experts, states = getattr(config, "num_experts_per_tok", None) or 1, getattr(config, "state_size", 1)
+        experts = getattr(config, "num_experts_per_tok", None) or 1
+        states = getattr(config, "state_size", 1)
         self._features = sum(each.in_features + each.out_features for each in linear) * states
         self._features += sum(sum(shape[-2:]) * (2 * experts if len(shape) == 3 else 2) for shape in shapes)
         self._cast_bytes = 2 * sum(each.numel() for each in layer.parameters())  # Autocast saves its copies.

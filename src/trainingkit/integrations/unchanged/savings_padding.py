@@ -101,19 +101,24 @@ class ScriptPaddingRemover(PaddingRemover):
             return {}
         if self._has_encoder:
             return super().layouts_of({name: inputs.get(name) for name in TOKEN_INPUTS}, training=training)
-        tokens, mask = inputs["input_ids"], host_values(inputs["attention_mask"]).float().numpy()
-        starts, copies = mask.argmax(1), []
+        tokens = inputs["input_ids"]
+        mask = host_values(inputs["attention_mask"]).float().numpy()
+        starts = mask.argmax(1)
         lengths = right_padded_lengths(shift_left(mask, starts))
         if lengths is None or self._has_labels_on_padding(inputs.get("labels"), mask == 0):
             return {}
+        copies = []
         if self.form is Form.SORTED:  # The groups keep their masks, and so their padding on the left.
-            starts, lengths = np.zeros_like(starts), last_positions(mask != 0) + 1
+            starts = np.zeros_like(starts)
+            lengths = last_positions(mask != 0) + 1
         elif self._may_share(training) and "token_type_ids" not in inputs:
             copies = _shared_prefixes(shift_left(host_values(tokens).numpy(), starts), lengths, starts)
         kinds = {PADDING: lengths.min() < mask.shape[1], LEFT_PADDING: starts.any(), PREFIXES: np.any(copies)}
         skips = {kind for kind, is_skipped in kinds.items() if is_skipped}
         if skips and not self._is_checked:
-            self.skips |= skips | ({PADDING} if batch.get(FUSED_HEAD) else set())  # That head reads only its labels.
+            self.skips |= skips
+            if batch.get(FUSED_HEAD):  # That head reads only its labels.
+                self.skips.add(PADDING)
         if not skips or not skips <= self.skips:
             return {}
         layout = Layout(lengths, mask.shape[1], tokens.device, copies=copies, starts=starts)

@@ -56,10 +56,12 @@ COMPARED_ARGUMENTS += ("lr_scheduler_type", "warmup_steps", "weight_decay", "los
 def refusal(subject: str, advice: str, *, is_shared: bool = False) -> ConfigError:
     """Build the error for an unsupported feature. `is_shared` means that it works with a single worker."""
     if is_shared:
-        problem, other = "cannot be shared between workers", "run the script with one worker and without --invite"
+        problem = "cannot be shared between workers"
+        alternative = "run the script with one worker and without --invite"
     else:
-        problem, other = "does not work with `trainingkit train SCRIPT`", "start the script without TrainingKit"
-    return ConfigError(f"{subject} {problem}.", next_step=f"{advice} Otherwise, {other}.")
+        problem = "does not work with `trainingkit train SCRIPT`"
+        alternative = "start the script without TrainingKit"
+    return ConfigError(f"{subject} {problem}.", next_step=f"{advice} Otherwise, {alternative}.")
 
 
 def check_arguments(args: Any) -> None:
@@ -80,7 +82,8 @@ def check_trainer(trainer: Any, *, is_shared: bool) -> None:
     check_arguments(trainer.args)
     check_private_names(trainer)
     kind = type(trainer)
-    if (backend := trainer.accelerator.distributed_type.value) != "NO":
+    backend = trainer.accelerator.distributed_type.value
+    if backend != "NO":
         raise refusal(f"Accelerate's {backend} mode", "Remove the variables or the code that select it.")
     for name in private.LOOP_METHODS:
         if getattr(kind, name) is not getattr(transformers.Trainer, name):
@@ -89,14 +92,16 @@ def check_trainer(trainer: Any, *, is_shared: bool) -> None:
         raise refusal("The callback `Compress`", "Remove it, since this command compresses gradients itself.")
     if hasattr(trainer, private.ROLLOUTS) and not is_online(trainer):
         raise refusal(kind.__name__, "Of the trainers that buffer generations, use GRPOTrainer or RLOOTrainer.")
-    for name in SINGLE_WORKER_FEATURES if is_shared and is_online(trainer) else ():
-        if getattr(trainer, name, None):
-            raise refusal(f"Generation with `{name}`", "Remove that argument.", is_shared=True)
+    if is_shared and is_online(trainer):
+        for name in SINGLE_WORKER_FEATURES:
+            if getattr(trainer, name, None):
+                raise refusal(f"Generation with `{name}`", "Remove that argument.", is_shared=True)
 
 
 def kit_config(trainer: Any, call_number: int) -> KitConfig:
     """Return the settings for one call of `train`. Each call after the first gets a folder inside the run folder."""
-    args, given = trainer.args, launcher_settings()
+    args = trainer.args
+    given = launcher_settings()
     own: toml.Table = {
         "balance": AUTO_BALANCE,
         "run": {"steps": trainer.state.max_steps, "device": args.device.type},
@@ -132,7 +137,8 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
     """Start, resume or join the run with the Trainer's model, optimizer and scheduler."""
     from trainingkit.report.page import print_run_and_report
 
-    optimizer, step = _unwrap_optimizer(trainer.optimizer), trainer.state.global_step
+    optimizer = _unwrap_optimizer(trainer.optimizer)
+    step = trainer.state.global_step
     inputs: dict[str, object] = {"train_dataset": describe_dataset(trainer.train_dataset)}
     inputs |= {name: str(getattr(trainer.args, name, None)) for name in COMPARED_ARGUMENTS}
     inputs["max_steps"] = trainer.state.max_steps
@@ -140,7 +146,8 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
         inputs["eval_dataset"] = describe_dataset(trainer.eval_dataset)
     if labels := getattr(getattr(trainer.model, "config", None), "id2label", None):
         inputs["id2label"] = _describe_labels(labels)
-    if (reference := getattr(trainer, "ref_model", None)) is not None:
+    reference = getattr(trainer, "ref_model", None)
+    if reference is not None:
         inputs["ref_model"] = _digest_signs(reference)
     module = trained_module(trainer.model, optimizer)
     mark_pretrained(module, _constant_parameters(trainer, module, optimizer))

@@ -202,7 +202,8 @@ class TrainerSource:
         if self._splitter.has_batch_norm:
             self._accumulator.buffers.align()
         finite = [each.loss for each in self.results if math.isfinite(each.loss)]
-        loss = sum(finite) / share if finite or not self.results else math.nan
+        has_only_bad_losses = bool(self.results) and not finite
+        loss = math.nan if has_only_bad_losses else sum(finite) / share
         self._accumulator.add_mean(loss, float(samples), tokens, in_fp16=self._trainer.args.fp16)
         return True
 
@@ -310,8 +311,8 @@ class TrainerSource:
     def _end_substep(self, part: Part) -> None:
         """Call the callbacks after this worker's last part of a micro-batch, unless that ends the step."""
         trainer = self._trainer
-        is_last_part = part is [each for each in self._pieces if each.number == part.number][-1]
-        if is_last_part and part.number < len(self._plan.micro_batches) - 1:
+        parts_of_batch = [each for each in self._pieces if each.number == part.number]
+        if part is parts_of_batch[-1] and part.number < len(self._plan.micro_batches) - 1:
             with script_default_device():
                 trainer.control = trainer.callback_handler.on_substep_end(trainer.args, trainer.state, trainer.control)
 
@@ -342,7 +343,8 @@ class TrainerSource:
             self._splitter.record_change(changed[0])
             if is_split or not (plan.is_sequential or self._group.is_alone):
                 self._start_over(self._deal_again)
-        if is_split and (obstacle := self._find_split_obstacle(reports)):
+        obstacle = self._find_split_obstacle(reports) if is_split else ""
+        if obstacle:
             self._splitter.keep_whole(obstacle)
             self._start_over(self._deal_again)
         if self._kit.rank > 0 and reports[0].variables:

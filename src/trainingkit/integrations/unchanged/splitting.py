@@ -161,7 +161,8 @@ class Splitter:
 
     def _check_rules(self, samples: Samples) -> None:
         rules = [rule for rule in (SUM, *samples.counts) if rule in self._rules or not self._rules]
-        if len(order := samples.by_length()) < 2:
+        order = samples.by_length()
+        if len(order) < 2:
             return
         tolerance = rounding_tolerance(self._trainer.model, self._trainer.args.device, in_fp32=self._in_fp32)
         digits = 6 if tolerance <= FP32_TOLERANCE else 1

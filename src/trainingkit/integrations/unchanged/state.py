@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import math
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -26,7 +25,8 @@ class TrainerSchedule:
     """Steps a scheduler after each update. The Trainer itself steps a metric-based one, after each evaluation."""
 
     def __init__(self, scheduler: Any, optimizer: Optimizer) -> None:
-        self._scheduler, self._optimizer = scheduler, optimizer
+        self._scheduler = scheduler
+        self._optimizer = optimizer
         self._follows_metric = "metrics" in inspect.signature(scheduler.step).parameters
 
     def step(self) -> None:
@@ -65,7 +65,8 @@ class TrainerCounters:
 
     def read(self) -> dict[str, Any]:
         """Return the progress as JSON values."""
-        trainer, changed = self._trainer, {}
+        trainer = self._trainer
+        changed = {}
         for name, owner in self._owners.items():
             numbers = numeric_attributes(owner)
             self._unchanged[name] = dict(self._unchanged[name].items() & numbers.items())
@@ -82,7 +83,8 @@ class TrainerCounters:
 
     def write(self, progress: Mapping[str, Any]) -> None:
         """Restore the result of `read`."""
-        trainer, self._log = self._trainer, progress["log"]
+        trainer = self._trainer
+        self._log = progress["log"]
         for name, owner in self._owners.items():
             vars(owner).update(progress["numbers"].get(name, {}))
         vars(trainer.state).update(progress["state"], log_history=list(self._log))
@@ -108,7 +110,12 @@ def find_tensor_attributes(callbacks: Sequence[object]) -> Iterator[str]:
     """Name the attributes in which callbacks keep tensors or modules, such as a moving average of the weights."""
     for callback in (each for each in callbacks if not type(each).__module__.startswith("transformers.")):
         for name, value in vars(callback).items():
-            items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
+            if isinstance(value, dict):
+                items = value.values()
+            elif isinstance(value, list):
+                items = value
+            else:
+                items = [value]
             if name != "ref_model" and any(isinstance(each, Tensor | nn.Module) for each in items):
                 yield f"{type(callback).__name__}.{name}"
 
@@ -141,7 +148,8 @@ def preserved_attributes(owner: object) -> Iterator[None]:
 @contextlib.contextmanager
 def diverted_metrics(trainer: Any) -> Iterator[dict[str, float]]:
     """Collect what TRL records in this context, and leave its own table and counts unchanged."""
-    table, diverted = private.pending_metrics(trainer), {}
+    table = private.pending_metrics(trainer)
+    diverted: dict[str, float] = {}
     before = dict(table)
     table.clear()
     with contextlib.ExitStack() as undo:
@@ -157,18 +165,25 @@ def diverted_metrics(trainer: Any) -> Iterator[dict[str, float]]:
 
 def record_metrics(trainer: Any, parts: Sequence[Mapping[str, Sequence[float]]]) -> None:
     """Record TRL's metrics of one micro-batch, given a value and a weight by name for each of its parts."""
-    table, columns = private.pending_metrics(trainer), defaultdict(list)
+    table = private.pending_metrics(trainer)
+    columns: dict[str, list[tuple[float, float]]] = {}
     for part in parts:
         for name, (value, weight) in part.items():
-            columns[name] += [] if math.isnan(value) else [(value, weight)]
+            column = columns.setdefault(name, [])  # A metric that is NaN in every part is still recorded.
+            if not math.isnan(value):
+                column.append((value, weight))
     for name, pairs in columns.items():
-        values, words = [value for value, _ in pairs], name.replace("/", "_").split("_")
+        values = [value for value, _ in pairs]
+        words = name.replace("/", "_").split("_")
         if name == "num_tokens" and hasattr(trainer, private.TOKEN_COUNT):
-            table[name] = [getattr(trainer, private.TOKEN_COUNT) + round(sum(values))]
-            setattr(trainer, private.TOKEN_COUNT, table[name][0])
+            tokens = getattr(trainer, private.TOKEN_COUNT) + round(sum(values))
+            table[name] = [tokens]
+            setattr(trainer, private.TOKEN_COUNT, tokens)
         elif not pairs:
             table[name].append(math.nan)
-        elif "min" in words or "max" in words:
-            table[name].append(min(values) if "min" in words else max(values))
+        elif "min" in words:
+            table[name].append(min(values))
+        elif "max" in words:
+            table[name].append(max(values))
         else:
             table[name].append(sum(value * weight for value, weight in pairs) / (sum(each for _, each in pairs) or 1))

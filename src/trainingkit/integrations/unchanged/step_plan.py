@@ -74,20 +74,22 @@ class StepPlanner:
         agreed, differed = self._group.unify(own, fingerprints)
         if differed and warns:
             self._group.notify_once(BATCHES_DIFFER)
-        return batches if agreed is own else [MicroBatch(*each) for each in agreed], messages
+        if agreed is own:
+            return batches, messages
+        return [MicroBatch(*each) for each in agreed], messages
 
     def deal(self, micro_batches: list[Samples]) -> StepPlan:
         """Divide the step by the workers' speeds. All workers call it, and the first decides what may be split."""
         everything = [Part(number, range(each.size), WHOLE) for number, each in enumerate(micro_batches)]
         if self._group.is_alone:
-            return StepPlan(micro_batches, everything, bool(self._splitter.dependency), self._code.takes_part)
+            is_sequential = bool(self._splitter.dependency)
+            return StepPlan(micro_batches, everything, is_sequential, self._code.takes_part)
         is_first = self._kit.rank == 0
         batches = [each.batch for each in micro_batches]
-        message = (
-            self.pace.report(),
-            fingerprint(list(self._code.places.items()))[0],
-            list(self._decide(micro_batches)) if is_first else None,
-        )
+        pace = self.pace.report()
+        code_checksum, _ = fingerprint(list(self._code.places.items()))
+        own_decision = list(self._decide(micro_batches)) if is_first else None
+        message = (pace, code_checksum, own_decision)
         agreed, messages = self.agree(batches, message, warns=not is_online(self._trainer))
         paces, code_checksums, decisions = zip(*messages, strict=True)
         decision = _Decision(*decisions[0])
@@ -97,14 +99,15 @@ class StepPlanner:
             micro_batches = read_samples(self._trainer, agreed)
         if decision.dependency:
             self._group.notify_once(f"Warning: the first worker computes alone, because {decision.dependency}.")
-            return StepPlan(micro_batches, everything if is_first else [], True, decision.is_guarded)
+            parts = everything if is_first else []
+            return StepPlan(micro_batches, parts, is_sequential=True, is_guarded=decision.is_guarded)
         if decision.obstacle:
             self._group.notify_once(
                 f"Micro-batches stay whole, because {decision.obstacle}. Only as many workers can compute as there are "
                 f"gradient_accumulation_steps ({self._trainer.args.gradient_accumulation_steps})."
             )
         parts = self._own_parts(micro_batches, decision.rules, paces)
-        return StepPlan(micro_batches, parts, False, decision.is_guarded)
+        return StepPlan(micro_batches, parts, is_sequential=False, is_guarded=decision.is_guarded)
 
     def fit(self, plan: StepPlan) -> list[Part]:
         """Return this worker's parts, cut further if passes have recently run out of memory."""
@@ -167,7 +170,8 @@ class StepPlanner:
     def _deal_or_rotate(self, costs: Sequence[float], paces: Sequence[Any]) -> list[list[int]]:
         """Return each worker's share. If the same workers repeat a suspect step, each takes its neighbor's share."""
         membership = self._kit.session.membership
-        attempt = membership and membership.roster, self._kit.step_number, len(costs)
+        roster = membership and membership.roster
+        attempt = (roster, self._kit.step_number, len(costs))
         if attempt == self._dealt_attempt:
             self._shares = self._shares[1:] + self._shares[:1]
             self.rotation += 1

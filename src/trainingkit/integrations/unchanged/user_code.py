@@ -163,7 +163,8 @@ class UserCode:
 
         model = self._trainer.model
         named = dict(model.named_modules(prefix="model"))
-        if isinstance(reference := getattr(self._trainer, "ref_model", None), nn.Module):
+        reference = getattr(self._trainer, "ref_model", None)
+        if isinstance(reference, nn.Module):
             named |= dict(reference.named_modules(prefix="ref_model"))
         self._modules = list(named.values())
         self._classes = [kind for kind in set(map(type, self._modules)) if not issubclass(kind, ScriptModule)]

@@ -62,10 +62,13 @@ class Worker:
     """Makes this process look like the only one, and takes over the training of any Trainer, until `undo` is closed."""
 
     def __init__(self, undo: contextlib.ExitStack) -> None:
-        place, elastic = find_place(), Elastic.from_environment()
+        place = find_place()
+        elastic = Elastic.from_environment()
         self.has_trained = False
         self.has_trainer = False
-        self._undo, self._calls, self._local_rank = undo, 0, place.local_rank
+        self._undo = undo
+        self._calls = 0
+        self._local_rank = place.local_rank
         self._has_hosts = elastic.max_hosts != 1 if elastic else place.world_size > place.local_world_size
         self._is_shared = self._has_hosts or place.world_size > 1
         is_first = place.rank == 0 and not (elastic and elastic.join) and COPIED_RESULT_VARIABLE not in os.environ
@@ -137,7 +140,8 @@ class Worker:
         if self._has_hosts and (self._calls or will_train_again()):
             raise refusal("A second call of `train()`", "Give each stage or fold its own run.", is_shared=True)
         check_trainer(trainer, is_shared=self._is_shared)
-        self.has_trained, self._calls = True, self._calls + 1
+        self.has_trained = True
+        self._calls += 1
         if self._local_workers is not None:
             self._local_workers.announce_training()
         if self._may_not_upload:
@@ -156,7 +160,8 @@ class Worker:
 
     def _run_epochs(self, trainer: Any, **call: Any) -> None:
         config = kit_config(trainer, self._calls)
-        os.environ.update(self._hidden if self._calls == 1 else {})
+        if self._calls == 1:  # Only `open_kit` sees the rank's variables. Without them, a later call runs alone.
+            os.environ.update(self._hidden)
         try:
             with preserved_random_state():
                 kit = open_kit(trainer, config)

@@ -40,11 +40,13 @@ class Pace:
     @property
     def seconds_per_unit(self) -> float:
         """The time for one more unit of work, or 0 before the first measurement."""
-        return self.report()[0]
+        unit_s, _ = self.report()
+        return unit_s
 
     def report(self) -> tuple[float, float]:
         """Return the seconds per unit of work and the fixed seconds of a pass, or zeros."""
-        if (speed := self._estimate.early_speed(MIN_STEPS)) is None:
+        speed = self._estimate.early_speed(MIN_STEPS)
+        if speed is None:
             return 0.0, 0.0
         optimism = IDLE_DECAY**self._idle_steps
         return optimism * speed.sample_s, optimism * speed.pass_s
@@ -68,7 +70,8 @@ class WorkerGroup:
     """
 
     def __init__(self, kit: Kit) -> None:
-        self.kit, self._balance = kit, kit.config.balance
+        self.kit = kit
+        self._balance = kit.config.balance
         self._batch_size = kit.config.batch.global_size or 0
         self.waited_s = 0.0
         self._notices: set[str] = set()
@@ -118,11 +121,16 @@ class WorkerGroup:
 
     def unify(self, value: Any, fingerprints: Sequence[Sequence[float]], source: int = 0) -> tuple[Any, bool]:
         """Return the source's `value`, and whether it had to be sent, given each worker's `fingerprint(value)`."""
-        checksum, total = fingerprints[source]
-        equal = [each[0] == checksum and math.isclose(each[1], total, rel_tol=1e-5) for each in fingerprints]
+        source_checksum, source_total = fingerprints[source]
+        equal = [
+            checksum == source_checksum and math.isclose(total, source_total, rel_tol=1e-5)
+            for checksum, total in fingerprints
+        ]
         receivers = [rank for rank, is_equal in enumerate(equal) if not is_equal]
         value = self.send(value, source, receivers)
-        return to_device(value, self.kit.device) if self.kit.rank in receivers else value, bool(receivers)
+        if self.kit.rank in receivers:
+            value = to_device(value, self.kit.device)
+        return value, bool(receivers)
 
     def deal(self, costs: Sequence[float], paces: Sequence[Sequence[float]]) -> list[list[int]]:
         """Return each worker's indices into `costs`, given each worker's `Pace.report`."""
