@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from generators.results import RESULTS, load
 from generators.tables import table
+from trainingkit.bench.result import Check
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
 from trainingkit.launch.host_record import OPEN_RUN_HOSTS
@@ -16,6 +18,10 @@ from trainingkit.sync.auto.levels import START_CODEC, Level
 GPU_COUNTS = (8, 64, 256, 1000)
 MBIT = 1e6 / 8
 SEQ_LEN, BUCKETS, INT4_BYTES = 1024, 24, 4.25 / 8
+MEASURED_NETWORKS = {"lan": "LAN", "fast-hub": "Fast hub", "home-hub": "Home hub"}
+MEASURED_PARTS = {"fixed": "hidden int4", "defaults": "defaults"}
+LOSS_RUNS = {"loss-one-host": "on one host", "loss-none": "without compression", "loss-auto": 'with `"auto"`'}
+JOIN_CHECK = "join_per_state@"
 
 
 class Job(NamedTuple):
@@ -94,9 +100,30 @@ def measured() -> str:
         )
         speeds.setdefault(row["run"], {})[column] = f"{row['speed']:.1f}"
     columns = list(dict.fromkeys(column for own in speeds.values() for column in own))
-    rows = [(f"`{run}`", *(own.get(column, "-") for column in columns)) for run, own in speeds.items()]
-    missed = [f"`{check.name}` is {check.value:.3g} (goal {check.goal})" for check in result.checks if not check.holds]
-    verdict = f"These checks fail: {'; '.join(missed)}." if missed else f"All {len(result.checks)} checks hold."
-    losses = [f"{row['loss']:.5f} (`{row['run']}`)" for row in result.rows if "loss" in row]
-    parts = [table(("Speed relative to one host", *columns), rows), verdict]
-    return "\n\n".join(parts + ([f"The final losses were {', '.join(losses)}."] if losses else []))
+    rows = [(_describe_run(run), *(own.get(column, "-") for column in columns)) for run, own in speeds.items()]
+    parts = [table(("Speed relative to one host", *columns), rows), _summarize_checks(result.checks)]
+    losses = [f"{row['loss']:.5f} {LOSS_RUNS[row['run']]}" for row in result.rows if "loss" in row]
+    if losses:
+        parts.append(f"The final losses were {', '.join(losses)}.")
+    return "\n\n".join(parts)
+
+
+def _describe_run(run: str) -> str:
+    """Spell out a run's name, such as `fixed-fast-hub`."""
+    part, _, network = run.partition("-")
+    return f"{MEASURED_NETWORKS[network]}, {MEASURED_PARTS[part]}"
+
+
+def _summarize_checks(checks: Sequence[Check]) -> str:
+    """Say which goals were missed."""
+    missed = [check for check in checks if not check.holds]
+    sentences = [f"{len(checks) - len(missed)} of {len(checks)} checks meet the goals below."]
+    joins = [check.value for check in missed if check.name.startswith(JOIN_CHECK)]
+    if joins:
+        sentences.append(
+            f"In {len(joins)} of the runs, a joiner received too much: up to {max(joins):.2f} times the state."
+        )
+    for check in missed:
+        if not check.name.startswith(JOIN_CHECK):
+            sentences.append(f"`{check.name}` is {check.value:.3g} (goal {check.goal}).")
+    return " ".join(sentences)
