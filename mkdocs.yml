@@ -10,6 +10,7 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   /results/*
+  /benchmarks/claims.md
   /design/README.md
   /examples/*
   /LICENSE.md
@@ -80,6 +81,7 @@ nav:
       - Compatibility: reference/compatibility.md
       - Every pair of features: pairs.md
       - reference/versions.md
+      - reference/patches.md
       - Wire format: reference/wire-format.md
       - Glossary: reference/glossary.md
       - Changelog: CHANGELOG.md
@@ -96,7 +98,6 @@ nav:
       - benchmarks/balance.md
       - benchmarks/precision.md
       - benchmarks/parallel.md
-      - benchmarks/claims.md
       - Full results: results/README.md
   - Design and development:
       - design/architecture.md
