@@ -1,4 +1,4 @@
-"""The launcher's side of an elastic run (`MIN:MAX`), in which training continues when some workers die.
+"""The launcher's side of an elastic or open run, in which training continues when some workers die.
 
 The workers agree on the members themselves. The launcher only starts them, replaces dead ones within `run.restarts`,
 and tells joining hosts where they are.

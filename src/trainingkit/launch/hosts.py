@@ -9,7 +9,8 @@ With an invitation, `--hosts N` starts with N hosts and continues with any numbe
 and go. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
 Elastic hosts also meet again if they have no majority and a host returns, or if the run has restarted without them.
 
-An open run has no lobby. Each host checks its inputs here, and then continues in `open_run`.
+An open run waits in no lobby. Its first host closes the lobby, and a joiner's `LobbyClient` fetches the offer from
+`open_peers.Peers`. Each host checks its inputs here, and then continues in `open_run`.
 """
 
 from __future__ import annotations

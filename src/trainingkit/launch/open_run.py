@@ -114,6 +114,7 @@ class OpenRun:
         Raises:
             ClusterError: If this host must not train alone, and finds no other within `membership.wait_s`.
         """
+        # The launchers of an open run form no group, even while their workers train together. They only poll `Peers`.
         group = HostGroup.alone(self._access.ip)
         supervisor = Supervisor(
             self._workload, self._run, group, self._offer, owns_folder=self._owns_folder, access=self._access

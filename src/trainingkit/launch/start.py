@@ -1,7 +1,7 @@
 """Start a new run or continue one: what `train` and `resume` do after parsing their options.
 
-A run with `--hosts` continues in `hosts`. Otherwise it trains in one of three ways: a single worker in this process,
-several under a `Supervisor`, or this process as one rank of an external launcher's job.
+A run with `--hosts` or `--invite` continues in `hosts`. Otherwise it trains in one of three ways: a single worker in
+this process, several under a `Supervisor`, or this process as one rank of an external launcher's job.
 """
 
 from __future__ import annotations

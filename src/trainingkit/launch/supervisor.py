@@ -1,7 +1,8 @@
 """Launch this host's workers together with those of the other hosts, judge how they ended, and restart them.
 
-A single host is a group of one. Every launcher sees the outcomes of all ranks, so all of them make the same decision
-about a restart, print the same message and exit with the same code.
+A single host is a group of one. In an elastic or open run, each launcher decides alone (`ending.decide_ending`).
+Otherwise every launcher sees the outcomes of all ranks. All of them then make the same decision about a restart, print
+the same message and exit with the same code.
 
 A restart can help after a crash, a kill, a hang or a failed collective. It cannot after a stop request, or after an
 exception, which would only recur. A worker that the kernel's OOM killer has ended cannot report an error itself, so

@@ -1,4 +1,4 @@
-"""`Kit`: the training loop's public interface, used by `Trainer` and returned by `trainingkit.attach`.
+"""`Kit`: the training loop's public interface, used by a recipe's `Trainer` and returned by `trainingkit.attach`.
 
     with tk.attach(model, optimizer, "kit.toml") as kit:
         for batch in kit.batches(loader):
@@ -6,6 +6,7 @@
 
 It is a facade over `Loop`, which holds a `TrainState` for the whole run and a `Runtime` for each set of workers. From
 `Kit.step`, a batch goes through `loop/step.py`, which asks `loop/guards.py` and clips and updates in `state/update.py`.
+A transformers Trainer enters through `steps` and `step_with` instead (`integrations/unchanged/epochs.py`).
 """
 
 from __future__ import annotations
@@ -553,7 +554,10 @@ class Kit:
             LOG.exception("the last step could not be saved")
 
     def _end_alone(self) -> None:
-        """End without collectives, after leaving a run or right after joining it. The other workers continue."""
+        """End without collectives, after leaving a run or right after joining it. The other workers continue.
+
+        A leaving worker has already saved its state in `leaving.leave`, if it had to.
+        """
         self._runtime.abort()
         self._events.end("stopped")
         self.session.fail()

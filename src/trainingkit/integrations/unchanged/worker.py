@@ -51,7 +51,7 @@ def _supervised(script: Path) -> Iterator[None]:
     with contextlib.ExitStack() as undo:
         worker = Worker(undo)
         yield
-    if worker.has_trained:
+    if worker.has_begun_training:
         return
     if not worker.has_trainer:
         raise _no_trainer_error("it ended without calling either in its own process")
@@ -64,7 +64,7 @@ class Worker:
     def __init__(self, undo: contextlib.ExitStack) -> None:
         place = find_place()
         elastic = Elastic.from_environment()
-        self.has_trained = False
+        self.has_begun_training = False
         self.has_trainer = False
         self._undo = undo
         self._calls = 0
@@ -105,11 +105,11 @@ class Worker:
             yield "transformers.integrations.accelerate", self._local_workers.patch_device_map
 
     def _yield_to_attach(self) -> None:
-        self.has_trained = True
+        self.has_begun_training = True
         self._undo.close()
 
     def _refuse_own_loop(self, optimizer: object, *_: object) -> None:
-        if not self.has_trained and (self._is_shared or "transformers.trainer" not in sys.modules):
+        if not self.has_begun_training and (self._is_shared or "transformers.trainer" not in sys.modules):
             raise _no_trainer_error(f"a loop of its own that calls {type(optimizer).__name__}.step")
 
     def _patch_arguments(self, module: Any) -> None:
@@ -140,7 +140,7 @@ class Worker:
         if self._has_hosts and (self._calls or will_train_again()):
             raise refusal("A second call of `train()`", "Give each stage or fold its own run.", is_shared=True)
         check_trainer(trainer, is_shared=self._is_shared)
-        self.has_trained = True
+        self.has_begun_training = True
         self._calls += 1
         if self._local_workers is not None:
             self._local_workers.announce_training()
