@@ -9,8 +9,9 @@ BIN := $(VENV)/bin
 PIP_ARGS ?=
 PIP := $(BIN)/python -m pip install --disable-pip-version-check --no-input --no-compile --constraint constraints.txt $(PIP_ARGS)
 ARGS ?=
-# Number of pytest workers.
-JOBS ?= 2
+# One pytest worker per core. Each needs up to 2 GB of memory, so there are at most 8.
+CORES := $(shell cores=$$(env -u OMP_NUM_THREADS nproc); echo $$((cores < 8 ? cores : 8)))
+JOBS ?= $(CORES)
 PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile
 # A test runs in the target of its first marker, in the order hub, slow, gpu, cover, long.
 UNMARKED := not (slow or gpu or cover or long)
@@ -28,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-EVERYDAY := train finetune check test format docs gpu
+EVERYDAY := train finetune check test format docs gpu demo
 .PHONY: $(EVERYDAY) help venv dev lint style clean acceptance acceptance-scripts
 .PHONY: test-long test-cover test-gpu test-slow test-mishaps test-pretrained test-large test-oldest test-versions
 
@@ -42,6 +43,9 @@ help:
 venv: $(VENV)/.runtime ## create .venv with the runtime dependencies
 
 dev: $(VENV)/.dev ## create .venv with the runtime and development dependencies
+
+demo: $(VENV)/.runtime ## train on two hosts on this machine, kill one and let it return; two minutes
+	@$(BIN)/python examples/demo.py runs/demo-$$(date +%Y%m%d-%H%M%S)
 
 train: $(VENV)/.runtime ## run the one-minute quick start, or `trainingkit train ARGS`: make train ARGS="my.toml"
 	@$(BIN)/trainingkit train $(or $(ARGS),quickstart)
@@ -75,8 +79,8 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	@echo "== pytest";       files=$$($(BIN)/python tests/affected.py); \
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
-# These tests often wait for other hosts and for timeouts, so a third worker keeps two cores busy.
-test test-long: JOBS = 3
+# These tests often wait for other hosts and for timeouts, so one more worker keeps the cores busy.
+test test-long test-mishaps: JOBS = $(shell echo $$(($(CORES) + 1)))
 test-long: $(VENV)/.dev ## run the long end-to-end tests
 	@$(PYTEST) -m "long and not (slow or gpu or cover)" $(ARGS)
 
@@ -90,7 +94,6 @@ test-slow: $(VENV)/.dev ## run the slow tests
 	@$(PYTEST) -m "gpu and slow" $(ARGS)
 	@$(PYTEST) -m "slow and not (hub or gpu)" $(ARGS)
 
-test-mishaps: JOBS = 3
 test-mishaps: $(VENV)/.dev ## kill, signal and freeze a host at every failpoint; about 15 minutes
 	@$(PYTEST) --dist load tests/trainer/membership/test_failpoints.py $(ARGS)
 
