@@ -85,7 +85,7 @@ def attach(
             notes=[("settings", notice) for notice in notices] + ([("optimizer", missing)] if missing else []),
         )
     except BaseException as error:
-        outcome.write_failure(session.run, session.rank, 0, error)
+        outcome.write_setup_failure(session.run, session.rank, error)
         session.fail()
         raise
 

@@ -115,6 +115,12 @@ def write_failure(run: RunFolder, rank: int, step: int, error: BaseException) ->
     return outcome
 
 
+def write_setup_failure(run: RunFolder, rank: int, error: BaseException) -> None:
+    """Record an error before the first step. Ctrl-C leaves no outcome, so that `status` reports an interruption."""
+    if not isinstance(error, KeyboardInterrupt):
+        write_failure(run, rank, 0, error)
+
+
 def write_provisional_failure(run: RunFolder, rank: int, error: BaseException) -> None:
     """Record a failure from a background thread. An outcome that the training thread writes takes precedence."""
     with contextlib.suppress(OSError), open(run.outcome(rank), "x", encoding="utf-8") as file:

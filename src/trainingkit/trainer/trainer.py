@@ -169,7 +169,7 @@ class Trainer:
                 self.recipe, session = choose_layout(self.recipe, session)
             kit, corpus = self._build(session, stop, [*callbacks, *self._callbacks])
         except BaseException as error:
-            outcome.write_failure(session.run, session.rank, 0, error)
+            outcome.write_setup_failure(session.run, session.rank, error)
             LOG.error("Could not set up training", exc_info=error)
             session.fail()
             raise

@@ -163,6 +163,7 @@ SCENARIOS = {
 MISHAPS = {"kill": ("kill", "crash"), "signal": ("SIGTERM", "SIGINT"), "freeze": ("freeze", "freeze")}
 IN_CI = {
     ("worker.spawn", "hub", "signal"),
+    ("worker.loaded", "hub", "signal"),
     ("best.copy", "joiner", "kill"),
     ("snapshot.written", "hub", "kill"),
     ("spare.copy", "joiner", "signal"),

@@ -23,7 +23,7 @@ from trainingkit.integrations.unchanged.batches import describe_dataset
 from trainingkit.integrations.unchanged.libraries import check_libraries, check_private_names
 from trainingkit.integrations.unchanged.parameters import trained_module
 from trainingkit.integrations.unchanged.probing import COMPARED_ELEMENTS
-from trainingkit.integrations.unchanged.rollouts import is_online
+from trainingkit.integrations.unchanged.rollouts import SINGLE_WORKER_FEATURES, is_online
 from trainingkit.integrations.unchanged.state import TrainerSchedule
 from trainingkit.integrations.unchanged.user_code import UserCode, is_library_code
 from trainingkit.integrations.unchanged.user_state import UserState
@@ -46,7 +46,6 @@ REFUSED_ARGUMENTS = {
 }
 REFUSED_OPTIMIZERS = ("lomo", "layerwise", "galore", "apollo", "schedule_free")
 """These update the weights outside `step`, or have a state that snapshots cannot store."""
-SINGLE_WORKER_FEATURES = ("tools", "environment_factories", "environments", "rollout_func")
 TRAINER_OWNED_SETTINGS = ("step.accumulate", "step.clip_norm", "step.spikes", "batch", "precision", "memory")
 TRAINER_OWNED_SETTINGS += ("run.steps", "run.compile", "run.fused_kernels")
 COMPARED_ARGUMENTS = ("seed", "data_seed", "train_batch_size", "gradient_accumulation_steps", "learning_rate")
@@ -167,7 +166,7 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
             session, module, optimizer, config, rate=rate, first_step=step, on_close=print_run_and_report, driver=driver
         )
     except BaseException as error:
-        outcome.write_failure(session.run, session.rank, 0, error)
+        outcome.write_setup_failure(session.run, session.rank, error)
         session.fail()
         raise
 
