@@ -9,9 +9,10 @@ from collections.abc import Generator, Iterator
 
 import pytest
 
-from ranks import Pool
+from ranks import Pool, cli
 from ranks.cli import explain_hang
 from ranks.collector import leave_out_imports
+from ranks.processes import PRELOAD, TRAINER_PRELOAD
 from support.system import require_lab
 
 pytest_plugins = ["determinism", "processor_time", "scheduling"]
@@ -49,6 +50,16 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 def pytest_collection_finish() -> None:
     """Exclude the imported objects from garbage collection."""
     leave_out_imports()
+
+
+@pytest.fixture
+def preloaded_trainer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fork the commands of a long or slow test from a second server, which has imported the Trainer and TRL too.
+
+    The tests of `make test` are too few to repay that server's start. They also cover a script's own imports.
+    """
+    if request.node.get_closest_marker("long") or request.node.get_closest_marker("slow"):
+        monkeypatch.setattr(cli, "PRELOAD", (*PRELOAD, *TRAINER_PRELOAD))
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from ranks import cli
 from support import habits_script
 from support.elastic_runs import DEADLINE_S, Hosts
 from support.habits_script import HABITS, HELD_STEP, TASKS
@@ -144,11 +143,8 @@ class HabitRuns(Hosts):
 
 
 @pytest.fixture
-def start(tmp_path, monkeypatch):
+def start(tmp_path, preloaded_trainer):
     """Return a function that runs a composition with plain Python, and returns its `HabitRuns`."""
-    monkeypatch.setattr(
-        cli, "PRELOAD", (*cli.PRELOAD, "transformers.trainer", "transformers.models.bert.modeling_bert")
-    )
     with contextlib.ExitStack() as stack:
 
         def run_plain(*words):

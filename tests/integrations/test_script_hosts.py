@@ -26,6 +26,7 @@ from ranks.cli import start_cli
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.integrations.unchanged.repetition import will_train_again
 
+pytestmark = pytest.mark.usefixtures("preloaded_trainer")
 long, slow = pytest.mark.long, pytest.mark.slow
 EARLY_BEST = BEST | {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
 INVITE = ("--invite", "--listen", "127.0.0.1:0")

@@ -12,6 +12,7 @@ import trainingkit
 from ranks.cli import run_cli
 from trainingkit.trainer.memory.fitting import FIRST_WAIT
 
+pytestmark = pytest.mark.usefixtures("preloaded_trainer")
 MAX_FRAMES = 8
 SCRIPT = """
 import json, pathlib, traceback, torch, transformers as hf

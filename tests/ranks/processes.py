@@ -39,6 +39,12 @@ PRELOAD = (
     "ranks.compiled",
 )
 """What is slow to import and often used; `.*` stands for all modules of a package."""
+TRAINER_PRELOAD = (
+    "transformers.trainer",
+    "transformers.models.bert.modeling_bert",
+    *(f"trl.trainer.{name}_trainer" for name in ("sft", "dpo", "grpo", "reward")),
+)
+"""What Trainer scripts import in addition."""
 
 
 class Zygote(Forker):
