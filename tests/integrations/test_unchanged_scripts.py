@@ -36,6 +36,7 @@ BEST = {
 QLORA = {"eval_strategy": "no", "bf16": True}  # On a CPU, bitsandbytes repacks its weights in evaluation mode.
 ROUGH_METRICS = ("entropy",) if version("trl").startswith("1.0.") else ()
 """That release averages the entropy over prompts too, so the parts of a micro-batch get slightly wrong weights."""
+pytestmark = pytest.mark.usefixtures("preloaded_trainer")
 long, slow = pytest.mark.long, pytest.mark.slow
 
 
@@ -110,9 +111,10 @@ def checkpoints(folder):
     ],
 )
 def test_one_worker_matches_the_plain_run(tmp_path, name, settings):
-    train(tmp_path, name, settings)
+    output = train(tmp_path, name, settings)
 
     assert_same_result(tmp_path, run_plain(tmp_path / "plain", name, settings))
+    assert output.count("A second, equal host would") == (name == "sampled-grpo")
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -19,6 +19,7 @@ from trainingkit.compat import trainer as private
 from trainingkit.integrations.unchanged.batches import MicroBatch, fingerprint
 from trainingkit.integrations.unchanged.worker_group import Pace, WorkerGroup
 
+SINGLE_WORKER_FEATURES = ("tools", "environment_factories", "environments", "rollout_func")
 TARGET_GAIN = 1.7
 """The speedup from a second host below which the forecast suggests larger rounds."""
 FORWARD_SHARE = 1 / 3
@@ -30,59 +31,98 @@ def is_online(trainer: Any) -> bool:
     return bool(private.trl_names(trainer) & {"GRPOTrainer", "RLOOTrainer"}) and hasattr(trainer, private.GENERATE)
 
 
-def describe_host_gain(generation_s: float, training_s: float, completions: int, iterations: int) -> str:
+class RoundTimes(NamedTuple):
+    """One worker's seconds for whole rounds. `scoring_s` covers the rewards and the reference log-probabilities."""
+
+    generation_s: float
+    scoring_s: float
+    training_s: float
+
+
+def describe_host_gain(times: RoundTimes, completions: int, iterations: int) -> str:
     """Predict the speedup from a second, equal host, and name the size of a round that would raise it.
 
     Generation does the arithmetic of one forward pass over its tokens, which hosts can divide. The rest of its time is
-    the latency of decoding token by token, and the scoring. Every host spends that time in full.
+    the latency of decoding token by token. Every host pays that latency once per round, and scores all completions.
 
     Args:
-        generation_s, training_s: One worker's time for the two phases of the same rounds.
         completions: The completions per round.
         iterations: How often each completion is trained on.
     """
-    fixed_s = max(0.0, generation_s - FORWARD_SHARE * training_s / iterations)
-    divisible_s = generation_s + training_s - fixed_s
-    gain = (fixed_s + divisible_s) / (fixed_s + divisible_s / 2)
+    latency_s = max(0.0, times.generation_s - FORWARD_SHARE * times.training_s / iterations)
+    one_host_s = sum(times) - latency_s
+    two_hosts_s = (one_host_s + times.scoring_s) / 2
+    gain = (latency_s + one_host_s) / (latency_s + two_hosts_s)
     text = (
-        f"Generation takes {generation_s / (generation_s + training_s):.0%} of the time. "
+        f"Generation takes {times.generation_s / sum(times):.0%} of the time. "
         f"A second, equal host would make training about {gain:.1f} times as fast, without the link's delays."
     )
     if round(gain, 1) >= TARGET_GAIN:
         return text
-    factor = math.ceil(fixed_s * (TARGET_GAIN - 1) / (divisible_s * (1 - TARGET_GAIN / 2)))
+    margin_s = one_host_s - TARGET_GAIN * two_hosts_s
+    if margin_s <= 0:
+        return f"{text} Scoring limits that gain, because every host scores all completions."
+    factor = math.ceil(latency_s * (TARGET_GAIN - 1) / margin_s)
     return (
-        f"{text} With generation_batch_size={factor * completions} instead of {completions}, it would gain about "
-        f"{TARGET_GAIN}. That setting needs more memory, and trains on older completions."
+        f"{text} With generation_batch_size={factor * completions} instead of {completions}, and without "
+        f"steps_per_generation, it would gain about {TARGET_GAIN}. That needs more memory, and trains on older "
+        "completions."
     )
 
 
 class HostGainForecast:
-    """Times a single worker's rounds of generation and training, and announces once what a second host would gain."""
+    """Times the rounds of a single worker, and announces once what a second host would gain."""
 
-    def __init__(self, arguments: Any, group: WorkerGroup) -> None:
-        self._arguments = arguments
+    def __init__(self, trainer: Any, group: WorkerGroup) -> None:
+        self._arguments = trainer.args
         self._group = group
-        round_length = arguments.steps_per_generation * arguments.num_iterations
-        accumulation = arguments.gradient_accumulation_steps
+        round_length = trainer.args.steps_per_generation * trainer.args.num_iterations
+        accumulation = trainer.args.gradient_accumulation_steps
         self._period = math.lcm(round_length, accumulation) // accumulation
-        self._steps: list[tuple[float, float]] = []
-        self._has_announced = False
+        self._is_due = not any(getattr(trainer, name, None) for name in SINGLE_WORKER_FEATURES)
+        self._steps: list[RoundTimes] = []
+        self._generation_s = 0.0
+        self._preparation_s = 0.0
+        self._prepared_at: float | None = None
 
-    def add_step(self, generation_s: float, training_s: float) -> None:
-        """Add the times of a completed step."""
-        if self._has_announced or not self._group.is_alone:
+    @contextlib.contextmanager
+    def timing(self, trainer: Any) -> Iterator[None]:
+        """Time the preparation of a step's micro-batches, and the generation within it."""
+        if not self._is_due:
+            yield
+            return
+        self._generation_s = 0.0
+        began_at = time.perf_counter()
+        generate = partial(self._generate, getattr(trainer, private.GENERATE))
+        with private.replaced(trainer, private.GENERATE, generate):
+            yield
+        self._prepared_at = time.perf_counter()
+        self._preparation_s = self._prepared_at - began_at
+
+    def end_step(self, *, is_current: bool) -> None:
+        """Add the times of a step, or start over if this worker has not computed it alone."""
+        prepared_at = self._prepared_at
+        self._prepared_at = None
+        if prepared_at is None or not (is_current and self._is_due):
             self._steps.clear()
             return
-        self._steps.append((generation_s, training_s))
-        if len(self._steps) <= self._period:  # The first step also checks the savings, so it is not counted.
-            return
-        self._has_announced = True
-        generation_s, training_s = map(sum, zip(*self._steps[1:], strict=True))
-        completions = self._arguments.generation_batch_size
-        self._group.notify_once(
-            describe_host_gain(generation_s, training_s, completions, self._arguments.num_iterations)
-        )
+        scoring_s = self._preparation_s - self._generation_s
+        self._steps.append(RoundTimes(self._generation_s, scoring_s, time.perf_counter() - prepared_at))
+        counted = self._steps[1:]  # The first step also checks the savings.
+        if len(counted) == self._period:
+            self._is_due = False
+            times = RoundTimes(*map(sum, zip(*counted, strict=True)))
+            arguments = self._arguments
+            text = describe_host_gain(times, arguments.generation_batch_size, arguments.num_iterations)
+            self._group.notify_once(text)
+
+    def _generate(self, generate: Callable[..., Any], prompts: list[Any], images: Any, fields: Any, *rest: Any) -> Any:
+        if images or fields:  # Such prompts are not divided.
+            self._is_due = False
+        began_at = time.perf_counter()
+        result = generate(prompts, images, fields, *rest)
+        self._generation_s += time.perf_counter() - began_at
+        return result
 
 
 class Rollouts:
@@ -94,33 +134,29 @@ class Rollouts:
         self._pace = Pace()
         self._buffer = getattr(trainer, private.ROLLOUTS)
         self._next_buffer = self._buffer
-        self._forecast = HostGainForecast(trainer.args, group)
-        self._began_s = 0.0
-        self._prepared_s = 0.0
+        self._forecast = HostGainForecast(trainer, group)
 
     def prepare(self, prompts: Sequence[MicroBatch]) -> list[MicroBatch]:
         """Return the step's micro-batches, generating where TRL would. All workers call it, also to repeat a step."""
         trainer = self._trainer
-        self._began_s = time.perf_counter()
         setattr(trainer, private.ROLLOUTS, self._unused_rollouts())
         batches = []
         with contextlib.ExitStack() as undo:
-            if not self._group.is_alone:
+            if self._group.is_alone:
+                undo.enter_context(self._forecast.timing(trainer))
+            else:
                 for name, shared in ((private.GENERATE, self._generate), (private.SCORE, self._score)):
                     undo.enter_context(private.replaced(trainer, name, partial(shared, getattr(trainer, name))))
             for batch in prompts:
                 batches.append(batch._replace(inputs=getattr(trainer, private.PREPARE_INPUTS)(batch.inputs)))
                 setattr(trainer, private.MICRO_STEP, getattr(trainer, private.MICRO_STEP) + 1)
         self._next_buffer = getattr(trainer, private.ROLLOUTS)
-        self._prepared_s = time.perf_counter()
         return batches
 
     def end_step(self, *, is_current: bool) -> None:
         """Keep the completions for later steps, unless this worker has fallen behind."""
         self._buffer = self._next_buffer if is_current else None
-        if is_current and self._prepared_s:  # A step that was restored from a snapshot has no times.
-            self._forecast.add_step(self._prepared_s - self._began_s, time.perf_counter() - self._prepared_s)
-        self._prepared_s = 0.0
+        self._forecast.end_step(is_current=is_current)
 
     def _unused_rollouts(self) -> Any:
         """Return the completions of a round that spans several steps, which a new worker receives from a member."""
