@@ -13,7 +13,7 @@ from trainingkit.bench.render import render_markdown
 from trainingkit.bench.result import read
 from trainingkit.bench.suite.chaos import summarize
 from trainingkit.bench.suite.chaos.lab_run import History, Step, goodput, usual_step_s
-from trainingkit.bench.suite.chaos.overnight import MISHAPS, NEW_DISK, StepLog, longest_pause, plan_mishaps
+from trainingkit.bench.suite.chaos.overnight import MISHAPS, NEW_DISK, StepLog, is_spare, longest_pause, plan_mishaps
 from trainingkit.bench.suite.chaos.parts import ANY, EXCHANGE, FIRST, RECOVERY, find_periods, plan_kills
 from trainingkit.bench.suite.chaos.settings import ChaosSettings, Findings, Outcome
 from trainingkit.bench.workers import TimeLimit
@@ -131,6 +131,20 @@ def test_faults_are_seeded_and_cover_every_kind() -> None:
     assert plans[0] == plans[1] != plans[2]
     for plan in plans:
         assert sorted(kind for kind, _ in plan) == sorted(2 * MISHAPS) and (NEW_DISK, 0) not in plan
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        (["step 7/9  loss 1.0", "h2 (rank 2) is a spare, because it is slow.", "Lost the connection."], True),
+        (["This host is a spare, because its link is slow."], True),
+        (["step 7/9  loss 1.0", "h1 (rank 1) is a spare, because it is slow."], False),
+        (["This host is a spare, because its link is slow.", "This spare is needed now, and joins the run."], False),
+        (["h2 (rank 2) is a spare, because it is slow.", "step 8/9  loss 1.0"], False),
+    ],
+)
+def test_host_counts_as_a_spare_until_it_is_recalled(lines: list[str], expected: bool) -> None:
+    assert is_spare("\n".join(lines), "h2") == expected
 
 
 def test_pause_excludes_the_usual_step_time_after_the_fault() -> None:

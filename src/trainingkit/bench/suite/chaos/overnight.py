@@ -13,6 +13,7 @@ import contextlib
 import json
 import math
 import random
+import re
 import signal
 import statistics
 import subprocess
@@ -52,6 +53,8 @@ BRIEF_CUT_S = 3.0
 NEW_DISK, RESET, BRIEF_CUT = f"{KILL} and new disk", "connections reset", "brief link cut"
 FREEZE, PARTITION, POWER_LOSS = (f"{SILENCE} ({cause})" for cause in ("freeze", "link cut", "power loss"))
 MISHAPS = (KILL, KILL, KILL, NEW_DISK, FREEZE, PARTITION, POWER_LOSS, LEAVE, RESET, BRIEF_CUT)
+NOT_SPARE = re.compile(r"^step +\d+/|spare is needed now|workers load the model")
+OUTPUT_TAIL = 20_000
 
 
 def paced_model(info: DataInfo, pace_file: str = "") -> nn.Module:
@@ -85,6 +88,17 @@ def plan_mishaps(count: int, rng: random.Random) -> list[tuple[str, int]]:
     """Draw `count` (fault, host) pairs from repeated shuffles of `MISHAPS`. Host 0 never loses its disk."""
     kinds = [kind for _ in range(0, count, len(MISHAPS)) for kind in rng.sample(MISHAPS, len(MISHAPS))]
     return [(kind, rng.randrange(int(kind == NEW_DISK), HOSTS)) for kind in kinds[:count]]
+
+
+def is_spare(output: str, name: str) -> bool:
+    """Return whether the latest news in a host's output is that it waits as a spare."""
+    became_spare = re.compile(rf"(This host|\b{re.escape(name)}\b.*) is a spare")
+    for line in reversed(output[-OUTPUT_TAIL:].splitlines()):
+        if became_spare.search(line):
+            return True
+        if NOT_SPARE.search(line):
+            return False
+    return False
 
 
 def longest_pause(steps: Sequence[Step], begin_s: float, end_s: float) -> tuple[float, float]:
@@ -153,6 +167,7 @@ class Night:
         self._series = series
         self._total_steps = total_steps
         self._pace_file = pace_file
+        self._ended_output = dict.fromkeys(run.lab.hosts, 0)
         self._logs = {host: StepLog(run.run_folder(host).metrics_folder, run.lab.name(host)) for host in run.lab.hosts}
 
     @property
@@ -178,13 +193,13 @@ class Night:
         self.set_pace(1)
 
     def wait_for_steps(self, since_s: float, *, deadline_s: float = HANG_S) -> dict[int, Step]:
-        """Wait until all live hosts are training, and return each one's first step in its current membership.
+        """Wait until all live hosts but the spares are training, and return the first step of each one's membership.
 
         The result is empty if the run finishes first.
         """
-        hosts = self._run.alive
 
         def first_steps() -> dict[int, Step]:
+            hosts = self._run.alive - self._find_spares()
             first = {}
             for host in hosts:
                 steps = [step for step in self._logs[host].read() if step.time_s > since_s]
@@ -193,26 +208,40 @@ class Night:
                     first[host] = steps[0]
             return first if len(first) == len(hosts) else {}
 
-        description = f"steps on {', '.join(self._run.names(sorted(hosts)))}"
+        description = f"steps on {', '.join(self._run.names(sorted(self._run.alive)))}"
         result = self._run.until(lambda: first_steps() or self.is_over, description, deadline_s=deadline_s)
         return result if isinstance(result, dict) else {}
 
     def cause(self, kind: str, host: int) -> None:
         """Inject a fault on `host`, repair it once the others have resumed, and wait for the host to rejoin."""
         run, name, fault_s = self._run, self._run.lab.name(host), time.time()
-        recent = self.step - USUAL_STEPS  # The time that a spare has been waiting is no pause of the run.
-        spares = {each for each, log in self._logs.items() if all(step.number < recent for step in log.read()[-1:])}
+        spares = self._find_spares()  # The time that a spare has been waiting is no pause of the run.
         others = run.alive - {host} - spares or run.alive - {host}
         repairs = self._inject_fault(kind, host)
         if repairs:
             run.alive.discard(host)
-        self._add_pause(f"{kind} of {name}", fault_s, self.wait_for_steps(time.time()), others, is_join=False)
+        resumed = self.wait_for_steps(time.time())
+        if host in spares:
+            run.findings.notes.append(f"The {kind} of {name} has no pause, because that host was a spare.")
+        else:
+            self._add_pause(f"{kind} of {name}", fault_s, resumed, others & resumed.keys(), is_join=False)
+        if kind in (KILL, NEW_DISK, POWER_LOSS, LEAVE):  # The new command is no spare until it says so.
+            self._ended_output[host] = len(run.output(host))
         if repairs:
             returned_s = time.time()
             for repair in repairs:
                 repair()
             run.alive.add(host)
-            self._add_pause(f"return of {name}", returned_s, self.wait_for_steps(returned_s), run.alive, is_join=True)
+            resumed = self.wait_for_steps(returned_s)
+            if host in resumed:
+                self._add_pause(f"return of {name}", returned_s, resumed, resumed.keys(), is_join=True)
+
+    def _find_spares(self) -> set[int]:
+        """Return the hosts that wait as spares, as a host may if the sleeps grow just after it has joined."""
+        run = self._run
+        return {
+            host for host in run.alive if is_spare(run.output(host)[self._ended_output[host] :], run.lab.name(host))
+        }
 
     def _inject_fault(self, kind: str, host: int) -> list[Callable[[], object]]:
         """Inject a fault, and return the functions that repair it."""
@@ -243,7 +272,7 @@ class Night:
         self, fault: str, begin_s: float, resumed: dict[int, Step], hosts: Collection[int], *, is_join: bool
     ) -> None:
         """Record how long a fault paused training: the longest pause among `hosts`, or the shortest for a join."""
-        if not resumed:
+        if not (resumed and hosts):
             return
         logs = {host: self._logs[host].read() for host in hosts}
         pauses = {host: longest_pause(steps, begin_s, resumed[host].time_s) for host, steps in logs.items()}
