@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import jinja2
+import numpy as np
 from markupsafe import Markup
 
 from trainingkit.core import timeline
@@ -92,6 +93,7 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
         failure=end.message if end.status == "failed" else "",
         started=sentences.format_timestamp(run.starts[0].time_s) if run.starts else "",
         made=sentences.format_timestamp(time.time()),
+        opening=plots[0],
         cards=cards,
         hosts=tables.Table("Hosts", hosts.COLUMNS, tuple(each.cells() for each in shares)),
         hosts_sentences=hosts.explain_hosts(shares, diagnosis),
@@ -146,12 +148,11 @@ def _ddp_bytes(run: RunData) -> dict[str, float]:
 
 
 def group_plots(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
-    """Group the plots under headings. Related plots share a row on a wide screen."""
+    """Group the plots after the opening one under headings. Related plots share a row on a wide screen."""
     by_name = {plot.name: plot for plot in plots}
     names = {
-        "Loss": ("loss-step", "loss-time"),
         "Speed and network" if "bytes" in by_name else "Speed": ("throughput", "bytes"),
-        "Time": ("phases",),
+        "Time": ("loss-time", "phases"),
         "Ranks": ("ranks",),
         "One step": ("timeline",),
     }
@@ -212,10 +213,12 @@ def _trace_url(run: RunData) -> str:
 
 
 def _bytes_sentence(run: RunData, table: StepTable) -> str:
-    if len(table) == 0:
+    alone = [start.attempt for start in run.starts if start.world_size == 1]
+    sent = table.wire_bytes[~np.isin(table.attempt, alone)]  # Plain DDP also sends nothing on a single rank.
+    if len(sent) == 0:
         return ""
     sync = run.last_start.sync if run.last_start else {}
-    return sentences.bytes_sentence(float(table.wire_bytes.mean()), sync)
+    return sentences.bytes_sentence(float(sent.mean()), sync)
 
 
 def asset(name: str) -> str:

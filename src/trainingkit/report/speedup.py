@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from trainingkit.core.records import StartRecord, StepRecord
+from trainingkit.report.host_lanes import group_by_host
 from trainingkit.report.rundata import RunData
 
 Host = tuple[str, int]
@@ -65,14 +66,11 @@ def _steps_by_host(run: RunData) -> Iterator[dict[Host, list[list[StepRecord]]]]
         counts = Counter(step.step for rank in starts for step in steps[attempt, rank])
         world_size = max(start.world_size for start in starts.values())
         shared = set(sorted(number for number, count in counts.items() if count == world_size)[1:])
-        hosts, seen = defaultdict[Host, list[list[StepRecord]]](list), Counter[tuple[str, str]]()
-        for rank, start in starts.items():
-            # Machines from one image share a name, but each numbers its own workers from zero.
-            name, local_rank = str(start.host), str(start.machine.get("local_rank", rank))
-            hosts[name, seen[name, local_rank]].append([step for step in steps[attempt, rank] if step.step in shared])
-            seen[name, local_rank] += 1
         if shared:
-            yield hosts
+            yield {
+                host: [[step for step in steps[attempt, start.rank] if step.step in shared] for start in group]
+                for host, group in group_by_host(starts.values()).items()
+            }
 
 
 def _tokens_per_second(steps: Sequence[StepRecord]) -> float:

@@ -1,26 +1,33 @@
 """Plot the course of a run: its loss against steps and time, its tokens per second, and its bytes sent per step.
 
-The loss plots mark events, with vertical lines for interruptions and triangles for snapshots.
+The loss plots mark interruptions with vertical lines, and other events with symbols along the bottom. The plot against
+steps opens the report, and has a lane for each host below the curve.
 """
 
 from __future__ import annotations
 
 import statistics
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
-from trainingkit.core.records import HOSTS_EVENT, EventRecord
+from trainingkit.core.records import HOSTS_EVENT, USAGE_EVENT, EventRecord
 from trainingkit.report import steptable
 from trainingkit.report.figures import style
 from trainingkit.report.figures.style import Figure, axes, label, numbers
+from trainingkit.report.host_lanes import Lane, host_lanes
 from trainingkit.report.rundata import RunData
 from trainingkit.report.steptable import MAX_POINTS, StepTable, elapsed_after
 from trainingkit.report.summary import finite_or_none, validation_unit
 
 MAX_MARKS = 300
+CURVE_PX, FRAME_PX = 260, 90
+MIN_LANE_PX, MAX_LANE_PX = 13, 26
+LANES_PX = 260
+"""Lanes become thinner once they need more than this height together."""
+LANE_NAME_LENGTH = 20
 _SNAPSHOT = "snapshot"
 _STYLES = {
     "snapshot": ("#7f7f7f", "triangle-up"),
@@ -33,13 +40,17 @@ _STYLES = {
     "error": ("#d55e00", "x"),
     "loss not finite": ("#d55e00", "cross"),
 }
-_LEGEND_NAMES = {"rung": "compression level"}
+_UNMARKED = (HOSTS_EVENT, USAGE_EVENT, "batch", "catch_up")
+"""Routine notices, which would repeat at every change of hosts."""
+_LEGEND_NAMES = {"rung": "compression level", "join": "joined", "leave": "failed or left", "preempted": "stopped"}
 _MARK_AXIS = {"overlaying": "y", "range": [0, 1], "visible": False, "fixedrange": True}
 
 
 def loss_against_step(run: RunData, table: StepTable) -> Figure:
-    """Plot the loss against the step number."""
-    return _loss_figure(run, table, "loss-step", "Loss against step", "step", against_time=False)
+    """Plot the loss against the step number, above a lane for each host."""
+    figure = _loss_figure(run, table, "loss-step", "Loss and hosts", "step", against_time=False)
+    lanes = host_lanes(run, int(table.step[-1])) if len(table) else []
+    return _with_lanes(figure, lanes) if figure.data and lanes else figure
 
 
 def loss_against_time(run: RunData, table: StepTable) -> Figure:
@@ -108,12 +119,68 @@ def _validation_loss_traces(run: RunData, table: StepTable, unit: str, against_t
 def _loss_caption(table: StepTable, unit: str, against_time: bool) -> str:
     text = "Lower is better. Training is the mean over ranks, weighted by their tokens; the trend is a moving mean."
     if against_time:
-        text = "The same curves against training time, excluding pauses between attempts."
+        text = "The loss against training time, excluding pauses between attempts."
     elif unit == "bits per byte":
         text += " Training loss is converted to the unit of validation, bits per byte."
     if len(table) > MAX_POINTS:
         text += f" The faint line shows the minimum and maximum of every {-(-len(table) // (MAX_POINTS // 2))} steps."
     return text
+
+
+def _with_lanes(figure: Figure, lanes: Sequence[Lane]) -> Figure:
+    """Add a panel with one row per host below a figure, on the same step axis."""
+    lane_px = min(MAX_LANE_PX, max(MIN_LANE_PX, LANES_PX // len(lanes)))
+    lanes_px = lane_px * len(lanes)
+    lanes_share = lanes_px / (lanes_px + CURVE_PX)
+    lane_axis = {
+        "domain": [0, lanes_share],
+        "range": [len(lanes) - 0.5, -0.5],
+        "tickvals": list(range(len(lanes))),
+        "ticktext": [_lane_label(lane.name) for lane in lanes],
+        "tickfont": {"size": min(13, lane_px - 3)},
+        "automargin": True,
+        "fixedrange": True,
+        "showgrid": False,
+        "zeroline": False,
+    }
+    layout = figure.layout | {
+        "xaxis": figure.layout["xaxis"] | {"anchor": "y3"},
+        "yaxis": figure.layout["yaxis"] | {"domain": [lanes_share, 1]},
+        "yaxis3": lane_axis,
+    }
+    return replace(
+        figure,
+        caption=f"{figure.caption} Each bar shows when a host was training.",
+        data=[*figure.data, _lane_bars(lanes)],
+        layout=layout,
+        height=FRAME_PX + CURVE_PX + lanes_px,
+    )
+
+
+def _lane_label(name: str) -> str:
+    """Escape a host's name. A long one loses its middle, because names often differ only at one end."""
+    if len(name) > LANE_NAME_LENGTH:
+        kept = LANE_NAME_LENGTH // 2
+        name = f"{name[:kept]}…{name[-kept:]}"
+    return label(name)
+
+
+def _lane_bars(lanes: Sequence[Lane]) -> dict[str, Any]:
+    bars = [(row, begin, end) for row, lane in enumerate(lanes) for begin, end in lane.spans]
+    return {
+        "type": "bar",
+        "orientation": "h",
+        "name": "hosts",
+        "yaxis": "y3",
+        "y": [row for row, _, _ in bars],
+        "base": [begin for _, begin, _ in bars],
+        "x": [end - begin for _, begin, end in bars],
+        "width": 0.7,
+        "marker": {"color": style.HOST_COLOR},
+        "hovertext": [f"{label(lanes[row].name)}: steps {begin + 1} to {end}" for row, begin, end in bars],
+        "hoverinfo": "text",
+        "showlegend": False,
+    }
 
 
 @dataclass(frozen=True)
@@ -128,7 +195,7 @@ class Mark:
 
 def event_marks(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
     """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
-    events = [e for e in events if e.event != HOSTS_EVENT]
+    events = [e for e in events if e.event not in _UNMARKED]
     shown = [e for e in events if e.step > 0 or str(e.event) in _STYLES]  # Notices of the setup are only listed.
     marks = [
         Mark(str(e.event), e.step, elapsed_after(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in shown
@@ -154,18 +221,19 @@ def mark_traces(marks: Sequence[Mark], *, against_time: bool) -> list[dict[str, 
 
 def _mark_trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, Any]:
     color, symbol = _STYLES.get(kind, ("#7f7f7f", "circle"))
+    has_line = kind in _STYLES and kind != _SNAPSHOT
     xs: list[float | None] = []
     ys: list[float | None] = []
     texts: list[str] = []
     for mark in marks[:MAX_MARKS]:
         x = round(mark.elapsed_s, 2) if against_time else mark.step
-        xs += [x] if kind == _SNAPSHOT else [x, x, None]
-        ys += [0.03] if kind == _SNAPSHOT else [0.03, 1.0, None]
-        texts += [label(mark.text)] * (1 if kind == _SNAPSHOT else 3)
+        xs += [x, x, None] if has_line else [x]
+        ys += [0.03, 1.0, None] if has_line else [0.03]
+        texts += [label(mark.text)] * (3 if has_line else 1)
     return {
         "type": "scatter",
-        "mode": "markers" if kind == _SNAPSHOT else "lines+markers",
-        "name": f"{label(_LEGEND_NAMES.get(kind, kind.replace('_', ' ')), 24)} ({len(marks)})",
+        "mode": "lines+markers" if has_line else "markers",
+        "name": f"{label(_LEGEND_NAMES.get(kind, kind.replace('_', ' ')), 24)} ({len({mark.step for mark in marks})})",
         "x": xs,
         "y": ys,
         "text": texts,
