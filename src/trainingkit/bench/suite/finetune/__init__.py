@@ -248,12 +248,20 @@ def _contender_command(case: Case, name: str, machine: Machine, run: RunFolder) 
 
 
 def trl_command(
-    case: Case, name: str, machine: Machine, run: RunFolder, exchange: dict[str, Any] | None = None, **options: Any
+    case: Case,
+    name: str,
+    machine: Machine,
+    run: RunFolder,
+    exchange: dict[str, Any] | None = None,
+    *,
+    validation: Sequence[dict[str, list[int]]] = (),
+    **options: Any,
 ) -> list[str]:
     """Write the job of the TRL contender `name` into `run`, and return its command line.
 
     Args:
         exchange: On several hosts, the settings of `trl_worker.Exchange`. The hosts take the chats of a step in turn.
+        validation: Samples whose loss is recorded after training.
         options: Arguments of `SFTConfig` that replace the contender's.
     """
     host, hosts = (exchange["group"]["rank"], exchange["group"]["world_size"]) if exchange else (0, 1)
@@ -270,6 +278,7 @@ def trl_command(
         "lora": lora if rank else None,
         "metrics": str(run.metrics(host)),
         "exchange": exchange,
+        "validation": list(validation),
     }
     run.metrics(0).parent.mkdir(parents=True)
     (run.root / "job.json").write_text(json.dumps(description), encoding="utf-8")

@@ -124,7 +124,11 @@ def main(job: dict[str, Any]) -> None:
     transformers.set_seed(0)  # All hosts must draw the same adapters.
     lora = importlib.import_module("peft").LoraConfig(**job["lora"]) if job["lora"] else None
     data = datasets.Dataset.from_list(job["samples"])
-    Trainer(job["model"], trl.SFTConfig(**settings), train_dataset=data, peft_config=lora, callbacks=[Clock()]).train()
+    arguments = trl.SFTConfig(**settings)
+    trainer = Trainer(job["model"], arguments, train_dataset=data, peft_config=lora, callbacks=[Clock()])
+    trainer.train()
+    if job.get("validation"):
+        _write_evaluation(Path(job["metrics"]), trainer, job["validation"])
     for exchange in exchanges:
         exchange.close()
     if not settings["use_cpu"]:
@@ -137,6 +141,26 @@ def _write_step(path: Path, step: int, began_s: float, loss: float) -> None:
     record = {"kind": "step", "attempt": 1, "step": step, "time_s": now_s, "step_s": now_s - began_s, "loss": loss}
     with path.open("a", encoding="utf-8") as file:
         file.write(json.dumps(record | {"tokens": 1, "phases": {}, "wire_bytes": 0, "lr": 0.0}) + "\n")
+
+
+def _write_evaluation(path: Path, trainer: Any, samples: list[dict[str, list[int]]]) -> None:
+    """Append an `EvalRecord` with the mean loss per label, which is how TrainingKit averages."""
+    torch = importlib.import_module("torch")
+    began_s = time.time()
+    model = trainer.model.eval()
+    losses = []
+    for sample in samples:
+        with torch.no_grad():
+            logits = model(input_ids=torch.tensor([sample["input_ids"]], device=model.device)).logits
+        labels = torch.tensor(sample["labels"][1:], device=model.device)
+        is_labeled = labels >= 0
+        losses.append(torch.nn.functional.cross_entropy(logits[0, :-1].float(), labels, reduction="none")[is_labeled])
+    record = {"kind": "eval", "attempt": 1, "step": trainer.state.global_step, "samples": len(samples)}
+    record["metrics"] = {"loss": torch.cat(losses).mean().item()}
+    record["time_s"] = time.time()
+    record["seconds"] = record["time_s"] - began_s
+    with path.open("a", encoding="utf-8") as file:
+        file.write(json.dumps(record) + "\n")
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from trainingkit.cluster.probe.compute import fastest
 from trainingkit.config.recipe import Recipe, load_recipe, source_overrides
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
-from trainingkit.data.contract import IGNORED
+from trainingkit.data.contract import IGNORED, Source
 from trainingkit.data.order import SampleOrder
 from trainingkit.device import empty_cache, gpu_name, is_gpu, synchronize
 from trainingkit.precision.compute import choose_compute
@@ -82,6 +82,12 @@ def _questions_and_answers() -> Iterator[tuple[str, str]]:
                     yield f"Write {name}. {summary}", code
 
 
+def read_rows(source: Source, indices: np.ndarray) -> list[dict[str, list[int]]]:
+    """Return the `input_ids` and `labels` of some samples, as lists."""
+    samples = [source.sample(int(index)) for index in indices]
+    return [{key: sample[key].tolist() for key in ("input_ids", "labels")} for sample in samples]
+
+
 @dataclass(frozen=True)
 class Batches:
     """The samples of a run's steps, in order, each with `input_ids` and `labels`."""
@@ -106,8 +112,7 @@ class Batches:
                 next_step="Omit --data and --model to use the defaults, or see docs/guides/data.md for the formats.",
             )
         order = SampleOrder(len(corpus.train), recipe.run.seed).indices(0, steps * size)
-        samples = [corpus.train.sample(int(index)) for index in order]
-        rows = [{key: sample[key].tolist() for key in ("input_ids", "labels")} for sample in samples]
+        rows = read_rows(corpus.train, order)
         return cls([rows[start : start + size] for start in range(0, len(rows), size)])
 
     @property

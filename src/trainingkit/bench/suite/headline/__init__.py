@@ -1,40 +1,44 @@
-"""Time `trainingkit train` on several hosts and slow links against one host and against stock PyTorch.
+"""Time TrainingKit on one or several hosts against TRL and stock PyTorch.
 
-The chat cases fine-tune with the bundled recipe, and measure start-up and throughput against TRL on one host and with
-bf16 DDP, PowerSGD and local SGD. Together they take about 45 minutes on two cores, and need TRL. The --json file is
-rewritten after each launch, and a later command runs only the launches that it lacks for the installed code.
+--cases selects one comparison below. The README's fine-tuning figures come from whole-job, which is not the default.
 
-The chat case whole-job times a LoRA fine-tune with the defaults from launch to exit, in three alternating rounds: TRL's
-fastest settings, one host, and two invited hosts at 10 Mbit/s, with and without int8. It takes about an hour.
+whole-job times a LoRA fine-tune with the defaults from launch to exit, in three alternating rounds: TRL's fastest
+settings, one host, and two invited hosts at 10 Mbit/s, with and without int8. It takes about an hour.
+long-job trains for 48 steps with empty caches, and its second host joins an open run.
 
 The script cases time an unchanged TRL script under `trainingkit train`. script-sft and script-dpo compare one host with
 `python SCRIPT`, at TRL's default and fastest settings. script-dpo-hosts and script-grpo-hosts compare the steps of two
 hosts at 10 Mbit/s with those of one. Together they take about 35 minutes.
 
-The case launch times your own torchrun scripts, which the TOML file --data describes, to DDP's validation loss under
+launch times your own torchrun scripts, which the TOML file --data describes, to DDP's validation loss under
 `trainingkit launch`, with PowerSGD and on one host. It also compares their steps with torchrun's on a fast link.
 
-The cases scratch, full and lora measure the time from launch to a target loss, with hand-picked codecs. They take about
-an hour, and cache their measurements.
+The chat cases measure the start-up and throughput of the finetune recipe against TRL on one host and with bf16 DDP,
+PowerSGD and local SGD. They use no invitation, and evaluate only at the start and the end. Local SGD has one round per
+launch, and would be faster with a longer period. A skipped rival is bounded by its transfer time plus its share of
+TRL's time on one host, minus their possible overlap. Together they take about 45 minutes. A repeated command runs only
+the launches that its --json file lacks for the installed code.
 
-All kinds download models, and need an idle machine and the right to create network namespaces.
+scratch, full and lora are the default. They measure the time from launch to a target loss with hand-picked codecs, and
+compose most rivals' times from steps and step times. Run --part tune first. Each of the two commands takes about an
+hour, and caches its measurements. Expect no gain over tuned stock PyTorch in these jobs of a minute or two.
+
+All cases need an idle machine and the right to create network namespaces. Most download models, and those that
+compare with TRL need it installed.
 
 Examples:
   trainingkit bench headline --cases whole-job --cold --json job.json
   trainingkit bench headline --cases script-sft,script-dpo --data chats.jsonl --json scripts.json
+  trainingkit bench headline --cases launch --data scripts.toml --json launch.json
   trainingkit bench headline --cases chat-lora,chat-full,chat-lora-4 --json chats.json
-  trainingkit bench headline --cases chat-lora --data chats.jsonl --links 2.5mbit --json chats.json
-  trainingkit bench headline --cases chat-lora --contenders trainingkit --again --json chats.json
-  trainingkit bench headline --json headline.json
-  trainingkit bench headline --cases lora --links 10mbit --repeats 3
-  trainingkit bench headline --part tune
-  trainingkit bench headline --no-run --page headline.html
+  trainingkit bench headline --cases scratch,full,lora --json headline.json
 
 Exits with 0 if all checks were measured with tuned settings and pass, and otherwise with 1.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Self
@@ -45,7 +49,7 @@ from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_
 from trainingkit.bench.result import Result, finite_or_none, make_check, make_result, require_writable
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.store import MeasurementStore
-from trainingkit.bench.suite.headline import chats, launched, scripts, whole_job
+from trainingkit.bench.suite.headline import chats, launched, long_job, scripts, whole_job
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE, LABELS, LINKS, PLANS, SLOW, STOCK, Job, Plan
 from trainingkit.bench.suite.headline.chats import CHAT_CASES, CHAT_LINKS, CONTENDERS, SLOWEST, ChatResults
 from trainingkit.bench.suite.headline.scripts import SCRIPT_CASES
@@ -59,33 +63,33 @@ if TYPE_CHECKING:
 
 PARTS = ("tune", "curves", "times", "clock", "free", "auto")
 JOB = whole_job.CASE.name
+LONG_JOB = long_job.CASE.name
+JOB_DEFAULTS = {JOB: whole_job.DEFAULTS, LONG_JOB: long_job.DEFAULTS}
+CASES = [*CHAT_CASES, *JOB_DEFAULTS, *SCRIPT_CASES, launched.CASE, *PLANS]
 AUTO = "auto_vs_recipe"
 GOALS = {"vs_best_stock": ">= 3", "vs_one_host": ">= 1.5", "of_free_network": ">= 0.85", AUTO: "<= 1.15"}
 CASE_GOALS = {"vs_best_stock@lora": ">= 1"}
 BOUNDS = "range over repeats"
 CHAT_OPTIONS = ("model", "data", "steps", "contenders", "again", "side_by_side")
-JOB_OPTIONS = ("cold", "trl_dtype")
+JOB_OPTIONS = ("cold", "trl_dtype", "report")
 TARGET_OPTIONS = ("part", "repeats", "cache")
 
 
 class HeadlineSettings(Settings):
     """The options of `bench headline`."""
 
-    cases: tuple[Annotated[str, one_of([*CHAT_CASES, JOB, *SCRIPT_CASES, launched.CASE, *PLANS])], ...] = Field(
-        default=tuple(PLANS), min_length=1
-    )
-    """Workloads of one kind, separated by commas. Chat cases: chat-lora (SmolLM2-135M on 2 hosts), chat-full
-    (distilgpt2 on 2 hosts) and chat-lora-4 (4 hosts), or whole-job alone. Cases with a target loss: scratch (a small
-    decoder on 4 hosts), full and lora (distilgpt2 on 2 hosts). Script cases: script-sft, script-dpo, script-dpo-hosts
-    and script-grpo-hosts, which also take --model, --data, --steps, --repeats and --again. Or launch alone, which
-    takes --data and --repeats."""
+    cases: tuple[Annotated[str, one_of(CASES)], ...] = Field(default=tuple(PLANS), min_length=1)
+    """The cases of one comparison, separated by commas. Chat cases: chat-lora (SmolLM2-135M on 2 hosts), chat-full
+    (distilgpt2 on 2 hosts) and chat-lora-4 (4 hosts). whole-job takes their options too. The script cases take --model,
+    --data, --steps, --repeats and --again, and launch takes --data and --repeats. scratch trains a small decoder on 4
+    hosts, and full and lora train distilgpt2 on 2."""
     model: str | None = None
     """Chat cases: a causal language model on the Hub or in a folder, in place of each case's own."""
     data: str | None = None
     """Chat cases: a file of chats. By default, chats of realistic lengths are built from Python's standard library."""
     steps: int = Field(default=chats.DEFAULT_STEPS, ge=2, le=10_000)
     """Chat cases: steps per launch. Those after the first step with the final codec are timed, and an interval needs
-    two of them. whole-job defaults to 8."""
+    two of them. whole-job defaults to 8, and long-job to 48."""
     contenders: tuple[Annotated[str, one_of(CONTENDERS)], ...] | None = Field(default=None, min_length=1)
     """Chat cases: what to launch, separated by commas: trainingkit-one-host, trl-one-host, trainingkit, local-sgd,
     powersgd, ddp. Default: all. A rival is skipped if its lower bound shows that it cannot be the fastest. whole-job
@@ -95,19 +99,22 @@ class HeadlineSettings(Settings):
     side_by_side: bool = True
     """Chat cases: run two one-host contenders at once, on neighboring hosts."""
     cold: Flag = False
-    """whole-job: start without cached tokens or kernels, and send the data to the second host with --share-data."""
+    """whole-job: start without cached tokens or kernels, and send the data to the second host with --share-data.
+    long-job does so by default."""
     trl_dtype: Annotated[str, one_of(["fp32", "bf16"])] | None = None
-    """whole-job: skip the trials of TRL's settings, and run it in fp32 or bf16, on one chat at a time."""
+    """whole-job and long-job: skip the trials of TRL's settings, and run it in fp32 or bf16, on one chat at a time."""
+    report: Path | None = None
+    """long-job: add a run whose second host is killed and returns, and save its HTML report in this file."""
     part: tuple[Annotated[str, one_of(PARTS)], ...] = PARTS[1:]
     """Parts, separated by commas: curves (loss curves), times (the rivals' step times), clock (whole runs of
     trainingkit train and the best rival), free (the former on an unshaped link), auto (the former with
     sync.codec = "auto"), and tune (the loss curves of all tuning trials)."""
     links: tuple[Annotated[str, one_of((SLOWEST, *LINKS))], ...] = LINKS
     """The links of the parts clock and auto, separated by commas. All have a delay of 20 ms. The chat cases default to
-    2.5mbit,100mbit instead, and whole-job to 10mbit."""
+    2.5mbit,100mbit instead, and whole-job and long-job to 10mbit."""
     repeats: int = Field(default=1, ge=1)
     """How often each whole run is timed. A check needs at least two repeats to have bounds and pass. whole-job
-    defaults to 3."""
+    defaults to 3, and long-job to 2."""
     minutes: float | None = Field(default=None, gt=0)
     """Total time limit. Measurements that do not fit are skipped. Default: no limit."""
     no_run: Flag = False
@@ -117,24 +124,24 @@ class HeadlineSettings(Settings):
 
     @model_validator(mode="after")
     def _refuse_options_without_effect(self) -> Self:
-        if (
-            len({(name in CHAT_CASES, name == JOB, name in SCRIPT_CASES, name == launched.CASE) for name in self.cases})
-            > 1
-        ):
+        if len(set(map(_kind_of, self.cases))) > 1:
             raise ConfigError(
                 "whole-job, the other chat cases, script cases and cases with a target loss cannot share a result.",
                 field="--cases",
                 found=",".join(self.cases),
                 next_step="Run the kinds separately, each with its own --json file.",
             )
-        refused = ("part", "cache") if JOB in self.cases else TARGET_OPTIONS
+        is_job = self.cases[0] in JOB_DEFAULTS
+        refused = ("part", "cache") if is_job else TARGET_OPTIONS
+        if JOB in self.cases:
+            refused += ("report",)
         if self.cases[0] in SCRIPT_CASES:
             refused = ("part", "cache", "contenders", "links", "side_by_side")
-        refused = (*(refused if self.is_chat else CHAT_OPTIONS), *(() if JOB in self.cases else JOB_OPTIONS))
+        refused = (*(refused if self.is_chat else CHAT_OPTIONS), *(() if is_job else JOB_OPTIONS))
         if launched.CASE in self.cases:
             refused = ("part", "cache", "links", *(name for name in refused if name != "data"))
         unused = [name for name in refused if name in self.model_fields_set]
-        if JOB in self.cases and set(self.contenders or ()) & set(chats.DISTRIBUTED_RIVALS):
+        if is_job and set(self.contenders or ()) & set(chats.DISTRIBUTED_RIVALS):
             unused.append("contenders")
         if unused or (SLOWEST in self.links and not self.is_chat):
             option = option_name(unused[0] if unused else "links")
@@ -148,12 +155,12 @@ class HeadlineSettings(Settings):
     @property
     def is_chat(self) -> bool:
         """Whether the selected workloads fine-tune on chats."""
-        return self.cases[0] in (*CHAT_CASES, JOB, *SCRIPT_CASES)
+        return self.cases[0] in (*CHAT_CASES, *JOB_DEFAULTS, *SCRIPT_CASES)
 
     @property
     def chat_request(self) -> chats.ChatRequest:
         """The options of the chat workloads, with chat-specific defaults for those that the user omitted."""
-        own = whole_job.DEFAULTS if JOB in self.cases else {"links": CHAT_LINKS}
+        own = JOB_DEFAULTS.get(self.cases[0], {"links": CHAT_LINKS})
         values = self.model_dump(include={"cases", "links", "repeats", *CHAT_OPTIONS, *JOB_OPTIONS})
         values.update({name: value for name, value in own.items() if name not in self.model_fields_set})
         return chats.ChatRequest(**values)
@@ -162,6 +169,12 @@ class HeadlineSettings(Settings):
     def plans(self) -> list[Plan]:
         """The selected workloads, each with the training methods and hyperparameters to try."""
         return [PLANS[name] for name in dict.fromkeys(self.cases)]
+
+
+def _kind_of(case: str) -> str:
+    """Return a name that is equal for the cases that can share a result."""
+    kinds = {"chats": CHAT_CASES, "scripts": SCRIPT_CASES, "targets": PLANS}
+    return next((kind for kind, cases in kinds.items() if case in cases), case)
 
 
 def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatResults | MeasurementStore, TimeLimit]:
@@ -183,6 +196,8 @@ def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatR
                 script_launches.measure(context, settings.cases, settings.data, **given)
         return context.store, limit
     if settings.is_chat:
+        if settings.report is not None:
+            _require_report_path(settings.report)
         results = ChatResults(context.store)
         context.store.resume(settings.json_, "headline", chats.unpack, lambda: _summarize_chats(results))
         with TimeLimit(settings.minutes) as limit:
@@ -233,9 +248,24 @@ def summarize(settings: HeadlineSettings, measured: tuple[Cache | ChatResults | 
     return limit.annotate(make_result("headline", checks=checks, rows=rows, facts=facts, notes=notes), "runs")
 
 
+def _require_report_path(path: Path) -> None:
+    """Raise `ConfigError` now if the report could not be saved after hours of measurements."""
+    if path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK):
+        raise ConfigError(
+            "The report cannot be saved there.",
+            field="--report",
+            found=str(path),
+            expected="a file in a writable folder that exists",
+            next_step="Create the folder, or choose another path.",
+        )
+
+
 def _summarize_chats(results: ChatResults) -> Result:
     result = chats.summarize(results)
-    return whole_job.extend(result, results) if JOB in results.cases else result
+    for job in (whole_job, long_job):
+        if job.CASE.name in results.cases:
+            result = job.extend(result, results)
+    return result
 
 
 def _ratios(cache: Cache, plan: Plan, link: str) -> dict[str, tuple[Interval, Timing, Timing]]:

@@ -15,6 +15,7 @@ import math
 import os
 import select
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -37,7 +38,7 @@ from trainingkit.bench.launcher import (
     lab_spec,
 )
 from trainingkit.bench.suite.finetune import TRL_PACKAGES, require_trl, trl_command, workload
-from trainingkit.bench.suite.headline import whole_job
+from trainingkit.bench.suite.headline import long_job, whole_job
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE
 from trainingkit.bench.suite.headline.chats import (
     ALONE,
@@ -45,6 +46,7 @@ from trainingkit.bench.suite.headline.chats import (
     DISTRIBUTED_RIVALS,
     OURS,
     OURS_ALONE,
+    TRL_ALONE,
     ChatCase,
     ChatRequest,
     ChatResults,
@@ -58,20 +60,26 @@ from trainingkit.cluster.machine import cpu_name, matmul_instructions
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.config.recipe import source_overrides
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.records import StepRecord
+from trainingkit.core.records import EvalRecord, StepRecord
 from trainingkit.core.ring import ring_bytes
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import Status
+from trainingkit.data.batch import select_indices
 from trainingkit.netlab import Lab
 from trainingkit.netlab.spec import DEVICE
 from trainingkit.precision.int8_calibration import time_matmul
+from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.setup.open_data import open_data
 
 POLL_S = 1.0
 TRL_PORT = 29500
+JOBS = {job.CASE.name: job for job in (whole_job, long_job)}
+"""The modules of the cases that time a whole job with the defaults."""
 SHARED_CACHES = ("samples", "tuning")
 COMPILER_CACHES = ("TORCHINDUCTOR_CACHE_DIR", "NUMBA_CACHE_DIR")
 """The variables for the caches that are not in a host's home folder."""
 INT8_MESSAGE = "Frozen weights use int8"
+JOINED = "has joined."
 KEEP_BUSY = "import numpy\nmatrix = numpy.ones((768, 768), 'float32')\nwhile True: matrix @ matrix"
 NOT_TIMED = RunTimes(began_s=0, step_s={}, last_exchange_s=None, losses=[], codec="", reason="")
 logger = logging.getLogger(__name__)
@@ -83,38 +91,42 @@ class Work:
 
     Attributes:
         facts: The settings that comparable runs share, and the sizes that bound the baselines' step times.
+        validation: The recipe's validation samples, if TRL is evaluated on them too.
     """
 
     case: ChatCase
     prepared: workload.Case
     machine: workload.Machine
     facts: dict[str, Any]
+    validation: Sequence[dict[str, list[int]]] = ()
 
     def shortened(self) -> Work:
         """Return a copy for a short TRL trial, with fewer steps and fewer chats per step."""
         steps = [step[: whole_job.TRIAL_CHATS] for step in self.prepared.batches.steps[: whole_job.TRIAL_STEPS]]
-        return replace(self, prepared=replace(self.prepared, batches=workload.Batches(steps)))
+        return replace(self, prepared=replace(self.prepared, batches=workload.Batches(steps)), validation=())
 
 
 def measure(request: ChatRequest, context: Context, results: ChatResults) -> None:
     """Launch the requested runs that `results` does not have yet, and add them to it."""
     require_trl()
     with workload.open_chats(request.data) as path:
-        for case in (CHAT_CASES.get(name, whole_job.CASE) for name in dict.fromkeys(request.cases)):
+        for name in dict.fromkeys(request.cases):
+            is_job = name in JOBS
+            case = JOBS[name].CASE if is_job else CHAT_CASES[name]
             work = prepare(case, request.model or case.model, request.data, path, request.steps)
-            if is_job := case is whole_job.CASE:
+            if is_job:
                 work.facts["cold"] = request.cold
             results.store.begin(case.name, work.facts, work.facts["batches"], packages=TRL_PACKAGES)
             bounds_s = _matmul_bounds_s(work) if is_job else {}
             turns = (Turn(*each) for each in plan_launches(request, case.name, results))
-            for turn in whole_job.plan_turns(request, results) if is_job else turns:
+            for turn in JOBS[name].plan_turns(request, results) if is_job else turns:
                 for finished in launch(work if turn.limit_s is None else work.shortened(), turn, context):
                     results.add(finished.model_copy(update={"bound_s": bounds_s.get(finished.int8, 0.0)}))
 
 
 def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int) -> Work:
     """Download the model, tokenize the chats in `path`, and count the bytes that each rival must send."""
-    is_job = case is whole_job.CASE
+    is_job = case.name in JOBS
     prepared = workload.prepare_case(case.trained, model, path, steps, settings=() if is_job else as_overrides(STEADY))
     machine = workload.measure_machine(prepared.recipe, 1, on_gpu=False)
     environment = machine.environment | {"CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": DEVICE}
@@ -127,7 +139,8 @@ def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int)
             expected=f"a multiple of {case.hosts}",
             next_step="Restore the bundled finetune recipe.",
         )
-    network = prepared.recipe.build_model(open_data(prepared.recipe).info, weights=False, deferred=True)
+    corpus = open_data(prepared.recipe)
+    network = prepared.recipe.build_model(corpus.info, weights=False, deferred=True)
     shapes = [parameter.shape for parameter in network.parameters() if parameter.requires_grad]
     bf16_bytes = 2 * sum(shape.numel() for shape in shapes)
     factors = (min(each.numel(), (each[0] + each[1:].numel()) * case.powersgd_rank) for each in shapes)
@@ -149,7 +162,13 @@ def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int)
     facts |= {"instructions": instructions, "vnni": "vnni" in instructions}
     defaults = replace(prepared, overrides=[each for each in prepared.overrides if each != workload.NO_ANSWERS])
     trial_tokens = work.shortened().prepared.batches.tokens
-    return replace(work, prepared=defaults, facts=facts | {"trial_tokens": trial_tokens})
+    work = replace(work, prepared=defaults, facts=facts | {"trial_tokens": trial_tokens})
+    if case is not long_job.CASE:
+        return work
+    samples = [sample for step in prepared.batches.steps for sample in step]
+    work.facts["control_tokens"] = sum(len(sample["input_ids"]) for sample in samples[: len(samples) // 2])
+    indices = select_indices(len(corpus.validation), eval_limit(prepared.recipe, corpus.info, network))
+    return replace(work, validation=workload.read_rows(corpus.validation, indices))
 
 
 def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
@@ -161,8 +180,12 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
     Raises:
         ClusterError: If the lab cannot be created, the CPUs cannot be shared, or a contender fails outside a trial.
     """
-    hosts, steps, is_job = work.case.hosts, len(work.prepared.batches.steps), work.case is whole_job.CASE
-    is_alone, sharing = turn.names[0].startswith(ALONE), _hosts_per_core(hosts)
+    hosts = work.case.hosts
+    steps = len(work.prepared.batches.steps)
+    is_job = work.case.name in JOBS
+    is_alone = turn.names[0].startswith(ALONE)
+    sharing = _hosts_per_core(hosts)
+    killed_at_step = 0
     waiting = [(name, [host] if is_alone else list(range(hosts))) for host, name in enumerate(turn.names)]
     title = f"{work.case.name}, {turn.link}" + (f", round {turn.round}" if turn.round else "")
     with contextlib.ExitStack() as stack:
@@ -184,18 +207,43 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
             now_s, done = time.time(), {}
             for name, (own, wraps, launched_s) in list(running.items()):
                 done[name] = len(run_records(launcher.run_folder(own[0]), StepRecord))
+                if turn.report and not killed_at_step and steps // 3 <= done[name] < steps:
+                    killed_at_step = done[name] if _restart_second_host(launcher) else 0
                 codes = [launcher.processes[host].poll() for host in own]
                 if any(codes) or None not in codes or now_s - launched_s > (turn.limit_s or math.inf):
                     del running[name]
                     free += wraps
+                    fields = _read_launch(launcher, turn, name, own, steps, launched_s)
+                    fields |= _read_result(launcher.run_folder(own[0]), name, now_s - launched_s)
+                    if turn.report:
+                        shutil.copyfile(launcher.run_folder(0).report, turn.report)
                     yield Launch(
                         case=work.case.name,
                         contender=name,
                         command=context.command,
-                        **_read_launch(launcher, turn, name, own, steps, launched_s),
-                        total_s=now_s - launched_s,
+                        killed_at_step=killed_at_step if launcher.output(own[0]).count(JOINED) > 1 else 0,
+                        **fields,
                     )
             context.show(Status(f"{title}: {', '.join(done)}", min(done.values()) / steps))
+
+
+def _restart_second_host(launcher: LabLauncher) -> bool:
+    """Kill the second host and repeat its command, unless it has not trained yet. Return whether it was killed."""
+    if not run_records(launcher.run_folder(1), StepRecord, rank=1):
+        return False
+    launcher.lab.signal_host(1, signal.SIGKILL)
+    launcher.repeat_command(1)
+    return True
+
+
+def _read_result(run: RunFolder, name: str, total_s: float) -> dict[str, Any]:
+    """Return a run's time and last validation loss. TRL evaluates only for this comparison, so that is not timed."""
+    evaluations = run_records(run, EvalRecord)
+    if not evaluations:
+        return {"total_s": total_s}
+    last = evaluations[-1]
+    untimed_s = last.seconds if name.startswith(TRL_ALONE) else 0.0
+    return {"total_s": total_s - untimed_s, "validation_loss": last.metrics.get("loss")}
 
 
 def _read_launch(
@@ -244,7 +292,8 @@ def _start_contender(
     work: Work, name: str, launcher: LabLauncher, hosts: Sequence[int], wraps: Sequence[CommandWrapper]
 ) -> float:
     """Start a contender and return its start time. `name` may end in variants, such as "+bf16" or "+compile"."""
-    (base, *variants), is_job = name.split("+"), work.case is whole_job.CASE
+    base, *variants = name.split("+")
+    is_job = work.case.name in JOBS
     is_cold = work.facts.get("cold", False)
     for host in () if is_cold else hosts:
         launcher.share_caches(host, SHARED_CACHES[:1] if is_job else SHARED_CACHES)
@@ -252,14 +301,15 @@ def _start_contender(
         caches = COMPILER_CACHES if is_cold else COMPILER_CACHES[:1]
         own = [[f"{each}={launcher.lab.disk(host).home / each}" for each in caches] for host in hosts]
         wraps = [lambda argv, w=w, env=env: w(["env", *env, *argv]) for w, env in zip(wraps, own, strict=True)]
-    settings = {"precision.frozen": variants[0]} if variants else {} if is_job else work.machine.settings
+    settings = _variant_settings(work, name)
     overrides = [*work.prepared.overrides, *as_overrides({"run.folder": RUN_FOLDER, **settings})]
     if is_cold and (data := Path(work.prepared.recipe.data["path"])).exists():  # Only the first host may see it.
         copy = shutil.copytree if data.is_dir() else shutil.copyfile
         overrides += source_overrides("finetune", data=str(copy(data, launcher.lab.disk(hosts[0]).work / data.name)))
     arguments, launched_s = ["finetune", *(f"--set={each}" for each in overrides)], time.time()
     if base == OURS:
-        launcher.launch(str(len(hosts)), wraps, arguments + ["--share-data"] * is_cold)
+        size = "" if work.case is long_job.CASE else str(len(hosts))
+        launcher.launch(size, wraps, arguments + ["--share-data"] * is_cold)
     elif base == OURS_ALONE:
         launcher.start(hosts[0], wraps[0]([*TRAININGKIT, "train", *arguments]))
     else:
@@ -270,10 +320,20 @@ def _start_contender(
     return launched_s
 
 
+def _variant_settings(work: Work, name: str) -> dict[str, Any]:
+    """Return the recipe settings in which one of TrainingKit's contenders differs from the defaults."""
+    if name in long_job.HALVES:
+        return {"batch.global": work.facts["samples_per_step"] // 2}
+    if work.case.name not in JOBS:
+        return work.machine.settings
+    variant = name.partition("+")[2]
+    return {"precision.frozen": variant} if variant in ("exact", "int8") else {}
+
+
 def _trl_command(work: Work, name: str, variants: Sequence[str], launcher: LabLauncher, host: int) -> list[str]:
     """Return a rival's command line on one of its hosts."""
     case, machine, options = work.case, work.machine, {"torch_compile": True} if "compile" in variants else {}
-    if case is whole_job.CASE:
+    if case.name in JOBS:
         machine = replace(machine, compute="bf16" if "bf16" in variants else "fp32")
     if "padding-free" in variants:
         size = math.gcd(whole_job.TRIAL_CHATS, chats := len(work.prepared.batches.steps[0]))
@@ -290,4 +350,5 @@ def _trl_command(work: Work, name: str, variants: Sequence[str], launcher: LabLa
         "mean_labels": [labels / case.hosts for labels in work.prepared.batches.labeled],
     }
     exchange = exchange if name in DISTRIBUTED_RIVALS else None
-    return trl_command(work.prepared, "trl-unpadded", machine, launcher.run_folder(host), exchange, **options)
+    run = launcher.run_folder(host)
+    return trl_command(work.prepared, "trl-unpadded", machine, run, exchange, validation=work.validation, **options)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from pydantic import Field
@@ -74,6 +75,7 @@ class ChatRequest:
     repeats: int
     cold: bool = False
     trl_dtype: str | None = None
+    report: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -82,6 +84,7 @@ class Turn:
 
     Attributes:
         limit_s: If given, they are short trials. With a finite limit, one that fails or exceeds it is only recorded.
+        report: If given, the second host is killed and returns, and the run's HTML report is saved here.
     """
 
     names: list[str]
@@ -89,6 +92,7 @@ class Turn:
     round: int = 0
     keeps_cores_busy: bool = False
     limit_s: float | None = None
+    report: Path | None = None
 
 
 class Launch(Section):
@@ -108,6 +112,10 @@ class Launch(Section):
     int8: bool = Field(default=False, description="whether TrainingKit multiplied frozen weights in int8")
     bound_s: float = Field(default=0.0, description="a mean step's matmuls on one host, at their peak rates")
     failure: str = Field(default="", description="why a short trial did not finish")
+    validation_loss: float | None = Field(default=None, description="after the last step, if the run evaluates")
+    killed_at_step: int = Field(
+        default=0, description="the step after which the second host was killed, if it returned"
+    )
 
     @property
     def name(self) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, svg_document, svg_text
 from trainingkit.bench.result import Result
-from trainingkit.bench.suite.headline import whole_job
+from trainingkit.bench.suite.headline import long_job, whole_job
 from trainingkit.core.units import format_bytes
 from trainingkit.report.tables import Table
 
@@ -38,6 +38,7 @@ LEGEND = (
     "(c): composed from a loss curve, step times and start-up, not run whole. >: the run did not reach the target, or "
     "its step time is a lower bound."
 )
+JOB_WORK = "{model} on {data}: {steps} steps of {samples_per_step} chats, {tokens:,} tokens in all."
 CHART_LINK = "10mbit"
 CHART_LEGEND = "Solid: by the clock. Pale, (c): composed. >: a lower bound. Pointed bars are cut off."
 CHAT_CHART_LINK, CHAT_LEFT = "2.5mbit", 210
@@ -61,8 +62,10 @@ def tables(result: Result) -> list[Table]:
     if "scripts" in result.facts:
         return script_tables(result)
     if "chats" in result.facts:
-        launches = [launch_table(result, case) for case in result.facts["chats"] if case != whole_job.CASE.name]
-        job = job_tables(result) if whole_job.CASE.name in result.facts["chats"] else []
+        cases = result.facts["chats"]
+        jobs = {whole_job.CASE.name: job_tables, long_job.CASE.name: long_job_tables}
+        launches = [launch_table(result, case) for case in cases if case not in jobs]
+        job = [table for case in cases if case in jobs for table in jobs[case](result)]
         return [*([chat_ratio_table(result), *launches] if launches or not job else []), *job]
     kinds = (time_table, trial_table) if "tune" in result.settings.get("part", ()) else (time_table,)
     return [ratio_table(result), *(table(result, case) for table in kinds for case in result.facts["cases"])]
@@ -118,11 +121,36 @@ def job_tables(result: Result) -> list[Table]:
     launches["last loss"] = cell("last_loss", "{:.4f}".format)
     trials = {"contender": cell("contender"), "trial": cell("total_s", seconds)}
     trials["projected job"] = lambda row: row["failure"] or seconds(row["projected_s"])
-    work = "{model} on {data}: {steps} steps of {samples_per_step} chats, {tokens:,} tokens in all.".format(**facts)
+    work = JOB_WORK.format(**facts)
     return [
         make_table("Speedups of the whole job", ratios, rows_of(result, "job-ratio"), "Launches are paired by round."),
         make_table("Launches", launches, rows_of(result, "job-launch"), work),
         make_table("Trials of TRL's settings", trials, rows_of(result, "job-trial"), ""),
+    ]
+
+
+def long_job_tables(result: Result) -> list[Table]:
+    """Build the long job's tables: the speedups from launch to exit beside the control's, and the launches."""
+    seconds = "{:.1f} s".format
+    about = {"contender": cell("contender"), "link": cell("link", CHAT_LINKS.__getitem__)}
+    ratios = about | {
+        "against": cell("against"),
+        "speedup": cell("value", "{:.2f}".format),
+        "90 % interval": bounds_cell("value", 2),
+    }
+    launches = about | {
+        "round": cell("round"),
+        "launch to exit": cell("total_s", seconds),
+        "start-up": cell("startup_s", seconds),
+        "step": cell("step_s", seconds),
+        "outside steps": cell("outside_s", seconds),
+        "validation loss": cell("validation_loss", "{:.4f}".format),
+    }
+    control = "The control is two independent fine-tunes with half the batch each, side by side."
+    work = JOB_WORK.format(**result.facts["chats"][long_job.CASE.name])
+    return [
+        make_table("Speedups of the long job", ratios, rows_of(result, "long-ratio"), control),
+        make_table("Launches of the long job", launches, rows_of(result, "long-launch"), work),
     ]
 
 

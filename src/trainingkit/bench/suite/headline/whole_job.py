@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any
 
 from trainingkit.bench.result import Result, finite_or_none, interval_columns, make_check
@@ -50,46 +50,67 @@ def projected_s(trial: Launch, facts: Mapping[str, Any]) -> float:
     return trial.total_s + token_s * (facts["tokens"] - sum(facts["trial_tokens"]))
 
 
-def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
-    """Yield the missing trials and full runs. Add each one's result to `results` before requesting the next."""
-    store, facts = results.store, results.cases[CASE.name]
-    launches: dict[str, Launch] = store.cases[CASE.name]
-    # A change of our code leaves TRL's trials valid. Its launches are repeated, because they must alternate with ours.
-    stale = [name for name, each in launches.items() if each.round and not store.is_current(CASE.name, name)]
-    store.discard(CASE.name, *(launches if request.again else stale))
-    wanted = request.contenders or (OURS, OURS_ALONE, TRL_ALONE)
+class JobPlan:
+    """Finds the launches that a job's result lacks. The constructor discards those of other code."""
 
-    def turns(names: list[str], link: str = FREE, number: int = 0, limit_s: float | None = None) -> list[Turn]:
-        names = [name for name in dict.fromkeys(names) if launch_name(name, link, number) not in launches]
-        names = [name for name in names if name.partition("+")[0] in wanted]
-        together = request.side_by_side and link == FREE
+    def __init__(self, case: ChatCase, request: ChatRequest, results: ChatResults) -> None:
+        store = results.store
+        self._request = request
+        self._facts = results.cases[case.name]
+        self._wanted = request.contenders or (OURS, OURS_ALONE, TRL_ALONE)
+        self._launches: dict[str, Launch] = store.cases[case.name]
+        # A change of our code leaves TRL's trials valid. Its launches are repeated, because they alternate with ours.
+        stale = [name for name, each in self._launches.items() if each.round and not store.is_current(case.name, name)]
+        store.discard(case.name, *(self._launches if request.again else stale))
+
+    def missing(
+        self, names: Sequence[str], link: str = FREE, number: int = 0, limit_s: float | None = None
+    ) -> list[Turn]:
+        """Return the turns of those contenders that are wanted and have no launch in the round `number`."""
+        names = [name for name in dict.fromkeys(names) if launch_name(name, link, number) not in self._launches]
+        names = [name for name in names if name.partition("+")[0] in self._wanted]
+        together = self._request.side_by_side and link == FREE
         groups = [names] if together else [[name] for name in names]
         return [Turn(group, link, number, together, limit_s) for group in groups if group]
 
-    def fastest(*names: str) -> Launch:
-        return min((launches[launch_name(name, FREE)] for name in names), key=lambda trial: projected_s(trial, facts))
-
-    rival = f"{TRL_ALONE}+bf16" if request.trl_dtype == "bf16" else TRL_ALONE
-    if request.trl_dtype is None and TRL_ALONE in wanted:
-        yield from turns(names := [TRL_ALONE, f"{TRL_ALONE}+padding-free"], limit_s=math.inf)
-        plain = fastest(*names)
+    def choose_rival(self) -> Generator[Turn, None, str]:
+        """Yield the missing trials of TRL's settings, and return the name of the fastest variant."""
+        if self._request.trl_dtype == "bf16":
+            return f"{TRL_ALONE}+bf16"
+        if self._request.trl_dtype is not None or TRL_ALONE not in self._wanted:
+            return TRL_ALONE
+        layouts = [TRL_ALONE, f"{TRL_ALONE}+padding-free"]
+        yield from self.missing(layouts, limit_s=math.inf)
+        plain = self._fastest(*layouts)
         # A slower trial would have to double the speed to win.
-        limit_s = (plain.total_s + projected_s(plain, facts)) / 2
-        bf16, compiled = f"{plain.contender}+bf16", f"{plain.contender}+compile"
-        yield from turns([compiled, bf16], limit_s=limit_s)
-        both = [f"{bf16}+compile"] if fastest(plain.contender, bf16) is not plain else []
-        yield from turns(both, limit_s=limit_s)
-        rival = fastest(plain.contender, bf16, compiled, *both).contender
+        limit_s = (plain.total_s + projected_s(plain, self._facts)) / 2
+        bf16 = f"{plain.contender}+bf16"
+        variants = [f"{plain.contender}+compile", bf16]
+        yield from self.missing(variants, limit_s=limit_s)
+        if self._fastest(plain.contender, bf16) is not plain:
+            variants.append(f"{bf16}+compile")
+            yield from self.missing(variants, limit_s=limit_s)
+        return self._fastest(plain.contender, *variants).contender
+
+    def _fastest(self, *names: str) -> Launch:
+        trials = (self._launches[launch_name(name, FREE)] for name in names)
+        return min(trials, key=lambda trial: projected_s(trial, self._facts))
+
+
+def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
+    """Yield the missing trials and full runs. Add each one's result to `results` before requesting the next."""
+    plan = JobPlan(CASE, request, results)
+    rival = yield from plan.choose_rival()
     # The first launch shows whether the defaults take int8. Without it, they are assumed to.
-    yield from turns([OURS], request.links[0], 1)
-    known = launches.get(launch_name(OURS, request.links[0], 1))
+    yield from plan.missing([OURS], request.links[0], 1)
+    known = results.find(CASE.name, OURS, request.links[0], 1)
     other = "+exact" if known is None or known.int8 else "+int8"
     on_two_hosts = [OURS] if request.cold else [OURS, OURS + other]
     for number in range(1, request.repeats + 1):
         order = 1 if number % 2 else -1
         first, second = [OURS_ALONE, OURS_ALONE + other][::order]
-        distributed = [turn for link in request.links for turn in turns(on_two_hosts, link, number)]
-        yield from [*distributed, *turns([*[rival, first][::order], second], FREE, number)][::order]
+        distributed = [turn for link in request.links for turn in plan.missing(on_two_hosts, link, number)]
+        yield from [*distributed, *plan.missing([*[rival, first][::order], second], FREE, number)][::order]
 
 
 def extend(result: Result, results: ChatResults) -> Result:
