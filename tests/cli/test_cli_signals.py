@@ -4,17 +4,32 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
 from cli_runs import END_S, START_S, losses, nobody_left, recipe, running, saved_step, wait_for_step
 
 from ranks import Fault, until
-from ranks.cli import CliRun, Finished, orphans
+from ranks.cli import CliRun, Finished, orphans, run_cli
 from support.clocks import uncontended_s
 from trainingkit.core.runfolder import RunFolder
 
 ENDLESS = 100_000
+SIGNALS_AT_EXIT = """
+import os, sys
+from trainingkit.cli import main
+
+class SignalsWhenUnloaded:
+    def __del__(self, kill=os.kill, write=os.write, pid=os.getpid()):
+        kill(pid, 2)
+        kill(pid, 15)
+        write(1, b"survived")
+
+sender = SignalsWhenUnloaded()
+sys.argv = ["trainingkit", "--version"]
+main()
+"""
 
 
 def worker_pids(run: CliRun) -> dict[int, int]:
@@ -142,3 +157,9 @@ def test_single_process_run_saves_on_a_stop_signal(tmp_path: Path) -> None:
     assert finished.code == 75, finished.stderr
     assert RunFolder(tmp_path / "run").report.exists()
     assert saved_step(tmp_path / "run") == max(losses(tmp_path / "run"))
+
+
+def test_signal_while_python_exits_does_not_change_the_exit_code(tmp_path: Path) -> None:
+    finished = run_cli(["-c", SIGNALS_AT_EXIT], cwd=tmp_path, command=[sys.executable], fresh=True)
+    assert finished.code == 0, finished.stderr
+    assert finished.stdout.endswith("survived")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import io
+import signal
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -104,6 +106,12 @@ def _advise_on_script_arguments(words: Sequence[str]) -> None:
         sys.stderr.write("Put the script's own arguments after `--`, as in: trainingkit train dpo.py -- --lr 1e-5\n")
 
 
+def _keep_exit_code() -> None:
+    """Ignore stop signals while Python unloads its modules. That takes seconds, and the command has already ended."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command, and turn a `TrainingKitError` into a message and an exit code.
 
@@ -111,6 +119,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         arguments: The arguments after `trainingkit`. Defaults to `sys.argv[1:]`.
     """
     _exit_unless_linux()
+    if arguments is None:
+        atexit.register(_keep_exit_code)
     from trainingkit.cli.host_options import hide_invitation
     from trainingkit.cli.launch import separate_script
     from trainingkit.cli.output import exit_on_closed_pipe, full_message, one_line, prints_full_message, show_reading
