@@ -23,7 +23,8 @@ from trainingkit.report.steptable import MAX_POINTS, StepTable, elapsed_after
 from trainingkit.report.summary import finite_or_none, validation_unit
 
 MAX_MARKS = 300
-CURVE_PX, FRAME_PX = 260, 90
+CURVE_PX = 260
+FRAME_PX = 90
 MIN_LANE_PX, MAX_LANE_PX = 13, 26
 LANES_PX = 260
 """Lanes become thinner once they need more than this height together."""
