@@ -345,8 +345,11 @@ class InvitedAccess(Access):
         with contextlib.closing(self._dial(address, timeout_s)) as other:
             return parse_body(Offer, other.receive_offer())
 
-    def connect(self, *, timeout_s: float = math.inf) -> LobbyClient:
+    def connect(self, *, timeout_s: float = math.inf, on_wait: Callable[[], None] = lambda: None) -> LobbyClient:
         """Connect to the longest-connected host that accepts joins.
+
+        Args:
+            on_wait: Called regularly while there is no such host. It may raise to end the wait.
 
         Raises:
             LobbyClosed: If the hub has gone meanwhile.
@@ -361,6 +364,7 @@ class InvitedAccess(Access):
             for address in self._tunnel.lobbies():
                 with contextlib.suppress(OSError):
                     return self._dial(address, deadline - time.monotonic())
+            on_wait()
             if time.monotonic() > give_up_at:
                 raise ClusterError("No host with this invitation accepts other hosts.", next_step=advice)
             if time.monotonic() > remind_at:

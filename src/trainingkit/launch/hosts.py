@@ -51,7 +51,7 @@ from trainingkit.launch.invitations import InviteOptions, saved_path
 from trainingkit.launch.job import Job, check_job_settings
 from trainingkit.launch.job_files import replacing_shared
 from trainingkit.launch.layout import check_or_postpone, chosen_settings
-from trainingkit.launch.lobby import LAUNCH, LobbyClient
+from trainingkit.launch.lobby import LAUNCH, LobbyClient, LobbyClosed
 from trainingkit.launch.lost_stage import StageWait, check_own_shards, check_worker_count, with_requirements
 from trainingkit.launch.offer import (
     Download,
@@ -337,7 +337,8 @@ class _JoiningHost(JobMember):
         earlier = _run_to_continue(self._invite, self._folder)
         route = replace(self._invite, needs_hub=False) if self._invite and earlier else self._target
         no_contact_s = self._retry.no_contact_s
-        if isinstance(route, InviteOptions) and not (earlier or self._has_connected):
+        is_first_contact = not (earlier or self._has_connected)
+        if isinstance(route, InviteOptions) and is_first_contact:
             route = replace(route, on_wait=Countdown(no_contact_s).tick)
         access = stack.enter_context(joining_host(route, timeout_s=self._retry.remaining_s))
         self._has_connected = True
@@ -348,7 +349,8 @@ class _JoiningHost(JobMember):
             return join_open_run(self._stored_workload(earlier), earlier, access, None, stack)
         if isinstance(access, InvitedAccess) and not earlier:  # This runs before the tunnel closes for a retry.
             stack.push(lambda _, error, __: access.raise_if_run_has_ended() if is_network_failure(error) else None)
-        lobby = stack.enter_context(contextlib.closing(access.connect()))
+        lobby = self._connect(access, can_continue_alone=earlier is not None, is_first_contact=is_first_contact)
+        stack.enter_context(contextlib.closing(lobby))
         offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
         print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")
         if offer.command == LAUNCH:
@@ -368,6 +370,23 @@ class _JoiningHost(JobMember):
         if offer.is_open and isinstance(access, InvitedAccess):
             return join_open_run(RecipeWorkload(recipe), run, access, offer, stack, no_contact_s)
         return Meeting(run, access, recipe, _prepare_and_train(recipe, run, access, lobby, offer, stack, wait))
+
+    def _connect(self, access: Access, *, can_continue_alone: bool, is_first_contact: bool) -> LobbyClient:
+        """Connect to a host that accepts joins. A relay outlasts its run, so do not wait there alone for long."""
+        if not (isinstance(access, InvitedAccess) and access.has_relay):
+            return access.connect()
+        countdown = Countdown(self._retry.no_contact_s)
+        has_folder = self._folder is not None and self._folder.exists()
+
+        def check_for_hosts() -> None:
+            if access.reachable_hosts():
+                countdown.restart()
+            elif can_continue_alone:  # The next attempt continues from this host's run folder.
+                raise LobbyClosed("The other hosts have left the run.", next_step="Join again.")
+            elif is_first_contact and not has_folder:
+                countdown.tick()
+
+        return access.connect(on_wait=check_for_hosts)
 
     def _join_job(self, access: Access, lobby: LobbyClient, offer: Offer) -> Meeting:
         assert offer.script is not None

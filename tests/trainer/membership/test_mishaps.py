@@ -133,6 +133,14 @@ def test_joiner_whom_nobody_answers_gives_up_and_names_the_likely_cause(hosts, h
 
 
 @pytest.mark.slow
+def test_joiner_that_is_alone_at_a_relay_gives_up_and_names_the_likely_cause(hosts):
+    run = MishapRun(hosts, Job(), has_relay=True)
+    run.start(JOINER, *settings("membership.wait_s=1"))
+    hosts.finish(1, JOINER)
+    assert "may have finished before this host could join it" in hosts.commands[JOINER].stderr()
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_script_with_dropout_aborts_none_of_5000_steps_and_then_excludes_a_faulty_host(open_run, hosts):
     folder = open_run.folder(HUB)
