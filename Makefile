@@ -94,7 +94,7 @@ test-slow: $(VENV)/.dev ## run the slow tests
 	@$(PYTEST) -m "gpu and slow" $(ARGS)
 	@$(PYTEST) -m "slow and not (hub or gpu)" $(ARGS)
 
-test-mishaps: $(VENV)/.dev ## kill, signal and freeze a host at every failpoint; about 15 minutes
+test-mishaps: $(VENV)/.dev ## kill, signal and freeze a host at every failpoint; 15 to 30 minutes
 	@$(PYTEST) --dist load tests/trainer/membership/test_failpoints.py $(ARGS)
 
 test-pretrained: $(VENV)/.dev ## compare each task with transformers on real pretrained models; needs the Hub

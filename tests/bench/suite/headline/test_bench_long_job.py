@@ -94,8 +94,9 @@ def test_long_job_gives_all_trainers_the_same_validation_loss_and_saves_a_report
     require_program("nft")
     model = tiny_chat_model(tmp_path / "model")
     data = write_chats(tmp_path / "chats.jsonl", 200)
-    command = ["bench", "headline", "--cases", "long-job", "--model", str(model), "--data", str(data), "--steps", "4"]
+    command = ["bench", "headline", "--cases", "long-job", "--model", str(model), "--data", str(data)]
     options = ["--repeats", "1", "--trl-dtype", "fp32", "--json", "result.json", "--report", "report.html"]
+    options += ["--steps", "600"]  # A short run would end before its second host has connected.
     done = run_cli([*command, *options], cwd=tmp_path, deadline_s=1600)
     assert "Result: result.json" in done.stdout, done.stderr
     rows = rows_of(read(tmp_path / "result.json"), "long-launch")
