@@ -11,6 +11,11 @@ from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from trainingkit.cluster.garbage_collection import defer_full_collections, freeze_imports, resume_full_collections
+
+if __name__ == "__main__":  # before the slow imports
+    defer_full_collections()
+
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from trainingkit.cluster.membership.membership import Elastic
@@ -43,6 +48,8 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
     Raises:
         SystemExit: If the script exits or fails. Its error has then been printed.
     """
+    freeze_imports()
+    resume_full_collections()
     elastic = Elastic.from_environment()
     pid = os.getpid()
     folder = launcher_settings().get("run", {}).get("folder")

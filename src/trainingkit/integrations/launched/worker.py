@@ -15,6 +15,11 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from trainingkit.cluster.garbage_collection import defer_full_collections
+
+if __name__ == "__main__":  # before the slow imports
+    defer_full_collections()
+
 import torch
 import torch.distributed as dist
 from torch.optim import Optimizer

@@ -13,6 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from trainingkit.cluster.garbage_collection import defer_full_collections
+
+if __name__ == "__main__":  # before the slow imports
+    defer_full_collections()
+
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
