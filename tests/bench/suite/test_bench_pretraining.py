@@ -15,7 +15,7 @@ import transformers
 from trainingkit.bench.result import Result
 from trainingkit.bench.suite.efficiency import BENCHMARK, EfficiencySettings
 from trainingkit.bench.suite.efficiency.plain_gpt import Gpt, matching_shape
-from trainingkit.bench.suite.efficiency.pretraining import Launch, Outcome
+from trainingkit.bench.suite.efficiency.pretraining import Launch, Outcome, split_gap
 from trainingkit.bench.suite.efficiency.render import markdown
 from trainingkit.config import sizing
 
@@ -66,6 +66,22 @@ def test_source_change_invalidates_only_cached_trainingkit_timings(tmp_path: Pat
     assert run_benchmark(path, **options)[1] == [] and run_benchmark(path, no_run=True)[0].rows == first.rows
     with patch("trainingkit.bench.store.source_digest", return_value="edited"):
         assert {(each.method, each.seed) for each in run_benchmark(path, **options)[1]} == {("one-host", 1)}
+
+
+def test_two_hosts_train_at_the_given_rate() -> None:
+    result, launches = run_benchmark(None, parts=("two-hosts",), seeds=1, rate="25mbit")
+    assert {each.link for each in launches if each.method == "two-hosts"} == {"25mbit"}
+    (row,) = result.rows
+    assert row["link"] == "25mbit"
+    assert row["waits"] == pytest.approx(1.28 / 1.33)  # 32 Mbit take 1.28 s, after 0.05 s of computation.
+
+
+def test_the_gap_to_twice_the_speed_is_split_by_cause() -> None:
+    one_host = Outcome(loss=1.0, tokens=1000, step_s=1.0, total_s=110.0, train_s=100.0, update_s=10.0)
+    # Each host computes 600 tokens in 54 s, and repeats all 12 s of updates. It also waits for 7 s and encodes for 1 s.
+    two_hosts = Outcome(loss=1.0, tokens=1200, step_s=1.0, total_s=94.0, train_s=74.0, update_s=12.0, wait_s=7.0)
+    expected = {"gap_startup_s": 15, "gap_tokens_s": 10, "gap_waiting_s": 7, "gap_updates_s": 6, "gap_other_s": 1}
+    assert split_gap(two_hosts, one_host) == pytest.approx(expected)
 
 
 def test_a_diverged_recipe_passes_no_check() -> None:

@@ -33,7 +33,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
+from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of, parsed_by
 from trainingkit.bench.result import Check, Result, interval_columns, make_check, make_result
 from trainingkit.bench.store import Cases, MeasurementStore, stdlib_digest
 from trainingkit.bench.suite.efficiency import pretraining
@@ -56,6 +56,7 @@ from trainingkit.cluster.machine import cpu_name, has_fast_bf16
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 from trainingkit.core.status import Status
+from trainingkit.netlab import parse_rate
 
 BOUNDS = "range over seeds, widened by the 90 % intervals of the step times"
 _DECODER = {"kind": "llama", "layers": 3, "hidden": 64, "feed_forward": 176, "heads": 4, "kv_heads": 4}
@@ -111,6 +112,8 @@ class EfficiencySettings(Settings):
     """pretrain: the number of parameters."""
     tokens: int = Field(default=1_300_000, ge=10_000)
     """pretrain: the token budget of the plain GPT, and of the one host that two hosts must match."""
+    rate: Annotated[str, parsed_by(parse_rate)] | None = None
+    """pretrain: the link between two hosts, such as 25mbit. Default: one at which fp32 DDP waits for 90% of a step."""
     parts: tuple[Annotated[str, one_of(PARTS)], ...] = Field(default=PARTS, min_length=1)
     """pretrain: what to run, separated by commas. A part also runs the missing launches that it depends on."""
     failure_minutes: float = Field(default=10.0, ge=1, le=1e6)
@@ -197,7 +200,9 @@ def _open_comparison(store: MeasurementStore, run: Callable[[Launch], Outcome] |
 def _measure_pretraining(settings: EfficiencySettings, context: Context, folder: Path) -> None:
     from trainingkit.bench.suite.efficiency.whole_runs import WholeRuns
 
-    store, plan = context.store, {"tokens": TINY_TOKENS if settings.scale == "tiny" else settings.tokens}
+    store = context.store
+    plan: dict[str, Any] = {"tokens": TINY_TOKENS if settings.scale == "tiny" else settings.tokens}
+    plan["rate"] = settings.rate or ""
     plan["seeds"] = settings.seeds if "seeds" in settings.model_fields_set else pretraining.SEEDS
     runs = WholeRuns(settings.corpus, settings.size, plan["tokens"], folder, context.show)
     store.begin(CASE, runs.work, runs.work["data"])

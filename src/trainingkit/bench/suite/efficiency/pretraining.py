@@ -80,6 +80,7 @@ class Outcome(Section):
     Attributes:
         loss: The final validation loss in nats per token, or None if the run diverged.
         total_s, train_s, step_s: The time from launch to exit, of all steps, and of the median step.
+        wait_s, update_s: The parts of `train_s` that the first host waited for the other, and spent on updates.
         sent_share: The bytes that a rival sent, relative to fp32 DDP.
         setting: The tuned settings, or the codec that "auto" chose.
         times_our_code: Whether a change of TrainingKit's source outdates it.
@@ -90,6 +91,8 @@ class Outcome(Section):
     train_s: float
     step_s: float
     total_s: float = 0.0
+    wait_s: float = 0.0
+    update_s: float = 0.0
     sent_share: float = 0.0
     setting: str = ""
     times_our_code: bool = False
@@ -119,12 +122,14 @@ class Comparison:
     Attributes:
         tokens: The budget of the plain GPT, and of the one host that two hosts are compared with.
         run: Returns a launch's stored or new outcome, or raises `NotMeasured`.
+        rate: The rate of the link between two hosts, or "" to derive it from `WAIT_SHARE`.
     """
 
     parameters: int
     tokens: int
     seeds: int
     run: Callable[[Launch], Outcome]
+    rate: str = ""
 
     def measure(self, parts: Sequence[str]) -> None:
         """Launch the runs that the selected `PARTS` need, alternating between the contenders."""
@@ -187,7 +192,7 @@ class Comparison:
         """The slow link's rate, and the measured fraction of an fp32 DDP step that is spent waiting for the link."""
         probe = Launch(DDP, self.reference(TWO_HOSTS, 1).tokens, seed=1, max_steps=PROBE_STEPS)
         free_s = self.run(probe).step_s
-        rate = f"{32e-6 * self.parameters / free_s * (1 - WAIT_SHARE) / WAIT_SHARE:.1f}mbit"
+        rate = self.rate or f"{32e-6 * self.parameters / free_s * (1 - WAIT_SHARE) / WAIT_SHARE:.1f}mbit"
         return rate, 1 - free_s / self.run(replace(probe, link=rate, max_steps=PROBE_STEPS // 2)).step_s
 
     @cached_property
@@ -244,12 +249,30 @@ def summarize(comparison: Comparison, bytes_per_token: float) -> tuple[list[Chec
         saved = total_ratio([b.tokens - a.tokens for a, b, _ in pairs], [each.tokens for each in others])
         for key, interval in (("factor", speedup), ("train_factor", training), ("tokens_saved", saved)):
             row |= interval_columns(interval, key, f"{key}_low", f"{key}_high")
-        rows.append(row | (dict(zip(("link", "waits"), comparison.link, strict=True)) if ours == TWO_HOSTS else {}))
+        if ours == TWO_HOSTS:
+            row["link"], row["waits"] = comparison.link
+        if other == ONE_HOST:
+            gaps = [split_gap(two_hosts, one_host) for two_hosts, one_host, _ in pairs]
+            row |= {key: statistics.fmean(each[key] for each in gaps) for key in gaps[0]}
+        rows.append(row)
         if row["reached"]:
             checks.append(make_check(name, speedup, f">= {goal:g}", bounds=BOUNDS))
         else:
             notes.append(f"{name} has no value, because TrainingKit missed the target loss.")
     return checks, rows, notes
+
+
+def split_gap(two_hosts: Outcome, one_host: Outcome) -> dict[str, float]:
+    """Split by cause the seconds that two hosts took beyond half of one host's time."""
+    scale = two_hosts.tokens / one_host.tokens / 2
+    gaps = {
+        "gap_startup_s": two_hosts.total_s - two_hosts.train_s - (one_host.total_s - one_host.train_s) / 2,
+        "gap_tokens_s": (scale - 1 / 2) * one_host.train_s,
+        "gap_waiting_s": two_hosts.wait_s - scale * one_host.wait_s,
+        "gap_updates_s": two_hosts.update_s - scale * one_host.update_s,
+    }
+    gaps["gap_other_s"] = two_hosts.total_s - one_host.total_s / 2 - sum(gaps.values())
+    return gaps
 
 
 def _paired_runs(comparison: Comparison, ours: str, other: str, seeds: int) -> Iterator[tuple[Outcome, Outcome, float]]:

@@ -15,6 +15,11 @@ CHART = "efficiency.svg"
 PANEL_WIDTH, LEFT, PLOT_WIDTH, ROW_HEIGHT, PANEL_HEIGHT, TOP = 520, 150, 215, 21, 292, 40
 GAIN_COLOR, LOSS_COLOR = "#009e73", "#d55e00"
 METHOD = "Times are composed from measured loss curves, step times and recovery times. The axes are logarithmic."
+GAP_NOTE = (
+    "Beyond half of one host's time, two hosts spend {gap_startup_s:.0f} s outside the steps, {gap_tokens_s:.0f} s on "
+    "extra tokens, {gap_waiting_s:.0f} s on waiting, {gap_updates_s:.0f} s on updates and {gap_other_s:.0f} s on the "
+    "rest of the steps."
+)
 
 
 def waterfalls(result: Result) -> list[list[Row]]:
@@ -101,6 +106,7 @@ def _pretraining_table(rows: list[Row]) -> Table:
     }
     notes = [f"{name}: {setting}." for name, setting in settings.items() if setting]
     notes += ["At {link}, fp32 DDP waits for {waits:.0%} of its step.".format(**rows[-1])] if "link" in rows[-1] else []
+    notes += [GAP_NOTE.format(**row) for row in rows if row.get("gap_waiting_s") and row["reached"]]
     return make_table("Pretraining, from launch to exit", columns, rows, " ".join(notes))
 
 

@@ -145,7 +145,11 @@ class WholeRuns:
             clock_s = [steps[0].time_s - steps[0].step_s, *(each.time_s for each in steps)]
             step_tokens = (load_recipe(str(folder.recipe)).batch.global_size or 0) * self._seq_len
             codec = read_step_times([folder]).codec
-        return Outcome.from_clock(clock_s, loss, step_tokens, total_s=total_s, setting=codec)
+        wait_s = sum(each.phases.get("stall", 0.0) + each.phases.get("wire", 0.0) for each in steps)
+        update_s = sum(each.phases.get("update", 0.0) for each in steps)
+        return Outcome.from_clock(
+            clock_s, loss, step_tokens, total_s=total_s, wait_s=wait_s, update_s=update_s, setting=codec
+        )
 
     def _run_stock_loop(self, launch: Launch) -> Outcome:
         if launch.method == GPT:
