@@ -26,7 +26,7 @@ from trainingkit.core import decisions
 from trainingkit.core.records import StepRecord
 from trainingkit.sync.auto.levels import LEVEL_KEY
 from trainingkit.trainer.checkpoint import backlog
-from trainingkit.trainer.membership.regroup import resized_hosts
+from trainingkit.trainer.membership.regroup import describe_each_host, resized_hosts
 
 
 def stop(hosts, *running):
@@ -145,6 +145,12 @@ def test_resized_hosts_lists_only_remaining_hosts_with_a_changed_worker_count():
         return [SimpleNamespace(host=host, host_id=host) for host in hosts]
 
     assert resized_hosts(members("a", "a", "b", "c"), members("a", "b", "d")) == ["a"]
+
+
+def test_hosts_that_join_together_get_a_sentence_each():
+    members = [SimpleNamespace(id=rank, host=host, host_id=host) for rank, host in enumerate(["h0", "h1", "h1", "h2"])]
+    text = describe_each_host(members[1:], SimpleNamespace(members=members), "has joined")
+    assert text == "h1 (ranks 1, 2) has joined. h2 (rank 3) has joined."
 
 
 @pytest.mark.slow

@@ -510,11 +510,9 @@ def report_change(
     if left and before:
         reason = "exited" if all(map(membership.has_exited, left)) else "silent"
         how = "has exited" if reason == "exited" else "does not answer and was dropped"
-        changes.append(
-            ("leave", f"{describe_members(left, before)} {how}.", {"hosts": host_names(left), "reason": reason})
-        )
+        changes.append(("leave", describe_each_host(left, before, how), {"hosts": host_names(left), "reason": reason}))
     if joined:
-        changes.append(("join", f"{describe_members(joined, now)} has joined.", {"hosts": host_names(joined)}))
+        changes.append(("join", describe_each_host(joined, now, "has joined"), {"hosts": host_names(joined)}))
     if not changes:
         changes.append(("regroup", "The workers have reconnected.", {"hosts": []}))
     for event, text, more in changes:
@@ -524,6 +522,14 @@ def report_change(
         received = format_bytes(replica.received_bytes)
         text = f"Rank {now.members.index(membership.member)} received {received} to catch up{replayed}."
         events.defer("catch_up", f"{text} The last part took {format_seconds(seconds)}.")
+
+
+def describe_each_host(members: Sequence[Member], roster: Roster, predicate: str) -> str:
+    """Return one sentence for each host of `members`, as in "h1 (rank 1) has joined. h2 (rank 2) has joined."."""
+    by_host: dict[str, list[Member]] = {}
+    for member in members:
+        by_host.setdefault(member.host_id, []).append(member)
+    return " ".join(f"{describe_members(own, roster)} {predicate}." for own in by_host.values())
 
 
 def resized_hosts(old: Sequence[Member], new: Sequence[Member]) -> list[str]:
