@@ -20,6 +20,7 @@ from trainingkit.trainer.membership.spares import (
     check_link,
     choose_recalls,
     choose_spares,
+    estimate_pace_before,
     find_surplus,
 )
 from trainingkit.trainer.membership.standby import Standby
@@ -40,6 +41,10 @@ def new(name, **values):
         ([HUB, new("a")], Pace(1.06), [1]),
         ([HUB, new("a")], Pace(1.2, error_s=0.1), []),
         ([HUB, OLD], Pace(2.0), []),
+        ([HUB._replace(step_s=3, slowdown_s=2), new("a")], Pace(3.0), []),
+        ([HUB._replace(step_s=3, slowdown_s=1), new("a")], Pace(3.0), [1]),
+        ([HUB._replace(step_s=3, slowdown_s=-1), new("a")], Pace(1.0), []),
+        ([HUB._replace(step_s=3), new("a", step_s=3, slowdown_s=2)], Pace(3.0), [1]),
         ([OLD, HUB._replace(is_new=True)], Pace(2.0), []),
         ([HUB, new("a", busy_s=9), new("a", busy_s=9), new("b", busy_s=1)], Pace(2.0), [1, 2]),
         ([HUB, OLD._replace(idle_share=1.0), new("a")], Pace(0.5), [1]),
@@ -62,6 +67,17 @@ def test_review_chooses_a_host_whose_link_costs_more_than_its_work_gains(rate, m
     traffic = Traffic(plan_exchange(Topology(tuple(hosts), hub=0)), round(message_bytes))
     reports = [WorkerReport(f"h{rank}", must_stay=rank == 0, busy_s=2.0, tokens=100) for rank in range(4)]
     choice = choose_spares(reports, Load(True, traffic), Pace(1.0), before=None)
+    assert (choice.ranks if choice else []) == expected
+
+
+@pytest.mark.parametrize(("step_s", "expected"), [(1.1, []), (2.0, []), (3.0, [1])])
+def test_host_that_joined_before_the_first_step_is_judged_by_the_estimated_pace_alone(step_s, expected):
+    work = {"busy_s": 1.0, "tokens": 50, "step_s": step_s}
+    reports = [HUB._replace(**work), new("a", **work)]
+    now = Pace(step_s / 10)
+    before = estimate_pace_before(reports, now)
+    assert before == pytest.approx(Pace(0.2))
+    choice = choose_spares(reports, NO_LINKS, now, before)
     assert (choice.ranks if choice else []) == expected
 
 

@@ -59,12 +59,16 @@ MAX_TIMED_STEPS = 64
 
 
 class TimedStep(NamedTuple):
-    """This rank's part in a step. `busy_s` is the time in which it did not wait for others."""
+    """This rank's part in a step. `busy_s` is the time in which it did not wait for others.
+
+    `passes_s` is the part of that time that forward and backward took.
+    """
 
     seconds: float
     busy_s: float
     tokens: int
     is_idle: bool
+    passes_s: float
 
 
 class _StepStart(NamedTuple):
@@ -216,7 +220,8 @@ class Loop:
         if self.session.membership is not None:
             busy_s = metrics.seconds - metrics.phases.get("stall", 0.0) - metrics.phases.get("wire", 0.0)
             is_idle = state.balance.is_idle or (state.driver.deals_samples and not result.tokens)
-            self.timed_steps.append(TimedStep(metrics.seconds, busy_s, result.tokens, is_idle))
+            passes_s = metrics.phases.get("forward", 0.0) + metrics.phases.get("backward", 0.0)
+            self.timed_steps.append(TimedStep(metrics.seconds, busy_s, result.tokens, is_idle, passes_s))
         runtime.engine.unreported = None
         if runtime.backlog is not None and not result.is_hidden:  # a hidden step is added when it is applied
             runtime.backlog.add(state.step, result)

@@ -56,6 +56,10 @@ class Pace(NamedTuple):
         error_s = statistics.stdev(step_seconds) / math.sqrt(len(step_seconds))
         return Pace(statistics.fmean(step_seconds) / samples, error_s / samples)
 
+    def scaled(self, factor: float) -> Pace:
+        """Return the pace of steps that take `factor` times as long."""
+        return Pace(factor * self.sample_s, factor * self.error_s)
+
     def is_slower_than(self, other: Pace) -> bool:
         """Return whether this pace is slower by more than `MAX_SLOWDOWN` and the noise."""
         return self.sample_s - MAX_SLOWDOWN * other.sample_s > ERROR_MARGIN * math.hypot(self.error_s, other.error_s)
@@ -68,6 +72,8 @@ class WorkerReport(NamedTuple):
         is_new: Whether it has joined since the pace was last accepted.
         idle_share: The share of the timed steps in which it had no samples.
         busy_s, tokens: Its seconds per step without waiting, and its tokens per step if they are counted.
+        step_s: Its seconds per step, including the waits.
+        slowdown_s: How much longer its own passes take per step than before the latest join.
     """
 
     host_id: str
@@ -76,6 +82,8 @@ class WorkerReport(NamedTuple):
     idle_share: float = 0.0
     busy_s: float = 0.0
     tokens: float = 0.0
+    step_s: float = 0.0
+    slowdown_s: float = 0.0
 
 
 class Load(NamedTuple):
@@ -154,11 +162,35 @@ def choose_spares(reports: Sequence[WorkerReport], load: Load, now: Pace, before
             reason = f"the run would take about {delay - 1:.0%} longer with its slow link, or need more compression"
             return choose(ranks, reason, now.sample_s)
     new = [ranks for ranks in free if all(reports[rank].is_new for rank in ranks)]
-    if not new or before is None or not now.is_slower_than(before):
+    if not new or before is None:
+        return None
+    # A join gives the earlier hosts no more work. If their own passes have become slower, the cause lies elsewhere.
+    unrelated = [each.slowdown_s / each.step_s for each in reports if each.step_s and not each.is_new]
+    attributable = now.scaled(1.0 - max([0.0, *unrelated]))
+    if not attributable.is_slower_than(before):
         return None
     weakest = max(new, key=lambda ranks: reports[ranks[0]].busy_s / max(1.0, reports[ranks[0]].tokens))
-    reason = f"the run would take {now.sample_s / before.sample_s - 1:.0%} longer with its speed and link"
+    reason = f"the run would take {attributable.sample_s / before.sample_s - 1:.0%} longer with its speed and link"
     return choose(weakest, reason, now.sample_s)
+
+
+def estimate_pace_before(reports: Sequence[WorkerReport], now: Pace) -> Pace | None:
+    """Predict the first host's pace alone, for a run that the others have joined before its first step.
+
+    All of its busy time is assumed to grow with its share of the work, so an error favors the new hosts.
+    """
+    work = _count_work(reports)
+    first = [rank for rank, each in enumerate(reports) if not each.is_new]
+    first_work = math.fsum(work[rank] for rank in first)
+    if not first_work:
+        return None
+    alone_s = max(reports[rank].busy_s for rank in first) * math.fsum(work) / first_work
+    return now.scaled(alone_s / reports[first[0]].step_s)
+
+
+def _count_work(reports: Sequence[WorkerReport]) -> list[float]:
+    """Return each worker's tokens per step, or equal amounts if tokens are not counted."""
+    return [each.tokens for each in reports] if any(each.tokens for each in reports) else [1.0] * len(reports)
 
 
 def _link_delay(ranks: Sequence[int], reports: Sequence[WorkerReport], load: Load) -> float:
@@ -173,7 +205,7 @@ def _link_delay(ranks: Sequence[int], reports: Sequence[WorkerReport], load: Loa
     usual = [statistics.median_low(direction) for direction in zip(*others, strict=True)]
     if not any(own < SLOW_LINK_SHARE * rate < math.inf for own, rate in zip(rates[index], usual, strict=False)):
         return 1.0
-    work = [each.tokens for each in reports] if any(each.tokens for each in reports) else [1.0] * len(reports)
+    work = _count_work(reports)
     others_share = math.fsum(each for rank, each in enumerate(work) if rank not in ranks) / math.fsum(work)
     if not others_share:
         return 1.0

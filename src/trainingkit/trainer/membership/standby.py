@@ -48,6 +48,8 @@ class Standby:
         self._judges_speed = self._is_enabled and is_adaptive_split(config.balance)
         self._max_workers = config.batch.global_size
         self._pace_before: Pace | None = None
+        self._passes_before_s = 0.0
+        self._was_joined_at_start = False
         self._is_new = False
         self._was_recalled = False
         self._announced: set[tuple[str, str]] = set()
@@ -64,9 +66,11 @@ class Standby:
         steps = loop.state.step - loop.state.start_step
         if choice is None and self._judges_speed and spares.is_review_due(steps) and len(host_names(members)) > 1:
             rows = loop.runtime.collectives.gather(self._report(), doing="comparing the hosts")
-            _, now, before = rows[0]  # All members use rank 0's paces, so that they choose alike.
+            _, now, before, estimates_before = rows[0]  # All members use rank 0's paces, so that they choose alike.
+            reports = [report for report, *_ in rows]
             if now is not None:
-                choice = spares.choose_spares([report for report, _, _ in rows], self._load(), now, before)
+                before = spares.estimate_pace_before(reports, now) if estimates_before else before
+                choice = spares.choose_spares(reports, self._load(), now, before)
             if choice is None and steps >= spares.LAST_TRIAL_REVIEW:
                 self.end_trial()
         if choice is not None:
@@ -78,11 +82,14 @@ class Standby:
         is_on_trial = self._is_new or self._pace_before is not None
         if not is_on_trial or self._loop.state.step - self._loop.state.start_step > spares.FIRST_REVIEW:
             self._pace_before = self._pace()
+            self._passes_before_s = self._passes_s()
+            self._was_joined_at_start = self._loop.state.step == 0
             self._is_new = False
 
     def end_trial(self) -> None:
         """Stop comparing with the pace before the latest join, because it was accepted or a member is gone."""
         self._pace_before = None
+        self._was_joined_at_start = False
         self._is_new = False
 
     def describe_need(self) -> list[Any] | None:
@@ -161,6 +168,7 @@ class Standby:
         """Leave the roster, after the members have chosen this worker as a spare."""
         self.spare = replace(spare, is_announced=True)
         self._pace_before = None
+        self._was_joined_at_start = False
         self._membership.start_over()
         self._membership.stand_by(self.spare)
 
@@ -201,6 +209,10 @@ class Standby:
         steps = list(self._loop.timed_steps)
         return steps[max(len(steps) // 2, len(steps) - spares.MAX_TIMED_STEPS) :]
 
+    def _passes_s(self) -> float:
+        """Return this worker's mean seconds per step in forward and backward, or 0 before its first step."""
+        return statistics.fmean([each.passes_s for each in self._timed_steps()] or [0.0])
+
     def _int4_bytes(self) -> int:
         return round(INT4_BYTES * trainable_elements(self._loop.state.model))
 
@@ -221,7 +233,8 @@ class Standby:
         extra_steps = policy.extra_steps if isinstance(policy, AutoPolicy) else 0.0
         return Pace.measure([each.seconds for each in self._timed_steps()], samples / (1.0 + extra_steps))
 
-    def _report(self) -> tuple[WorkerReport, Pace | None, Pace | None]:
+    def _report(self) -> tuple[WorkerReport, Pace | None, Pace | None, bool]:
+        """Return this worker's report, the paces now and before the join, and whether the latter must be estimated."""
         own = self._membership.member
         steps = self._timed_steps()
         policy = self._loop.runtime.sync.policy
@@ -233,6 +246,9 @@ class Standby:
             idle_share=statistics.fmean(each.is_idle for each in steps),
             busy_s=statistics.fmean(each.busy_s for each in steps),
             tokens=statistics.fmean(each.tokens for each in steps),
+            step_s=statistics.fmean(each.seconds for each in steps),
+            slowdown_s=0.0 if self._pace_before is None else self._passes_s() - self._passes_before_s,
         )
-        is_adapting = isinstance(policy, AutoPolicy) and policy.is_starting
-        return report, self._pace(), None if is_adapting else self._pace_before
+        if isinstance(policy, AutoPolicy) and policy.is_starting:
+            return report, self._pace(), None, False
+        return report, self._pace(), self._pace_before, self._was_joined_at_start
