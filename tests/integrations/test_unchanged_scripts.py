@@ -357,8 +357,25 @@ def test_three_unequal_hosts_with_a_late_join_and_a_kill_of_the_first(hosts, tmp
         assert list(hosts.folder(host).rglob("out/*model.safetensors"))
         assert all(list(each.glob("*model.safetensors")) for each in hosts.folder(host).rglob("out/checkpoint-*"))
         assert "different batches" not in hosts.commands[host].stdout()
+        if name == "dpo":  # The savings were checked before the admission, which sets the step.
+            assert passes(hosts.folder(host))[0][0][0] == 0
     assert not (hosts.folder(0) / "result.pt").exists()
     assert sum("60" in path.read_text().split() for path in tmp_path.glob("h*/tracked")) == 1
+
+
+@pytest.mark.parametrize(("name", "settings"), [case("dpo"), case("mlm")])
+def test_a_host_that_joins_before_the_first_step_leaves_the_plain_result(hosts, tmp_path, name, settings):
+    hosts.launch(RELAY, "relay", "--listen", "127.0.0.1:0")
+    invitation = hosts.expect(RELAY, INVITATION)[1]
+    hosts.launch(1, "join", invitation, "--allow-code")
+    hosts.launch(0, *TRAIN, "--invite", invitation, "--", name, json.dumps(settings))
+    hosts.finish(0, 0, 1)
+
+    assert "2 workers continue after step 0" in hosts.commands[0].stdout()
+    plain = run_plain(tmp_path / "plain", name, settings)
+    for host in (0, 1):
+        assert_same_result(hosts.folder(host), plain)
+        assert "different batches" not in hosts.commands[host].stdout()
 
 
 @slow

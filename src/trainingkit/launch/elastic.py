@@ -84,7 +84,7 @@ class ElasticJob:
         *,
         compare: Callable[[ReadStatuses], Interruption | None] | None = None,
     ) -> None:
-        self.joins_late = bool(elastic.join)
+        self.joins_late = elastic.is_joiner
         self._compare = compare
         self.rejoin_reason = ""
         self.departure = ""
@@ -107,6 +107,10 @@ class ElasticJob:
     def other_ip(self) -> str:
         """The address of a member on another host, or "" if there is none."""
         return next((member.ip for member in self.members if member.host_id != self.host_id), "")
+
+    def tell_workers(self, kind: str, value: Any) -> None:
+        """Leave a report for the running workers, which replaces the last one of this `kind`."""
+        self._elastic.report(kind, value, is_launcher=True)
 
     def run(
         self,

@@ -3,6 +3,8 @@
 It asks the other hosts for their status, and does what `choose_action` says: start a branch from its own run folder,
 join a branch that is ahead, or copy the result. It keeps asking while its workers train. If their branch has lost, they
 save and exit, and new workers join the winner, so nothing in memory passes from one branch to another.
+
+A host without the run's state starts its workers as soon as another host starts its own, so that both load at once.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from trainingkit.cluster.membership.membership import YIELD_SIGNAL, Elastic
+from trainingkit.cluster.membership.membership import ADDRESSES, ARRIVING, YIELD_SIGNAL, Elastic
 from trainingkit.cluster.membership.states import Action, BranchComparison, Choice, HostStatus, State, choose_action
 from trainingkit.config.compatibility import continues_in_process
 from trainingkit.config.recipe import Recipe
@@ -105,6 +107,7 @@ class OpenRun:
         self._failures: collections.Counter[_FailureKey] = collections.Counter()
         self._avoided_until: dict[_FailureKey, float] = {}
         self._lost_at_step = math.inf
+        self._awaits_members_since: float | None = None
         self._comparison = BranchComparison()
         self._peers = Peers(access, offer, self._stored_status(State.SEARCHING))
 
@@ -207,7 +210,8 @@ class OpenRun:
         wait_s = self._workload.config.membership.wait_s
         lacks_state = self._is_joiner and not (own.step or own.branch)
         may_train_alone = self._may_train_alone and not lacks_state
-        began_s = time.monotonic()
+        began_s = self._awaits_members_since or time.monotonic()  # Workers that waited in vain do not extend `wait_s`.
+        self._awaits_members_since = None
         remind_at_s = began_s
         countdown = Countdown(self._no_contact_s)
         failpoint("launcher.search")
@@ -238,35 +242,68 @@ class OpenRun:
                     field="membership.wait_s",
                     next_step="End the commands on those hosts, and run this command again.",
                 )
+            if lacks_state and self._owns_folder and choice.other is not None:
+                self._awaits_members_since = began_s
+                return Choice(Action.JOIN, choice.other)
             if time.monotonic() > remind_at_s:
                 remind_at_s = time.monotonic() + REMINDER_S
                 if choice.other is None and may_train_alone:
                     print_line(f"Looking for other hosts for {format_seconds(search_s)} before training alone.")
-                elif is_abandoned:
-                    print_line("Waiting for another host to start training.")
                 else:
-                    print_line(f"Waiting up to {format_seconds(wait_s - waited_s)} for another host to start training.")
+                    limit = "" if is_abandoned else f" up to {format_seconds(wait_s - waited_s)}"
+                    print_line(f"Waiting{limit} for another host to start training.")
             time.sleep(POLL_S)
         return Choice(Action.STOP)
 
     def _prepare_launch(self, other: HostStatus | None) -> Launch:
         """Return a launch whose workers join `other`, or train alone if it is None."""
         workers = self._workload.workers
+        awaits_members = self._awaits_members_since is not None
         if other is None:
             print_line(f"Starting {format_plural(workers, 'worker')}. Invited machines can join at any time.")
+            self._peers.status = self._stored_status(State.STARTING)
+        elif awaits_members:  # This host counts as searching until there are members to join.
+            print_line("Another host is starting the run. This host loads at the same time, and then joins it.")
         else:
-            print_line(f"The run is training at step {other.step}. This host catches up, and is then admitted.")
+            self._begin_joining(other)
         print_line("The workers load the model and compile uncached kernels, which can take a minute.")
-        self._peers.status = self._stored_status(State.JOINING if other else State.STARTING)
         if self._owns_folder:
             outcome.clear(self._run)
         offer = self._offer
-        members = other.members if other else ()
+        members = other.members if other and not awaits_members else ()
         shares_folder = not self._owns_folder
-        elastic = Elastic(1, offer.max_hosts, join=members, open_run=offer.launch_id, shares_folder=shares_folder)
+        elastic = Elastic(
+            1,
+            offer.max_hosts,
+            join=members,
+            open_run=offer.launch_id,
+            shares_folder=shares_folder,
+            awaits_members=awaits_members,
+        )
         job = ElasticJob(elastic, self._workload.config.run.restarts, compare=self._compare_branches)
         self._launched = job, other
         return Launch([0] * workers, job)
+
+    def _begin_joining(self, other: HostStatus) -> None:
+        print_line(f"The run is training at step {other.step}. This host catches up, and is then admitted.")
+        self._peers.status = self._stored_status(State.JOINING)
+
+    def _await_members(self, job: ElasticJob, began_s: float) -> Interruption | None:
+        """Continue the search while the workers load. Tell them whom to join, or end them if nobody is starting."""
+        others = self._poll_peers()
+        action, other = choose_action(self._peers.status, others)
+        if self._run.stop.exists() or action == Action.STOP:
+            return Interruption("The run has been stopped.", signal.SIGKILL)
+        if other is None or action == Action.FETCH:
+            return Interruption("The other host is no longer starting the run.", signal.SIGKILL)
+        if action == Action.JOIN:
+            self._awaits_members_since = None
+            self._launched = job, other
+            self._begin_joining(other)
+            job.tell_workers(ADDRESSES, other.members)
+        elif time.monotonic() - began_s > self._workload.config.membership.wait_s:
+            return Interruption("The other host has not started training in time.", signal.SIGKILL)
+        return None
 
     def _should_rejoin(self, attempt: Attempt) -> bool:
         """Record how the last launch has ended, and return whether to search for the run again."""
@@ -284,11 +321,17 @@ class OpenRun:
 
     def _compare_branches(self, read_workers: ReadStatuses) -> Interruption | None:
         """Publish the status of this host's workers, and return an interruption if they must end."""
+        assert self._launched is not None
+        job, _ = self._launched
+        if self._awaits_members_since is not None:
+            return self._await_members(job, self._awaits_members_since)
         if self._owns_folder and outcome.trained_step(self._run):  # The rest of a script may take long.
             if self._peers.status.state != State.FINISHED:
                 self._publish_result()
             return None
         others = self._poll_peers(except_ips=[member.host for member in self._peers.status.members], only_some=True)
+        if self._peers.status.step == 0:
+            job.tell_workers(ARRIVING, any(each.state in (State.SEARCHING, State.JOINING) for each in others))
         workers = read_workers()
         members = [each for each in workers if each.state.is_member]
         if members:

@@ -53,7 +53,7 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
         die_with_parent(signal.SIGKILL if elastic else signal.SIGTERM)
         # Connecting also ties this worker to the tunnel, and routes its Gloo groups through it.
         address = Address(place.master_addr, place.master_port)
-        if not (elastic and elastic.join):
+        if not (elastic and elastic.is_joiner):
             store = connect_store(address, timeout_s=STORE_TIMEOUT_S)
     program = find_program([script, *arguments], Path.cwd())
     detach_from_root_logger()
@@ -87,7 +87,7 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
     finally:
         del store
         if folder is not None and os.getpid() == pid:  # the script may have forked
-            result = _record_outcome(RunFolder(Path(folder)), result, is_joiner=bool(elastic and elastic.join))
+            result = _record_outcome(RunFolder(Path(folder)), result, is_joiner=bool(elastic and elastic.is_joiner))
         if elastic is not None:
             elastic.report("outcome", asdict(result))
 

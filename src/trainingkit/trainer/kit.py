@@ -376,6 +376,11 @@ class Kit:
             changes.recover_step()
             return math.nan
 
+    @property
+    def was_just_admitted(self) -> bool:
+        """Whether this worker has joined and not yet fetched a batch. Internal, and not in the API reference."""
+        return self._changes is not None and not self._changes.is_in_lockstep
+
     def mark_unsaved(self) -> None:
         """Make `close` take a snapshot even if this step has one. Internal, and not in the API reference."""
         self._runtime.saving.changed = True

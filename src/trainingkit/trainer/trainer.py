@@ -326,8 +326,9 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
         return is_scheduled and results.last_step != step and not kit.stopped
 
     kit.model.train()
+    needs_baseline = kit.step_number == recipe.eval.first_step == 0 and not kit.was_just_admitted
     # A stop may have preempted the evaluation of its step.
-    if kit.step_number == recipe.eval.first_step == 0 or evaluation_due():
+    if needs_baseline or evaluation_due():
         evaluate()
     with contextlib.closing(loader):
         for batch in kit.batches(loader):

@@ -72,7 +72,7 @@ class Cluster:
 
     def arrive(self, first):
         joiner = self.add()
-        joiner.announce([Address(first.member.ip, first.member.port)])
+        joiner.announce(lambda: [Address(first.member.ip, first.member.port)])
         return joiner
 
 

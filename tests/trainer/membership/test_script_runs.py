@@ -29,6 +29,8 @@ torch.nn.init.zeros_(model.weight)
 settings = {"run": {"steps": 400, "tune": False}}
 settings |= {"step": {"clip_norm": 0.0}, "sync": {"codec": "none"}, "balance": "off"}
 with tk.attach(model, torch.optim.SGD(model.parameters(), lr=0.001), settings) as kit:
+    while (HOME / "await").exists() and not kit.session.expects_joiner():
+        time.sleep(0.05)
     data = torch.ones(4096, 1)
     sampler = torch.utils.data.DistributedSampler(data, kit.world_size, kit.rank)
     for batch in kit.batches(torch.utils.data.DataLoader(data, sampler=sampler)):
@@ -53,11 +55,11 @@ def put(open_run, *hosts, script=LOOP):
         (open_run.folder(host) / "target.txt").write_text("3")
 
 
-def invite(open_run):
+def invite(open_run, until="STEP 2 "):
     put(open_run, 0)
     words = ("--invite", *open_run.route, "--share", "target.txt", "--set", "run.folder=runs/job")
     open_run.start(0, "train", "loop.py", *words, "--", "--model", "x")
-    open_run.expect(0, "STEP 2 ")
+    open_run.expect(0, until)
     return "join", open_run.hosts.expect(0, INVITATION)[1], "--allow-code"
 
 
@@ -135,9 +137,17 @@ def test_status_of_a_missing_path_does_not_show_another_folders_run(open_run, tm
 
 
 @pytest.mark.long
-def test_received_script_survives_the_first_host_which_rejoins(open_run):
-    open_run.start(1, *invite(open_run))
-    open_run.expect(1, r"\['--model', 'x'\].*ranks 2.*ranks 2")
+def test_received_script_joins_before_the_first_step_and_survives_the_first_host_which_rejoins(open_run):
+    put(open_run, 0)
+    for name in ("hold", "await"):
+        (open_run.folder(0) / name).touch()
+    hold = hold_joiner(open_run, *invite(open_run, until="LOADING"))  # Both hosts are loading now.
+    (open_run.folder(0) / "hold").unlink()
+    open_run.expect(0, "The first step waits")
+    (open_run.folder(0) / "await").unlink()
+    open_run.pace(1, 0.5)
+    hold.unlink()
+    open_run.expect(1, r"\['--model', 'x'\].*STEP 1 ranks 2.*STEP 3 ranks 2")
     open_run.kill(0)
     open_run.expect(1, "ranks 1")
     open_run.start(0)

@@ -65,6 +65,12 @@ EXCLUDED = "excluded"
 """The kind of a worker's report of the sentence that its host was excluded as faulty."""
 STATUS = "status"
 """The kind of a worker's report of its `HostStatus` in an open run."""
+ADDRESSES = "addresses"
+"""The kind of a launcher's report of the members' addresses, for workers that were started before these were known."""
+ARRIVING = "arriving"
+"""The kind of a launcher's report of whether another host is preparing to join before the first step."""
+LAUNCHER = 0
+"""The process ID under which a launcher reports to its workers."""
 YIELD_SIGNAL = signal.SIGUSR2
 """Makes the workers of an open run save and leave their branch, because another one has won."""
 ELASTIC_VARIABLE = "TRAININGKIT_ELASTIC"
@@ -94,6 +100,7 @@ class Elastic:
         memory_reports: A folder in memory that is preferred to it, because the disk may be full or busy.
         open_run: The ID of the run if it is open, and otherwise "".
         shares_folder: Whether this host uses the run folder of another host.
+        awaits_members: Whether the worker joins members that are still starting. The launcher reports them later.
     """
 
     min_hosts: int = 1
@@ -105,6 +112,21 @@ class Elastic:
     memory_reports: str = ""
     open_run: str = ""
     shares_folder: bool = False
+    awaits_members: bool = False
+
+    @property
+    def is_joiner(self) -> bool:
+        """Whether the worker joins other members instead of starting with them."""
+        return bool(self.join) or self.awaits_members
+
+    def wait_for_addresses(self) -> tuple[Address, ...]:
+        """Return the addresses of the members to join. The launcher ends this worker if those never start."""
+        addresses = self.join
+        while not addresses:
+            addresses = tuple(Address(*each) for each in self.read_report(LAUNCHER, ADDRESSES) or ())
+            if not addresses:
+                time.sleep(POLL_S)
+        return addresses
 
     @staticmethod
     def from_environment() -> Elastic | None:
@@ -128,11 +150,12 @@ class Elastic:
         """Return whether `joiner` may be added to `members`."""
         return not self.max_hosts or len({member.host_id for member in (*members, joiner)}) <= self.max_hosts
 
-    def report(self, kind: str, value: Any) -> None:
-        """Write a JSON value to a file for this worker's launcher, replacing any earlier report of this `kind`."""
+    def report(self, kind: str, value: Any, *, is_launcher: bool = False) -> None:
+        """Write a JSON value for this worker's launcher, or the reverse. It replaces the last report of this `kind`."""
+        pid = LAUNCHER if is_launcher else os.getpid()
         for folder in self.report_folders:
             with contextlib.suppress(OSError):
-                path = folder / f"{os.getpid()}.{kind}"
+                path = folder / f"{pid}.{kind}"
                 try:
                     write_atomic(path, json.dumps(value))
                     return
@@ -140,7 +163,7 @@ class Elastic:
                     path.unlink()  # it would hide the report in the next folder
 
     def read_report(self, pid: int, kind: str) -> Any:
-        """Return a worker's latest report of this kind, or None."""
+        """Return a worker's or the launcher's latest report of this kind, or None."""
         for folder in self.report_folders:
             with contextlib.suppress(OSError, ValueError):
                 return json.loads((folder / f"{pid}.{kind}").read_bytes())
@@ -260,11 +283,11 @@ class Membership:
             next_step=f"Check that the run is still training, and that {links}.",
         )
 
-    def announce(self, addresses: Iterable[Address]) -> None:
+    def announce(self, find_addresses: Callable[[], Iterable[Address]]) -> None:
         """Tell a running job in the background that this worker is loading. `introduce` reports any problem later."""
         with self._heartbeats.changed:
             self._heartbeats.publish(replace(self._heartbeats.status, phase=Phase.LOADING))
-        in_background(functools.partial(self.introduce, addresses), name="announce")
+        in_background(lambda: self.introduce(find_addresses()), name="announce")
 
     def wait_for_other_joiners(self) -> None:
         """Announce that this worker has finished loading, and wait briefly for other joiners that have not."""

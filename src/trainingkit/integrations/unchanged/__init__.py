@@ -23,4 +23,5 @@ parameters    frozen parameters, and those outside the model
 outputs       decides who writes checkpoints and reports to trackers
 uploads       lets only that worker push to the Hub
 savings*      speed up the model without changing its gradient
+early_checks  checks them before a join, so that no worker waits for that
 """

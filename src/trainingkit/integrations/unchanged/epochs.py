@@ -19,6 +19,7 @@ from trainingkit.integrations.unchanged.batches import MicroBatch, Position, Ste
 from trainingkit.integrations.unchanged.evaluation import SharedEvaluation
 from trainingkit.integrations.unchanged.outputs import Outputs
 from trainingkit.integrations.unchanged.parameters import ScriptParameters
+from trainingkit.integrations.unchanged.savings import Savings
 from trainingkit.integrations.unchanged.source import PartResult, TrainerSource
 from trainingkit.integrations.unchanged.state import TrainerCounters, as_json, find_tensor_attributes
 from trainingkit.integrations.unchanged.worker_group import StateReplaced, WorkerGroup
@@ -32,15 +33,18 @@ class TrainerLoop(Callback):
 
     Args:
         call: The arguments with which the Trainer has asked for its first epoch.
+        savings: Those that a joining worker has checked before its admission, if any.
     """
 
-    def __init__(self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs) -> None:
+    def __init__(
+        self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs, savings: Savings | None
+    ) -> None:
         self._trainer = trainer
         self._call = call
         self._kit = kit
         self._outputs = outputs
         self._group = WorkerGroup(kit)
-        self._source = TrainerSource(trainer, call["model"], self._group)
+        self._source = TrainerSource(trainer, call["model"], self._group, savings)
         self._counters = TrainerCounters(trainer)
         self._parameters = ScriptParameters(trainer, kit)
         position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
@@ -69,6 +73,8 @@ class TrainerLoop(Callback):
                     self._outputs.adopt_recorded_checkpoint(trainer, kit.session.run)
                 if kit.rank == 0 and not self._has_ended:  # The final snapshot holds the best weights already.
                     self._outputs.recover_best_checkpoint(trainer, self._progress.get("output_dir"))
+            elif kit.step_number == 0 and kit.session.expects_joiner():
+                self._source.check_ahead(self._call)
             if not self._has_ended:
                 for _ in kit.steps():
                     with contextlib.suppress(StateReplaced):

@@ -19,10 +19,12 @@ from torch import nn
 from trainingkit.compat import trainer as private
 from trainingkit.compat import trl_head
 from trainingkit.compat.modules import is_compile_wrapper, is_compiled_in_place
+from trainingkit.config.recipe import KitConfig
 from trainingkit.config.sections import ScriptSection
 from trainingkit.core.errors import TrainingKitError, is_out_of_memory
 from trainingkit.core.logging import LOG
 from trainingkit.integrations.unchanged.probing import can_compute_in_fp32, trained_and_reference
+from trainingkit.integrations.unchanged.samples import Samples
 from trainingkit.integrations.unchanged.savings_check import GradientCheck, Probe
 from trainingkit.integrations.unchanged.savings_memory import ActivationKeeper, checkpointed_layers
 from trainingkit.integrations.unchanged.savings_padding import (
@@ -39,7 +41,7 @@ from trainingkit.models.packing import Form, packing_obstacle
 from trainingkit.models.streaming import WeightCache
 from trainingkit.precision.int8 import BACKWARD, FORWARD, MIN_VOCABULARY, Int8Matmul, matmul_shape, unsupported_reason
 from trainingkit.precision.int8_calibration import accurate_passes, calibrate
-from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.packing_and_fusion import KernelChooser, select_attention_kernels
 
 # The savings, by the names of their settings.
@@ -75,6 +77,7 @@ class Savings:
         chooser: KernelChooser | None = None,
     ) -> None:
         script_pass = script_pass or ScriptPass(trainer, trainer.model, trainer.model)
+        self.script_pass = script_pass
         self._trainer = trainer
         self._device = trainer.args.device
         self._code = script_pass.code
@@ -358,7 +361,16 @@ class Savings:
         return f"{len(chosen)} of {len(passes)} frozen matmuls use int8 in training, which is not exact"
 
 
-def make_kernel_chooser(trainer: Any, kit: Kit) -> KernelChooser:
+def install_savings(script_pass: ScriptPass, samples: Samples, config: KitConfig, session: Session) -> Savings:
+    """Check the savings on a few of a micro-batch's samples, and install those that pass."""
+    trainer = script_pass.trainer
+    savings = Savings(trainer, config.script, script_pass, _make_kernel_chooser(trainer, config, session))
+    savings.verify(lambda count: script_pass.probe(samples.select_short(count)))
+    script_pass.clear_gradients()
+    return savings
+
+
+def _make_kernel_chooser(trainer: Any, config: KitConfig, session: Session) -> KernelChooser:
     """Return the recipes' chooser of fused layers, for the precision in which the script computes."""
     dtypes = {each.dtype for each in trainer.model.parameters()}
     compute = "fp32"
@@ -366,7 +378,7 @@ def make_kernel_chooser(trainer: Any, kit: Kit) -> KernelChooser:
         compute = "fp16"
     elif trainer.args.bf16 or torch.bfloat16 in dtypes:
         compute = "bf16"
-    return KernelChooser(trainer.model, kit.config, dataclasses.replace(kit.session, compute=compute), None)
+    return KernelChooser(trainer.model, config, dataclasses.replace(session, compute=compute), None)
 
 
 def _keep_obstacle(model: nn.Module, args: Any) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+from collections.abc import Callable
 from typing import Any
 
 from torch import nn
@@ -32,7 +33,7 @@ from trainingkit.recovery.pretrained import mark_pretrained
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.agreement import check_ranks_agree
-from trainingkit.trainer.session.session import open_session
+from trainingkit.trainer.session.session import Session, open_session
 from trainingkit.trainer.state.train_state import Driver
 
 REFUSED_ARGUMENTS = {
@@ -132,8 +133,12 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
 
 
 @cpu_default_device()
-def open_kit(trainer: Any, config: KitConfig) -> Kit:
-    """Start, resume or join the run with the Trainer's model, optimizer and scheduler."""
+def open_kit(trainer: Any, config: KitConfig, before_join: Callable[[nn.Module, Session], None]) -> Kit:
+    """Start, resume or join the run with the Trainer's model, optimizer and scheduler.
+
+    Args:
+        before_join: Called on a joining worker with the trained module, before it asks for admission.
+    """
     from trainingkit.report.page import print_run_and_report
 
     optimizer = _unwrap_optimizer(trainer.optimizer)
@@ -162,6 +167,8 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
             shows_progress=True,
             accumulates=trainer.args.gradient_accumulation_steps > 1,
         )
+        if session.joins is not None:
+            before_join(module, session)
         return Kit(
             session, module, optimizer, config, rate=rate, first_step=step, on_close=print_run_and_report, driver=driver
         )

@@ -10,22 +10,23 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
 
-from trainingkit.cluster.default_device import script_default_device
+from trainingkit.cluster.default_device import cpu_default_device, script_default_device
 from trainingkit.compat import trainer as private
 from trainingkit.compat.tensors import multiply
 from trainingkit.core.errors import ConfigError, OutOfMemory, is_out_of_memory
 from trainingkit.device import reset_peak_allocated
 from trainingkit.integrations.unchanged.batches import MicroBatch
+from trainingkit.integrations.unchanged.early_checks import preview_first_batch
 from trainingkit.integrations.unchanged.rollouts import Rollouts, is_online
 from trainingkit.integrations.unchanged.samples import Part, Samples, read_samples
-from trainingkit.integrations.unchanged.savings import Savings, make_kernel_chooser
+from trainingkit.integrations.unchanged.savings import Savings, install_savings
 from trainingkit.integrations.unchanged.script_pass import ScriptPass
 from trainingkit.integrations.unchanged.split_guard import OutputRecorder, RecordedPart, find_split_obstacle
 from trainingkit.integrations.unchanged.splitting import Splitter
@@ -80,6 +81,9 @@ class _Report(NamedTuple):
 class TrainerSource:
     """Computes the gradients of one Trainer.
 
+    Args:
+        savings: Those that a joining worker has checked before its admission, if any.
+
     Attributes:
         results: This worker's parts of the latest step.
         all_results: The parts of all workers, if this worker already knows them.
@@ -88,14 +92,14 @@ class TrainerSource:
     _accumulator: Accumulator
     _plan: StepPlan
 
-    def __init__(self, trainer: Any, model: nn.Module, group: WorkerGroup) -> None:
+    def __init__(self, trainer: Any, model: nn.Module, group: WorkerGroup, savings: Savings | None) -> None:
         self._trainer = trainer
         self._group = group
         self._kit = group.kit
-        self._pass = ScriptPass(trainer, model, self._kit.local_model)
+        self._pass = savings.script_pass if savings else ScriptPass(trainer, model, self._kit.local_model)
         self._splitter = Splitter(self._pass)
         self._planner = StepPlanner(self._pass, self._splitter, group)
-        self._savings: Savings | None = None
+        self._savings = savings
         self._batches: list[MicroBatch] = []
         self._pieces: list[Part] = []
         self._losses: list[tuple[float, Tensor]] = []
@@ -112,6 +116,16 @@ class TrainerSource:
         self.rollouts = Rollouts(trainer, group) if is_online(trainer) else None
         self.results: list[PartResult] = []
         self.all_results: list[PartResult] | None = None
+
+    def check_ahead(self, call: Mapping[str, Any]) -> None:
+        """Run the checks of the first shared step now, so that a host that is still loading need not wait for them."""
+        samples = preview_first_batch(self._pass, call)
+        if samples is None:
+            return
+        with cpu_default_device():
+            self._update_savings(samples)
+            if self._kit.rank == 0:
+                self._splitter.rule(samples)
 
     def submit(self, batches: list[MicroBatch]) -> None:
         """Set the micro-batches of the next step."""
@@ -376,10 +390,7 @@ class TrainerSource:
 
     def _update_savings(self, samples: Samples) -> None:
         if self._savings is None:
-            chooser = make_kernel_chooser(self._trainer, self._kit)
-            self._savings = Savings(self._trainer, self._kit.config.script, self._pass, chooser)
-            self._savings.verify(lambda count: self._pass.probe(samples.select_short(count)))
-            self._pass.clear_gradients()
+            self._savings = install_savings(self._pass, samples, self._kit.config, self._kit.session)
         self._savings.follow_user_code()
         self._announce_savings()
 

@@ -24,6 +24,7 @@ from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import print_line
 from trainingkit.integrations.patching import after_import, wrapped
+from trainingkit.integrations.unchanged.early_checks import JoinerCheck
 from trainingkit.integrations.unchanged.epochs import TrainerLoop
 from trainingkit.integrations.unchanged.local_workers import LocalWorkers
 from trainingkit.integrations.unchanged.outputs import Outputs, disable_saving
@@ -71,7 +72,7 @@ class Worker:
         self._local_rank = place.local_rank
         self._has_hosts = elastic.max_hosts != 1 if elastic else place.world_size > place.local_world_size
         self._is_shared = self._has_hosts or place.world_size > 1
-        is_first = place.rank == 0 and not (elastic and elastic.join) and COPIED_RESULT_VARIABLE not in os.environ
+        is_first = place.rank == 0 and not (elastic and elastic.is_joiner) and COPIED_RESULT_VARIABLE not in os.environ
         self._outputs = Outputs(undo, reports=is_first, is_first_on_host=place.local_rank == 0)
         self._uploads = Uploads(undo, lambda: self._outputs.reports)
         self._may_not_upload = self._is_shared or not is_first
@@ -160,11 +161,15 @@ class Worker:
 
     def _run_epochs(self, trainer: Any, **call: Any) -> None:
         config = kit_config(trainer, self._calls)
+        joiner_check = JoinerCheck(trainer, call, config)
         if self._calls == 1:  # Only `open_kit` sees the rank's variables. Without them, a later call runs alone.
             os.environ.update(self._hidden)
         try:
             with preserved_random_state():
-                kit = open_kit(trainer, config)
+                kit = open_kit(trainer, config, joiner_check.run)
+        except BaseException:
+            joiner_check.undo()
+            raise
         finally:
             for name in self._hidden:
                 os.environ.pop(name, None)
@@ -173,7 +178,7 @@ class Worker:
                 kit.loop.stop.install(kit.folder.parent / kit.session.run.stop.name)
                 if self._is_shared:
                     kit.event("script", "Only the first call of train() uses all workers. This one runs on the first.")
-            TrainerLoop(trainer, call, kit, self._outputs).run()
+            TrainerLoop(trainer, call, kit, self._outputs, joiner_check.savings).run()
         self._local_rank = kit.session.place.local_rank  # The first worker may have died.
         if kit.stopped:
             disable_saving(trainer)

@@ -6,7 +6,8 @@ Members may have been interrupted in different operations, but at most one colle
 others had completed returns their result, and any other is repeated. An interrupted step is repeated with new batches.
 
 Workers are admitted only while a batch is being fetched, which is also where a new worker's loop begins. Training
-pauses there while the run has fewer workers than its minimum.
+pauses there while the run has fewer workers than its minimum. Before its first step, an open run also waits briefly for
+hosts that are already loading.
 """
 
 from __future__ import annotations
@@ -40,6 +41,9 @@ from trainingkit.trainer.session.session import Session
 
 SMALL_STATE_SHARE = 0.05
 """A training state below this share of the available host memory leaves room for the buckets of two runtimes."""
+
+FIRST_STEP_WAIT_S = 30.0
+"""The longest delay of an open run's first step for a host that is already loading."""
 
 TOO_FEW_WORKERS = "a lack of workers"
 """The value of `kit.stopped` if no worker has joined in time."""
@@ -81,6 +85,7 @@ class MembershipChanges:
         self.backlog = self._worker.backlog
         self._pass = _Pass.NONE
         self._has_old_runtime = False
+        self._may_delay_first_step = bool(self._elastic.open_run)
         if self._elastic.open_run:
             signal.signal(YIELD_SIGNAL, lambda *_: loop.stop.request(leaving.OTHER_BRANCH, leave=True))
 
@@ -223,6 +228,8 @@ class MembershipChanges:
         if not runtime.engine.between_steps or state.stopped or state.finished_early or state.all_done:
             return
         with state.clock.excluded():
+            if self._may_delay_first_step and state.step == 0 and self._worker.has_first_members:
+                self._wait_for_loading_hosts()
             self._worker.donor.between_steps(state.step, self._worker.state_views)
         is_changing = state.admitting or self._loop.is_leave_due
         shortage = None if is_changing else self._elastic.shortage(self._membership.roster.members)
@@ -237,6 +244,31 @@ class MembershipChanges:
                 choice = self._worker.standby.review()
             if choice is not None:
                 self._send_away_spares(choice)
+
+    def _wait_for_loading_hosts(self) -> None:
+        """Delay the first step until a host that is already loading can be admitted. All members call this.
+
+        Until then, a joiner has the members' weights and the optimizer has no state, so nothing has to be sent.
+        """
+        self._may_delay_first_step = False
+        session = self._loop.session
+        deadline_s = time.monotonic() + FIRST_STEP_WAIT_S
+        is_announced = False
+        while True:
+            spares, _ = self._membership.list_outsiders()
+            is_expected = session.expects_joiner() and not spares
+            gives_up = not is_expected or self._loop.stop.poll() or time.monotonic() > deadline_s
+            # Members see signals, the deadline and joiners at different times, so they act only on the sums.
+            ready, given_up = self._loop.runtime.collectives.sum(session.has_joiner(), gives_up)
+            if ready or given_up:
+                self._state.admitting = bool(ready)
+                return
+            if not is_announced:
+                is_announced = True
+                limit = format_seconds(FIRST_STEP_WAIT_S)
+                self._loop.events.notify("membership", f"Another host is loading. The first step waits up to {limit}.")
+            self._worker.donor.between_steps(0, self._worker.state_views, is_waiting=True)
+            time.sleep(POLL_S)
 
     def _admit_joiners(self) -> None:
         """Pause training, and continue with the workers that are ready to join. All members call this."""

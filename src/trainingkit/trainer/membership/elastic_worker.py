@@ -164,9 +164,9 @@ class ElasticWorker:
         session = self._loop.session
         assert session.joins is not None
         self.enter(State.JOINING)
-        with self._join_errors_as_peer_lost():
-            self._membership.introduce(self._elastic.join)
         self._pretrained = pretrained_digests(self._state.model)
+        with self._join_errors_as_peer_lost():
+            self._membership.introduce(self._elastic.wait_for_addresses())
         empty = Replica(self._state, {}, self._pretrained, has_optimizer=False)
         self.change_members(load_stored(empty, session.joins), Phase.READY, time.monotonic())
 

@@ -89,8 +89,9 @@ def joining_place() -> Place:
 
 def joining_membership(config: KitConfig, elastic: Elastic, place: Place, device: torch.device) -> Membership:
     """Start the heartbeats of a worker that is about to join."""
-    membership = _create_membership(config, elastic, place, elastic.join[0].host, device)
-    membership.announce(elastic.join)
+    peer = elastic.join[0].host if elastic.join else ""  # In an open run, the tunnel determines the own address.
+    membership = _create_membership(config, elastic, place, peer, device)
+    membership.announce(elastic.wait_for_addresses)
     return membership
 
 

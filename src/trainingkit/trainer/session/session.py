@@ -25,7 +25,7 @@ from trainingkit.cluster.groups import GROUP_SOCKETS, close_groups, new_group
 from trainingkit.cluster.interface import own_address
 from trainingkit.cluster.machine import has_fast_bf16, host_key, thread_limit, threads_per_worker
 from trainingkit.cluster.membership.liveness import PeerWatch
-from trainingkit.cluster.membership.membership import Elastic, Membership
+from trainingkit.cluster.membership.membership import ARRIVING, LAUNCHER, Elastic, Membership
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.rank import ALONE, Place, find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, Rendezvous, find_ranks
@@ -161,6 +161,11 @@ class Session:
         elastic = self.membership and self.membership.elastic
         return elastic is not None and not elastic.open_run and (not elastic.max_hosts or elastic.max_hosts > 2)
 
+    def expects_joiner(self) -> bool:
+        """Return whether the launcher of an open run has seen another host that prepares for the first step."""
+        elastic = self.membership and self.membership.elastic
+        return elastic is not None and bool(elastic.read_report(LAUNCHER, ARRIVING))
+
     def has_joiner(self) -> bool:
         """Return whether this is rank 0 of an elastic run, and a worker is ready to be admitted."""
         return self.rank == 0 and self.membership is not None and self.is_elastic and self.membership.has_joiner()
@@ -235,7 +240,7 @@ def open_session(
         prepare_deterministic_matmuls()
     if elastic is not None:
         keep_survivors_alive()
-    if elastic is not None and elastic.join and place is None:
+    if elastic is not None and elastic.is_joiner and place is None:
         return _open_joining(config, elastic, run, capture=capture)
     GROUP_SOCKETS.reset(enabled=elastic is not None)
     with GROUP_SOCKETS.recording():
