@@ -33,7 +33,7 @@ def results():
     return ChatResults(store)
 
 
-def simulate(results, *, killed_at_step=16, **options):
+def simulate(results, *, killed_at_step=16, was_joined=True, **options):
     """Add a made-up launch for each planned one, and return the names of each turn."""
     request = HeadlineSettings(cases=("long-job",), trl_dtype="fp32", **options).chat_request
     turns = []
@@ -54,6 +54,7 @@ def simulate(results, *, killed_at_step=16, **options):
                 step_work_s=[(TOTAL_S[name] - 20) / 48] * 48,
                 validation_loss=LOSSES[name],
                 killed_at_step=killed_at_step if turn.report else 0,
+                was_joined=was_joined,
             )
             results.add(launch)
     return turns
@@ -77,10 +78,11 @@ def test_control_is_scaled_to_half_of_the_tokens_and_its_loss_is_not_compared(re
 
 
 def test_notes_name_what_was_not_measured(results):
-    simulate(results, contenders=(OURS,), report=Path("report.html"), killed_at_step=0)
+    simulate(results, contenders=(OURS,), report=Path("report.html"), killed_at_step=0, was_joined=False)
     notes = " ".join(long_job.extend(summarize(results), results).notes)
     assert "vs_one_host@long-job" in notes
     assert "before its second host was killed" in notes
+    assert "before its second host had joined" in notes
 
 
 def test_report_is_refused_for_other_cases():
@@ -103,3 +105,17 @@ def test_long_job_gives_all_trainers_the_same_validation_loss_and_saves_a_report
     losses = [row["validation_loss"] for row in rows if row["contender"] not in HALVES]
     assert losses == pytest.approx([losses[0]] * 4, rel=0.01)
     assert "<html" in (tmp_path / "report.html").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_second_host_of_the_long_job_joins_is_killed_and_returns(tmp_path, can_lab):
+    require_program("nft")
+    model = tiny_chat_model(tmp_path / "model")
+    data = write_chats(tmp_path / "chats.jsonl", 200)
+    command = ["bench", "headline", "--cases", "long-job", "--model", str(model), "--data", str(data)]
+    options = ["--repeats", "1", "--contenders", OURS, "--json", "result.json", "--report", "report.html"]
+    options += ["--steps", "2000"]  # The second host misses hundreds of these short steps whenever it starts.
+    done = run_cli([*command, *options], cwd=tmp_path, deadline_s=1600)
+    assert "Result: result.json" in done.stdout, done.stderr
+    assert not [note for note in read(tmp_path / "result.json").notes if "second host" in note]

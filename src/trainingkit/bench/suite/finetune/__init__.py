@@ -22,7 +22,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
@@ -255,6 +255,7 @@ def trl_command(
     exchange: dict[str, Any] | None = None,
     *,
     validation: Sequence[dict[str, list[int]]] = (),
+    adapters: Mapping[str, Any] | None = None,
     **options: Any,
 ) -> list[str]:
     """Write the job of the TRL contender `name` into `run`, and return its command line.
@@ -262,6 +263,7 @@ def trl_command(
     Args:
         exchange: On several hosts, the settings of `trl_worker.Exchange`. The hosts take the chats of a step in turn.
         validation: Samples whose loss is recorded after training.
+        adapters: The initial tensors of the adapters, by their names in a recipe's model. By default, peft draws them.
         options: Arguments of `SFTConfig` that replace the contender's.
     """
     host, hosts = (exchange["group"]["rank"], exchange["group"]["world_size"]) if exchange else (0, 1)
@@ -281,6 +283,11 @@ def trl_command(
         "validation": list(validation),
     }
     run.metrics(0).parent.mkdir(parents=True)
+    if adapters:
+        from safetensors.torch import save_file
+
+        description["adapters"] = str(run.root / "adapters.safetensors")
+        save_file(dict(adapters), run.root / "adapters.safetensors")
     (run.root / "job.json").write_text(json.dumps(description), encoding="utf-8")
     return [sys.executable, "-P", str(Path(__file__).with_name("trl_worker.py")), str(run.root / "job.json")]
 

@@ -126,6 +126,10 @@ def main(job: dict[str, Any]) -> None:
     data = datasets.Dataset.from_list(job["samples"])
     arguments = trl.SFTConfig(**settings)
     trainer = Trainer(job["model"], arguments, train_dataset=data, peft_config=lora, callbacks=[Clock()])
+    if job.get("adapters"):
+        model = trainer.model.get_base_model()
+        for name, tensor in importlib.import_module("safetensors.torch").load_file(job["adapters"]).items():
+            model.get_parameter(name).detach().copy_(tensor)
     trainer.train()
     if job.get("validation"):
         _write_evaluation(Path(job["metrics"]), trainer, job["validation"])

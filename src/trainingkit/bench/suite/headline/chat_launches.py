@@ -19,12 +19,14 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
+
+import torch
 
 from trainingkit.bench.benchmark import Context
 from trainingkit.bench.launcher import (
@@ -70,6 +72,7 @@ from trainingkit.netlab.spec import DEVICE
 from trainingkit.precision.int8_calibration import time_matmul
 from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.setup.prepare_model import build_initial_model
 
 POLL_S = 1.0
 TRL_PORT = 29500
@@ -92,6 +95,7 @@ class Work:
     Attributes:
         facts: The settings that comparable runs share, and the sizes that bound the baselines' step times.
         validation: The recipe's validation samples, if TRL is evaluated on them too.
+        adapters: The recipe's initial adapters, if TRL starts from them too, so that the losses are comparable.
     """
 
     case: ChatCase
@@ -99,6 +103,7 @@ class Work:
     machine: workload.Machine
     facts: dict[str, Any]
     validation: Sequence[dict[str, list[int]]] = ()
+    adapters: Mapping[str, torch.Tensor] | None = None
 
     def shortened(self) -> Work:
         """Return a copy for a short TRL trial, with fewer steps and fewer chats per step."""
@@ -168,7 +173,9 @@ def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int)
     samples = [sample for step in prepared.batches.steps for sample in step]
     work.facts["control_tokens"] = sum(len(sample["input_ids"]) for sample in samples[: len(samples) // 2])
     indices = select_indices(len(corpus.validation), eval_limit(prepared.recipe, corpus.info, network))
-    return replace(work, validation=workload.read_rows(corpus.validation, indices))
+    initial = build_initial_model(prepared.recipe, corpus.info)
+    adapters = {name: each.detach() for name, each in initial.named_parameters() if each.requires_grad}
+    return replace(work, validation=workload.read_rows(corpus.validation, indices), adapters=adapters)
 
 
 def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
@@ -217,11 +224,13 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
                     fields |= _read_result(launcher.run_folder(own[0]), name, now_s - launched_s)
                     if turn.report:
                         shutil.copyfile(launcher.run_folder(0).report, turn.report)
+                    joins = launcher.output(own[0]).count(JOINED)
                     yield Launch(
                         case=work.case.name,
                         contender=name,
                         command=context.command,
-                        killed_at_step=killed_at_step if launcher.output(own[0]).count(JOINED) > 1 else 0,
+                        killed_at_step=killed_at_step if joins > 1 else 0,
+                        was_joined=is_alone or work.case is not long_job.CASE or joins > 0,
                         **fields,
                     )
             context.show(Status(f"{title}: {', '.join(done)}", min(done.values()) / steps))
@@ -351,4 +360,13 @@ def _trl_command(work: Work, name: str, variants: Sequence[str], launcher: LabLa
     }
     exchange = exchange if name in DISTRIBUTED_RIVALS else None
     run = launcher.run_folder(host)
-    return trl_command(work.prepared, "trl-unpadded", machine, run, exchange, validation=work.validation, **options)
+    return trl_command(
+        work.prepared,
+        "trl-unpadded",
+        machine,
+        run,
+        exchange,
+        validation=work.validation,
+        adapters=work.adapters,
+        **options,
+    )

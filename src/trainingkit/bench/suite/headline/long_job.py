@@ -116,6 +116,8 @@ def _list_gaps(checks: Sequence[Check], launches: Sequence[Launch], facts: Mappi
     notes = [f"Not measured: {name}." for name in wanted if name not in measured]
     if facts["steps"] < STEPS:
         notes.append(f"The checks of {CASE.name} need at least {STEPS} steps.")
+    if not all(each.was_joined for each in launches):
+        notes.append("A run on two hosts ended before its second host had joined. Raise --steps.")
     if any(each.contender == KILLED and not each.killed_at_step for each in launches):
         notes.append("The run for --report ended before its second host was killed and had returned. Raise --steps.")
     return notes
