@@ -381,6 +381,11 @@ class Kit:
         """Whether this worker has joined and not yet fetched a batch. Internal, and not in the API reference."""
         return self._changes is not None and not self._changes.is_in_lockstep
 
+    @property
+    def awaits_joiner(self) -> bool:
+        """Whether the first step will wait for a host that is loading. Internal, and not in the API reference."""
+        return self._changes is not None and self._changes.awaits_joiner
+
     def mark_unsaved(self) -> None:
         """Make `close` take a snapshot even if this step has one. Internal, and not in the API reference."""
         self._runtime.saving.changed = True

@@ -29,7 +29,7 @@ torch.nn.init.zeros_(model.weight)
 settings = {"run": {"steps": 400, "tune": False}}
 settings |= {"step": {"clip_norm": 0.0}, "sync": {"codec": "none"}, "balance": "off"}
 with tk.attach(model, torch.optim.SGD(model.parameters(), lr=0.001), settings) as kit:
-    while (HOME / "await").exists() and not kit.session.expects_joiner():
+    while (HOME / "await").exists() and not kit.awaits_joiner:
         time.sleep(0.05)
     data = torch.ones(4096, 1)
     sampler = torch.utils.data.DistributedSampler(data, kit.world_size, kit.rank)

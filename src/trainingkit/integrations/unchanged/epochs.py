@@ -73,7 +73,7 @@ class TrainerLoop(Callback):
                     self._outputs.adopt_recorded_checkpoint(trainer, kit.session.run)
                 if kit.rank == 0 and not self._has_ended:  # The final snapshot holds the best weights already.
                     self._outputs.recover_best_checkpoint(trainer, self._progress.get("output_dir"))
-            elif kit.step_number == 0 and kit.session.expects_joiner():
+            elif kit.awaits_joiner:
                 self._source.check_ahead(self._call)
             if not self._has_ended:
                 for _ in kit.steps():

@@ -36,6 +36,7 @@ from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
 from trainingkit.trainer.membership import download, leaving
 from trainingkit.trainer.membership.elastic_worker import ElasticWorker
+from trainingkit.trainer.membership.join_memory import MISSING_BYTES
 from trainingkit.trainer.membership.spares import SpareChoice
 from trainingkit.trainer.session.session import Session
 
@@ -93,6 +94,12 @@ class MembershipChanges:
     def is_in_lockstep(self) -> bool:
         """Whether this worker runs the same collectives as the members. See `State.ADMITTED`."""
         return self._worker.status not in (State.ADMITTED, State.LEFT)
+
+    @property
+    def awaits_joiner(self) -> bool:
+        """Whether the first step waits for another host. A worker that must measure its memory first admits none."""
+        has_room = self._worker.donor.hello[MISSING_BYTES] == 0
+        return has_room and self._state.step == 0 and self._loop.session.expects_joiner()
 
     def begin(self) -> None:
         """Start as one of the run's initial workers, once the state has been restored. All of them call this."""
@@ -256,7 +263,7 @@ class MembershipChanges:
         is_announced = False
         while True:
             spares, _ = self._membership.list_outsiders()
-            is_expected = session.expects_joiner() and not spares
+            is_expected = self.awaits_joiner and not spares
             gives_up = not is_expected or self._loop.stop.poll() or time.monotonic() > deadline_s
             # Members see signals, the deadline and joiners at different times, so they act only on the sums.
             ready, given_up = self._loop.runtime.collectives.sum(session.has_joiner(), gives_up)
