@@ -198,6 +198,39 @@ def test_run_survives_a_mishap(hosts, name, victim, mishap, job, options):
     SCENARIOS[name](MishapRun(hosts, job, **options), victim, name, mishap)
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("preloaded_trainer")
+@pytest.mark.parametrize(
+    ("name", "victim", "mishap", "is_script"),
+    [
+        ("worker.loaded", HUB, "kill", False),
+        ("worker.loaded", HUB, "crash", True),
+        ("worker.loaded", HUB, "SIGINT", True),
+        ("worker.loaded", HUB, "freeze", False),
+        ("worker.loaded", JOINER, "kill", True),
+        ("worker.loaded", JOINER, "SIGTERM", False),
+        ("join.serving", HUB, "SIGTERM", False),
+        ("join.connected", JOINER, "kill", False),
+        ("regroup.agreed", HUB, "kill", True),
+        ("regroup.agreed", JOINER, "freeze", True),
+        ("regroup.installed", HUB, "kill", False),
+        ("regroup.installed", JOINER, "SIGINT", True),
+    ],
+)
+def test_run_survives_a_mishap_while_both_hosts_start(hosts, name, victim, mishap, is_script):
+    run = MishapRun(hosts, Job(is_script=is_script))
+    for host in (HUB, JOINER):
+        run.points[host].arm("worker.loaded")
+        run.start(host)
+        run.wait_at(host, "worker.loaded")
+    run.points[1 - victim].release("worker.loaded")
+    if name != "worker.loaded":
+        run.points[victim].arm(name)
+        run.points[victim].release("worker.loaded")
+    run.strike(victim, name, mishap)
+    reunite_and_finish(run)
+
+
 def test_every_failpoint_has_a_scenario_and_only_tests_can_enable_one():
     text = "\n".join(path.read_text() for path in Path(trainingkit.__file__).parent.rglob("*.py"))
     assert set(re.findall(r'failpoint\("(.+?)"', text)) == set(SCENARIOS)
