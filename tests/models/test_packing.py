@@ -2,6 +2,7 @@
 
 import copy
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from torch.nn.functional import cross_entropy
 
 from support.families import FAMILIES, VOCAB_SIZE, tiny_config, tiny_model
 from trainingkit.compat.transformers import undecorated_function
+from trainingkit.kernels import layers as kernels
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.fused import FUSED, find_fusions
 from trainingkit.models.packing import Form, remove_padding, tiled
@@ -342,3 +344,24 @@ def test_gpus_use_the_variable_length_kernel_where_it_is_exact(family, calls, mo
         with torch.autocast("cuda", torch.bfloat16):
             assert_same_step(model, reference, batch, tolerance=0.05)
     assert len(seen) == calls
+
+
+@pytest.mark.skipif(not kernels._are_available(), reason="needs Numba and AVX2")
+@pytest.mark.parametrize(
+    ("family", "version", "lengths"),
+    [("llama", 4, LENGTHS), ("llama", 4, (40,)), ("gemma3_text", 4, LENGTHS), ("llama", 3, LENGTHS)],
+)
+def test_numba_kernels_match_transformers_from_version_4_on(family, version, lengths, monkeypatch):
+    names = "gated_product", "gate_backward", "rms_norm", "rms_norm_backward", "low_rank_products"
+    spies = {name: mock.Mock(wraps=getattr(kernels, name)) for name in (*names, "causal_attention_backward")}
+    for name, spy in spies.items():
+        monkeypatch.setattr(kernels, name, spy)
+    monkeypatch.setattr(kernels, "MIN_WIDTH", 0)
+    reference, batch = tiny_model(family, head_dim=16), chat_batch(lengths)
+    inject_adapter_in_model(LoraConfig(r=8, target_modules=".*_proj", init_lora_weights=False), reference)
+    model = copy.deepcopy(reference)
+    speed_up(model, batch)
+    for fusion in (*find_fusions(model, version), *tiled.find_tiled_attention(model, version)):
+        fusion.install(FUSED)
+    assert_same_step(model, reference, batch)
+    assert {name: spy.called for name, spy in spies.items()} == dict.fromkeys(spies, version == 4)

@@ -21,8 +21,12 @@ NO_LIMITS = [
 ]
 STAGE_CODEC = {"recipe / parallel / boundary / default": "it is int8 on a slow link; stored runs keep their value"}
 CHANGED_SINCE_615A225C = {
-    f"recipe / data kind={kind} / preparation / default": "Self-Instruct is read; stored runs keep their value"
-    for kind in ("auto", "corpus", "hf", "images", "text", "tokens")
+    "attach / run / fused_version": "it is the same setting as in a recipe",
+    "recipe / run / fused_version / default": "CPUs use Numba kernels; stored runs keep their value",
+    **{
+        f"recipe / data kind={kind} / preparation / default": "Self-Instruct is read; stored runs keep their value"
+        for kind in ("auto", "corpus", "hf", "images", "text", "tokens")
+    },
 }
 CHANGED_SINCE_83E14C14 = {
     "attach / run / fused_version": "it is the same setting as in a recipe",

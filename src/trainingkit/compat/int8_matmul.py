@@ -31,10 +31,11 @@ class PackedInt8:
         else:
             self._codes = pad(codes, (0, 0, 0, -len(codes) % _GPU_COLUMNS)).t()
 
-    def multiply(self, codes: Tensor) -> Tensor:
-        """Return the fp32 product [tokens, out] of input codes [tokens, in] and the transposed matrix."""
+    def multiply(self, codes: Tensor, scales: Tensor) -> Tensor:
+        """Return the fp32 product [tokens, out] of codes [tokens, in] with their scales and the transposed matrix."""
         if codes.device.type == "cpu":
             weight = self._codes, self._scales, self._zero_point
-            return _onednn.qlinear_pointwise(codes, 1.0, 128, *weight, None, 1.0, 0, torch.float32, "none", [], "")
+            product = _onednn.qlinear_pointwise(codes, 1.0, 128, *weight, None, 1.0, 0, torch.float32, "none", [], "")
+            return product.mul_(scales)
         sums = torch._int_mm(pad(codes, (0, 0, 0, -len(codes) % _GPU_ROWS)), self._codes)  # pyright: ignore[reportPrivateImportUsage]
-        return sums[: len(codes), : len(self._scales)] * self._scales
+        return (sums[: len(codes), : len(self._scales)] * self._scales).mul_(scales)

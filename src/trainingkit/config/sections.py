@@ -67,10 +67,11 @@ class RunSection(Section):
         "'hf', unless they are unsupported, inexact or clearly slower; default in `attach`: 'off'",
     )
     fused_version: int = Field(
-        default=3,
+        default=4,
         ge=1,
-        le=3,
-        description="the set of fused kernels, which a resumed run keeps; 1 and 2 round as releases 0.3 and 0.4 did",
+        le=4,
+        description="the set of fused kernels, which a resumed run keeps; 1 and 2 round as releases 0.3 and 0.4 did, "
+        "and 3 omits the Numba kernels",
     )
     device: Literal["auto", "cpu", "cuda"] = Field(
         default="auto", description="'auto' uses CUDA if every worker has a usable GPU"

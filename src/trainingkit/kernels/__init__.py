@@ -3,6 +3,8 @@
 `reference`, `numba` and `triton` have the same modules, and give bitwise equal results. They are imported lazily, and
 "auto" picks the fastest one available. On a GPU, a kernel is used only after it has matched the reference on that
 device (`self_check`).
+
+`layers` and `int8_matmul` hold kernels for a model's passes on a CPU. Their references are the code that they replace.
 """
 
 from trainingkit.kernels.choice import pick, usable_kernels, warm

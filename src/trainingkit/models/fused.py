@@ -28,6 +28,7 @@ from torch.autograd.function import once_differentiable
 from trainingkit.compat.hub_kernels import function_layers
 from trainingkit.compat.modules import child_table
 from trainingkit.compat.transformers import undecorated_function
+from trainingkit.kernels import layers as kernels
 from trainingkit.models.deferred import values_of
 from trainingkit.models.forward_wrappers import Forward, Slot, Wrapper, is_patched, unwrap_forward, wrap_forward
 from trainingkit.models.fused_linear import (
@@ -47,7 +48,7 @@ __all__ = ["COMPILED", "FUSED", "Fusion", "REFERENCE", "find_fusions"]
 REFERENCE, FUSED, COMPILED = "reference", "fused", "compiled"
 """The implementations of a layer: its own code, the fused form, and the fused form with compiled elementwise parts."""
 
-VERSION = 3
+VERSION = 4
 """The newest `run.fused_version`. A wrapper's default is 1, for models that an earlier release pickled."""
 
 OVERRIDDEN = "a layer has its own number format, a hook or an unsupported weight"
@@ -148,7 +149,7 @@ def find_fusions(model: nn.Module, version: int = VERSION, *, in_fp16: bool = Fa
     finders = (cast_layers, _find_lora_layers, _find_projections, _find_gated_mlps)
     modules = list(filter(_runs_own_code, model.modules()))
     linear = [fusion for find in finders for fusion in find(modules, version)]
-    return [*linear, *_find_rms_norms(modules), *_find_rotary_embeddings(modules)]
+    return [*linear, *_find_rms_norms(modules, version), *_find_rotary_embeddings(modules)]
 
 
 def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> Tensor:
@@ -237,16 +238,16 @@ def _mlp_forward(
         return forward(*args, **kwargs)
     if TALLY.is_counting:
         TALLY.hit(GATED_MLP)
-    merged = _mergeable_operands(mlp, MLP_INPUTS) if fused_version > 1 else None
+    merged = _mergeable_operands(mlp, MLP_INPUTS, fused_version) if fused_version > 1 else None
     gate, up = fused_linear(merged, *args) if merged else (mlp.gate_proj(*args), mlp.up_proj(*args))
     return fused_linear([operands], gate, up, ACTIVATIONS[type(activation).__name__], compiled)[0]
 
 
-def _mergeable_operands(module: nn.Module, names: Sequence[str]) -> list[Operands] | None:
+def _mergeable_operands(module: nn.Module, names: Sequence[str], version: int) -> list[Operands] | None:
     """Return the named layers' operands if they can be fused: all must be frozen, and at least one must use LoRA."""
     merged = []
     for layer in map(child_table(module).get, names):
-        operands = operands_of(layer, VERSION) if layer is not None and can_bypass(layer) else None
+        operands = operands_of(layer, version) if layer is not None and can_bypass(layer) else None
         if operands is None or operands.weight.requires_grad:  # Large gradients should not exist all at once.
             return None
         merged.append(operands)
@@ -273,11 +274,12 @@ class _Projections(nn.ModuleDict):
 
 def _find_projections(modules: Sequence[Any], version: int) -> list[Fusion]:
     """Return the self-attention modules with three frozen input projections."""
-    modules = [each for each in modules if version > 1 and _mergeable_operands(each, ATTENTION_INPUTS)]
+    modules = [each for each in modules if version > 1 and _mergeable_operands(each, ATTENTION_INPUTS, version)]
     modules = [each for each in modules if all(_runs_own_code(getattr(each, name)) for name in ATTENTION_INPUTS)]
     options = {"can_compile": False, "covers_dropout": True}
+    wrapper = partial(_projections_forward, fused_version=version)
     return [
-        _ProjectionFusion(MERGED, group, _projections_forward, group[0].q_proj.in_features, **options)
+        _ProjectionFusion(MERGED, group, wrapper, group[0].q_proj.in_features, **options)
         for group in _group_modules(modules)
         if _always_projects_input(group[0])
     ]
@@ -295,10 +297,12 @@ def _always_projects_input(attention: nn.Module) -> bool:
     return keeps_input and set(ATTENTION_INPUTS) <= set(calls)
 
 
-def _projections_forward(attention: nn.Module, _compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+def _projections_forward(
+    attention: nn.Module, _compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 2, **kwargs: Any
+) -> Any:
     """Compute the query, key and value projections in one fused call, then run attention with those outputs."""
     x: Any = args[0] if args else kwargs.get("hidden_states")
-    merged = _mergeable_operands(attention, ATTENTION_INPUTS) if is_plain(x) else None
+    merged = _mergeable_operands(attention, ATTENTION_INPUTS, fused_version) if is_plain(x) else None
     if merged is None:
         TALLY.miss(MERGED, OVERRIDDEN)
         return forward(*args, **kwargs)
@@ -329,12 +333,12 @@ class _Precomputed:
         return getattr(self._layer, name)
 
 
-def _find_rms_norms(modules: Sequence[Any]) -> list[Fusion]:
+def _find_rms_norms(modules: Sequence[Any], version: int) -> list[Fusion]:
     """Return the RMSNorm layers that transformers implements with elementwise operations, grouped by width."""
     groups = _group_modules(filter(_is_rms_norm, modules), lambda norm: (type(norm), len(norm.weight)))
+    wrapper = partial(_norm_forward, fused_version=version)
     return [
-        Fusion(RMS_NORM, group, partial(_norm_forward, _weight_offset(group[0])), len(group[0].weight))
-        for group in groups
+        Fusion(RMS_NORM, group, partial(wrapper, _weight_offset(group[0])), len(group[0].weight)) for group in groups
     ]
 
 
@@ -353,7 +357,9 @@ def _weight_offset(module: nn.Module) -> float:
     return float(any(isinstance(value, float) and value == 1.0 for value in _forward_code(module).co_consts))
 
 
-def _norm_forward(offset: float, norm: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+def _norm_forward(
+    offset: float, norm: Any, compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
+) -> Any:
     if is_patched(norm):  # A Hub kernel may serve only training or only evaluation.
         return forward(*args, **kwargs)
     weight = norm.weight
@@ -363,7 +369,9 @@ def _norm_forward(offset: float, norm: Any, compiled: bool, forward: Forward, /,
     if TALLY.is_counting:
         TALLY.hit(RMS_NORM)
     weight = weight.float() + offset if offset else weight.float()
-    return _FusedNorm.apply(args[0], weight, _norm_epsilon(norm), compiled)
+    is_wide = weight.shape[0] >= kernels.MIN_WIDTH
+    uses_numba = fused_version > 3 and is_wide and kernels.supports(args[0], weight)
+    return _FusedNorm.apply(args[0], weight, _norm_epsilon(norm), compiled, uses_numba)
 
 
 def _rms_norm(x: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:
@@ -389,10 +397,12 @@ class _FusedNorm(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float, compiled: bool) -> Tensor:
+    def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float, compiled: bool, uses_numba: bool) -> Tensor:
         """Return the normalized and scaled input, in its dtype."""
-        output, inverse = maybe_compiled(_rms_norm, compiled)(x, weight, eps)
+        normalize = kernels.rms_norm if uses_numba else maybe_compiled(_rms_norm, compiled)
+        output, inverse = normalize(x, weight, eps)
         ctx.save_for_backward(x, weight, inverse)
+        ctx.uses_numba = uses_numba
         ctx.compiled = compiled
         return output
 
@@ -401,9 +411,11 @@ class _FusedNorm(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return the gradients of the input and the weight."""
         x, weight, inverse = ctx.saved_tensors
+        if ctx.uses_numba and not ctx.needs_input_grad[1]:
+            return kernels.rms_norm_backward(gradients[0], x, weight, inverse), None, None, None, None
         backward = maybe_compiled(_rms_backward, ctx.compiled)
         with without_autocast(x.device.type):
-            return *backward(gradients[0], x, weight, inverse, ctx.needs_input_grad[1]), None, None
+            return *backward(gradients[0], x, weight, inverse, ctx.needs_input_grad[1]), None, None, None
 
 
 @dataclass(frozen=True)

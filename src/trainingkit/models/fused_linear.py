@@ -23,6 +23,7 @@ from torch.autograd.function import once_differentiable
 from torch.nn.functional import gelu, linear, silu
 
 from trainingkit.compat.modules import child_table, has_call_hooks, parameter_table
+from trainingkit.kernels import layers as kernels
 from trainingkit.models.forward_wrappers import FrozenMatmul, Slot, frozen_matmul, get_wrapper, wrapped_slots
 from trainingkit.models.speedups import LORA, TALLY
 
@@ -45,6 +46,7 @@ class LayerOptions(NamedTuple):
         matmul: Multiplies by the weight, if that is quantized.
         observers: For the matmuls with the weight, A and B, in that order.
         scales_in_matmul: Whether a GPU passes `scale` to its matmuls, which saves kernels and rounds differently.
+        may_use_numba: Whether a CPU may use the Numba kernels (`kernels.layers`), which round differently.
     """
 
     matmul: FrozenMatmul | None
@@ -52,6 +54,7 @@ class LayerOptions(NamedTuple):
     scale: float = 0.0
     dropout: float = 0.0
     scales_in_matmul: bool = True
+    may_use_numba: bool = False
 
 
 class Operands(NamedTuple):
@@ -152,7 +155,7 @@ def _lora_operands(layer: Any, version: int) -> Operands | None:
     if base is None or _parameter(b, "bias") is not None or not is_plain(a_weight):
         return None
     observers = (*base.options.observers, _observer(a), _observer(b))
-    options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate, version > 1)
+    options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate, version > 1, version > 3)
     return Operands(base.weight, base.bias, a_weight, _parameter(b, "weight"), options)
 
 
@@ -167,7 +170,8 @@ def _base_operands(layer: Any, version: int) -> Operands | None:
         weight, matmul = _parameter(layer, "weight"), layer.packed_matmul()
     else:
         return None
-    return Operands(weight, _parameter(layer, "bias"), None, None, LayerOptions(matmul, (_observer(layer),)))
+    options = LayerOptions(matmul, (_observer(layer),), may_use_numba=version > 3)
+    return Operands(weight, _parameter(layer, "bias"), None, None, options)
 
 
 def _parameter(module: nn.Module, name: str) -> Any:
@@ -195,13 +199,18 @@ class _FusedLinear(torch.autograd.Function):
         x, up = _cast(x.flatten(0, -2), dtype), None if up is None else _cast(up.flatten(0, -2), dtype)
         groups = ctx.groups = _adapter_groups(options, a)
         saved: list[Tensor | None] = []
+        uses_numba = ctx.uses_numba = (
+            options[0].may_use_numba and x.shape[1] >= kernels.MIN_WIDTH and kernels.supports(x)
+        )
         with without_autocast(device):
-            inputs = x if up is None else maybe_compiled(_gated_product, compiled)(x, up, activation)
+            gated_product = kernels.gated_product if uses_numba else maybe_compiled(_gated_product, compiled)
+            inputs = x if up is None else gated_product(x, up, activation)
             outputs = [_project(inputs, *layer) for layer in zip(weights, biases, options, strict=True)]
             for group in groups:
-                _, _, scale, dropout, _ = options[group[0]]
+                scale, dropout = options[group[0]].scale, options[group[0]].dropout
                 dropped, mask = apply_dropout(inputs, dropout) if dropout else (inputs, None)
-                low_rank = linear(dropped, _cast(_join([a[index] for index in group], 0), dtype))
+                joined_a = _cast(_join([a[index] for index in group], 0), dtype)
+                low_rank = _a_forward(dropped, joined_a, uses_numba)
                 for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
                     outputs[index].addmm_(part, _cast(b[index], dtype).t(), alpha=scale)
                 saved += low_rank, mask
@@ -228,14 +237,15 @@ class _FusedLinear(torch.autograd.Function):
             for group, low_rank, mask in zip(ctx.groups, low_ranks, masks, strict=True):
                 parts = []
                 for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
-                    grad_part, grad_b[index] = _b_backward(rows[index], part, b[index], options[index])
+                    grad_part, grad_b[index] = _b_backward(rows[index], part, b[index], options[index], ctx.uses_numba)
                     parts.append(grad_part)
                 grad_low_ranks.append(_join(parts, 1))
                 if grad_x is not None:
                     operands = grad_low_ranks[-1], _cast(_join([a[index] for index in group], 0), dtype)
                     grad_x = grad_x.addmm_(*operands) if mask is None else grad_x.addcmul_(torch.mm(*operands), mask)
             if up is not None and grad_x is not None:
-                x, grad_x, grad_up = maybe_compiled(_gate_backward, compiled)(grad_x, x, up, activation)
+                gate_backward = kernels.gate_backward if ctx.uses_numba else maybe_compiled(_gate_backward, compiled)
+                x, grad_x, grad_up = gate_backward(grad_x, x, up, activation)
             for index, gradient in enumerate(rows):
                 if ctx.has_input and (observe := options[index].observers[0]):
                     observe(x, weights[index], gradient)
@@ -243,7 +253,8 @@ class _FusedLinear(torch.autograd.Function):
                 grad_biases[index] = gradient.sum(0) if needed[count + index] else None
             for group, mask, grad_low_rank in zip(ctx.groups, masks, grad_low_ranks, strict=True):
                 kept = x if mask is None else x * mask
-                grad_a[group.start : group.stop] = _split(torch.mm(grad_low_rank.t(), kept), len(group), 0)
+                grad_joined = _a_gradient(grad_low_rank, kept, ctx.uses_numba)
+                grad_a[group.start : group.stop] = _split(grad_joined, len(group), 0)
                 for position, index in enumerate(group):
                     if observe := options[index].observers[1]:
                         observe(kept, a[index], _split(grad_low_rank, len(group), 1)[position])
@@ -280,12 +291,29 @@ def _input_gradient(gradients: Sequence[Tensor], weights: Sequence[Tensor], opti
     return total
 
 
-def _b_backward(gradient: Tensor, low_rank: Tensor, b: Tensor, options: LayerOptions) -> tuple[Tensor, Tensor]:
+def _a_forward(x: Tensor, a: Tensor, uses_numba: bool) -> Tensor:
+    if uses_numba and kernels.supports_rank(len(a)):
+        return kernels.low_rank_products(x, weight=a.t())[0]
+    return linear(x, a)
+
+
+def _a_gradient(grad_low_rank: Tensor, x: Tensor, uses_numba: bool) -> Tensor:
+    if uses_numba and kernels.supports_rank(grad_low_rank.shape[1]):
+        return kernels.low_rank_products(x, factor=grad_low_rank)[1]
+    return torch.mm(grad_low_rank.t(), x)
+
+
+def _b_backward(
+    gradient: Tensor, low_rank: Tensor, b: Tensor, options: LayerOptions, uses_numba: bool
+) -> tuple[Tensor, Tensor]:
     """Backpropagate through LoRA's B matrix. Return the gradients of `low_rank` (with dropout's scale) and of B."""
     if observe := options.observers[2]:
         observe(low_rank, b, gradient)
     b, scale = _cast(b, gradient.dtype), options.scale
     factor = scale / (1 - options.dropout)
+    if uses_numba and kernels.supports_rank(b.shape[1]) and kernels.supports(gradient):
+        grad_low_rank, grad_b = kernels.low_rank_products(gradient, b, low_rank)
+        return grad_low_rank.mul_(factor), grad_b.mul_(scale).t().contiguous()
     if gradient.device.type in SLOW_TRANSPOSE_DEVICES or not options.scales_in_matmul:
         return torch.mm(gradient, b).mul_(factor), torch.mm(low_rank.t(), gradient).mul_(scale).t().contiguous()
     return (  # With a beta of 0, the first argument gives only the shape.

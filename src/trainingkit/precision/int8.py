@@ -21,9 +21,11 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
+from trainingkit.cluster.machine import matmul_instructions
 from trainingkit.compat.int8_matmul import INPUT_DTYPES, WEIGHT_LEVELS, PackedInt8
 from trainingkit.compat.modules import parameter_table
 from trainingkit.compat.tensors import version, view_base
+from trainingkit.kernels.int8_matmul import Avx2Int8
 from trainingkit.kernels.rotation import QuantizedRows, quantize_rotated
 from trainingkit.models.deferred import stored_values
 from trainingkit.models.forward_wrappers import Forward, frozen_matmul
@@ -103,7 +105,7 @@ class Int8Copy:
         mean: The mean row of a vocabulary's weight. It is large and cancels in the softmax, so it is not quantized.
     """
 
-    slices: list[PackedInt8]
+    slices: list[PackedInt8 | Avx2Int8]
     mean: Tensor | None
 
     @classmethod
@@ -113,16 +115,16 @@ class Int8Copy:
         parts, inverse, levels = _output_slices(weight), factors.reciprocal(), WEIGHT_LEVELS[weight.device.type]
         mean = weight[::8].float().mean(0) if len(parts) > 1 else None
         centered = (weight[rows] if mean is None else weight[rows] - mean for rows in parts)
-        return cls([PackedInt8(*quantize_rotated(each, inverse, levels)) for each in centered], mean)
+        return cls([_pack(quantize_rotated(each, inverse, levels)) for each in centered], mean)
 
     def multiply(self, x: Tensor, quantizer: InputQuantizer, width: int) -> Tensor:
         """Return the pass's result [tokens, width] in the dtype of `x`."""
         codes, scales = quantizer(x)
         if self.mean is None:
-            return self.slices[0].multiply(codes).mul_(scales).to(x.dtype)
+            return self.slices[0].multiply(codes, scales).to(x.dtype)
         output, shift = x.new_empty((len(x), width)), (x * self.mean).sum(1, keepdim=True)
         for part, columns in zip(self.slices, output.split(VOCABULARY_SLICE, 1), strict=True):
-            torch.add(part.multiply(codes).mul_(scales), shift, out=columns)
+            torch.add(part.multiply(codes, scales), shift, out=columns)
         return output
 
 
@@ -261,12 +263,23 @@ def unsupported_reason(device: torch.device) -> str | None:
     try:
         weight = torch.full((64, 64), levels, dtype=torch.int8, device=device)
         x = torch.full_like(weight, torch.iinfo(dtype).max, dtype=dtype)
-        product = PackedInt8(weight, torch.ones(64, device=device)).multiply(x).cpu()
+        scales = torch.ones((64, 1), device=device)
+        product = PackedInt8(weight, scales).multiply(x, scales).cpu()
     except torch.OutOfMemoryError:
         raise
     except (RuntimeError, AttributeError):
         return "PyTorch has no int8 matmul for this device"
     return None if (product == 64 * 127 * levels).all() else "this device's int8 matmul is inexact"
+
+
+def _pack(weight: QuantizedRows) -> PackedInt8 | Avx2Int8:
+    """Lay out a weight for the fastest kernel. All kernels of a CPU give the same bits."""
+    return Avx2Int8(*weight) if _has_only_avx2() and Avx2Int8.supports(weight.codes) else PackedInt8(*weight)
+
+
+@functools.cache
+def _has_only_avx2() -> bool:
+    return matmul_instructions()[-1:] == ["avx2"]
 
 
 def _with_random_signs(factors: Tensor, seed: int) -> Tensor:

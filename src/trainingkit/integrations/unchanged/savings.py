@@ -34,7 +34,7 @@ from trainingkit.integrations.unchanged.savings_padding import (
 from trainingkit.integrations.unchanged.script_pass import ScriptPass
 from trainingkit.integrations.unchanged.user_code import find_user_callables, is_library_code
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward, wrap_forward
-from trainingkit.models.fused import FUSED, REFERENCE, find_fusions
+from trainingkit.models.fused import FUSED, REFERENCE, VERSION, find_fusions
 from trainingkit.models.packing import Form, packing_obstacle
 from trainingkit.models.streaming import WeightCache
 from trainingkit.precision.int8 import BACKWARD, FORWARD, MIN_VOCABULARY, Int8Matmul, matmul_shape, unsupported_reason
@@ -65,6 +65,7 @@ class Savings:
     Args:
         script_pass: Knows the user code in the Trainer's passes.
         chooser: Verifies and times each fused layer, as for a recipe. Without it, only `verify` decides.
+        fused_version: The value of `run.fused_version`.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Savings:
         settings: ScriptSection,
         script_pass: ScriptPass | None = None,
         chooser: KernelChooser | None = None,
+        fused_version: int = VERSION,
     ) -> None:
         script_pass = script_pass or ScriptPass(trainer, trainer.model, trainer.model)
         self._trainer = trainer
@@ -81,6 +83,7 @@ class Savings:
         self._user_state = script_pass.state
         self._checked_code = self._code.places
         self._chooser = chooser
+        self._fused_version = fused_version
         self._checked_in_16_bits = False
         self._wanted = [name for name in (UNPAD, KEEP, FUSE, INT8) if getattr(settings, name)]
         self._models = trained_and_reference(trainer)
@@ -325,7 +328,8 @@ class Savings:
         return "layers are recomputed only if a batch's activations do not fit"
 
     def _fuse(self, undo: ExitStack) -> str:
-        fusions = [each for model in self._models for each in find_fusions(model, in_fp16=self._trainer.args.fp16)]
+        in_fp16 = self._trainer.args.fp16
+        fusions = [each for model in self._models for each in find_fusions(model, self._fused_version, in_fp16=in_fp16)]
         names = []
         for fusion in fusions:
             implementation = FUSED if self._chooser is None else self._chooser.choose(fusion)

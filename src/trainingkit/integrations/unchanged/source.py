@@ -377,7 +377,8 @@ class TrainerSource:
     def _update_savings(self, samples: Samples) -> None:
         if self._savings is None:
             chooser = make_kernel_chooser(self._trainer, self._kit)
-            self._savings = Savings(self._trainer, self._kit.config.script, self._pass, chooser)
+            config = self._kit.config
+            self._savings = Savings(self._trainer, config.script, self._pass, chooser, config.run.fused_version)
             self._savings.verify(lambda count: self._pass.probe(samples.select_short(count)))
             self._pass.clear_gradients()
         self._savings.follow_user_code()

@@ -2,9 +2,10 @@
 
 The layout travels in the attention mask, so a block that activation checkpointing recomputes sees it again.
 
-On a GPU in 16 bits, plain causal or full attention is one call of PyTorch's variable-length flash kernel. Otherwise the
-model's own attention function runs on groups of samples of similar length, with masks from the model's own mask
-function. That keeps sliding windows, soft-capping and attention sinks exact.
+On a GPU in 16 bits, plain causal or full attention is one call of PyTorch's variable-length flash kernel. A CPU has
+such a kernel for causal attention in fp32 (`tiled`). Otherwise the model's own attention function runs on groups of
+samples of similar length, with masks from the model's own mask function. That keeps sliding windows, soft-capping and
+attention sinks exact.
 """
 
 from __future__ import annotations
@@ -30,8 +31,9 @@ from trainingkit.compat.transformers import (
 )
 from trainingkit.core.logging import LOG
 from trainingkit.device import gpu_supports, is_gpu
+from trainingkit.kernels.layers import attention_spans
 from trainingkit.models.packing.layout import Layout, group_by_length
-from trainingkit.models.packing.tiled import with_tiles
+from trainingkit.models.packing.tiled import attend_in_numba, can_use_numba, with_tiles
 from trainingkit.models.speedups import TALLY, VARLEN_ATTENTION
 
 CPU_ATTENTION_COST, GPU_ATTENTION_COST = 8, 1024
@@ -94,6 +96,11 @@ class Segments:
     def single_samples(self) -> _Groups:
         """One group per sample, which is the layout of the variable-length kernel."""
         return _Groups(self, list(np.arange(len(self.queries.lengths))[:, None]))
+
+    @cached_property
+    def spans(self) -> np.ndarray:
+        """The samples of self-attention for the CPU's kernel, which reads the queries in the row itself."""
+        return attention_spans(self.queries.own_lengths, self.queries.lengths)
 
 
 class _Groups:
@@ -215,9 +222,14 @@ def _attend(
     if options.get("position_bias") is not None:
         raise NotPackableError("its relative position bias would grow with the square of the row's length")
     rows = [tensor.squeeze(0).transpose(0, 1) for tensor in (query, key, value)]
+    is_plain_call = base is not None and not rest and not options.get("dropout") and options.get("softcap") is None
+    causal = options.get("is_causal")
+    causal = getattr(module, "is_causal", True) if causal is None else causal
+    is_causal_self_attention = causal and mask.segments.keys is mask.segments.queries
+    if is_plain_call and is_causal_self_attention and can_use_numba(module, query, key, value) and mask.is_plain:
+        keys, values = map(mask.segments.single_samples.keys.to_groups, rows[1:])
+        return attend_in_numba(rows[0], keys, values, mask.segments.spans, options.get("scaling"))[None], None
     if base is not None and not rest and _can_use_varlen(mask, rows, options):
-        causal = options.get("is_causal")
-        causal = getattr(module, "is_causal", True) if causal is None else causal
         if TALLY.is_counting:
             TALLY.hit(VARLEN_ATTENTION)
         return _varlen(mask.segments, *rows, causal=causal, scale=options.get("scaling"))[None], None

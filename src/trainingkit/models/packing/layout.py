@@ -29,6 +29,7 @@ class Layout:
 
     Attributes:
         batch_indices: For each token of the row, its index in the flattened batch.
+        own_lengths: For each sample, the number of its trailing tokens that it does not share with an earlier one.
         sources: For each position [samples, width], the token of the row that holds its value. Padding maps to token 0.
         padded_sources: The same for the positions of the batch as it is padded.
         is_skipped: For each of those positions, whether it is padding, whose value is not computed.
@@ -49,6 +50,7 @@ class Layout:
         copies = copies or [(0, prefix if sample else 0) for sample in range(len(lengths))]
         self._in_row &= np.arange(width) >= np.array(copies)[:, 1:]
         self.batch_indices = np.flatnonzero(self._in_row)
+        self.own_lengths = self._in_row.sum(1)
         self.sources = np.zeros(self._in_row.shape, dtype=np.int64)
         self.sources[self._in_row] = np.arange(len(self.batch_indices))
         for sample, (original, count) in enumerate(copies):

@@ -6,6 +6,8 @@ compute little more than half of it, and heads that share their keys share a mat
 
 Under bf16 autocast, the scores and the softmax stay in fp32. Without AMX, PyTorch's bf16 kernel is slower than its fp32
 kernel, so tiles then gain at all but the shortest lengths.
+
+With one thread in fp32, a Numba kernel runs the same algorithm at any length, and on a whole packed row at once.
 """
 
 from __future__ import annotations
@@ -13,8 +15,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
@@ -23,8 +26,9 @@ from torch.nn.functional import scaled_dot_product_attention
 from trainingkit.cluster.machine import matmul_instructions
 from trainingkit.compat.tensors import softmax_backward
 from trainingkit.compat.transformers import attention_implementation
+from trainingkit.kernels import layers as kernels
 from trainingkit.models.forward_wrappers import Forward
-from trainingkit.models.fused import REFERENCE, Fusion, Trial, random_tensor
+from trainingkit.models.fused import REFERENCE, VERSION, Fusion, Trial, random_tensor
 from trainingkit.models.fused_linear import without_autocast
 from trainingkit.models.speedups import TALLY, TILED_ATTENTION
 
@@ -34,13 +38,17 @@ MIN_LENGTH, MAX_LENGTH, TRIAL_LENGTH = 256, 1024, 384
 MIN_BF16_LENGTH = 32
 
 _ATTRIBUTE = "_trainingkit_attention"
+_NUMBA_ATTRIBUTE = "_trainingkit_numba_attention"
 
 
-def find_tiled_attention(model: nn.Module) -> list[Fusion]:
+def find_tiled_attention(model: nn.Module, version: int = VERSION) -> list[Fusion]:
     """Return one `Fusion` for all causal attention modules that use packed SDPA, or [] if there are none."""
     modules: list[Any] = [each for each in model.modules() if {"is_causal", "head_dim", "config"} <= vars(each).keys()]
     modules = [m for m in modules if m.is_causal and str(attention_implementation(m.config)).endswith("packed_sdpa")]
-    return [_TiledFusion(TILED_ATTENTION, modules, _attend, modules[0].head_dim, can_compile=False)] if modules else []
+    if not modules:
+        return []
+    width = modules[0].head_dim
+    return [_TiledFusion(TILED_ATTENTION, modules, _attend, width, can_compile=False, may_use_numba=version > 3)]
 
 
 def tiles_speed_up_bf16() -> bool:
@@ -54,11 +62,24 @@ def with_tiles(attend: Forward, module: nn.Module) -> Forward:
     return attend if wrapper is None else partial(wrapper, attend)
 
 
+def can_use_numba(module: nn.Module, query: Tensor, key: Tensor, value: Tensor) -> bool:
+    """Return whether `attend_in_numba` is enabled for `module`, and supports inputs [samples, heads, length, dim]."""
+    return vars(module).get(_NUMBA_ATTRIBUTE, False) and _numba_supports(query, key, value)
+
+
+def attend_in_numba(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray, scale: float | None) -> Tensor:
+    """Return causal attention within the samples of a packed row; see `kernels.layers.causal_attention`."""
+    if TALLY.is_counting:
+        TALLY.hit(TILED_ATTENTION)
+    return cast(Tensor, _NumbaAttention.apply(query, key, value, spans, scale or query.shape[-1] ** -0.5))
+
+
 @dataclass(frozen=True)
 class _TiledFusion(Fusion):
     """Installs tiled attention. `wrapper` wraps each module's attention function, and `width` is the head size."""
 
     saves_memory: ClassVar = False
+    may_use_numba: bool = False
 
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
         """Return a test case that runs only the attention function, on one sample of a typical length."""
@@ -71,6 +92,8 @@ class _TiledFusion(Fusion):
 
         def forward() -> list[Any]:
             query, key, value = (each.transpose(1, 2) for each in inputs)
+            if implementation != REFERENCE and self.may_use_numba and _numba_supports(query, key, value):
+                return [_attend_batch_in_numba(query, key, value, None)]
             if implementation != REFERENCE:
                 return [_TiledAttention.apply(query, key, value, self.width**-0.5)]
             return [scaled_dot_product_attention(query, key, value, is_causal=True, enable_gqa=True).transpose(1, 2)]
@@ -79,28 +102,64 @@ class _TiledFusion(Fusion):
 
     def _install_on(self, module: nn.Module, implementation: str) -> None:
         vars(module)[_ATTRIBUTE] = None if implementation == REFERENCE else self.wrapper
+        vars(module)[_NUMBA_ATTRIBUTE] = implementation != REFERENCE and self.may_use_numba
 
 
 def _attend(attend: Forward, module: nn.Module, *args: Any, **options: Any) -> Any:
     query, key, value, mask, *rest = args
     dtype = _matmul_dtype(query)
     is_covered = (
-        (MIN_BF16_LENGTH if dtype == torch.bfloat16 else MIN_LENGTH) <= query.shape[2] == key.shape[2] <= MAX_LENGTH
+        query.shape[2] == key.shape[2]
         and query.is_cpu
         and dtype in (torch.float32, torch.bfloat16)
         and all(each is None for each in (mask, options.get("softcap"), options.get("position_bias")))
         and not (rest or options.get("dropout"))
         and options.get("is_causal") is not False
     )
-    if not is_covered:
+    if is_covered and can_use_numba(module, query, key, value):
+        return _attend_batch_in_numba(query, key, value, options.get("scaling")), None
+    min_length = MIN_BF16_LENGTH if dtype == torch.bfloat16 else MIN_LENGTH
+    if not (is_covered and min_length <= query.shape[2] <= MAX_LENGTH):
         return attend(module, *args, **options)
     if TALLY.is_counting:
         TALLY.hit(TILED_ATTENTION)
     return _TiledAttention.apply(query, key, value, options.get("scaling") or query.shape[-1] ** -0.5), None
 
 
+def _numba_supports(query: Tensor, key: Tensor, value: Tensor) -> bool:
+    is_wide = query.shape[1] * query.shape[3] >= kernels.MIN_WIDTH
+    is_fp32 = _matmul_dtype(query) == torch.float32
+    return is_wide and is_fp32 and key.shape == value.shape and kernels.supports(query, key, value)
+
+
+def _attend_batch_in_numba(query: Tensor, key: Tensor, value: Tensor, scale: float | None) -> Tensor:
+    """Return the output [samples, length, heads, dim] for inputs [samples, heads, length, dim]."""
+    samples, _, length, _ = query.shape
+    lengths = np.full(samples, length)
+    query, key, value = (each.transpose(1, 2).flatten(0, 1) for each in (query, key, value))
+    output = attend_in_numba(query, key, value, kernels.attention_spans(lengths, lengths), scale)
+    return output.unflatten(0, (samples, length))
+
+
 def _matmul_dtype(query: Tensor) -> torch.dtype:
     return torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else query.dtype
+
+
+class _NumbaAttention(torch.autograd.Function):
+    """Implements `attend_in_numba`."""
+
+    @staticmethod
+    def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray, scale: float) -> Tensor:
+        """Return the output [tokens, heads, dim]."""
+        ctx.settings = spans, scale
+        ctx.save_for_backward(query, key, value)
+        return kernels.causal_attention(query, key, value, spans, scale)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the gradients of the queries, keys and values."""
+        return *kernels.causal_attention_backward(gradients[0], *ctx.saved_tensors, *ctx.settings), None, None
 
 
 class _TiledAttention(torch.autograd.Function):

@@ -219,7 +219,7 @@ def apply_fused_kernels(
     if tiles_bf16 and not _is_compiled(model):  # Our attention function would split the compiled graph.
         use_packed_sdpa(model)
     if tiles_bf16 or (tiles_fp32 and not is_gpu(session.device)):
-        fusions += find_tiled_attention(model)
+        fusions += find_tiled_attention(model, config.run.fused_version)
     chooser.time_together(fusions)
     used: dict[str, list[str]] = {}
     for fusion in fusions:

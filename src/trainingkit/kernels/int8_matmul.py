@@ -1,0 +1,70 @@
+"""An int8 matmul for CPUs with AVX2 but without VNNI, which gives the same bits as oneDNN's in less time.
+
+AVX2 multiplies bytes and adds pairs of products in 16 bits. oneDNN then widens every pair to 32 bits, which takes a
+second multiplication. This kernel widens only sums of eight products. Such a sum fits into 16 bits if the magnitudes of
+its weights add up to at most `MAX_MAGNITUDE_SUM`, which holds for nearly all rotated weights. Other blocks are
+multiplied in two halves. The inputs are unsigned, so each sum starts at the value that cancels their offset. It may
+wrap around on the way, which does not change the result.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from trainingkit.kernels.layers import LANES
+
+BLOCK = 16
+"""The inputs whose products are summed before widening. Each output has two 16-bit sums."""
+MAX_MAGNITUDE_SUM = 255
+ENTRY_BYTES = LANES * (BLOCK + 4)
+CACHED_WEIGHTS = 160 << 10
+"""The weights that are multiplied by all tokens before the next are read. They fit into the L2 cache."""
+MIN_WEIGHTS = 1 << 16
+"""Smaller matrices are too quick to repay compiling the kernel."""
+
+
+class Avx2Int8:
+    """A matrix of codes [out, in] within [-63, 63] with a scale per row, in the kernel's layout. See `PackedInt8`."""
+
+    def __init__(self, codes: Tensor, scales: Tensor) -> None:
+        self._outputs, self._inputs = codes.shape
+        self._codes = codes.view(torch.int32).unflatten(0, (-1, LANES)).mT.contiguous()
+        self._scales = scales.flatten().contiguous()
+
+    @staticmethod
+    def supports(codes: Tensor) -> bool:
+        """Return whether the kernel can multiply by this matrix, and PyTorch would also use only one thread."""
+        is_whole = len(codes) % LANES == codes.shape[1] % BLOCK == 0
+        if not (type(codes) is Tensor and codes.is_cpu and is_whole and codes.numel() >= MIN_WEIGHTS):
+            return False
+        if torch.get_num_threads() > 1 or importlib.util.find_spec("numba") is None:
+            return False
+        from trainingkit.kernels.numba.int8_matmul import targets_avx2
+
+        return targets_avx2()
+
+    def multiply(self, codes: Tensor, scales: Tensor) -> Tensor:
+        """Return the fp32 product [tokens, out] of an input and the transposed matrix.
+
+        Args:
+            codes: The input's uint8 codes [tokens, in], in which 128 stands for zero.
+            scales: Its fp32 scales [tokens, 1].
+        """
+        from trainingkit.kernels.numba.int8_matmul import multiply
+
+        assert (codes.dtype, scales.dtype) == (torch.uint8, torch.float32)
+        assert codes.shape == (scales.numel(), self._inputs)
+        codes, scales = codes.contiguous(), scales.contiguous()
+        output = scales.new_empty((len(codes), self._outputs))
+        panels = max(1, CACHED_WEIGHTS // (LANES * self._inputs))
+        max_entries = 2 * panels * self._inputs // BLOCK
+        entries = codes.new_empty(max_entries * ENTRY_BYTES)
+        offsets = codes.new_empty(max_entries, dtype=torch.int64)
+        x = codes.data_ptr(), scales.data_ptr(), *codes.shape
+        weight = self._codes.data_ptr(), self._scales.data_ptr(), self._outputs
+        multiply(x, weight, output.data_ptr(), entries.data_ptr(), offsets.data_ptr(), np.zeros(panels + 1, np.int64))
+        return output

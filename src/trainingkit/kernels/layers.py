@@ -1,0 +1,186 @@
+"""CPU kernels for the fused layers in fp32: the gate of an MLP, RMSNorm, LoRA's matmuls and causal attention.
+
+Each replaces several PyTorch operations with one pass over memory, and agrees with them up to rounding. They use one
+thread and are compiled on first use, so callers check `supports` first.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import math
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+LANES = 16
+"""The elements of a vector. The last dimension of every input must be a multiple of it."""
+RANK_LANES = 8
+MAX_RANK = 32
+MIN_WIDTH = 512
+"""Layers with fewer features are too quick to repay compiling a kernel."""
+QUERY_TILE = 24
+GATE_POLYNOMIALS = {"silu": (1.0, 0.0), "gelu": (math.sqrt(8 / math.pi), 0.044715 * math.sqrt(8 / math.pi))}
+"""The linear and cubic coefficients of the polynomial p for which an activation is x * sigmoid(p(x))."""
+
+
+def supports(*tensors: Tensor) -> bool:
+    """Return whether the kernels can read these tensors, and PyTorch would not use more threads than they do."""
+    is_readable = all(
+        type(each) in (Tensor, nn.Parameter) and each.is_cpu and each.dtype == torch.float32 for each in tensors
+    )
+    if not is_readable or any(each.shape[-1] % LANES for each in tensors):
+        return False
+    return torch.get_num_threads() == 1 and _are_available()
+
+
+def supports_rank(rank: int) -> bool:
+    """Return whether `low_rank_products` accepts a rank, and is faster than PyTorch's matmuls."""
+    return rank % RANK_LANES == 0 and rank <= MAX_RANK
+
+
+def gated_product(gate: Tensor, up: Tensor, activation: str) -> Tensor:
+    """Return `activation(gate) * up`, for "silu" or the tanh approximation "gelu"."""
+    from trainingkit.kernels.numba.gate import forward
+
+    assert gate.shape == up.shape
+    product = gate.new_empty(gate.shape)
+    tensors = gate.contiguous(), up.contiguous(), product
+    forward(_addresses(tensors), gate.numel(), *GATE_POLYNOMIALS[activation])
+    return product
+
+
+def gate_backward(gradient: Tensor, gate: Tensor, up: Tensor, activation: str) -> tuple[Tensor, Tensor, Tensor]:
+    """Return `activation(gate) * up`, and the gradients of `gate` and `up`. `gradient` is overwritten."""
+    from trainingkit.kernels.numba.gate import backward
+
+    assert gradient.shape == gate.shape == up.shape
+    product = gate.new_empty(gate.shape)
+    grad_gate = gradient.contiguous()
+    grad_up = torch.empty_like(product)
+    tensors = gate.contiguous(), up.contiguous(), product, grad_gate, grad_up
+    backward(_addresses(tensors), gate.numel(), *GATE_POLYNOMIALS[activation])
+    return product, grad_gate, grad_up
+
+
+def rms_norm(x: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:
+    """Return `x * inverse * weight`, and `inverse` [..., 1], which is each row's `rsqrt(mean(x^2) + eps)`."""
+    from trainingkit.kernels.numba.norm import forward
+
+    assert weight.shape == x.shape[-1:]
+    output = x.new_empty(x.shape)
+    inverse = x.new_empty((*x.shape[:-1], 1))
+    tensors = x.contiguous(), weight.contiguous(), inverse, output
+    forward(_addresses(tensors), inverse.numel(), len(weight), float(eps))
+    return output, inverse
+
+
+def rms_norm_backward(gradient: Tensor, x: Tensor, weight: Tensor, inverse: Tensor) -> Tensor:
+    """Return the gradient of the input of `rms_norm`."""
+    from trainingkit.kernels.numba.norm import backward
+
+    assert gradient.shape == x.shape == (*inverse.shape[:-1], len(weight))
+    grad_x = x.new_empty(x.shape)
+    tensors = x.contiguous(), weight.contiguous(), inverse.contiguous(), gradient.contiguous(), grad_x
+    backward(_addresses(tensors), inverse.numel(), len(weight))
+    return grad_x
+
+
+def low_rank_products(x: Tensor, weight: Tensor | None = None, factor: Tensor | None = None) -> tuple[Tensor, Tensor]:
+    """Return `x @ weight` and `factor.T @ x` from one pass over x [tokens, width]. One without its operand is empty.
+
+    Args:
+        weight: [width, rank], where the rank is a multiple of `RANK_LANES`.
+        factor: [tokens, rank].
+    """
+    from trainingkit.kernels.numba.matmul import low_rank_products as multiply
+
+    tokens, width = x.shape
+    (rank,) = {each.shape[1] for each in (weight, factor) if each is not None}
+    assert weight is None or (len(weight) == width and rank % RANK_LANES == 0)
+    assert factor is None or len(factor) == tokens
+    projected = x.new_empty((0 if weight is None else tokens, rank))
+    total = x.new_zeros((0 if factor is None else rank, width))
+    weight, factor = (x.new_empty(0) if each is None else each.contiguous() for each in (weight, factor))
+    tensors = x.contiguous(), weight, projected, factor, total
+    multiply(*_addresses(tensors), (tokens, width, rank))
+    return projected, total
+
+
+def attention_spans(queries: np.ndarray, lengths: np.ndarray) -> np.ndarray:
+    """Describe consecutive samples with `lengths` keys each, of which only the last `queries` tokens have a query.
+
+    Returns:
+        [samples, 4]: the indices of the first query and key, the tokens without a query, and the length.
+    """
+    assert (queries >= 0).all() and (queries <= lengths).all()
+    columns = queries.cumsum() - queries, lengths.cumsum() - lengths, lengths - queries, lengths
+    return np.stack(columns, 1).astype(np.int64)
+
+
+def causal_attention(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray, scale: float) -> Tensor:
+    """Return causal attention within each of the `attention_spans`. All tensors are [tokens, heads, dim].
+
+    Keys and values have equal shapes, and may have fewer heads than the queries.
+    """
+    from trainingkit.kernels.numba.attention import forward
+
+    sizes = _attention_sizes(query, key, value, spans)
+    output = query.new_empty(query.shape)
+    weights = query.new_empty((QUERY_TILE, _padded(int(spans[:, 3].max()))))
+    tensors = query, _tokens_last(key), value.contiguous(), output
+    forward(tuple(map(_strided, tensors)), _strided(weights), spans, sizes, float(scale))
+    return output
+
+
+def causal_attention_backward(
+    gradient: Tensor, query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray, scale: float
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the gradients of the inputs of `causal_attention`, given that of its output."""
+    from trainingkit.kernels.numba.attention import backward
+
+    assert gradient.shape == query.shape
+    sizes = _attention_sizes(query, key, value, spans)
+    gradients = query.new_empty(query.shape), key.new_zeros(key.shape), value.new_zeros(value.shape)
+    scratch = query.new_empty((2, QUERY_TILE, _padded(int(spans[:, 3].max()))))
+    inputs = query.contiguous(), key.contiguous(), _tokens_last(key), _tokens_last(value), gradient.contiguous()
+    backward(tuple(map(_strided, (*inputs, *gradients))), tuple(map(_strided, scratch)), spans, sizes, float(scale))
+    return gradients
+
+
+@functools.cache
+def _are_available() -> bool:
+    has_vectors = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+    return has_vectors and importlib.util.find_spec("numba") is not None
+
+
+def _attention_sizes(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray) -> tuple[int, int, int]:
+    """Return the numbers of heads and of heads per key head, and the head size."""
+    tokens, heads, dim = query.shape
+    group = heads // key.shape[1]
+    skipped, keys = spans[:, 2:].sum(0).tolist()
+    assert tokens == keys - skipped and key.shape == value.shape == (keys, heads / group, dim)
+    return heads, group, dim
+
+
+def _padded(length: int) -> int:
+    """Round a row's length up to an odd number of vectors, so that consecutive rows use different cache sets."""
+    return (math.ceil(length / LANES) | 1) * LANES
+
+
+def _tokens_last(x: Tensor) -> Tensor:
+    """Copy x [tokens, heads, dim] into a layout in which tokens are adjacent, and are followed by a vector of zeros."""
+    columns = x.new_zeros((*x.shape[1:], _padded(len(x) + LANES))).permute(2, 0, 1)
+    return columns[: len(x)].copy_(x)
+
+
+def _addresses(tensors: Sequence[Tensor]) -> tuple[int, ...]:
+    """Return the tensors' addresses, or 0 for an empty one. The caller must keep the tensors alive."""
+    assert all(each.dtype == torch.float32 and each.is_cpu for each in tensors)
+    return tuple(each.data_ptr() if each.numel() else 0 for each in tensors)
+
+
+def _strided(x: Tensor) -> tuple[int, ...]:
+    return *_addresses([x]), *x.stride()

@@ -1,0 +1,195 @@
+"""The int8 matmul for AVX2 in Numba; see `trainingkit.kernels.int8_matmul`.
+
+A panel is `LANES` outputs of the weight, and a block is `BLOCK` inputs of a panel: [STEPS, LANES, 4] codes. Panels are
+expanded into entries, a few at a time, so that these stay in the L2 cache. An entry is a block followed by the initial
+values of its 16-bit sums, and `offsets` holds the index of its first input.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from llvmlite import ir
+from numba import types
+from numba.core import cgutils
+from numba.core.registry import cpu_target
+
+from trainingkit.kernels.int8_matmul import BLOCK, ENTRY_BYTES, LANES, MAX_MAGNITUDE_SUM
+from trainingkit.kernels.numba.intrinsics import intrinsic
+from trainingkit.kernels.numba.options import driver
+from trainingkit.kernels.numba.vectors import (
+    FLOAT_BYTES,
+    FLOATS,
+    I32,
+    Vector,
+    broadcast,
+    call,
+    for_each,
+    pointer,
+    tile_rows,
+)
+from trainingkit.kernels.reference.rotation import UNSIGNED_ZERO
+
+HEIGHT = 6
+"""The tokens of a tile, whose 16-bit sums fill 12 of AVX2's 16 registers."""
+STEPS = BLOCK // 4
+HALVES = 2
+REGISTER_BYTES = 32
+OFFSET_BYTES = 8
+BYTES, SHORTS, INTEGERS = (ir.VectorType(ir.IntType(bits), 256 // bits) for bits in (8, 16, 32))
+
+
+def targets_avx2() -> bool:
+    """Return whether Numba compiles for AVX2. It can be configured to compile for a generic CPU."""
+    return "+avx2" in cpu_target.target_context.codegen().magic_tuple()[2].split(",")
+
+
+def _at(builder: Any, address: Any, offset: int, kind: Any) -> Any:
+    """Return a pointer of type `kind` to the byte `offset` after an address."""
+    start = builder.inttoptr(address, BYTES.element.as_pointer())
+    return builder.bitcast(builder.gep(start, [I32(offset)]), kind.as_pointer())
+
+
+def _advance(builder: Any, address: Any, index: Any, size: Any) -> Any:
+    return builder.add(address, builder.mul(index, index.type(size) if isinstance(size, int) else size))
+
+
+def _register(builder: Any, entry: Any, step: int, half: int, kind: Any) -> Any:
+    """Return a pointer to the codes of half a panel in a step. The initial sums follow the last step."""
+    return _at(builder, entry, (step * HALVES + half) * REGISTER_BYTES, kind)
+
+
+def _pair_products(builder: Any, unsigned: Any, signed: Any) -> Any:
+    return call(builder, "llvm.x86.avx2.pmadd.ub.sw", SHORTS, unsigned, signed)
+
+
+def _lane_sums(builder: Any, factor: int, codes: list[Any]) -> Any:
+    """Return `factor` times the sum of the codes that belong to each 16-bit lane."""
+    factors = BYTES([factor] * BYTES.count)
+    return functools.reduce(builder.add, (_pair_products(builder, factors, each) for each in codes))
+
+
+@intrinsic
+def _expand_panel(typing_context: Any, panel: Any, inputs: Any, entries: Any, offsets: Any, count: Any) -> Any:
+    """Append a panel's entries to the `count` existing ones, and return their new number."""
+
+    def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        panel, inputs, entries, offsets, first = arguments
+        count = cgutils.alloca_once_value(builder, first)
+
+        def append(block: list[list[Any]], offset: Any, steps: range) -> None:
+            index = builder.load(count)
+            entry = _advance(builder, entries, index, ENTRY_BYTES)
+            for half, codes in enumerate(block):
+                for step, each in enumerate(codes):
+                    builder.store(each if step in steps else BYTES(None), _register(builder, entry, step, half, BYTES))
+                excess = _lane_sums(builder, UNSIGNED_ZERO, codes[steps.start : steps.stop])
+                builder.store(builder.sub(SHORTS(None), excess), _register(builder, entry, STEPS, half, SHORTS))
+            builder.store(offset, _at(builder, _advance(builder, offsets, index, OFFSET_BYTES), 0, offset.type))
+            builder.store(builder.add(index, index.type(1)), count)
+
+        with for_each(builder, inputs, BLOCK) as offset:
+            source = _advance(builder, panel, offset, LANES)
+            block = [
+                [builder.load(_register(builder, source, step, half, BYTES), align=1) for step in range(STEPS)]
+                for half in range(HALVES)
+            ]
+            excessive = []
+            for codes in block:
+                magnitudes = [call(builder, "llvm.abs.v32i8", BYTES, each, cgutils.false_bit) for each in codes]
+                limit = SHORTS([MAX_MAGNITUDE_SUM] * SHORTS.count)
+                excessive.append(builder.icmp_signed(">", _lane_sums(builder, 1, magnitudes), limit))
+            lanes = builder.bitcast(builder.or_(*excessive), ir.IntType(SHORTS.count))
+            with builder.if_else(cgutils.is_not_null(builder, lanes)) as (may_overflow, fits):
+                with may_overflow:
+                    append(block, offset, range(STEPS // 2))
+                    append(block, offset, range(STEPS // 2, STEPS))
+                with fits:
+                    append(block, offset, range(STEPS))
+        return builder.load(count)
+
+    return types.intp(*[types.intp] * 5), emit
+
+
+def _emit_entry(builder: Any, entry: Any, tokens: list[Any], totals: Any) -> None:
+    """Add the products of an entry and each token's inputs to `totals` [HEIGHT, LANES], which are in memory."""
+    initial = [builder.load(_register(builder, entry, STEPS, half, SHORTS)) for half in range(HALVES)]
+    sums = [list(initial) for _ in tokens]
+    for step in range(STEPS):
+        weights = [builder.load(_register(builder, entry, step, half, BYTES)) for half in range(HALVES)]
+        for token, own in zip(tokens, sums, strict=True):
+            word = builder.load(_at(builder, token, 4 * step, I32), align=1)
+            codes = builder.bitcast(broadcast(builder, word, INTEGERS.count), BYTES)
+            for half in range(HALVES):
+                own[half] = _pinned(builder, builder.add(own[half], _pair_products(builder, codes, weights[half])))
+    for index, each in enumerate(each for own in sums for each in own):
+        place = builder.gep(totals, [I32(index)])
+        widened = call(builder, "llvm.x86.avx2.pmadd.wd", INTEGERS, each, SHORTS([1] * SHORTS.count))
+        builder.store(builder.add(builder.load(place), widened), place)
+
+
+def _pinned(builder: Any, value: Any) -> Any:
+    """Return `value` through an empty assembly statement. LLVM would otherwise reorder the sums, and spill them."""
+    return builder.asm(ir.FunctionType(value.type, [value.type]), "", "=x,0", [value], side_effect=True)
+
+
+@intrinsic
+def _multiply_tile(typing_context: Any, x: Any, panel: Any, out: Any, first_token: Any) -> Any:
+    """Store the scaled products of up to `HEIGHT` tokens and one panel.
+
+    Args:
+        x: The addresses of the input's codes and scales, and the numbers of tokens and inputs.
+        panel: The addresses of its entries, offsets and scales, and the number of entries.
+        out: The address of the panel's first column, and the stride of a row in elements.
+    """
+
+    def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        (codes, token_scales, tokens, inputs), (entries, offsets, scales, count), (out, stride) = (
+            cgutils.unpack_tuple(builder, each) for each in arguments[:3]
+        )
+        rows = tile_rows(builder, arguments[3], HEIGHT, tokens)
+        starts = [_advance(builder, codes, row, inputs) for row in rows]
+        totals = cgutils.alloca_once(builder, INTEGERS, size=HEIGHT * HALVES)
+        # Exposing the address keeps the totals in memory, which leaves the registers to the 16-bit sums.
+        builder.asm(ir.FunctionType(ir.VoidType(), [totals.type]), "", "r", [totals], side_effect=True)
+        for index in range(HEIGHT * HALVES):
+            builder.store(INTEGERS(None), builder.gep(totals, [I32(index)]))
+        with for_each(builder, count, 1) as index:
+            offset = builder.load(_at(builder, _advance(builder, offsets, index, OFFSET_BYTES), 0, index.type))
+            entry = _advance(builder, entries, index, ENTRY_BYTES)
+            _emit_entry(builder, entry, [builder.add(start, offset) for start in starts], totals)
+        weight_scales = Vector.load(builder, scales, I32(0))
+        row_totals = builder.bitcast(totals, ir.VectorType(I32, LANES).as_pointer())
+        for index, row in enumerate(rows):
+            total = builder.load(builder.gep(row_totals, [I32(index)]), align=REGISTER_BYTES)
+            product = Vector(builder, builder.sitofp(total, FLOATS)) * weight_scales
+            (product * builder.load(pointer(builder, token_scales, row))).store(out, builder.mul(row, stride))
+        return context.get_dummy_value()
+
+    return types.void(x, panel, out, types.intp), emit
+
+
+def _multiply(x: tuple[int, ...], weight: tuple[int, ...], out: int, entries: int, offsets: int, ends: Any) -> None:
+    tokens, inputs = x[2:]
+    codes, scales, outputs = weight
+    width = (len(ends) - 1) * LANES
+    for first in range(0, outputs, width):
+        panels = min(width, outputs - first) // LANES
+        for panel in range(panels):
+            source = codes + (first + panel * LANES) * inputs
+            ends[panel + 1] = _expand_panel(source, inputs, entries, offsets, ends[panel])
+        for token in range(0, tokens, HEIGHT):
+            for panel in range(panels):
+                start = ends[panel]
+                column = (first + panel * LANES) * FLOAT_BYTES
+                expanded = (
+                    entries + start * ENTRY_BYTES,
+                    offsets + start * OFFSET_BYTES,
+                    scales + column,
+                    ends[panel + 1] - start,
+                )
+                _multiply_tile(x, expanded, (out + column, outputs), token)
+
+
+multiply = driver(_multiply, "int8_matmul")

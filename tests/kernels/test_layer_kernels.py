@@ -1,0 +1,95 @@
+"""The CPU kernels of the fused layers, against plain PyTorch in fp64."""
+
+import numpy as np
+import pytest
+import torch
+from torch.nn.functional import gelu, rms_norm, scaled_dot_product_attention, silu
+
+from trainingkit.kernels import layers
+
+pytestmark = pytest.mark.skipif(not layers._are_available(), reason="needs Numba and AVX2")
+
+
+def output_and_gradients(function, inputs, upstream):
+    inputs = [each.double().requires_grad_() for each in inputs]
+    output = function(*inputs)
+    return output.detach(), *torch.autograd.grad(output, inputs, upstream.double())
+
+
+def assert_all_close(actual, expected, tolerance=1e-5):
+    for found, wanted in zip(actual, expected, strict=True):
+        torch.testing.assert_close(found.double(), wanted, rtol=tolerance, atol=tolerance)
+
+
+@pytest.mark.parametrize("activation", ["silu", "gelu"])
+def test_gate_matches_pytorch_over_the_whole_range(activation):
+    activate = silu if activation == "silu" else lambda x: gelu(x, approximate="tanh")
+    gate, up, upstream = torch.randn(3, 5, 96)[:, :, :48]
+    gate[0] = torch.linspace(-120, 120, 48)
+    gate[1, :3] = torch.tensor([0, -1e9, 1e9])
+    expected = output_and_gradients(lambda x, y: activate(x) * y, (gate, up), upstream)
+    assert_all_close([layers.gated_product(gate, up, activation)], expected[:1])
+    assert_all_close(layers.gate_backward(upstream, gate, up, activation), expected)
+
+
+def test_rms_norm_matches_pytorch():
+    x, upstream = torch.randn(2, 3, 7, 96)[..., :48]
+    x[0, 0] = 0
+    weight = torch.randn(48)
+    expected = output_and_gradients(lambda x: rms_norm(x, [48], weight.double(), 1e-2), [x], upstream)
+    output, inverse = layers.rms_norm(x, weight, 1e-2)
+    assert_all_close((output, layers.rms_norm_backward(upstream, x, weight, inverse)), expected)
+
+
+@pytest.mark.parametrize(("tokens", "rank"), [(0, 8), (1, 8), (37, 24)])
+def test_low_rank_products_match_pytorch(tokens, rank):
+    x = torch.randn(48, tokens).t()
+    weight = torch.randn(rank, 48).t()
+    factor = torch.randn(tokens, 2 * rank)[:, :rank]
+    expected = x.double() @ weight.double(), factor.double().t() @ x.double()
+    assert_all_close(layers.low_rank_products(x, weight, factor), expected)
+    separate = layers.low_rank_products(x, weight=weight)[0], layers.low_rank_products(x, factor=factor)[1]
+    assert_all_close(separate, expected)
+
+
+@pytest.mark.parametrize(("heads", "key_heads", "dim", "scale"), [(6, 2, 32, 0.2), (2, 2, 16, 5.0)])
+def test_attention_matches_pytorch_within_each_sample(heads, key_heads, dim, scale):
+    queries, lengths = [1, 75, 24, 0, 30, 7], [1, 75, 24, 5, 49, 16]
+    query, upstream = torch.randn(2, heads, sum(queries), dim).transpose(1, 2)
+    key, value = torch.randn(2, key_heads, sum(lengths), dim).transpose(1, 2)
+
+    def attend_to_sample(*rows):
+        query, key, value = (each.transpose(0, 1) for each in rows)
+        mask = torch.ones(len(rows[0]), len(rows[1]), dtype=torch.bool).tril(len(rows[1]) - len(rows[0]))
+        return scaled_dot_product_attention(query, key, value, mask, scale=scale, enable_gqa=True).transpose(0, 1)
+
+    def attend(query, key, value):
+        return torch.cat(list(map(attend_to_sample, query.split(queries), key.split(lengths), value.split(lengths))))
+
+    arguments = query, key, value, layers.attention_spans(np.array(queries), np.array(lengths)), scale
+    actual = layers.causal_attention(*arguments), *layers.causal_attention_backward(upstream, *arguments)
+    for found, expected in zip(actual, output_and_gradients(attend, arguments[:3], upstream), strict=True):
+        assert (found - expected).norm() <= 1e-5 * expected.norm()
+
+
+@pytest.mark.parametrize("value", [torch.nan, torch.inf])
+def test_nonfinite_inputs_give_nonfinite_outputs(value):
+    x = torch.ones(3, 16)
+    x[1, 2] = value
+    ones = torch.ones(3, 1, 16)
+    spans = layers.attention_spans(np.array([3]), np.array([3]))
+    outputs = (
+        layers.gated_product(x, ones[:, 0], "silu"),
+        layers.rms_norm(x, ones[0, 0], 1e-6)[0],
+        layers.causal_attention(x[:, None], ones, ones, spans, 1.0)[:, 0],
+    )
+    for output in outputs:
+        assert output.isfinite().all(1).tolist() == [True, False, True]
+
+
+def test_kernels_need_whole_vectors_of_fp32_and_one_thread():
+    x = torch.ones(2, 32)
+    assert layers.supports(x)
+    assert not any(layers.supports(x, each) for each in (x.bfloat16(), x[:, :24], x.to("meta")))
+    torch.set_num_threads(2)
+    assert not layers.supports(x)
