@@ -38,5 +38,16 @@ def test_sums_do_not_overflow_at_the_extremes(magnitude):
         assert torch.equal(product.long(), x @ weight.t())
 
 
+def test_a_low_rank_update_is_added_to_a_slice_of_the_output():
+    weight = Avx2Int8(*quantize_rotated(torch.randn(32, 64), torch.ones(64), 63))
+    x = quantize_rotated(torch.randn(7, 64), torch.ones(64), dtype=torch.uint8)
+    factors = torch.randn(3, 7).t(), torch.randn(32, 3).t()
+    output = torch.randn(7, 48)
+    expected = output.clone()
+    expected[:, 8:40] += weight.multiply(*x) + factors[0] @ factors[1]
+    weight.multiply(*x, factors, output[:, 8:40], accumulate=True)
+    torch.testing.assert_close(output, expected)
+
+
 def test_small_and_ragged_matrices_are_left_to_onednn():
     assert not any(Avx2Int8.supports(torch.zeros(shape, dtype=torch.int8)) for shape in ((64, 64), (1000, 256)))

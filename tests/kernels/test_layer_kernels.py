@@ -41,6 +41,23 @@ def test_rms_norm_matches_pytorch():
     assert_all_close((output, layers.rms_norm_backward(upstream, x, weight, inverse)), expected)
 
 
+@pytest.mark.parametrize("sign", [1, -1])
+def test_rotary_embeddings_match_pytorch(sign):
+    x = torch.randn(2, 3, 5, 64)
+    cos, sin = torch.randn(2, 2, 1, 5, 64)
+    expected = x * cos + sign * torch.cat((-x[..., 32:], x[..., :32]), -1) * sin
+    assert_all_close([layers.rotate_halves(x, cos, *sin.chunk(2, -1), sign)], [expected.double()])
+
+
+def test_softmax_of_a_large_vocabulary_matches_pytorch():
+    logits = torch.randn(3, 150_000) * torch.tensor([[0.0], [3.0], [100.0]])
+    logits[1, :9] = -torch.inf
+    exact = logits.double()
+    maxima, sums = layers.softmax_in_place(logits)
+    torch.testing.assert_close(logits.double(), exact.softmax(1), rtol=2e-5, atol=1e-30)
+    assert_all_close([maxima + sums.log()], [exact.logsumexp(1, keepdim=True)])
+
+
 @pytest.mark.parametrize(("tokens", "rank"), [(0, 8), (1, 8), (37, 24)])
 def test_low_rank_products_match_pytorch(tokens, rank):
     x = torch.randn(48, tokens).t()

@@ -353,13 +353,15 @@ def test_gpus_use_the_variable_length_kernel_where_it_is_exact(family, calls, mo
 )
 def test_numba_kernels_match_transformers_from_version_4_on(family, version, lengths, monkeypatch):
     names = "gated_product", "gate_backward", "rms_norm", "rms_norm_backward", "low_rank_products"
-    spies = {name: mock.Mock(wraps=getattr(kernels, name)) for name in (*names, "causal_attention_backward")}
+    names += "rotate_halves", "softmax_in_place", "causal_attention_backward"
+    spies = {name: mock.Mock(wraps=getattr(kernels, name)) for name in names}
     for name, spy in spies.items():
         monkeypatch.setattr(kernels, name, spy)
     monkeypatch.setattr(kernels, "MIN_WIDTH", 0)
-    reference, batch = tiny_model(family, head_dim=16), chat_batch(lengths)
+    reference, batch = tiny_model(family, head_dim=32, vocab_size=208), chat_batch(lengths)
     inject_adapter_in_model(LoraConfig(r=8, target_modules=".*_proj", init_lora_weights=False), reference)
     model = copy.deepcopy(reference)
+    chunk_loss(model, "on", fused=True, fused_version=version)
     speed_up(model, batch)
     for fusion in (*find_fusions(model, version), *tiled.find_tiled_attention(model, version)):
         fusion.install(FUSED)

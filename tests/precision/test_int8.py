@@ -10,13 +10,17 @@ from unittest import mock
 
 import pytest
 import torch
+from peft import LoraConfig, inject_adapter_in_model
 from torch import nn
 from transformers import AutoModelForCausalLM
 
 from support.families import FAMILIES, tiny_checkpoint
 from support.lora_runs import IDS, logits, run_settings
+from trainingkit.kernels import layers as kernels
 from trainingkit.models.forward_wrappers import Slot, frozen_matmul, wrap_forward
+from trainingkit.models.fused_linear import fused_linear, operands_of
 from trainingkit.models.streaming import WeightCache, weight_stream
+from trainingkit.precision import int8
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.int8 import BACKWARD, FORWARD, REQUANTIZE_STEPS, InputQuantizer, Int8Matmul
 from trainingkit.precision.int8_calibration import PassError, accurate_passes, calibrate
@@ -70,6 +74,39 @@ def test_rounding_errors_average_out_over_steps(direction):
         results.append(matmul.in_int8(x, direction))
     assert relative_error(torch.stack(results).mean(0), exact) < relative_error(results[0], exact) / 3
     assert torch.equal(results[-1], results[0]), "a rollback repeats the rounding"
+
+
+@pytest.mark.parametrize("outputs", [256, 30_000])
+def test_the_avx2_kernel_gives_the_same_bits_as_onednn(outputs):
+    weight, x, quantizer = torch.randn(outputs, 256), torch.randn(7, 256), InputQuantizer(torch.ones(256))
+    products = []
+    for has_only_avx2 in (True, False):
+        with mock.patch.object(int8, "_has_only_avx2", return_value=has_only_avx2):
+            products.append(int8.Int8Copy.of(weight, FORWARD, quantizer.factors).multiply(x, quantizer, outputs))
+    assert torch.equal(*products)
+
+
+@pytest.mark.skipif(not kernels._are_available(), reason="needs Numba and AVX2")
+@pytest.mark.parametrize(("has_only_avx2", "training"), [(True, True), (False, True), (True, False)])
+def test_adapters_added_in_the_int8_matmul_match_peft(monkeypatch, has_only_avx2, training):
+    monkeypatch.setattr(int8, "_has_only_avx2", lambda: has_only_avx2)
+    model = nn.ModuleDict({"first": nn.Linear(512, 128), "second": nn.Linear(512, 256, bias=False)})
+    inject_adapter_in_model(LoraConfig(r=8, lora_alpha=3, target_modules=list(model), init_lora_weights=False), model)
+    x = torch.randn(9, 512, requires_grad=True)
+    for layer in model.values():
+        calibrate_int8_layer(layer.base_layer, lambda layer=layer: layer.base_layer(x).square().sum())
+    model.train(training)
+    leaves = [x, *(each for each in model.parameters() if each.requires_grad)]
+    upstream = torch.randn(9, 384)
+
+    def output_and_gradients(outputs):
+        output = torch.cat(outputs, 1)
+        return output, *torch.autograd.grad(output, leaves, upstream)
+
+    expected = output_and_gradients([layer(x) for layer in model.values()])
+    with mock.patch.multiple(Int8Matmul, forward=None, backward=None):
+        actual = output_and_gradients(fused_linear([operands_of(layer, 4) for layer in model.values()], x))
+    assert max(map(relative_error, actual, expected)) < 1e-5
 
 
 def test_the_estimated_loss_increase_matches_the_kl_divergence():

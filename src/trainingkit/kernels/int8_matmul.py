@@ -47,24 +47,40 @@ class Avx2Int8:
 
         return targets_avx2()
 
-    def multiply(self, codes: Tensor, scales: Tensor) -> Tensor:
+    def multiply(
+        self,
+        codes: Tensor,
+        scales: Tensor,
+        update: tuple[Tensor, Tensor] | None = None,
+        out: Tensor | None = None,
+        *,
+        accumulate: bool = False,
+    ) -> Tensor:
         """Return the fp32 product [tokens, out] of an input and the transposed matrix.
 
         Args:
             codes: The input's uint8 codes [tokens, in], in which 128 stands for zero.
             scales: Its fp32 scales [tokens, 1].
+            update: fp32 factors [tokens, rank] and [rank, out], whose product is added while a tile is in registers.
+            out: Receives the result. Its rows must be contiguous.
+            accumulate: Whether the result is added to the values in `out`.
         """
         from trainingkit.kernels.numba.int8_matmul import multiply
 
-        assert (codes.dtype, scales.dtype) == (torch.uint8, torch.float32)
-        assert codes.shape == (scales.numel(), self._inputs)
-        codes, scales = codes.contiguous(), scales.contiguous()
-        output = scales.new_empty((len(codes), self._outputs))
+        tokens = len(codes)
+        out = scales.new_empty((tokens, self._outputs)) if out is None else out
+        left, right = update or (out[:, :0], out[:0])
+        codes, scales, left, right = (each.contiguous() for each in (codes, scales, left, right))
+        assert codes.dtype == torch.uint8 and all(each.dtype == torch.float32 for each in (scales, left, right, out))
+        assert codes.shape == (scales.numel(), self._inputs) and left.shape == (tokens, len(right))
+        assert out.shape == (tokens, self._outputs) == (tokens, right.shape[1]) and out.stride(1) == 1
         panels = max(1, CACHED_WEIGHTS // (LANES * self._inputs))
         max_entries = 2 * panels * self._inputs // BLOCK
         entries = codes.new_empty(max_entries * ENTRY_BYTES)
         offsets = codes.new_empty(max_entries, dtype=torch.int64)
         x = codes.data_ptr(), scales.data_ptr(), *codes.shape
         weight = self._codes.data_ptr(), self._scales.data_ptr(), self._outputs
-        multiply(x, weight, output.data_ptr(), entries.data_ptr(), offsets.data_ptr(), np.zeros(panels + 1, np.int64))
-        return output
+        output = out.data_ptr(), out.stride(0), int(accumulate)
+        factors = left.data_ptr(), right.data_ptr(), len(right)
+        multiply(x, weight, output, factors, (entries.data_ptr(), offsets.data_ptr()), np.zeros(panels + 1, np.int64))
+        return out

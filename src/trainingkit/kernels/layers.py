@@ -1,4 +1,4 @@
-"""CPU kernels for the fused layers in fp32: the gate of an MLP, RMSNorm, LoRA's matmuls and causal attention.
+"""CPU kernels for the fused layers in fp32: an MLP's gate, RMSNorm, rotary embeddings, LoRA, attention and the loss.
 
 Each replaces several PyTorch operations with one pass over memory, and agrees with them up to rounding. They use one
 thread and are compiled on first use, so callers check `supports` first.
@@ -86,6 +86,35 @@ def rms_norm_backward(gradient: Tensor, x: Tensor, weight: Tensor, inverse: Tens
     tensors = x.contiguous(), weight.contiguous(), inverse.contiguous(), gradient.contiguous(), grad_x
     backward(_addresses(tensors), inverse.numel(), len(weight))
     return grad_x
+
+
+def rotate_halves(x: Tensor, cos: Tensor, first_sin: Tensor, second_sin: Tensor, sign: int) -> Tensor:
+    """Return `x * cos + sign * (-x2 * first_sin, x1 * second_sin)` for the halves of x [batch, heads, tokens, dim].
+
+    Args:
+        cos: [batch, 1, tokens, dim]. The sines have half of its last dimension, which is a multiple of `LANES`.
+    """
+    from trainingkit.kernels.numba.rotary import rotate
+
+    batch, heads, tokens, dim = x.shape
+    assert cos.shape == (batch, 1, tokens, dim) and first_sin.shape == second_sin.shape == (batch, 1, tokens, dim / 2)
+    output = x.new_empty((batch, tokens, heads, dim))
+    tensors = [each.contiguous() for each in (x.transpose(1, 2), cos, first_sin, second_sin, output)]
+    rotate(_addresses(tensors), (batch * tokens, heads, dim // 2), float(sign))
+    return output.transpose(1, 2)
+
+
+def softmax_in_place(logits: Tensor) -> tuple[Tensor, Tensor]:
+    """Replace contiguous logits [rows, width] with their softmax. Return each row's maximum and denominator [rows, 1].
+
+    The denominator is the sum of the exponentials after the maximum has been subtracted.
+    """
+    from trainingkit.kernels.numba.softmax import softmax
+
+    assert logits.is_contiguous()
+    maxima, sums = logits.new_empty((2, len(logits), 1))
+    softmax(_addresses((logits, maxima, sums)), *logits.shape)
+    return maxima, sums
 
 
 def low_rank_products(x: Tensor, weight: Tensor | None = None, factor: Tensor | None = None) -> tuple[Tensor, Tensor]:

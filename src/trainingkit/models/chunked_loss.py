@@ -31,6 +31,7 @@ from torch.nn.functional import cross_entropy, linear, nll_loss
 from trainingkit.compat.modules import has_output_hooks, parameter_table
 from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
+from trainingkit.kernels import layers as kernels
 from trainingkit.models.deferred import stored_values
 from trainingkit.models.forward_wrappers import Forward, FrozenMatmul, Slot, frozen_matmul, wrap_forward
 from trainingkit.models.speedups import CHUNKED_LOSS, FUSED_LOSS, TALLY
@@ -50,12 +51,15 @@ LARGE_VOCABULARY, LARGE_LOGITS = 1 << 14, 1 << 24
 _ATTRIBUTE = "_trainingkit_chunked_head"
 
 
-def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: bool = False) -> str | None:
+def chunk_loss(
+    model: Any, mode: str, *, tensor_parallel: bool = False, fused: bool = False, fused_version: int = 1
+) -> str | None:
     """Apply `memory.chunked_loss` to a model in place, and return a notice if that is not possible.
 
     Args:
         mode: "auto", "on" or "off".
         fused: Compute logits only for labeled tokens, together with their gradient.
+        fused_version: The value of `run.fused_version`.
     """
     head = model.get_output_embeddings() if mode != "off" and hasattr(model, "get_output_embeddings") else None
     if mode == "off" or (mode == "auto" and getattr(_linear(head), "out_features", 0) < LARGE_VOCABULARY):
@@ -68,7 +72,7 @@ def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: b
         return _full_logits_notice("it does not support parallel.tensor")
     if not hasattr(head, _ATTRIBUTE):
         min_logits = LARGE_LOGITS if mode == "auto" and not fused else 0  # The fused loss has no extra matmul.
-        setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused))
+        setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused, fused_version=fused_version))
     return None
 
 
@@ -80,11 +84,16 @@ def chunked_heads(model: nn.Module) -> list[ChunkedHead]:
 class ChunkedHead:
     """Wraps a linear head. It has an effect only while the model runs with `labels`, so generation is unchanged."""
 
-    _fused = False  # for a model that an earlier release pickled
+    # These defaults serve a model that an earlier release pickled.
+    _fused = False
+    _may_use_numba = False
 
-    def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False) -> None:
+    def __init__(
+        self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False, fused_version: int = 1
+    ) -> None:
         self._head = head
         self._fused = fused
+        self._may_use_numba = fused_version > 3 and _linear(head).in_features >= kernels.MIN_WIDTH
         self._min_logits = min_logits
         self._calls: list[HeadCall] | None = None
         self._needed_by: str | None = None
@@ -112,6 +121,7 @@ class ChunkedHead:
             lambda: generation == self._generation,
             self._fused,
             matmul=frozen_matmul(head),
+            may_use_numba=self._may_use_numba,
         )
         if _linear(head) is not head and (rows := trained_rows(head.token_adapter)) is not None:
             call.trained_tokens = rows.tokens
@@ -163,6 +173,7 @@ class HeadCall:
         counted: Which targets the chunked cross-entropy counted, once it has run.
         correct: How many of them had the top logit.
         matmul: Replaces the fused loss's matmuls with a frozen weight.
+        may_use_numba: Whether a CPU may compute the fused loss's softmax with a Numba kernel.
         trained_tokens, trained_logits: The tokens whose rows LoRA trains, and their logits, which replace the weight's.
     """
 
@@ -178,6 +189,7 @@ class HeadCall:
     counted: Tensor | None = None
     correct: Tensor | None = None
     matmul: FrozenMatmul | None = None
+    may_use_numba: bool = False
     trained_tokens: Sequence[int] = ()
     trained_logits: Tensor | None = None
 
@@ -305,7 +317,7 @@ class LazyLogits:
         """Return `cross_entropy(self.float(), target)` for a negative `ignore_index`, and count the top-1 hits."""
         call, weight = self.call, self.call.weight
         call.counted = target != ignore_index
-        project = Projection(call.dtype, self.operations, call.trained_tokens)
+        project = Projection(call.dtype, self.operations, call.trained_tokens, call.may_use_numba)
         trained = None if call.trained_logits is None else call.trained_logits.flatten(0, -2)
         hidden = call.hidden.flatten(0, -2).to(call.dtype)
         labeled = (target >= 0) & (target < len(weight))
@@ -340,6 +352,7 @@ class Projection:
     dtype: torch.dtype
     operations: tuple[Callable[[Tensor], Tensor], ...] = ()
     trained_tokens: Sequence[int] = ()
+    may_use_numba: bool = False
 
     def __call__(
         self, hidden: Tensor, weight: Tensor, bias: Tensor | None, trained: Tensor | None = None, start: int = 0
@@ -416,12 +429,19 @@ def _softmax_step(
     with torch.set_grad_enabled(is_transformed):
         logits = project.transform(raw.requires_grad_(is_transformed)).float()
     shifted = logits.detach().clone() if is_transformed else logits
-    target_logits = shifted.sub_(shifted.amax(1, keepdim=True)).gather(1, target)
-    sums = shifted.exp_().sum(1, keepdim=True)
+    uses_numba = project.may_use_numba and shifted.is_contiguous() and kernels.supports(shifted)
+    if uses_numba:
+        target_logits = shifted.gather(1, target)
+        maxima, sums = kernels.softmax_in_place(shifted)
+        target_logits -= maxima
+    else:
+        target_logits = shifted.sub_(shifted.amax(1, keepdim=True)).gather(1, target)
+        sums = shifted.exp_().sum(1, keepdim=True)
     values, hits = (target_logits - sums.log()).squeeze(1), (target_logits == 0).sum()
     if not with_gradient:
         return values, hits, None
-    gradient = shifted.div_(sums).scatter_(1, target, target_logits.exp() / sums - 1)
+    probabilities = shifted if uses_numba else shifted.div_(sums)
+    gradient = probabilities.scatter_(1, target, target_logits.exp() / sums - 1)
     return values, hits, torch.autograd.grad(logits, raw, gradient)[0] if is_transformed else gradient.to(raw.dtype)
 
 

@@ -12,7 +12,7 @@ import enum
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import MethodType
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from torch import Tensor, nn
 
@@ -50,6 +50,26 @@ class FrozenMatmul(Protocol):
     def backward(self, gradient: Tensor, /) -> Tensor:
         """Return `gradient @ weight` for a gradient [tokens, out]."""
         ...
+
+
+class Addends(NamedTuple):
+    """What to add to a matmul's result. A `FrozenMatmul` may offer `forward_adding` and `backward_adding` for that.
+
+    Args:
+        factors: Two matrices of low rank, whose product is added.
+        total: A sum of earlier results, which is overwritten.
+    """
+
+    factors: tuple[Tensor, Tensor] | None = None
+    total: Tensor | None = None
+
+    def add_to(self, result: Tensor) -> Tensor:
+        """Return the sum of `result` and the addends, with one pass for each. `result` may be overwritten."""
+        result = result if self.factors is None else result.addmm_(*self.factors)
+        return result if self.total is None else self.total.add_(result)
+
+
+NO_ADDENDS = Addends()
 
 
 class _WrapperChain:

@@ -149,7 +149,7 @@ def find_fusions(model: nn.Module, version: int = VERSION, *, in_fp16: bool = Fa
     finders = (cast_layers, _find_lora_layers, _find_projections, _find_gated_mlps)
     modules = list(filter(_runs_own_code, model.modules()))
     linear = [fusion for find in finders for fusion in find(modules, version)]
-    return [*linear, *_find_rms_norms(modules, version), *_find_rotary_embeddings(modules)]
+    return [*linear, *_find_rms_norms(modules, version), *_find_rotary_embeddings(modules, version)]
 
 
 def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> Tensor:
@@ -422,11 +422,13 @@ class _FusedNorm(torch.autograd.Function):
 class _RotaryFusion(Fusion):
     """Fuses the `apply_rotary_pos_emb` call of a group of attention modules. `width` is the head size."""
 
+    fused_version: int = 1
+
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
         """Return a test case that runs only the rotary embedding function, without the attention module."""
         apply = _original_rotary_function(self.modules[0])
         if implementation != REFERENCE:
-            apply = partial(_apply_rotary, apply, implementation == COMPILED)
+            apply = partial(_apply_rotary, apply, implementation == COMPILED, self.fused_version)
         inputs = [random_tensor((1, tokens, heads, self.width), device).requires_grad_() for heads in TRIAL_HEADS]
         rotated = self.width // 4 * 2 if _is_partial_rotary(_original_rotary_function(self.modules[0])) else self.width
         angles = random_tensor((1, tokens, rotated), device, seed=1)
@@ -434,10 +436,11 @@ class _RotaryFusion(Fusion):
         return Trial(lambda: apply(*(each.transpose(1, 2) for each in inputs), cos, sin), inputs)
 
 
-def _find_rotary_embeddings(modules: Sequence[Any]) -> list[Fusion]:
+def _find_rotary_embeddings(modules: Sequence[Any], version: int) -> list[Fusion]:
     """Return the attention modules that rotate the halves of each head, as Llama does."""
     groups = _group_modules(filter(_rotates_halves, modules))
-    return [_RotaryFusion(ROTARY, group, _attention_forward, group[0].head_dim) for group in groups]
+    wrapper = partial(_attention_forward, fused_version=version)
+    return [_RotaryFusion(ROTARY, group, wrapper, group[0].head_dim, fused_version=version) for group in groups]
 
 
 def _original_rotary_function(module: nn.Module) -> Any:
@@ -461,27 +464,29 @@ def _has_rotary_kernel(attention: nn.Module) -> bool:
     return any(map(is_patched, [_original_rotary_function(attention), *function_layers(attention)]))
 
 
-def _attention_forward(attention: nn.Module, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+def _attention_forward(
+    attention: nn.Module, compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
+) -> Any:
     """Run attention with `apply_rotary_pos_emb` patched for this call only, so other models are unaffected."""
     if _has_rotary_kernel(attention):
         return forward(*args, **kwargs)
     namespace, original = sys.modules[type(attention).__module__], _original_rotary_function(attention)
-    setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled))
+    setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled, fused_version))
     try:
         return forward(*args, **kwargs)
     finally:
         setattr(namespace, ROTARY_FUNCTION, original)
 
 
-def _apply_rotary(original: Forward, compiled: bool, /, *args: Any, **kwargs: Any) -> Any:
+def _apply_rotary(original: Forward, compiled: bool, version: int, /, *args: Any, **kwargs: Any) -> Any:
     if len(args) == 4 and not kwargs and all(map(is_plain, args)):
         query, key, cos, sin = args
         if query.dim() == 4 and query.shape[2:] == key.shape[2:] and cos.dim() == 3 and not cos.requires_grad:
             if cos.shape[1:] == query.shape[2:]:
-                return _fused_rotary(query, key, cos, sin, compiled)
+                return _fused_rotary(query, key, cos, sin, compiled, version)
             if cos.shape[1] == query.shape[2] and _is_partial_rotary(original):
                 leading, rest = zip(*(x.tensor_split([cos.shape[-1]], -1) for x in (query, key)), strict=True)
-                rotated = _fused_rotary(*leading, cos, sin, compiled)
+                rotated = _fused_rotary(*leading, cos, sin, compiled, version)
                 return tuple(torch.cat(each, -1) for each in zip(rotated, rest, strict=True))
     TALLY.miss(ROTARY, UNSUPPORTED_INPUT)
     return original(*args, **kwargs)
@@ -515,13 +520,20 @@ class _FusedRotary(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, query: Tensor, key: Tensor, cos: Tensor, sin: Tensor, compiled: bool) -> tuple[Tensor, ...]:
+    def forward(
+        ctx: Any, query: Tensor, key: Tensor, cos: Tensor, sin: Tensor, compiled: bool, version: int
+    ) -> tuple[Tensor, ...]:
         """Return the rotated inputs."""
         cos, sin = cos.unsqueeze(1), sin.unsqueeze(1)
         ctx.save_for_backward(cos, sin)
-        ctx.compiled = compiled
         first, second = sin.chunk(2, -1)
-        return tuple(maybe_compiled(_rotate, compiled)(x, cos, first, second, 1) for x in (query, key))
+        is_wide = query.shape[1] * query.shape[3] >= kernels.MIN_WIDTH
+        is_wanted = (
+            version > 3 and is_wide and cos.shape == sin.shape and cos.shape[0] == query.shape[0] == key.shape[0]
+        )
+        uses_numba = is_wanted and kernels.supports(query, key, cos, first)
+        ctx.rotate = kernels.rotate_halves if uses_numba else maybe_compiled(_rotate, compiled)
+        return tuple(ctx.rotate(x, cos, first, second, 1) for x in (query, key))
 
     @staticmethod
     @once_differentiable
@@ -529,5 +541,4 @@ class _FusedRotary(torch.autograd.Function):
         """Rotate the gradients back."""
         cos, sin = ctx.saved_tensors
         first, second = sin.chunk(2, -1)
-        rotate = maybe_compiled(_rotate, ctx.compiled)
-        return *(rotate(each, cos, second, first, -1) for each in gradients), None, None, None
+        return *(ctx.rotate(each, cos, second, first, -1) for each in gradients), None, None, None, None

@@ -24,7 +24,7 @@ from torch.nn.functional import gelu, linear, silu
 
 from trainingkit.compat.modules import child_table, has_call_hooks, parameter_table
 from trainingkit.kernels import layers as kernels
-from trainingkit.models.forward_wrappers import FrozenMatmul, Slot, frozen_matmul, get_wrapper, wrapped_slots
+from trainingkit.models.forward_wrappers import Addends, FrozenMatmul, Slot, frozen_matmul, get_wrapper, wrapped_slots
 from trainingkit.models.speedups import LORA, TALLY
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -205,14 +205,21 @@ class _FusedLinear(torch.autograd.Function):
         with without_autocast(device):
             gated_product = kernels.gated_product if uses_numba else maybe_compiled(_gated_product, compiled)
             inputs = x if up is None else gated_product(x, up, activation)
-            outputs = [_project(inputs, *layer) for layer in zip(weights, biases, options, strict=True)]
+            adds_in_matmul = ctx.adds_in_matmul = uses_numba and _can_add_in_matmul(options, groups)
+            layers = zip(weights, biases, options, strict=True)
+            outputs = [] if adds_in_matmul else [_project(inputs, *layer) for layer in layers]
             for group in groups:
                 scale, dropout = options[group[0]].scale, options[group[0]].dropout
                 dropped, mask = apply_dropout(inputs, dropout) if dropout else (inputs, None)
                 joined_a = _cast(_join([a[index] for index in group], 0), dtype)
                 low_rank = _a_forward(dropped, joined_a, uses_numba)
                 for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
-                    outputs[index].addmm_(part, _cast(b[index], dtype).t(), alpha=scale)
+                    if adds_in_matmul:
+                        addends = Addends((part, _cast(b[index], dtype).t() * scale))
+                        output = options[index].matmul.forward_adding(inputs, addends)
+                        outputs.append(output if biases[index] is None else output.add_(biases[index]))
+                    else:
+                        outputs[index].addmm_(part, _cast(b[index], dtype).t(), alpha=scale)
                 saved += low_rank, mask
         ctx.has_input = up is not None or bool(groups) or any(ctx.needs_input_grad[3 : 3 + count])
         ctx.save_for_backward(x if ctx.has_input else None, up, *weights, *a, *b, *saved)
@@ -233,14 +240,19 @@ class _FusedLinear(torch.autograd.Function):
         grad_weights, grad_biases, grad_a, grad_b = unset[:], unset[:], unset[:], unset[:]
         grad_up, grad_low_ranks = None, []
         with without_autocast(rows[0].device.type):
-            grad_x = _input_gradient(rows, weights, options) if needs_x or up is not None else None
+            needs_input = needs_x or up is not None
+            grad_x = _input_gradient(rows, weights, options) if needs_input and not ctx.adds_in_matmul else None
             for group, low_rank, mask in zip(ctx.groups, low_ranks, masks, strict=True):
                 parts = []
                 for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
                     grad_part, grad_b[index] = _b_backward(rows[index], part, b[index], options[index], ctx.uses_numba)
                     parts.append(grad_part)
                 grad_low_ranks.append(_join(parts, 1))
-                if grad_x is not None:
+                if needs_input and ctx.adds_in_matmul:
+                    for index, part in zip(group, parts, strict=True):
+                        addends = Addends((part, _cast(a[index], dtype)), grad_x)
+                        grad_x = options[index].matmul.backward_adding(rows[index], addends)
+                elif grad_x is not None:
                     operands = grad_low_ranks[-1], _cast(_join([a[index] for index in group], 0), dtype)
                     grad_x = grad_x.addmm_(*operands) if mask is None else grad_x.addcmul_(torch.mm(*operands), mask)
             if up is not None and grad_x is not None:
@@ -270,6 +282,12 @@ def _adapter_groups(options: Sequence[LayerOptions], a: Sequence[Tensor | None])
         return alone
     kinds = {(each.shape, own.scale, own.dropout) for each, own in zip(a, options, strict=True) if each is not None}
     return [range(len(a))] if len(kinds) == 1 and not options[0].dropout else alone
+
+
+def _can_add_in_matmul(options: Sequence[LayerOptions], groups: Sequence[range]) -> bool:
+    """Return whether every layer has an adapter without dropout, and a frozen matmul that can add its result."""
+    has_adapters = sum(map(len, groups)) == len(options)
+    return has_adapters and all(hasattr(each.matmul, "forward_adding") and not each.dropout for each in options)
 
 
 def _project(x: Tensor, weight: Tensor, bias: Tensor | None, options: LayerOptions) -> Tensor:

@@ -28,7 +28,7 @@ from trainingkit.compat.tensors import version, view_base
 from trainingkit.kernels.int8_matmul import Avx2Int8
 from trainingkit.kernels.rotation import QuantizedRows, quantize_rotated
 from trainingkit.models.deferred import stored_values
-from trainingkit.models.forward_wrappers import Forward, frozen_matmul
+from trainingkit.models.forward_wrappers import NO_ADDENDS, Addends, Forward, frozen_matmul
 from trainingkit.models.speedups import INT8, TALLY
 from trainingkit.models.streaming import WeightCache
 
@@ -117,15 +117,23 @@ class Int8Copy:
         centered = (weight[rows] if mean is None else weight[rows] - mean for rows in parts)
         return cls([_pack(quantize_rotated(each, inverse, levels)) for each in centered], mean)
 
-    def multiply(self, x: Tensor, quantizer: InputQuantizer, width: int) -> Tensor:
-        """Return the pass's result [tokens, width] in the dtype of `x`."""
+    def multiply(self, x: Tensor, quantizer: InputQuantizer, width: int, addends: Addends = NO_ADDENDS) -> Tensor:
+        """Return the pass's result [tokens, width] plus `addends`, in the dtype of `x`."""
         codes, scales = quantizer(x)
         if self.mean is None:
-            return self.slices[0].multiply(codes, scales).to(x.dtype)
+            (weight,) = self.slices
+            if isinstance(weight, Avx2Int8) and x.dtype == torch.float32:
+                return weight.multiply(
+                    codes, scales, addends.factors, addends.total, accumulate=addends.total is not None
+                )
+            return addends.add_to(weight.multiply(codes, scales).to(x.dtype))
         output, shift = x.new_empty((len(x), width)), (x * self.mean).sum(1, keepdim=True)
         for part, columns in zip(self.slices, output.split(VOCABULARY_SLICE, 1), strict=True):
-            torch.add(part.multiply(codes, scales), shift, out=columns)
-        return output
+            if isinstance(part, Avx2Int8) and output.dtype == shift.dtype == torch.float32:
+                part.multiply(codes, scales, (shift, shift.new_ones((1, columns.shape[1]))), columns)
+            else:
+                torch.add(part.multiply(codes, scales), shift, out=columns)
+        return addends.add_to(output)
 
 
 class Int8Matmul:
@@ -203,19 +211,27 @@ class Int8Matmul:
         """Return `gradient @ W` for a gradient [tokens, out]."""
         return self._multiply(gradient, BACKWARD)
 
-    def in_int8(self, x: Tensor, direction: str) -> Tensor:
+    def forward_adding(self, x: Tensor, addends: Addends) -> Tensor:
+        """Return `x @ W.T` plus `addends`."""
+        return self._multiply(x, FORWARD, addends)
+
+    def backward_adding(self, gradient: Tensor, addends: Addends) -> Tensor:
+        """Return `gradient @ W` plus `addends`."""
+        return self._multiply(gradient, BACKWARD, addends)
+
+    def in_int8(self, x: Tensor, direction: str, addends: Addends = NO_ADDENDS) -> Tensor:
         """Run an enabled pass in int8, whatever the layer's mode."""
         quantizer = self._quantizers[direction]
         copy = self._cache.get(quantizer, lambda: Int8Copy.of(self.read_weight(), direction, quantizer.factors))
-        return copy.multiply(x, quantizer, self._widths[direction])
+        return copy.multiply(x, quantizer, self._widths[direction], addends)
 
-    def _multiply(self, x: Tensor, direction: str) -> Tensor:
+    def _multiply(self, x: Tensor, direction: str, addends: Addends = NO_ADDENDS) -> Tensor:
         if direction in self._quantizers and self._layer.training and len(x):
             if TALLY.is_counting:
                 TALLY.hit(INT8)
-            return self.in_int8(x, direction)
+            return self.in_int8(x, direction, addends)
         read = self._read_shared if self._read_shared and x.is_cpu else self.read_weight
-        return exact_matmul(x, read(), direction)
+        return addends.add_to(exact_matmul(x, read(), direction))
 
 
 class _FrozenLinear(torch.autograd.Function):
@@ -273,7 +289,7 @@ def unsupported_reason(device: torch.device) -> str | None:
 
 
 def _pack(weight: QuantizedRows) -> PackedInt8 | Avx2Int8:
-    """Lay out a weight for the fastest kernel. All kernels of a CPU give the same bits."""
+    """Lay out a weight for the fastest kernel. All kernels of a CPU give the same products."""
     return Avx2Int8(*weight) if _has_only_avx2() and Avx2Int8.supports(weight.codes) else PackedInt8(*weight)
 
 

@@ -5,7 +5,6 @@ A tensor [tokens, heads, dim] is a tuple of its address and its three strides, i
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import numpy as np
@@ -16,7 +15,8 @@ from trainingkit.kernels.layers import LANES, QUERY_TILE
 from trainingkit.kernels.numba.intrinsics import intrinsic
 from trainingkit.kernels.numba.matmul import MATRIX, Matrix, tiled_matmul
 from trainingkit.kernels.numba.options import compiled, driver
-from trainingkit.kernels.numba.vectors import FLOAT_BYTES, Accumulator, Vector, for_each, pointer
+from trainingkit.kernels.numba.softmax import emit_softmax
+from trainingkit.kernels.numba.vectors import FLOAT_BYTES, Accumulator, Vector, for_each, row_address
 
 _matmul = tiled_matmul(6, LANES)  # The sums fill 12 of AVX2's 16 registers.
 
@@ -57,23 +57,9 @@ def _causal_softmax(typing_context: Any, scores: Any, start: Any, end: Any, scal
         scores, stride, _ = cgutils.unpack_tuple(builder, arguments[0])
         start, end, scale = arguments[1:]
         with for_each(builder, builder.sub(end, start), 1) as row:
-            address = builder.ptrtoint(pointer(builder, scores, builder.mul(row, stride)), scores.type)
+            address = row_address(builder, scores, row, stride)
             visible = builder.add(builder.add(start, row), row.type(1))
-            largest = Accumulator(Vector.of(builder, -math.inf))
-            with for_each(builder, end) as index:
-                values = Vector.load(builder, address, index) * scale
-                values = values.keep_first(builder.sub(visible, index), -math.inf)
-                values.store(address, index)
-                largest.set(largest.get().at_least(values))
-            shift = largest.get().reduce(Vector.at_least)
-            total = Accumulator(Vector.of(builder, 0))
-            with for_each(builder, end) as index:
-                values = (Vector.load(builder, address, index) - shift).exp()
-                values.store(address, index)
-                total.set(total.get() + values)
-            inverse = total.get().reduce(Vector.__add__).reciprocal()
-            with for_each(builder, end) as index:
-                (Vector.load(builder, address, index) * inverse).store(address, index)
+            emit_softmax(builder, address, end, visible, scale)
         return context.get_dummy_value()
 
     return types.void(MATRIX, types.intp, types.intp, types.float32), emit

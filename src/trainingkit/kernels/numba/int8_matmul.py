@@ -16,12 +16,13 @@ from numba.core import cgutils
 from numba.core.registry import cpu_target
 
 from trainingkit.kernels.int8_matmul import BLOCK, ENTRY_BYTES, LANES, MAX_MAGNITUDE_SUM
-from trainingkit.kernels.numba.intrinsics import intrinsic
+from trainingkit.kernels.numba.intrinsics import emit_prefetch, intrinsic
 from trainingkit.kernels.numba.options import driver
 from trainingkit.kernels.numba.vectors import (
     FLOAT_BYTES,
     FLOATS,
     I32,
+    Accumulator,
     Vector,
     broadcast,
     call,
@@ -37,6 +38,7 @@ STEPS = BLOCK // 4
 HALVES = 2
 REGISTER_BYTES = 32
 OFFSET_BYTES = 8
+Integers = tuple[int, ...]
 BYTES, SHORTS, INTEGERS = (ir.VectorType(ir.IntType(bits), 256 // bits) for bits in (8, 16, 32))
 
 
@@ -135,21 +137,25 @@ def _pinned(builder: Any, value: Any) -> Any:
 
 
 @intrinsic
-def _multiply_tile(typing_context: Any, x: Any, panel: Any, out: Any, first_token: Any) -> Any:
+def _multiply_tile(typing_context: Any, x: Any, panel: Any, out: Any, update: Any, first_token: Any) -> Any:
     """Store the scaled products of up to `HEIGHT` tokens and one panel.
 
     Args:
         x: The addresses of the input's codes and scales, and the numbers of tokens and inputs.
         panel: The addresses of its entries, offsets and scales, and the number of entries.
-        out: The address of the panel's first column, and the stride of a row in elements.
+        out: The address of the panel's first column, the stride of a row in elements, and whether to add to it.
+        update: The addresses of the left factor and of the right factor's first column, its stride, and the rank.
     """
 
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        (codes, token_scales, tokens, inputs), (entries, offsets, scales, count), (out, stride) = (
+        (codes, token_scales, tokens, inputs), (entries, offsets, scales, count), (out, stride, accumulate) = (
             cgutils.unpack_tuple(builder, each) for each in arguments[:3]
         )
-        rows = tile_rows(builder, arguments[3], HEIGHT, tokens)
+        left, right, right_stride, rank = cgutils.unpack_tuple(builder, arguments[3])
+        rows = tile_rows(builder, arguments[4], HEIGHT, tokens)
         starts = [_advance(builder, codes, row, inputs) for row in rows]
+        for row in rows:  # The output is rarely in the cache.
+            emit_prefetch(builder, pointer(builder, out, builder.mul(row, stride), BYTES.element))
         totals = cgutils.alloca_once(builder, INTEGERS, size=HEIGHT * HALVES)
         # Exposing the address keeps the totals in memory, which leaves the registers to the 16-bit sums.
         builder.asm(ir.FunctionType(ir.VoidType(), [totals.type]), "", "r", [totals], side_effect=True)
@@ -161,18 +167,32 @@ def _multiply_tile(typing_context: Any, x: Any, panel: Any, out: Any, first_toke
             _emit_entry(builder, entry, [builder.add(start, offset) for start in starts], totals)
         weight_scales = Vector.load(builder, scales, I32(0))
         row_totals = builder.bitcast(totals, ir.VectorType(I32, LANES).as_pointer())
+        results = []
         for index, row in enumerate(rows):
             total = builder.load(builder.gep(row_totals, [I32(index)]), align=REGISTER_BYTES)
             product = Vector(builder, builder.sitofp(total, FLOATS)) * weight_scales
-            (product * builder.load(pointer(builder, token_scales, row))).store(out, builder.mul(row, stride))
+            results.append((row, Accumulator(product * builder.load(pointer(builder, token_scales, row)))))
+        with for_each(builder, rank, 1) as inner:
+            values = Vector.load(builder, right, builder.mul(inner, right_stride))
+            for row, result in results:
+                factor = builder.load(pointer(builder, left, builder.add(builder.mul(row, rank), inner)))
+                result.set(values.multiply_add(factor, result.get()))
+        with builder.if_then(cgutils.is_not_null(builder, accumulate)):
+            for row, result in results:
+                result.set(result.get() + Vector.load(builder, out, builder.mul(row, stride)))
+        for row, result in results:
+            result.get().store(out, builder.mul(row, stride))
         return context.get_dummy_value()
 
-    return types.void(x, panel, out, types.intp), emit
+    return types.void(x, panel, out, update, types.intp), emit
 
 
-def _multiply(x: tuple[int, ...], weight: tuple[int, ...], out: int, entries: int, offsets: int, ends: Any) -> None:
+def _multiply(x: Integers, weight: Integers, output: Integers, update: Integers, scratch: Integers, ends: Any) -> None:
     tokens, inputs = x[2:]
     codes, scales, outputs = weight
+    out, stride, accumulate = output
+    left, right, rank = update
+    entries, offsets = scratch
     width = (len(ends) - 1) * LANES
     for first in range(0, outputs, width):
         panels = min(width, outputs - first) // LANES
@@ -189,7 +209,9 @@ def _multiply(x: tuple[int, ...], weight: tuple[int, ...], out: int, entries: in
                     scales + column,
                     ends[panel + 1] - start,
                 )
-                _multiply_tile(x, expanded, (out + column, outputs), token)
+                _multiply_tile(
+                    x, expanded, (out + column, stride, accumulate), (left, right + column, outputs, rank), token
+                )
 
 
 multiply = driver(_multiply, "int8_matmul")

@@ -122,11 +122,7 @@ def prefetch(typing_context: Any, array: Any, index: Any) -> Any:
     """Prefetch `array[index]` into the L2 cache. An index past the end is harmless."""
 
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        address = _emit_pointer(context, builder, signature, arguments, 0, 1, ir.IntType(8))
-        number = ir.IntType(32)
-        kind = ir.FunctionType(ir.VoidType(), [address.type, number, number, number])
-        ask = builder.module.declare_intrinsic("llvm.prefetch", [address.type], kind)
-        builder.call(ask, [address, number(0), number(2), number(1)])
+        emit_prefetch(builder, _emit_pointer(context, builder, signature, arguments, 0, 1, ir.IntType(8)))
         return context.get_dummy_value()
 
     return types.void(array, types.intp), emit
@@ -249,6 +245,14 @@ def move_16(typing_context: Any, target: Any, at: Any, source: Any, origin: Any)
         return context.get_dummy_value()
 
     return types.void(target, types.intp, source, types.intp), emit
+
+
+def emit_prefetch(builder: Any, address: Any) -> None:
+    """Prefetch the byte at a pointer into the L2 cache."""
+    number = ir.IntType(32)
+    kind = ir.FunctionType(ir.VoidType(), [address.type, number, number, number])
+    ask = builder.module.declare_intrinsic("llvm.prefetch", [address.type], kind)
+    builder.call(ask, [address, number(0), number(2), number(1)])
 
 
 def _emit_pointer(context: Any, builder: Any, signature: Any, arguments: Any, array: int, index: int, kind: Any) -> Any:

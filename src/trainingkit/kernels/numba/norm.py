@@ -9,7 +9,7 @@ from numba.core import cgutils
 
 from trainingkit.kernels.numba.intrinsics import intrinsic
 from trainingkit.kernels.numba.options import driver
-from trainingkit.kernels.numba.vectors import FLOATS, I32, Accumulator, Vector, for_each, pointer
+from trainingkit.kernels.numba.vectors import FLOATS, Accumulator, Vector, for_each, pointer
 
 
 def _emit_mean(total: Accumulator, width: Any) -> Vector:
@@ -29,7 +29,7 @@ def _normalize(typing_context: Any, addresses: Any, rows: Any, width: Any, eps: 
                 values = Vector.load(builder, x, builder.add(first, column))
                 total.set(values.multiply_add(values, total.get()))
             inverse = (_emit_mean(total, width) + eps).sqrt().reciprocal()
-            builder.store(builder.extract_element(inverse.value, I32(0)), pointer(builder, inverses, row))
+            inverse.store_first(inverses, row)
             with for_each(builder, width) as column:
                 index = builder.add(first, column)
                 (Vector.load(builder, x, index) * inverse * Vector.load(builder, weight, column)).store(output, index)

@@ -59,6 +59,10 @@ class Vector:
         """Store the values `index` elements after an address."""
         self.builder.store(self.value, pointer(self.builder, address, index, self.value.type), align=FLOAT_BYTES)
 
+    def store_first(self, address: Any, index: Any) -> None:
+        """Store only the first lane."""
+        self.builder.store(self.builder.extract_element(self.value, I32(0)), pointer(self.builder, address, index))
+
     def __add__(self, other: Any) -> Vector:
         return Vector(self.builder, self.builder.fadd(self.value, self._operand(other)))
 
@@ -162,6 +166,11 @@ def pointer(builder: Any, address: Any, index: Any, kind: Any = FLOATS.element) 
     """Return a pointer of type `kind` to the fp32 element that is `index` elements after an address."""
     start = builder.inttoptr(address, FLOATS.element.as_pointer())
     return builder.bitcast(builder.gep(start, [index]), kind.as_pointer())
+
+
+def row_address(builder: Any, address: Any, row: Any, stride: Any) -> Any:
+    """Return the address of a row in an fp32 matrix, given the stride in elements."""
+    return builder.ptrtoint(pointer(builder, address, builder.mul(row, stride)), address.type)
 
 
 @contextlib.contextmanager

@@ -156,7 +156,13 @@ def prepare_model(
     check_compatibility(config, world_size=session.world_size, observed=observed)
     recipe = config if isinstance(config, Recipe) else None
     tensor_parallel = bool(recipe and recipe.parallel.tensor > 1)
-    notice = chunk_loss(model, config.memory.chunked_loss, tensor_parallel=tensor_parallel, fused=fuses_loss(config))
+    notice = chunk_loss(
+        model,
+        config.memory.chunked_loss,
+        tensor_parallel=tensor_parallel,
+        fused=fuses_loss(config),
+        fused_version=config.run.fused_version,
+    )
     session = _with_note(session, "memory", notice)
     if corpus is not None and corpus.info.task == "language" and (reason := _unchunked_reason(model, config, notice)):
         session.unused[speedups.CHUNKED_LOSS] = reason
