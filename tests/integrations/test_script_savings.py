@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+from unittest import mock
 
 import pytest
 import torch
@@ -20,6 +21,7 @@ from support.tensor_meter import TensorMeter
 from trainingkit.config.sections import ScriptSection
 from trainingkit.integrations.unchanged import savings_memory, user_code
 from trainingkit.integrations.unchanged.savings import Savings
+from trainingkit.kernels import layers as kernels
 
 SHORT, LONG = (5, 8), (21, 4, 90, 13)
 EXACT = {"unpad", "skip_recomputation", "fuse"}
@@ -345,3 +347,18 @@ def test_a_gpu_runs_one_packed_row():
     with verified(trainer, tokens(SHORT), later := tokens(LONG, left=True)) as savings:
         assert trainer.model.device.type == "cuda" and used(savings) == EXACT, savings.describe()
         assert mlp_tokens(trainer, later) == [sum(LONG)]
+
+
+@pytest.mark.skipif(not kernels._are_available(), reason="needs Numba and AVX2")
+@pytest.mark.parametrize("left", [False, True])
+def test_an_fp32_script_runs_attention_in_numba(monkeypatch, left):
+    attention = mock.Mock(wraps=kernels.causal_attention)
+    monkeypatch.setattr(kernels, "MIN_WIDTH", 0)
+    monkeypatch.setattr(kernels, "causal_attention", attention)
+    trainer = plain_trainer(tiny_model("llama", head_dim=32))
+    first, later = tokens([9, 20], left=left), tokens([40, 7, 12], left=left)
+    with verified(trainer, first, later) as savings:
+        assert used(savings) >= {"unpad", "fuse"}
+        attention.reset_mock()
+        backward(trainer, later)
+        assert attention.called

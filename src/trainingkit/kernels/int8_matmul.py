@@ -2,7 +2,7 @@
 
 AVX2 multiplies bytes and adds pairs of products in 16 bits. oneDNN then widens every pair to 32 bits, which takes a
 second multiplication. This kernel widens only sums of eight products. Such a sum fits into 16 bits if the magnitudes of
-its weights add up to at most `MAX_MAGNITUDE_SUM`, which holds for nearly all rotated weights. Other blocks are
+its weights add up to at most 255, which holds for nearly all rotated weights. Other blocks are
 multiplied in two halves. The inputs are unsigned, so each sum starts at the value that cancels their offset. It may
 wrap around on the way, which does not change the result.
 """
@@ -15,12 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from trainingkit.kernels.layers import LANES
+from trainingkit.kernels.layers import can_read
+from trainingkit.kernels.tile_sizes import INT8_BLOCK, INT8_ENTRY_BYTES, LANES
 
-BLOCK = 16
-"""The inputs whose products are summed before widening. Each output has two 16-bit sums."""
-MAX_MAGNITUDE_SUM = 255
-ENTRY_BYTES = LANES * (BLOCK + 4)
 CACHED_WEIGHTS = 160 << 10
 """The weights that are multiplied by all tokens before the next are read. They fit into the L2 cache."""
 MIN_WEIGHTS = 1 << 16
@@ -38,7 +35,7 @@ class Avx2Int8:
     @staticmethod
     def supports(codes: Tensor) -> bool:
         """Return whether the kernel can multiply by this matrix, and PyTorch would also use only one thread."""
-        is_whole = len(codes) % LANES == codes.shape[1] % BLOCK == 0
+        is_whole = len(codes) % LANES == codes.shape[1] % INT8_BLOCK == 0
         if not (type(codes) is Tensor and codes.is_cpu and is_whole and codes.numel() >= MIN_WEIGHTS):
             return False
         if torch.get_num_threads() > 1 or importlib.util.find_spec("numba") is None:
@@ -71,12 +68,12 @@ class Avx2Int8:
         out = scales.new_empty((tokens, self._outputs)) if out is None else out
         left, right = update or (out[:, :0], out[:0])
         codes, scales, left, right = (each.contiguous() for each in (codes, scales, left, right))
-        assert codes.dtype == torch.uint8 and all(each.dtype == torch.float32 for each in (scales, left, right, out))
+        assert codes.dtype == torch.uint8 and all(map(can_read, (scales, left, right, out)))
         assert codes.shape == (scales.numel(), self._inputs) and left.shape == (tokens, len(right))
         assert out.shape == (tokens, self._outputs) == (tokens, right.shape[1]) and out.stride(1) == 1
         panels = max(1, CACHED_WEIGHTS // (LANES * self._inputs))
-        max_entries = 2 * panels * self._inputs // BLOCK
-        entries = codes.new_empty(max_entries * ENTRY_BYTES)
+        max_entries = 2 * panels * self._inputs // INT8_BLOCK
+        entries = codes.new_empty(max_entries * INT8_ENTRY_BYTES)
         offsets = codes.new_empty(max_entries, dtype=torch.int64)
         x = codes.data_ptr(), scales.data_ptr(), *codes.shape
         weight = self._codes.data_ptr(), self._scales.data_ptr(), self._outputs

@@ -7,7 +7,7 @@ thread and are compiled on first use, so callers check `supports` first.
 from __future__ import annotations
 
 import functools
-import importlib.util
+import importlib
 import math
 from collections.abc import Sequence
 
@@ -15,23 +15,23 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-LANES = 16
-"""The elements of a vector. The last dimension of every input must be a multiple of it."""
-RANK_LANES = 8
+from trainingkit.kernels.tile_sizes import LANES, QUERY_TILE, RANK_LANES
+
 MAX_RANK = 32
 MIN_WIDTH = 512
 """Layers with fewer features are too quick to repay compiling a kernel."""
-QUERY_TILE = 24
 GATE_POLYNOMIALS = {"silu": (1.0, 0.0), "gelu": (math.sqrt(8 / math.pi), 0.044715 * math.sqrt(8 / math.pi))}
 """The linear and cubic coefficients of the polynomial p for which an activation is x * sigmoid(p(x))."""
 
 
+def can_read(tensor: Tensor) -> bool:
+    """Return whether a tensor's values are in host memory as fp32. Subclasses, such as fake tensors, may have none."""
+    return type(tensor) in (Tensor, nn.Parameter) and tensor.is_cpu and tensor.dtype == torch.float32
+
+
 def supports(*tensors: Tensor) -> bool:
-    """Return whether the kernels can read these tensors, and PyTorch would not use more threads than they do."""
-    is_readable = all(
-        type(each) in (Tensor, nn.Parameter) and each.is_cpu and each.dtype == torch.float32 for each in tensors
-    )
-    if not is_readable or any(each.shape[-1] % LANES for each in tensors):
+    """Return whether the rows of these inputs are whole vectors, and PyTorch would also use only one thread."""
+    if not all(map(can_read, tensors)) or any(each.shape[-1] % LANES for each in tensors):
         return False
     return torch.get_num_threads() == 1 and _are_available()
 
@@ -181,8 +181,13 @@ def causal_attention_backward(
 
 @functools.cache
 def _are_available() -> bool:
-    has_vectors = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
-    return has_vectors and importlib.util.find_spec("numba") is not None
+    if torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
+        return False
+    try:
+        importlib.import_module("numba")
+    except ImportError:  # Numba also raises this if it does not support the installed NumPy.
+        return False
+    return True
 
 
 def _attention_sizes(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray) -> tuple[int, int, int]:
@@ -207,7 +212,7 @@ def _tokens_last(x: Tensor) -> Tensor:
 
 def _addresses(tensors: Sequence[Tensor]) -> tuple[int, ...]:
     """Return the tensors' addresses, or 0 for an empty one. The caller must keep the tensors alive."""
-    assert all(each.dtype == torch.float32 and each.is_cpu for each in tensors)
+    assert all(map(can_read, tensors))
     return tuple(each.data_ptr() if each.numel() else 0 for each in tensors)
 
 

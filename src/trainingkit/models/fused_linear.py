@@ -199,9 +199,7 @@ class _FusedLinear(torch.autograd.Function):
         x, up = _cast(x.flatten(0, -2), dtype), None if up is None else _cast(up.flatten(0, -2), dtype)
         groups = ctx.groups = _adapter_groups(options, a)
         saved: list[Tensor | None] = []
-        uses_numba = ctx.uses_numba = (
-            options[0].may_use_numba and x.shape[1] >= kernels.MIN_WIDTH and kernels.supports(x)
-        )
+        uses_numba = ctx.uses_numba = options[0].may_use_numba and _numba_supports(x, (up, *a, *b))
         with without_autocast(device):
             gated_product = kernels.gated_product if uses_numba else maybe_compiled(_gated_product, compiled)
             inputs = x if up is None else gated_product(x, up, activation)
@@ -282,6 +280,11 @@ def _adapter_groups(options: Sequence[LayerOptions], a: Sequence[Tensor | None])
         return alone
     kinds = {(each.shape, own.scale, own.dropout) for each, own in zip(a, options, strict=True) if each is not None}
     return [range(len(a))] if len(kinds) == 1 and not options[0].dropout else alone
+
+
+def _numba_supports(x: Tensor, others: Sequence[Tensor | None]) -> bool:
+    is_supported = x.shape[1] >= kernels.MIN_WIDTH and kernels.supports(x)
+    return is_supported and all(each is None or kernels.can_read(each) for each in others)
 
 
 def _can_add_in_matmul(options: Sequence[LayerOptions], groups: Sequence[range]) -> bool:

@@ -36,6 +36,7 @@ from trainingkit.integrations.unchanged.user_code import find_user_callables, is
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward, wrap_forward
 from trainingkit.models.fused import FUSED, REFERENCE, VERSION, find_fusions
 from trainingkit.models.packing import Form, packing_obstacle
+from trainingkit.models.packing.tiled import find_numba_attention
 from trainingkit.models.streaming import WeightCache
 from trainingkit.precision.int8 import BACKWARD, FORWARD, MIN_VOCABULARY, Int8Matmul, matmul_shape, unsupported_reason
 from trainingkit.precision.int8_calibration import accurate_passes, calibrate
@@ -330,6 +331,8 @@ class Savings:
     def _fuse(self, undo: ExitStack) -> str:
         in_fp16 = self._trainer.args.fp16
         fusions = [each for model in self._models for each in find_fusions(model, self._fused_version, in_fp16=in_fp16)]
+        if not (in_fp16 or self._trainer.args.bf16):
+            fusions += [each for model in self._models for each in find_numba_attention(model, self._fused_version)]
         names = []
         for fusion in fusions:
             implementation = FUSED if self._chooser is None else self._chooser.choose(fusion)

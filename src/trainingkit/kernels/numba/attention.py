@@ -11,12 +11,12 @@ import numpy as np
 from numba import types
 from numba.core import cgutils
 
-from trainingkit.kernels.layers import LANES, QUERY_TILE
 from trainingkit.kernels.numba.intrinsics import intrinsic
 from trainingkit.kernels.numba.matmul import MATRIX, Matrix, tiled_matmul
 from trainingkit.kernels.numba.options import compiled, driver
 from trainingkit.kernels.numba.softmax import emit_softmax
 from trainingkit.kernels.numba.vectors import FLOAT_BYTES, Accumulator, Vector, for_each, row_address
+from trainingkit.kernels.tile_sizes import LANES, QUERY_TILE
 
 _matmul = tiled_matmul(6, LANES)  # The sums fill 12 of AVX2's 16 registers.
 

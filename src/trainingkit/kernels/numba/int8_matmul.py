@@ -1,8 +1,8 @@
 """The int8 matmul for AVX2 in Numba; see `trainingkit.kernels.int8_matmul`.
 
-A panel is `LANES` outputs of the weight, and a block is `BLOCK` inputs of a panel: [STEPS, LANES, 4] codes. Panels are
-expanded into entries, a few at a time, so that these stay in the L2 cache. An entry is a block followed by the initial
-values of its 16-bit sums, and `offsets` holds the index of its first input.
+A panel is `LANES` outputs of the weight, and a block is `INT8_BLOCK` inputs of a panel: [STEPS, LANES, 4] codes.
+Panels are expanded into entries, a few at a time, so that these stay in the L2 cache. An entry is a block followed by
+the initial values of its 16-bit sums, and `offsets` holds the index of its first input.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from numba import types
 from numba.core import cgutils
 from numba.core.registry import cpu_target
 
-from trainingkit.kernels.int8_matmul import BLOCK, ENTRY_BYTES, LANES, MAX_MAGNITUDE_SUM
 from trainingkit.kernels.numba.intrinsics import emit_prefetch, intrinsic
 from trainingkit.kernels.numba.options import driver
 from trainingkit.kernels.numba.vectors import (
@@ -31,10 +30,13 @@ from trainingkit.kernels.numba.vectors import (
     tile_rows,
 )
 from trainingkit.kernels.reference.rotation import UNSIGNED_ZERO
+from trainingkit.kernels.tile_sizes import INT8_BLOCK, INT8_ENTRY_BYTES, LANES
 
+MAX_MAGNITUDE_SUM = 255
+"""Weights whose magnitudes add up to at most this have a 16-bit sum of products with any signed bytes."""
 HEIGHT = 6
 """The tokens of a tile, whose 16-bit sums fill 12 of AVX2's 16 registers."""
-STEPS = BLOCK // 4
+STEPS = INT8_BLOCK // 4
 HALVES = 2
 REGISTER_BYTES = 32
 OFFSET_BYTES = 8
@@ -44,7 +46,8 @@ BYTES, SHORTS, INTEGERS = (ir.VectorType(ir.IntType(bits), 256 // bits) for bits
 
 def targets_avx2() -> bool:
     """Return whether Numba compiles for AVX2. It can be configured to compile for a generic CPU."""
-    return "+avx2" in cpu_target.target_context.codegen().magic_tuple()[2].split(",")
+    context: Any = cpu_target.target_context
+    return "+avx2" in context.codegen().magic_tuple()[2].split(",")
 
 
 def _at(builder: Any, address: Any, offset: int, kind: Any) -> Any:
@@ -82,7 +85,7 @@ def _expand_panel(typing_context: Any, panel: Any, inputs: Any, entries: Any, of
 
         def append(block: list[list[Any]], offset: Any, steps: range) -> None:
             index = builder.load(count)
-            entry = _advance(builder, entries, index, ENTRY_BYTES)
+            entry = _advance(builder, entries, index, INT8_ENTRY_BYTES)
             for half, codes in enumerate(block):
                 for step, each in enumerate(codes):
                     builder.store(each if step in steps else BYTES(None), _register(builder, entry, step, half, BYTES))
@@ -91,7 +94,7 @@ def _expand_panel(typing_context: Any, panel: Any, inputs: Any, entries: Any, of
             builder.store(offset, _at(builder, _advance(builder, offsets, index, OFFSET_BYTES), 0, offset.type))
             builder.store(builder.add(index, index.type(1)), count)
 
-        with for_each(builder, inputs, BLOCK) as offset:
+        with for_each(builder, inputs, INT8_BLOCK) as offset:
             source = _advance(builder, panel, offset, LANES)
             block = [
                 [builder.load(_register(builder, source, step, half, BYTES), align=1) for step in range(STEPS)]
@@ -163,7 +166,7 @@ def _multiply_tile(typing_context: Any, x: Any, panel: Any, out: Any, update: An
             builder.store(INTEGERS(None), builder.gep(totals, [I32(index)]))
         with for_each(builder, count, 1) as index:
             offset = builder.load(_at(builder, _advance(builder, offsets, index, OFFSET_BYTES), 0, index.type))
-            entry = _advance(builder, entries, index, ENTRY_BYTES)
+            entry = _advance(builder, entries, index, INT8_ENTRY_BYTES)
             _emit_entry(builder, entry, [builder.add(start, offset) for start in starts], totals)
         weight_scales = Vector.load(builder, scales, I32(0))
         row_totals = builder.bitcast(totals, ir.VectorType(I32, LANES).as_pointer())
@@ -204,7 +207,7 @@ def _multiply(x: Integers, weight: Integers, output: Integers, update: Integers,
                 start = ends[panel]
                 column = (first + panel * LANES) * FLOAT_BYTES
                 expanded = (
-                    entries + start * ENTRY_BYTES,
+                    entries + start * INT8_ENTRY_BYTES,
                     offsets + start * OFFSET_BYTES,
                     scales + column,
                     ends[panel + 1] - start,

@@ -10,10 +10,10 @@ from typing import Any
 from numba import types
 from numba.core import cgutils
 
-from trainingkit.kernels.layers import LANES, RANK_LANES
 from trainingkit.kernels.numba.intrinsics import intrinsic
 from trainingkit.kernels.numba.options import driver
 from trainingkit.kernels.numba.vectors import FLOAT_BYTES, Accumulator, Vector, for_each, pointer, tile_rows
+from trainingkit.kernels.tile_sizes import LANES, RANK_LANES
 
 MATRIX = types.UniTuple(types.intp, 3)
 Matrix = tuple[int, ...]

@@ -15,8 +15,8 @@ from typing import Any
 from llvmlite import ir
 from numba.core import cgutils
 
-from trainingkit.kernels.layers import LANES
 from trainingkit.kernels.reference.rotation import ROUNDER
+from trainingkit.kernels.tile_sizes import LANES
 
 FLOAT_BYTES = 4
 I32 = ir.IntType(32)

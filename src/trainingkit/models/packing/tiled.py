@@ -51,6 +51,16 @@ def find_tiled_attention(model: nn.Module, version: int = VERSION) -> list[Fusio
     return [_TiledFusion(TILED_ATTENTION, modules, _attend, width, can_compile=False, may_use_numba=version > 3)]
 
 
+def find_numba_attention(model: Any, version: int) -> list[Fusion]:
+    """Return `find_tiled_attention` if an fp32 model would run it in Numba, which gains without being timed."""
+    fusions = find_tiled_attention(model, version) if version > 3 else []
+    if not fusions or not all(map(kernels.can_read, fusions[0].modules[0].parameters())):
+        return []
+    heads = getattr(fusions[0].modules[0].config, "num_attention_heads", 1)
+    token = torch.empty((1, heads, 1, fusions[0].width), dtype=torch.float32, device="cpu")
+    return fusions if _numba_supports(token, token, token) else []
+
+
 def tiles_speed_up_bf16() -> bool:
     """Return whether this CPU has bf16 matmuls that PyTorch's attention kernel uses poorly."""
     return matmul_instructions()[-1:] == ["avx512_bf16"]
