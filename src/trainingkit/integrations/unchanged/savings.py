@@ -36,8 +36,9 @@ from trainingkit.integrations.unchanged.savings_padding import (
 from trainingkit.integrations.unchanged.script_pass import ScriptPass
 from trainingkit.integrations.unchanged.user_code import find_user_callables, is_library_code
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward, wrap_forward
-from trainingkit.models.fused import FUSED, REFERENCE, find_fusions
+from trainingkit.models.fused import FUSED, REFERENCE, VERSION, find_fusions
 from trainingkit.models.packing import Form, packing_obstacle
+from trainingkit.models.packing.tiled import find_numba_attention
 from trainingkit.models.streaming import WeightCache
 from trainingkit.precision.int8 import BACKWARD, FORWARD, MIN_VOCABULARY, Int8Matmul, matmul_shape, unsupported_reason
 from trainingkit.precision.int8_calibration import accurate_passes, calibrate
@@ -67,6 +68,7 @@ class Savings:
     Args:
         script_pass: Knows the user code in the Trainer's passes.
         chooser: Verifies and times each fused layer, as for a recipe. Without it, only `verify` decides.
+        fused_version: The value of `run.fused_version`.
     """
 
     def __init__(
@@ -75,6 +77,7 @@ class Savings:
         settings: ScriptSection,
         script_pass: ScriptPass | None = None,
         chooser: KernelChooser | None = None,
+        fused_version: int = VERSION,
     ) -> None:
         script_pass = script_pass or ScriptPass(trainer, trainer.model, trainer.model)
         self.script_pass = script_pass
@@ -84,6 +87,7 @@ class Savings:
         self._user_state = script_pass.state
         self._checked_code = self._code.places
         self._chooser = chooser
+        self._fused_version = fused_version
         self._checked_in_16_bits = False
         self._wanted = [name for name in (UNPAD, KEEP, FUSE, INT8) if getattr(settings, name)]
         self._models = trained_and_reference(trainer)
@@ -328,7 +332,10 @@ class Savings:
         return "layers are recomputed only if a batch's activations do not fit"
 
     def _fuse(self, undo: ExitStack) -> str:
-        fusions = [each for model in self._models for each in find_fusions(model, in_fp16=self._trainer.args.fp16)]
+        in_fp16 = self._trainer.args.fp16
+        fusions = [each for model in self._models for each in find_fusions(model, self._fused_version, in_fp16=in_fp16)]
+        if not (in_fp16 or self._trainer.args.bf16):
+            fusions += [each for model in self._models for each in find_numba_attention(model, self._fused_version)]
         names = []
         for fusion in fusions:
             implementation = FUSED if self._chooser is None else self._chooser.choose(fusion)
@@ -364,7 +371,8 @@ class Savings:
 def install_savings(script_pass: ScriptPass, samples: Samples, config: KitConfig, session: Session) -> Savings:
     """Check the savings on a few of a micro-batch's samples, and install those that pass."""
     trainer = script_pass.trainer
-    savings = Savings(trainer, config.script, script_pass, _make_kernel_chooser(trainer, config, session))
+    chooser = _make_kernel_chooser(trainer, config, session)
+    savings = Savings(trainer, config.script, script_pass, chooser, config.run.fused_version)
     savings.verify(lambda count: script_pass.probe(samples.select_short(count)))
     script_pass.clear_gradients()
     return savings
