@@ -349,7 +349,7 @@ def test_a_gpu_runs_one_packed_row():
         assert mlp_tokens(trainer, later) == [sum(LONG)]
 
 
-@pytest.mark.skipif(not kernels._are_available(), reason="needs Numba and AVX2")
+@pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
 @pytest.mark.parametrize("left", [False, True])
 def test_an_fp32_script_runs_attention_in_numba(monkeypatch, left):
     attention = mock.Mock(wraps=kernels.causal_attention)

@@ -1,5 +1,8 @@
 """The CPU kernels of the fused layers, against plain PyTorch in fp64."""
 
+import functools
+from unittest import mock
+
 import numpy as np
 import pytest
 import torch
@@ -7,7 +10,7 @@ from torch.nn.functional import gelu, rms_norm, scaled_dot_product_attention, si
 
 from trainingkit.kernels import layers
 
-pytestmark = pytest.mark.skipif(not layers._are_available(), reason="needs Numba and AVX2")
+pytestmark = pytest.mark.skipif(not layers.has_avx2(), reason="needs AVX2")
 
 
 def output_and_gradients(function, inputs, upstream):
@@ -47,6 +50,24 @@ def test_rotary_embeddings_match_pytorch(sign):
     cos, sin = torch.randn(2, 2, 1, 5, 64)
     expected = x * cos + sign * torch.cat((-x[..., 32:], x[..., :32]), -1) * sin
     assert_all_close([layers.rotate_halves(x, cos, *sin.chunk(2, -1), sign)], [expected.double()])
+
+
+def test_rotated_values_can_be_modified_in_place():
+    class Rotate(torch.autograd.Function):
+        forward = staticmethod(lambda ctx, x, cos: layers.rotate_halves(x, cos, *cos.chunk(2, -1), 1))
+
+    output = Rotate.apply(torch.ones(1, 2, 3, 32, requires_grad=True), torch.ones(1, 1, 3, 32))
+    assert output.mul_(2).unique().tolist() == [0, 4]
+
+
+def test_kernels_that_cannot_be_compiled_are_announced_and_not_used(monkeypatch):
+    x = torch.ones(2, 16)
+    assert layers.supports(x)
+    monkeypatch.setattr(layers, "are_available", functools.cache(layers.are_available.__wrapped__))
+    monkeypatch.setattr("trainingkit.kernels.numba.softmax.softmax", mock.Mock(side_effect=RuntimeError("no locator")))
+    monkeypatch.setattr(layers, "LOG", log := mock.Mock())
+    assert not layers.supports(x)
+    assert str(log.warning.call_args.args[1]) == "no locator"
 
 
 def test_softmax_of_a_large_vocabulary_matches_pytorch():

@@ -346,7 +346,7 @@ def test_gpus_use_the_variable_length_kernel_where_it_is_exact(family, calls, mo
     assert len(seen) == calls
 
 
-@pytest.mark.skipif(not kernels._are_available(), reason="needs Numba and AVX2")
+@pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
 @pytest.mark.parametrize(
     ("family", "version", "lengths"),
     [("llama", 4, LENGTHS), ("llama", 4, (40,)), ("gemma3_text", 4, LENGTHS), ("llama", 3, LENGTHS)],

@@ -86,7 +86,7 @@ def test_the_avx2_kernel_gives_the_same_bits_as_onednn(outputs):
     assert torch.equal(*products)
 
 
-@pytest.mark.skipif(not kernels._are_available(), reason="needs Numba and AVX2")
+@pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
 @pytest.mark.parametrize(("has_only_avx2", "training"), [(True, True), (False, True), (True, False)])
 def test_adapters_added_in_the_int8_matmul_match_peft(monkeypatch, has_only_avx2, training):
     monkeypatch.setattr(int8, "_has_only_avx2", lambda: has_only_avx2)

@@ -9,13 +9,11 @@ wrap around on the way, which does not change the result.
 
 from __future__ import annotations
 
-import importlib.util
-
 import numpy as np
 import torch
 from torch import Tensor
 
-from trainingkit.kernels.layers import can_read
+from trainingkit.kernels.layers import are_available, can_read
 from trainingkit.kernels.tile_sizes import INT8_BLOCK, INT8_ENTRY_BYTES, LANES
 
 CACHED_WEIGHTS = 160 << 10
@@ -35,10 +33,10 @@ class Avx2Int8:
     @staticmethod
     def supports(codes: Tensor) -> bool:
         """Return whether the kernel can multiply by this matrix, and PyTorch would also use only one thread."""
-        is_whole = len(codes) % LANES == codes.shape[1] % INT8_BLOCK == 0
+        is_whole = len(codes) % LANES == 0 and codes.shape[1] % INT8_BLOCK == 0
         if not (type(codes) is Tensor and codes.is_cpu and is_whole and codes.numel() >= MIN_WEIGHTS):
             return False
-        if torch.get_num_threads() > 1 or importlib.util.find_spec("numba") is None:
+        if torch.get_num_threads() > 1 or not are_available():
             return False
         from trainingkit.kernels.numba.int8_matmul import targets_avx2
 

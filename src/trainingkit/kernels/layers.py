@@ -7,7 +7,6 @@ thread and are compiled on first use, so callers check `supports` first.
 from __future__ import annotations
 
 import functools
-import importlib
 import math
 from collections.abc import Sequence
 
@@ -15,8 +14,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from trainingkit.core.logging import LOG
 from trainingkit.kernels.tile_sizes import LANES, QUERY_TILE, RANK_LANES
 
+FIRST_VERSION = 4
+"""The first `run.fused_version` that uses these kernels."""
 MAX_RANK = 32
 MIN_WIDTH = 512
 """Layers with fewer features are too quick to repay compiling a kernel."""
@@ -31,9 +33,31 @@ def can_read(tensor: Tensor) -> bool:
 
 def supports(*tensors: Tensor) -> bool:
     """Return whether the rows of these inputs are whole vectors, and PyTorch would also use only one thread."""
+    if torch.compiler.is_compiling():
+        return False
     if not all(map(can_read, tensors)) or any(each.shape[-1] % LANES for each in tensors):
         return False
-    return torch.get_num_threads() == 1 and _are_available()
+    return torch.get_num_threads() == 1 and are_available()
+
+
+def has_avx2() -> bool:
+    """Return whether this CPU has the instructions for which the kernels are tuned."""
+    return torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+
+
+@functools.cache
+def are_available() -> bool:
+    """Return whether this CPU has AVX2, and Numba can compile a kernel."""
+    if not has_avx2():
+        return False
+    try:
+        softmax_in_place(torch.zeros((1, LANES), dtype=torch.float32, device="cpu"))
+    except ImportError:  # Numba is optional, and also raises this if it does not support the installed NumPy.
+        return False
+    except Exception as error:  # Numba may be disabled, or have no writable cache.
+        LOG.warning("The layers run without their Numba kernels, which cannot be compiled: %s", error)
+        return False
+    return True
 
 
 def supports_rank(rank: int) -> bool:
@@ -97,11 +121,11 @@ def rotate_halves(x: Tensor, cos: Tensor, first_sin: Tensor, second_sin: Tensor,
     from trainingkit.kernels.numba.rotary import rotate
 
     batch, heads, tokens, dim = x.shape
-    assert cos.shape == (batch, 1, tokens, dim) and first_sin.shape == second_sin.shape == (batch, 1, tokens, dim / 2)
+    assert cos.shape == (batch, 1, tokens, dim) and first_sin.shape == second_sin.shape == (batch, 1, tokens, dim // 2)
     output = x.new_empty((batch, tokens, heads, dim))
     tensors = [each.contiguous() for each in (x.transpose(1, 2), cos, first_sin, second_sin, output)]
     rotate(_addresses(tensors), (batch * tokens, heads, dim // 2), float(sign))
-    return output.transpose(1, 2)
+    return output.transpose(1, 2).detach()  # Autograd would forbid modifying a view in place.
 
 
 def softmax_in_place(logits: Tensor) -> tuple[Tensor, Tensor]:
@@ -118,7 +142,9 @@ def softmax_in_place(logits: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def low_rank_products(x: Tensor, weight: Tensor | None = None, factor: Tensor | None = None) -> tuple[Tensor, Tensor]:
-    """Return `x @ weight` and `factor.T @ x` from one pass over x [tokens, width]. One without its operand is empty.
+    """Return `x @ weight` and `factor.T @ x` from one pass over x [tokens, width].
+
+    A product whose operand is None is returned as an empty tensor.
 
     Args:
         weight: [width, rank], where the rank is a multiple of `RANK_LANES`.
@@ -177,17 +203,6 @@ def causal_attention_backward(
     inputs = query.contiguous(), key.contiguous(), _tokens_last(key), _tokens_last(value), gradient.contiguous()
     backward(tuple(map(_strided, (*inputs, *gradients))), tuple(map(_strided, scratch)), spans, sizes, float(scale))
     return gradients
-
-
-@functools.cache
-def _are_available() -> bool:
-    if torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
-        return False
-    try:
-        importlib.import_module("numba")
-    except ImportError:  # Numba also raises this if it does not support the installed NumPy.
-        return False
-    return True
 
 
 def _attention_sizes(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray) -> tuple[int, int, int]:

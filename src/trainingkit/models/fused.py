@@ -370,7 +370,7 @@ def _norm_forward(
         TALLY.hit(RMS_NORM)
     weight = weight.float() + offset if offset else weight.float()
     is_wide = weight.shape[0] >= kernels.MIN_WIDTH
-    uses_numba = fused_version > 3 and is_wide and kernels.supports(args[0], weight)
+    uses_numba = fused_version >= kernels.FIRST_VERSION and is_wide and kernels.supports(args[0], weight)
     return _FusedNorm.apply(args[0], weight, _norm_epsilon(norm), compiled, uses_numba)
 
 
@@ -528,9 +528,8 @@ class _FusedRotary(torch.autograd.Function):
         ctx.save_for_backward(cos, sin)
         first, second = sin.chunk(2, -1)
         is_wide = query.shape[1] * query.shape[3] >= kernels.MIN_WIDTH
-        is_wanted = (
-            version > 3 and is_wide and cos.shape == sin.shape and cos.shape[0] == query.shape[0] == key.shape[0]
-        )
+        is_per_sample = cos.shape == sin.shape and cos.shape[0] == query.shape[0] == key.shape[0]
+        is_wanted = version >= kernels.FIRST_VERSION and is_wide and is_per_sample
         uses_numba = is_wanted and kernels.supports(query, key, cos, first)
         ctx.rotate = kernels.rotate_halves if uses_numba else maybe_compiled(_rotate, compiled)
         return tuple(ctx.rotate(x, cos, first, second, 1) for x in (query, key))

@@ -94,8 +94,12 @@ def _forward(tensors: Any, weights: Matrix, spans: Any, sizes: tuple[int, ...], 
     heads, group, dim = sizes
     overwrite = np.bool_(False)  # A literal would compile `_multiply` once for each value.
     for index in range(len(spans) * heads):
-        sample, head = index // heads, index % heads
-        first_query, first_key, skipped, length = spans[sample, 0], spans[sample, 1], spans[sample, 2], spans[sample, 3]
+        sample = index // heads
+        head = index % heads
+        first_query = spans[sample, 0]
+        first_key = spans[sample, 1]
+        skipped = spans[sample, 2]
+        length = spans[sample, 3]
         keys = _transposed(_rows_of(key_columns, first_key, head // group))
         values = _rows_of(value, first_key, head // group)
         for start in range(skipped, length, QUERY_TILE):
@@ -110,10 +114,15 @@ def _backward(tensors: Any, scratch: tuple[Matrix, ...], spans: Any, sizes: tupl
     query, key, key_columns, value_columns, gradient, grad_query, grad_key, grad_value = tensors
     weights, grad_scores = scratch
     heads, group, dim = sizes
-    overwrite, accumulate = np.bool_(False), np.bool_(True)
+    overwrite = np.bool_(False)
+    accumulate = np.bool_(True)
     for index in range(len(spans) * heads):
-        sample, head = index // heads, index % heads
-        first_query, first_key, skipped, length = spans[sample, 0], spans[sample, 1], spans[sample, 2], spans[sample, 3]
+        sample = index // heads
+        head = index % heads
+        first_query = spans[sample, 0]
+        first_key = spans[sample, 1]
+        skipped = spans[sample, 2]
+        length = spans[sample, 3]
         shared = head // group
         keys = _rows_of(key, first_key, shared)
         transposed_keys = _transposed(_rows_of(key_columns, first_key, shared))

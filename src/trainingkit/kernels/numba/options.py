@@ -46,9 +46,9 @@ START = np.int64(0)
 
 @functools.cache
 def source_digest() -> str:
-    """Return a 12-digit hex digest of this package's source files."""
+    """Return a 12-digit hex digest of this package's source files, and of the sizes that it imports."""
     folder = Path(__file__).parent
-    digest = hashlib.sha256()
+    digest = hashlib.sha256((folder.parent / "tile_sizes.py").read_bytes())
     for path in sorted(folder.rglob("*.py")):
         digest.update(path.relative_to(folder).as_posix().encode() + b"\0" + path.read_bytes())
     return digest.hexdigest()[:12]

@@ -48,12 +48,13 @@ def find_tiled_attention(model: nn.Module, version: int = VERSION) -> list[Fusio
     if not modules:
         return []
     width = modules[0].head_dim
-    return [_TiledFusion(TILED_ATTENTION, modules, _attend, width, can_compile=False, may_use_numba=version > 3)]
+    may_use_numba = version >= kernels.FIRST_VERSION
+    return [_TiledFusion(TILED_ATTENTION, modules, _attend, width, can_compile=False, may_use_numba=may_use_numba)]
 
 
 def find_numba_attention(model: Any, version: int) -> list[Fusion]:
     """Return `find_tiled_attention` if an fp32 model would run it in Numba, which gains without being timed."""
-    fusions = find_tiled_attention(model, version) if version > 3 else []
+    fusions = find_tiled_attention(model, version) if version >= kernels.FIRST_VERSION else []
     if not fusions or not all(map(kernels.can_read, fusions[0].modules[0].parameters())):
         return []
     heads = getattr(fusions[0].modules[0].config, "num_attention_heads", 1)
