@@ -108,9 +108,9 @@ class ElasticJob:
         """The address of a member on another host, or "" if there is none."""
         return next((member.ip for member in self.members if member.host_id != self.host_id), "")
 
-    def tell_workers(self, kind: str, value: Any) -> None:
-        """Leave a report for the running workers, which replaces the last one of this `kind`."""
-        self._elastic.report(kind, value, is_launcher=True)
+    def tell_workers(self, kind: str, value: Any) -> bool:
+        """Replace the last report of this `kind` for the running workers, and return whether it could be written."""
+        return self._elastic.report(kind, value, is_launcher=True)
 
     def run(
         self,

@@ -294,13 +294,13 @@ class OpenRun:
         action, other = choose_action(self._peers.status, others)
         if self._run.stop.exists() or action == Action.STOP:
             return Interruption("The run has been stopped.", signal.SIGKILL)
-        if other is None or action == Action.FETCH:
+        is_gone = other is None and not self._peers.unknown  # One unanswered request does not show that.
+        if is_gone or action == Action.FETCH:
             return Interruption("The other host is no longer starting the run.", signal.SIGKILL)
-        if action == Action.JOIN:
+        if action == Action.JOIN and other is not None and job.tell_workers(ADDRESSES, other.members):
             self._awaits_members_since = None
             self._launched = job, other
             self._begin_joining(other)
-            job.tell_workers(ADDRESSES, other.members)
         elif time.monotonic() - began_s > self._workload.config.membership.wait_s:
             return Interruption("The other host has not started training in time.", signal.SIGKILL)
         return None

@@ -150,17 +150,22 @@ class Elastic:
         """Return whether `joiner` may be added to `members`."""
         return not self.max_hosts or len({member.host_id for member in (*members, joiner)}) <= self.max_hosts
 
-    def report(self, kind: str, value: Any, *, is_launcher: bool = False) -> None:
-        """Write a JSON value for this worker's launcher, or the reverse. It replaces the last report of this `kind`."""
+    def report(self, kind: str, value: Any, *, is_launcher: bool = False) -> bool:
+        """Replace the last report of this `kind` with a JSON value, and return whether it could be written.
+
+        Args:
+            is_launcher: Whether a launcher reports to its workers. By default, a worker reports to its launcher.
+        """
         pid = LAUNCHER if is_launcher else os.getpid()
         for folder in self.report_folders:
             with contextlib.suppress(OSError):
                 path = folder / f"{pid}.{kind}"
                 try:
                     write_atomic(path, json.dumps(value))
-                    return
+                    return True
                 except OSError:
                     path.unlink()  # it would hide the report in the next folder
+        return False
 
     def read_report(self, pid: int, kind: str) -> Any:
         """Return a worker's or the launcher's latest report of this kind, or None."""

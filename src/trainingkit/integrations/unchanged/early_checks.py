@@ -42,6 +42,8 @@ class JoinerCheck:
 
     def run(self, trained: nn.Module, session: Session) -> None:
         """Check and install the savings, if the first batch can be previewed."""
+        if self._config.script.int8:  # Its copies must be made from the weights that the join delivers.
+            return
         script_pass = ScriptPass(self._trainer, self._call["model"], trained)
         samples = preview_first_batch(script_pass, self._call)
         if samples is not None:
