@@ -36,7 +36,7 @@ jobs:
         # The empty target is the usual run. Weekly and manual runs add the others.
         target: >-
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
-          && '["", "test-slow", "test-versions", "acceptance-scripts", "demo"]' || '[""]') }}
+          && '["", "test-slow", "test-versions", "acceptance-scripts"]' || '[""]') }}
     container:
       image: python:3.11-bookworm
       # The tests create network namespaces and mounts, and kill processes whose children must then be reaped.
