@@ -33,6 +33,8 @@ def test_one_host_is_judged_from_launch_to_exit_and_two_hosts_by_their_steps():
 def test_script_cases_refuse_unused_options_and_unreadable_data(tmp_path):
     with pytest.raises(ConfigError, match="--links does not apply"):
         HeadlineSettings(cases=("script-sft",), links=("100mbit",))
+    with pytest.raises(ConfigError, match="--cold does not apply"):
+        HeadlineSettings(cases=("script-sft",), trl_dtype="fp32", cold=True)
     (path := tmp_path / "texts.jsonl").write_text('{"text": "no chat"}\n')
     with pytest.raises(ConfigError, match="cannot be read"):
         read_rows(str(path))

@@ -81,8 +81,8 @@ class HeadlineSettings(Settings):
     cases: tuple[Annotated[str, one_of(CASES)], ...] = Field(default=tuple(PLANS), min_length=1)
     """The cases of one comparison, separated by commas. Chat cases: chat-lora (SmolLM2-135M on 2 hosts), chat-full
     (distilgpt2 on 2 hosts) and chat-lora-4 (4 hosts). whole-job takes their options too. The script cases take --model,
-    --data, --steps, --repeats and --again, and launch takes --data and --repeats. scratch trains a small decoder on 4
-    hosts, and full and lora train distilgpt2 on 2."""
+    --data, --steps, --repeats, --trl-dtype and --again, and launch takes --data and --repeats. scratch trains a small
+    decoder on 4 hosts, and full and lora train distilgpt2 on 2."""
     model: str | None = None
     """Chat cases: a causal language model on the Hub or in a folder, in place of each case's own."""
     data: str | None = None
@@ -102,7 +102,8 @@ class HeadlineSettings(Settings):
     """whole-job: start without cached tokens or kernels, and send the data to the second host with --share-data.
     long-job does so by default."""
     trl_dtype: Annotated[str, one_of(["fp32", "bf16"])] | None = None
-    """whole-job and long-job: skip the trials of TRL's settings, and run it in fp32 or bf16, on one chat at a time."""
+    """whole-job and long-job: skip the trials of TRL's settings, and run it in fp32 or bf16, on one chat at a time.
+    Script cases: fp32 adds bf16=False to the plain default script, for CPUs that would emulate bf16 for hours."""
     report: Path | None = None
     """long-job: add a run whose second host is killed and returns, and save its HTML report in this file."""
     part: tuple[Annotated[str, one_of(PARTS)], ...] = PARTS[1:]
@@ -138,6 +139,8 @@ class HeadlineSettings(Settings):
         if self.cases[0] in SCRIPT_CASES:
             refused = ("part", "cache", "contenders", "links", "side_by_side")
         refused = (*(refused if self.is_chat else CHAT_OPTIONS), *(() if is_job else JOB_OPTIONS))
+        if self.cases[0] in SCRIPT_CASES:
+            refused = tuple(name for name in refused if name != "trl_dtype")
         if launched.CASE in self.cases:
             refused = ("part", "cache", "links", *(name for name in refused if name != "data"))
         unused = [name for name in refused if name in self.model_fields_set]
@@ -192,7 +195,8 @@ def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatR
                 context.show(Status("preparing the model and the rows"))
                 from trainingkit.bench.suite.headline import script_launches
 
-                given = settings.model_dump(include={"model", "steps", "repeats", "again"}, exclude_unset=True)
+                options = {"model", "steps", "repeats", "again", "trl_dtype"}
+                given = settings.model_dump(include=options, exclude_unset=True)
                 script_launches.measure(context, settings.cases, settings.data, **given)
         return context.store, limit
     if settings.is_chat:

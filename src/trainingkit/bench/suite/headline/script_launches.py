@@ -28,7 +28,7 @@ from trainingkit.bench.suite.headline import trl_script
 from trainingkit.bench.suite.headline.cases import DELAY_S, SLOW
 from trainingkit.bench.suite.headline.chat_launches import KEEP_BUSY, POLL_S
 from trainingkit.bench.suite.headline.chats import OURS, OURS_ALONE, SMOL_LM
-from trainingkit.bench.suite.headline.scripts import SCRIPT_CASES, TUNED, ScriptLaunch
+from trainingkit.bench.suite.headline.scripts import PLAIN, SCRIPT_CASES, TUNED, ScriptLaunch
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Status
@@ -70,6 +70,7 @@ def measure(
     steps: int | None = None,
     repeats: int | None = None,
     again: bool = False,
+    trl_dtype: str | None = None,
 ) -> None:
     """Run the launches that the store lacks, and add each as it ends. The keywords replace each case's defaults."""
     require_trl()
@@ -78,11 +79,13 @@ def measure(
         rows, prepared = read_rows(path), workload.prepare_case("lora", model, path, steps=1)
     environment = workload.measure_machine(prepared.recipe, 1, on_gpu=False).environment
     environment |= {"CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": DEVICE}
+    plain_settings = {"bf16": False} if trl_dtype == "fp32" else {}
     for name in cases:
         case = SCRIPT_CASES[name]
         own = case.settings | {"max_steps": steps or case.steps}
         work = {"trainer": case.trainer, "model": model, "settings": own, "rows": hash_settings(rows[case.trainer])}
-        store.begin(name, work | {"fastest": fastest_settings()}, work["rows"], packages=TRL_PACKAGES, same_code=True)
+        work |= {"plain": plain_settings, "fastest": fastest_settings()}
+        store.begin(name, work, work["rows"], packages=TRL_PACKAGES, same_code=True)
         store.discard(name, *(store.cases[name] if again else ()))
         jobs[name] = work | {"model": str(prepared.model_folder.absolute()), "rows": rows[case.trainer]}
         rounds[name] = repeats or case.rounds
@@ -144,7 +147,8 @@ def _timed_launch(name: str, number: int, total_s: float, steps: list[list[float
 def _start(launcher: LabLauncher, name: str, job: dict[str, Any], host: int, wraps: Sequence[CommandWrapper]) -> None:
     disk = launcher.lab.disk(host)
     shutil.copy(trl_script.__file__, disk.work / SCRIPT)
-    settings = job["settings"] | (fastest_settings() if name == TUNED else {})
+    rival_settings = {PLAIN: job["plain"], TUNED: job["fastest"]}
+    settings = job["settings"] | rival_settings.get(name, {})
     (disk.work / trl_script.JOB).write_text(json.dumps(job | {"settings": settings}), encoding="utf-8")
     if name == OURS:
         own = [wraps[0], lambda argv: wraps[1]([*argv, "--allow-code"])]
