@@ -14,11 +14,13 @@ import trl
 from accelerate.state import AcceleratorState
 from datasets import Dataset
 from peft import LoraConfig, PromptTuningConfig, get_peft_model
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from support.families import FAMILIES, tiny_model
 from support.pretrained import chat, tiny_chat_model, tiny_encoder, tiny_image_model, tiny_seq2seq_model
 from support.tensor_meter import TensorMeter
 from trainingkit.config.sections import ScriptSection
+from trainingkit.integrations.unchanged import savings as savings_module
 from trainingkit.integrations.unchanged import savings_memory, user_code
 from trainingkit.integrations.unchanged.savings import Savings
 from trainingkit.kernels import layers as kernels
@@ -31,6 +33,7 @@ LORA = {"target_modules": "all-linear", "task_type": "CAUSAL_LM"}
 @pytest.fixture(autouse=True)
 def isolated(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(savings_module, "has_fast_bf16", lambda: True)  # Every CPU then keeps the script's autocast.
     yield
     AcceleratorState._reset_state(reset_partial_state=True)
 
@@ -135,6 +138,57 @@ def test_trl_trainers_compute_each_distinct_prefix_once(tmp_path, kind, lora, op
         trainer.model.eval()
         assert set(mlp_tokens(trainer, later)) == {distinct}
         trainer.model.train()
+
+
+def matmul_dtypes(trainer, batch):
+    """Return the dtypes of the operands of all matmuls in forward and backward."""
+    dtypes = set()
+
+    class Recorder(TorchDispatchMode):
+        def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+            if operator.overloadpacket.__name__.rstrip("_") in ("mm", "addmm", "bmm"):
+                dtypes.update(each.dtype for each in args if isinstance(each, torch.Tensor))
+            return operator(*args, **(kwargs or {}))
+
+    with Recorder():
+        backward(trainer, batch)
+    return dtypes
+
+
+@pytest.mark.parametrize(("kind", "lora"), [("SFT", LORA), ("DPO", LORA), ("DPO", None)])
+def test_a_cpu_without_bf16_gives_the_result_of_the_fp32_script(tmp_path, monkeypatch, kind, lora):
+    monkeypatch.setattr(savings_module, "has_fast_bf16", lambda: False)
+    trainer, first, later = trl_trainer(kind, tmp_path, lora, bf16=True)
+    AcceleratorState._reset_state(reset_partial_state=True)
+    oracle, _, _ = trl_trainer(kind, tmp_path, lora)
+    oracle.model.load_state_dict(trainer.model.state_dict())
+
+    with verified(trainer, first) as savings:
+        assert used(savings) == EXACT
+        assert savings.describe()[0].startswith("script.skip_slow_bf16: this CPU has no bf16 instructions")
+        assert matmul_dtypes(trainer, later) == {torch.float32}
+        for actual, wanted in zip(result(trainer, later), result(oracle, later), strict=True):
+            assert actual.dist(wanted) <= 2e-4 * wanted.norm()
+        assert not torch.is_autocast_enabled("cpu")
+    assert torch.bfloat16 in matmul_dtypes(trainer, later)
+
+
+@pytest.mark.parametrize(
+    ("has_bf16", "settings", "dtype", "notice"),
+    [
+        (True, {}, "float32", None),
+        (False, {"skip_slow_bf16": False}, "float32", None),
+        (False, {}, "bfloat16", "script.skip_slow_bf16 is not used: some weights are not stored in fp32"),
+    ],
+)
+def test_bf16_is_kept_if_it_is_fast_wanted_or_stored(tmp_path, monkeypatch, has_bf16, settings, dtype, notice):
+    monkeypatch.setattr(savings_module, "has_fast_bf16", lambda: has_bf16)
+    trainer, first, later = trl_trainer("SFT", tmp_path, bf16=True, model_init_kwargs={"dtype": dtype})
+
+    with verified(trainer, first, **settings) as savings:
+        assert torch.bfloat16 in matmul_dtypes(trainer, later)
+        text = "\n".join(savings.describe())
+        assert notice in text if notice else "skip_slow_bf16" not in text
 
 
 @pytest.mark.parametrize(

@@ -43,6 +43,7 @@ HOST_KEYS = (
     "script.unpad",
     "script.skip_recomputation",
     "script.fuse",
+    "script.skip_slow_bf16",
     "script.split_on_oom",
     "script.allow_lost_state",
     "batch.threads",

@@ -373,6 +373,9 @@ class ScriptSection(Section):
         default=True, description="for a Trainer script: turn activation checkpointing off where memory allows"
     )
     fuse: bool = Field(default=True, description="for a Trainer script: use fused layers")
+    skip_slow_bf16: bool = Field(
+        default=True, description="for a Trainer script: compute in fp32 on a CPU that would have to emulate bf16"
+    )
     split_on_oom: bool = Field(
         default=True, description="for a Trainer script: split micro-batches after running out of memory"
     )

@@ -62,25 +62,36 @@ def rounding_tolerance(model: nn.Module, device: torch.device, *, in_fp32: bool)
 
 
 @contextlib.contextmanager
+def without_autocast(models: Sequence[nn.Module], device: torch.device) -> Iterator[None]:
+    """Make the models leave the autocast context that accelerate enters inside their `forward`."""
+    from transformers import PreTrainedModel
+
+    def leave_autocast(*_: object) -> None:
+        torch.set_autocast_enabled(device.type, False)
+
+    outermost = {child for model in models for child in model.children()}
+    with contextlib.ExitStack() as undo:
+        for module in (each for model in models for each in model.modules()):
+            if module in outermost or isinstance(module, PreTrainedModel):
+                undo.enter_context(module.register_forward_pre_hook(leave_autocast))
+        yield
+
+
+@contextlib.contextmanager
 def without_noise(models: Sequence[nn.Module], device: torch.device, *, in_fp32: bool) -> Iterator[None]:
     """Turn off dropout, stochastic depth, NEFTune and SpecAugment. With `in_fp32`, also upcast and leave autocast."""
     from transformers import PreTrainedModel
 
-    def leave_autocast(*_: object) -> None:
-        torch.set_autocast_enabled(device.type, False)  # for the context that accelerate enters inside `forward`
-
     with contextlib.ExitStack() as undo:
-        outermost = {child for model in models for child in model.children()}
         for module in (each for model in models for each in model.modules()):
             _silence(module, undo)
             if isinstance(module, PreTrainedModel):
                 _silence(module.config, undo)
-            if in_fp32 and (module in outermost or isinstance(module, PreTrainedModel)):
-                undo.enter_context(module.register_forward_pre_hook(leave_autocast))
             if in_fp32 and _is_four_bit(module):
                 undo.enter_context(replaced(module, "compute_dtype", torch.float32))
                 undo.enter_context(replaced(module, "compute_type_is_set", True))
         if in_fp32:
+            undo.enter_context(without_autocast(models, device))
             four_bit = [each for model in models for each in model.modules() if _is_four_bit(each)]
             for model in models:
                 undo.enter_context(weights_in_fp32(model, skip=four_bit))

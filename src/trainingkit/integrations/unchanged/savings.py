@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.compat import trainer as private
 from trainingkit.compat import trl_head
 from trainingkit.compat.modules import is_compile_wrapper, is_compiled_in_place
@@ -23,7 +24,12 @@ from trainingkit.config.recipe import KitConfig
 from trainingkit.config.sections import ScriptSection
 from trainingkit.core.errors import TrainingKitError, is_out_of_memory
 from trainingkit.core.logging import LOG
-from trainingkit.integrations.unchanged.probing import can_compute_in_fp32, trained_and_reference
+from trainingkit.integrations.unchanged.probing import (
+    can_compute_in_fp32,
+    has_narrow_weights,
+    trained_and_reference,
+    without_autocast,
+)
 from trainingkit.integrations.unchanged.samples import Samples
 from trainingkit.integrations.unchanged.savings_check import GradientCheck, Probe
 from trainingkit.integrations.unchanged.savings_memory import ActivationKeeper, checkpointed_layers
@@ -46,6 +52,7 @@ from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.packing_and_fusion import KernelChooser, select_attention_kernels
 
 # The savings, by the names of their settings.
+FP32 = "skip_slow_bf16"
 UNPAD = "unpad"
 KEEP = "skip_recomputation"
 FUSE = "fuse"
@@ -57,6 +64,9 @@ DETACHING_NAMES = frozenset(("detach", "data", "no_grad", "inference_mode", "arg
 EVALUATION_METHODS = ("evaluate", "evaluation_loop", "prediction_step")
 READS_PADDING = "the loss depends on the padding"
 MAY_READ_PADDING = "the script computes values without a gradient, which may depend on the padding"
+NARROW_WEIGHTS = (
+    "some weights are not stored in fp32. This CPU has no bf16 instructions, so fp32 weights would be faster"
+)
 
 Installer = Callable[[ExitStack], str]
 """Applies a saving, registers how to undo it, and returns its description."""
@@ -90,6 +100,8 @@ class Savings:
         self._fused_version = fused_version
         self._checked_in_16_bits = False
         self._wanted = [name for name in (UNPAD, KEEP, FUSE, INT8) if getattr(settings, name)]
+        if settings.skip_slow_bf16 and _emulates_bf16(trainer):
+            self._wanted.insert(0, FP32)  # The fused layers depend on it.
         self._models = trained_and_reference(trainer)
         self._undo = {name: ExitStack() for name in self._wanted}
         self._used: dict[str, str] = {}
@@ -166,6 +178,8 @@ class Savings:
             )
             if self._checked_in_16_bits:
                 lines.append("That figure includes rounding to 16 bits, because the check could not run in fp32.")
+            elif FP32 in self._used:
+                lines.append("That figure is relative to the script with bf16=False.")
         return lines + [f"script.{name} is not used: {reason}." for name, reason in self._unused.items()]
 
     def reduce_memory(self) -> bool:
@@ -204,10 +218,10 @@ class Savings:
         """Return why a saving is not worth a check, or ""."""
         args = self._trainer.args
         model = self._models[0]
-        if args.torch_compile or any(is_compile_wrapper(m) or is_compiled_in_place(m) for m in model.modules()):
-            return "the script compiles its model"
-        if args.n_gpu > 1:
-            return "the script uses DataParallel"
+        if reason := _common_obstacle(model, args):
+            return reason
+        if name == FP32:
+            return NARROW_WEIGHTS if has_narrow_weights(self._models) else ""
         if name == UNPAD:
             noise = "NEFTune's noise depends on the padded length" if args.neftune_noise_alpha else ""
             return next(filter(None, map(padding_obstacle, self._models)), noise)
@@ -239,7 +253,8 @@ class Savings:
     def _installers(self, name: str) -> list[Installer]:
         """Return the forms of an exact saving, the fastest first."""
         if name != UNPAD:
-            return [self._keep_activations if name == KEEP else self._fuse]
+            single_forms = {FP32: self._compute_in_fp32, KEEP: self._keep_activations, FUSE: self._fuse}
+            return [single_forms[name]]
         inner = [transformers_model(each) for each in self._models]
         can_pack = not any(map(packing_obstacle, inner))
         # User code in the model may alter equal tokens differently.
@@ -280,6 +295,10 @@ class Savings:
     def _remove(self, name: str) -> None:
         self._undo[name].close()
         self._used.pop(name, None)
+
+    def _compute_in_fp32(self, undo: ExitStack) -> str:
+        undo.enter_context(without_autocast(self._models, self._device))
+        return "this CPU has no bf16 instructions, so the model computes in fp32, which is faster and more precise"
 
     def _unpad(self, form: Form, undo: ExitStack) -> str:
         self._removers = []
@@ -334,7 +353,8 @@ class Savings:
     def _fuse(self, undo: ExitStack) -> str:
         in_fp16 = self._trainer.args.fp16
         fusions = [each for model in self._models for each in find_fusions(model, self._fused_version, in_fp16=in_fp16)]
-        if not (in_fp16 or self._trainer.args.bf16):
+        in_bf16 = self._trainer.args.bf16 and FP32 not in self._used
+        if not (in_fp16 or in_bf16):
             fusions += [each for model in self._models for each in find_numba_attention(model, self._fused_version)]
         names = []
         for fusion in fusions:
@@ -384,9 +404,30 @@ def _make_kernel_chooser(trainer: Any, config: KitConfig, session: Session) -> K
     compute = "fp32"
     if trainer.args.fp16 or (torch.float16 in dtypes and not trainer.args.bf16):
         compute = "fp16"
-    elif trainer.args.bf16 or torch.bfloat16 in dtypes:
+    elif torch.bfloat16 in dtypes or _keeps_bf16_autocast(trainer, config.script):
         compute = "bf16"
     return KernelChooser(trainer.model, config, dataclasses.replace(session, compute=compute), None)
+
+
+def _emulates_bf16(trainer: Any) -> bool:
+    """Return whether the script asks for bf16 on a CPU that lacks the instructions. TRL does so by default."""
+    return trainer.args.bf16 and trainer.args.device.type == "cpu" and not has_fast_bf16()
+
+
+def _keeps_bf16_autocast(trainer: Any, settings: ScriptSection) -> bool:
+    """Return whether the model is expected to train under the script's bf16 autocast."""
+    if settings.skip_slow_bf16 and _emulates_bf16(trainer):
+        return has_narrow_weights(trained_and_reference(trainer))
+    return trainer.args.bf16
+
+
+def _common_obstacle(model: nn.Module, args: Any) -> str:
+    """Return why no saving can be used, or ""."""
+    if args.torch_compile or any(is_compile_wrapper(m) or is_compiled_in_place(m) for m in model.modules()):
+        return "the script compiles its model"
+    if args.n_gpu > 1:
+        return "the script uses DataParallel"
+    return ""
 
 
 def _keep_obstacle(model: nn.Module, args: Any) -> str:
