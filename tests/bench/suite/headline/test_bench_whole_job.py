@@ -25,7 +25,7 @@ TIMES = RunTimes(began_s=0, step_s={}, last_exchange_s=None, losses=[2.0], codec
 def results():
     """Return an empty result set for two hosts without VNNI."""
     store = MeasurementStore()
-    store.begin("whole-job", FACTS | {"vnni": False, "hosts": 2}, "digest")
+    store.begin("whole-job", FACTS | {"vnni": False, "instructions": "avx512_bf16", "hosts": 2}, "digest")
     return ChatResults(store)
 
 
@@ -63,6 +63,12 @@ def test_summary_checks_default_settings_and_reports_speedups_with_and_without_i
 )
 def test_trl_gets_the_settings_that_shorten_the_whole_job(results, compile_s, bf16, best):
     assert TRL_ALONE + best in simulate(results, compile_s=compile_s, bf16=bf16)[-1].names
+
+
+def test_a_cpu_without_bf16_gets_no_trial_of_it(results):
+    results.cases["whole-job"]["instructions"] = "avx2"
+    trials = [name for turn in simulate(results) if not turn.round for name in turn.names]
+    assert trials == [TRL_ALONE, f"{TRL_ALONE}+padding-free", f"{TRL_ALONE}+compile"]
 
 
 def test_the_chart_shows_our_defaults_and_the_fastest_trl_variant(results):

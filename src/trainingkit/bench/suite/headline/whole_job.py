@@ -85,9 +85,11 @@ class JobPlan:
         # A slower trial would have to double the speed to win.
         limit_s = (plain.total_s + projected_s(plain, self._facts)) / 2
         bf16 = f"{plain.contender}+bf16"
-        variants = [f"{plain.contender}+compile", bf16]
+        variants = [f"{plain.contender}+compile"]
+        if "bf16" in self._facts["instructions"]:  # Emulated bf16 cannot win, and its trial would take the whole limit.
+            variants.append(bf16)
         yield from self.missing(variants, limit_s=limit_s)
-        if self._fastest(plain.contender, bf16) is not plain:
+        if bf16 in variants and self._fastest(plain.contender, bf16) is not plain:
             variants.append(f"{bf16}+compile")
             yield from self.missing(variants, limit_s=limit_s)
         return self._fastest(plain.contender, *variants).contender
