@@ -101,6 +101,7 @@ def send_bytes(
     label: str = "Transferring data",
     max_bytes: int | None = None,
     inline_bytes: int = 0,
+    first_chunk_bytes: int = MIN_CHUNK_BYTES,
 ) -> bytearray:
     """Send the source's `data` to the receivers, which need not know its length. See `send_tensors` for the arguments.
 
@@ -122,7 +123,9 @@ def send_bytes(
         return bytearray(inline[:n_bytes]) if transfer.receives else buffer
     if transfer.receives:
         buffer = bytearray(n_bytes)
-    transfer.run([torch.frombuffer(buffer, dtype=torch.uint8)] if buffer else [], n_bytes)
+    transfer.run(
+        [torch.frombuffer(buffer, dtype=torch.uint8)] if buffer else [], n_bytes, chunk_bytes=first_chunk_bytes
+    )
     return buffer
 
 

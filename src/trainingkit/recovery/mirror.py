@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import io
 import re
 import socket
 import uuid
@@ -31,10 +32,13 @@ from trainingkit.recovery.journal.rollback import History, read_history, repeat_
 from trainingkit.recovery.writing import explained_write_errors
 
 _COMPARING = "comparing the hosts' run folders"
+_COPYING = "Copying the run's records"
 TAIL_BYTES = 1 << 16
 """Two copies of a file count as equal up to a position if this many bytes before it are equal."""
 INLINE_BYTES, MAX_GATHERED_BYTES = 4096, 1 << 16
 """Updates up to the second size go to all ranks in one collective, which takes one round trip up to the first."""
+FIRST_CHUNK_BYTES = 1 << 20
+"""Training waits for the records of a joining host, so small chunks would cost too many round trips."""
 _ATTEMPT = re.compile(rb'"attempt": ?(\d+)')
 
 
@@ -204,25 +208,42 @@ def _file_state(path: Path, size: int | None = None) -> _FileState:
 
 
 def _send_updates(transfers: Sequence[_Transfer], group: ProcessGroup) -> None:
+    """Gather the small updates, and send the large ones in one message per source and set of receivers."""
     rank = group.rank()
     own = {
         str(number): _read_update(path, list(outdated.values()))
         for number, (path, source, outdated) in enumerate(transfers)
         if source == rank
     }
-    small = {key: base64.b64encode(update).decode() for key, update in own.items() if len(update) <= MAX_GATHERED_BYTES}
-    gathered = all_gather_json(small, group, inline_bytes=INLINE_BYTES)
+    announced = {key: _announce(update) for key, update in own.items()}
+    gathered = all_gather_json(announced, group, inline_bytes=INLINE_BYTES)
+    large_by_route: dict[tuple[int, tuple[int, ...]], list[int]] = {}
     for number, (path, source, outdated) in enumerate(transfers):
-        if (text := gathered[source].get(str(number))) is not None:
-            update = base64.b64decode(text)
-        else:
-            label = f"Copying {path.name}"
-            update = send_bytes(own.get(str(number)), group, source=source, receivers=list(outdated), label=label)
-        if update and rank in outdated:
-            _apply_update(path, update, source)
+        announcement = gathered[source][str(number)]
+        if isinstance(announcement, int):
+            large_by_route.setdefault((source, tuple(outdated)), []).append(number)
+        elif announcement and rank in outdated:
+            _apply_update(path, base64.b64decode(announcement), source)
+    for (source, receivers), numbers in large_by_route.items():
+        payload = b"".join(own[str(number)] for number in numbers) if rank == source else None
+        message = send_bytes(
+            payload, group, source=source, receivers=receivers, label=_COPYING, first_chunk_bytes=FIRST_CHUNK_BYTES
+        )
+        if rank in receivers:
+            stream = io.BytesIO(message)
+            for number in numbers:
+                size = gathered[source][str(number)]
+                _apply_update(transfers[number].path, stream.read(size), source)
 
 
-def _apply_update(path: Path, update: bytes | bytearray, source: int) -> None:
+def _announce(update: bytes) -> str | int:
+    """Return a small update as text, or the size of a large one."""
+    if len(update) > MAX_GATHERED_BYTES:
+        return len(update)
+    return base64.b64encode(update).decode()
+
+
+def _apply_update(path: Path, update: bytes, source: int) -> None:
     try:
         path.parent.mkdir(exist_ok=True)
         with open(path, "ab") as handle:
