@@ -401,6 +401,7 @@ def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, s
         "run": read_history(runtime.session.run).run,
         "rollbacks": len(read_history(runtime.session.run).rollbacks),
         "state_bytes": state_bytes(state),
+        "step": state.step,
         "level": current_level(runtime),
         "shard_two_ranks": state.shard_two_ranks,
         "formats": state.compute.offers,
@@ -454,7 +455,10 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
     codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.message_codec
     if codec == AUTO_CODEC:
         current_codec, moments = hello["level"]
-        names = [current_codec, START_CODEC]  # it may choose another level for the new members
+        names = [current_codec]
+        # The new members may get another level. Before the first step they wait anyway, so a guess can only lose time.
+        if hello["step"] > 0:
+            names.append(START_CODEC)
     else:
         moments = section.normalise
         names = [codec]

@@ -183,6 +183,7 @@ class ElasticWorker:
         if state.step != self.progress.step:
             self.progress = LoopProgress(state.step, state.position.state_dict())
             self._failures = 0
+            self.donor.hello["step"] = state.step
             self.donor.hello |= download.describe_trained(state, self._pretrained)
             self.donor.hello[MISSING_BYTES] = self._join_memory.missing_bytes(self._loop.session)
             if time.monotonic() - self._reported_at > REPORT_S:
