@@ -38,7 +38,7 @@ TAIL_BYTES = 1 << 16
 INLINE_BYTES, MAX_GATHERED_BYTES = 4096, 1 << 16
 """Updates up to the second size go to all ranks in one collective, which takes one round trip up to the first."""
 FIRST_CHUNK_BYTES = 1 << 20
-"""Training waits for the records of a joining host, so small chunks would cost too many round trips."""
+"""The first chunk is large, because training may wait for the transfer and each chunk costs a round trip."""
 _ATTEMPT = re.compile(rb'"attempt": ?(\d+)')
 
 
@@ -64,6 +64,13 @@ class _Transfer(NamedTuple):
     path: Path
     source: int
     outdated: Mapping[int, _FileState]
+
+
+class _Announcement(NamedTuple):
+    """What all ranks learn of an update. `inline` holds it in Base64, unless it is too large to be gathered."""
+
+    size: int
+    inline: str | None
 
 
 def reconcile_folders(
@@ -217,13 +224,14 @@ def _send_updates(transfers: Sequence[_Transfer], group: ProcessGroup) -> None:
     }
     announced = {key: _announce(update) for key, update in own.items()}
     gathered = all_gather_json(announced, group, inline_bytes=INLINE_BYTES)
+    announcements = [_Announcement(*gathered[each.source][str(number)]) for number, each in enumerate(transfers)]
     large_by_route: dict[tuple[int, tuple[int, ...]], list[int]] = {}
     for number, (path, source, outdated) in enumerate(transfers):
-        announcement = gathered[source][str(number)]
-        if isinstance(announcement, int):
+        inline = announcements[number].inline
+        if inline is None:
             large_by_route.setdefault((source, tuple(outdated)), []).append(number)
-        elif announcement and rank in outdated:
-            _apply_update(path, base64.b64decode(announcement), source)
+        elif inline and rank in outdated:
+            _apply_update(path, base64.b64decode(inline), source)
     for (source, receivers), numbers in large_by_route.items():
         payload = b"".join(own[str(number)] for number in numbers) if rank == source else None
         message = send_bytes(
@@ -232,15 +240,13 @@ def _send_updates(transfers: Sequence[_Transfer], group: ProcessGroup) -> None:
         if rank in receivers:
             stream = io.BytesIO(message)
             for number in numbers:
-                size = gathered[source][str(number)]
-                _apply_update(transfers[number].path, stream.read(size), source)
+                _apply_update(transfers[number].path, stream.read(announcements[number].size), source)
 
 
-def _announce(update: bytes) -> str | int:
-    """Return a small update as text, or the size of a large one."""
+def _announce(update: bytes) -> _Announcement:
     if len(update) > MAX_GATHERED_BYTES:
-        return len(update)
-    return base64.b64encode(update).decode()
+        return _Announcement(len(update), None)
+    return _Announcement(len(update), base64.b64encode(update).decode())
 
 
 def _apply_update(path: Path, update: bytes, source: int) -> None:

@@ -416,7 +416,8 @@ def _run_id(session: Session) -> str:
 
     stored, proposed = zip(*on_all_ranks(group, read, doing=doing), strict=True)
     agreed = next(filter(None, stored), proposed[0])
-    if any(stored[leader] != agreed for leader in session.disks.leaders):  # A regrouping usually saves this round trip.
+    # After a regrouping, every disk usually has the ID already.
+    if any(stored[leader] != agreed for leader in session.disks.leaders):
         on_all_ranks(group, write, doing=doing)
     return agreed
 
