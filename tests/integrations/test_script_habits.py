@@ -20,6 +20,7 @@ from support.open_runs import INVITATION
 
 SCRIPT = "script.py"
 TRAIN = ("train", SCRIPT, "--set", "run.folder=runs/job", "--set", "sync.codec=none", "--set", "balance=off")
+TRAIN += ("--set", "script.skip_slow_bf16=false")  # The habit `autocast` then computes in bf16 on every CPU.
 PLAIN, ALONE, FIRST, JOINER, RESUMED = range(5)
 RESEEDED = range(10, 17)
 """Further plain runs of a random script, whose spread shows what its noise can explain."""

@@ -181,14 +181,17 @@ def test_a_cpu_without_bf16_gives_the_result_of_the_fp32_script(tmp_path, monkey
         (False, {}, "bfloat16", "script.skip_slow_bf16 is not used: some weights are not stored in fp32"),
     ],
 )
-def test_bf16_is_kept_if_it_is_fast_wanted_or_stored(tmp_path, monkeypatch, has_bf16, settings, dtype, notice):
+def test_skip_slow_bf16_keeps_autocast_when_not_applicable(tmp_path, monkeypatch, has_bf16, settings, dtype, notice):
     monkeypatch.setattr(savings_module, "has_fast_bf16", lambda: has_bf16)
     trainer, first, later = trl_trainer("SFT", tmp_path, bf16=True, model_init_kwargs={"dtype": dtype})
 
     with verified(trainer, first, **settings) as savings:
         assert torch.bfloat16 in matmul_dtypes(trainer, later)
         text = "\n".join(savings.describe())
-        assert notice in text if notice else "skip_slow_bf16" not in text
+        if notice:
+            assert notice in text and "set bf16=False and load the model in fp32" in text
+        else:
+            assert "skip_slow_bf16" not in text
 
 
 @pytest.mark.parametrize(

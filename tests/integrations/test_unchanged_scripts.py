@@ -117,6 +117,15 @@ def test_one_worker_matches_the_plain_run(tmp_path, name, settings):
     assert output.count("A second, equal host would") == (name == "sampled-grpo")
 
 
+@pytest.mark.parametrize(("name", "settings"), [case("dpo", mark=long), case("sft"), case("grpo", max_steps=4)])
+def test_a_cpu_without_bf16_matches_the_plain_run_in_fp32(tmp_path, monkeypatch, name, settings):
+    monkeypatch.setenv("ONEDNN_MAX_CPU_ISA", "AVX2")
+    output = train(tmp_path, name, settings | {"bf16": True}, *TWO)
+
+    assert "script.skip_slow_bf16: this CPU has no bf16 instructions" in output
+    assert_same_result(tmp_path, run_plain(tmp_path / "plain", name, settings | {"bf16": False}))
+
+
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
@@ -185,7 +194,7 @@ def test_two_workers_split_only_what_is_separable(tmp_path, name, settings, noti
     [case("dpo", bf16=True), case("dropout"), case("qlora", **QLORA), case("vit", optim="adamw_8bit")],
 )
 def test_noise_does_not_prevent_splitting(tmp_path, name, settings):
-    output = train(tmp_path, name, settings, *TWO)
+    output = train(tmp_path, name, settings, *TWO, "--set", "script.skip_slow_bf16=false")
 
     assert "stay whole" not in output
     losses = [

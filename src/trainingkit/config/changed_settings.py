@@ -70,6 +70,7 @@ REPORTED = {
     "model.attn_implementation": "sums may be rounded differently",
     "run.device": "sums may be rounded differently",
     "script": "sums may be rounded differently",
+    "script.skip_slow_bf16": "later steps may use a different precision",
     "script.int8": "later steps use a different precision",
     "precision": "later steps use a different precision",
     "step.accumulate": "the global batch size changes",

@@ -62,7 +62,7 @@ def rounding_tolerance(model: nn.Module, device: torch.device, *, in_fp32: bool)
 
 
 @contextlib.contextmanager
-def without_autocast(models: Sequence[nn.Module], device: torch.device) -> Iterator[None]:
+def disable_model_autocast(models: Sequence[nn.Module], device: torch.device) -> Iterator[None]:
     """Make the models leave the autocast context that accelerate enters inside their `forward`."""
     from transformers import PreTrainedModel
 
@@ -91,7 +91,7 @@ def without_noise(models: Sequence[nn.Module], device: torch.device, *, in_fp32:
                 undo.enter_context(replaced(module, "compute_dtype", torch.float32))
                 undo.enter_context(replaced(module, "compute_type_is_set", True))
         if in_fp32:
-            undo.enter_context(without_autocast(models, device))
+            undo.enter_context(disable_model_autocast(models, device))
             four_bit = [each for model in models for each in model.modules() if _is_four_bit(each)]
             for model in models:
                 undo.enter_context(weights_in_fp32(model, skip=four_bit))

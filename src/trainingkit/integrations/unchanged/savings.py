@@ -2,6 +2,7 @@
 
 The savings are wrappers and hooks, so parameters, checkpoints and saved models are those of the plain run. All are
 checked together on the first batch, which takes two passes over two rows. If that fails, they are added one by one.
+One saving replaces emulated bf16 with fp32. The check runs in fp32 anyway, so the reference then is `bf16=False`.
 Where user code takes part, `follow_user_code` and `verify_step` also guard every later step.
 """
 
@@ -26,9 +27,9 @@ from trainingkit.core.errors import TrainingKitError, is_out_of_memory
 from trainingkit.core.logging import LOG
 from trainingkit.integrations.unchanged.probing import (
     can_compute_in_fp32,
+    disable_model_autocast,
     has_narrow_weights,
     trained_and_reference,
-    without_autocast,
 )
 from trainingkit.integrations.unchanged.samples import Samples
 from trainingkit.integrations.unchanged.savings_check import GradientCheck, Probe
@@ -64,9 +65,8 @@ DETACHING_NAMES = frozenset(("detach", "data", "no_grad", "inference_mode", "arg
 EVALUATION_METHODS = ("evaluate", "evaluation_loop", "prediction_step")
 READS_PADDING = "the loss depends on the padding"
 MAY_READ_PADDING = "the script computes values without a gradient, which may depend on the padding"
-NARROW_WEIGHTS = (
-    "some weights are not stored in fp32. This CPU has no bf16 instructions, so fp32 weights would be faster"
-)
+NARROW_WEIGHTS = "some weights are not stored in fp32"
+EMULATES_BF16 = "This CPU emulates bf16, which is slow. For faster steps, set bf16=False and load the model in fp32."
 
 Installer = Callable[[ExitStack], str]
 """Applies a saving, registers how to undo it, and returns its description."""
@@ -101,7 +101,7 @@ class Savings:
         self._checked_in_16_bits = False
         self._wanted = [name for name in (UNPAD, KEEP, FUSE, INT8) if getattr(settings, name)]
         if settings.skip_slow_bf16 and _emulates_bf16(trainer):
-            self._wanted.insert(0, FP32)  # The fused layers depend on it.
+            self._wanted.insert(0, FP32)  # It comes first, because `_fuse` chooses its kernels by the precision.
         self._models = trained_and_reference(trainer)
         self._undo = {name: ExitStack() for name in self._wanted}
         self._used: dict[str, str] = {}
@@ -180,7 +180,10 @@ class Savings:
                 lines.append("That figure includes rounding to 16 bits, because the check could not run in fp32.")
             elif FP32 in self._used:
                 lines.append("That figure is relative to the script with bf16=False.")
-        return lines + [f"script.{name} is not used: {reason}." for name, reason in self._unused.items()]
+        lines += [f"script.{name} is not used: {reason}." for name, reason in self._unused.items()]
+        if FP32 in self._unused:
+            lines.append(EMULATES_BF16)
+        return lines
 
     def reduce_memory(self) -> bool:
         """Give up one saving that costs memory, and return whether there was one."""
@@ -297,8 +300,8 @@ class Savings:
         self._used.pop(name, None)
 
     def _compute_in_fp32(self, undo: ExitStack) -> str:
-        undo.enter_context(without_autocast(self._models, self._device))
-        return "this CPU has no bf16 instructions, so the model computes in fp32, which is faster and more precise"
+        undo.enter_context(disable_model_autocast(self._models, self._device))
+        return "this CPU has no bf16 instructions, so the model computes in fp32, which is faster but needs more memory"
 
     def _unpad(self, form: Form, undo: ExitStack) -> str:
         self._removers = []

@@ -103,7 +103,7 @@ class HeadlineSettings(Settings):
     long-job does so by default."""
     trl_dtype: Annotated[str, one_of(["fp32", "bf16"])] | None = None
     """whole-job and long-job: skip the trials of TRL's settings, and run it in fp32 or bf16, on one chat at a time.
-    Script cases: fp32 adds bf16=False to the plain default script, for CPUs that would emulate bf16 for hours."""
+    Script cases: fp32 runs the plain script with bf16=False, for CPUs whose emulated bf16 is too slow to measure."""
     report: Path | None = None
     """long-job: add a run whose second host is killed and returns, and save its HTML report in this file."""
     part: tuple[Annotated[str, one_of(PARTS)], ...] = PARTS[1:]
