@@ -141,3 +141,13 @@ def test_long_delays_do_not_force_a_lossy_level() -> None:
     link, run = replace(link_of(8), latency_s=0.1), Pretraining(8, uses_muon=False, steps=40)
     choice = choose_level(loads, link, ComputeWindow(0.4, 0.05, 1.0), trial_s=0.0, pretraining=run)
     assert choice.level.lookahead == "none" and choice.extra_steps == 0
+
+
+@pytest.mark.parametrize(("steps", "is_hidden"), [(600, False), (1600, True)])
+def test_exchange_of_a_quarter_step_is_hidden_only_in_a_long_run(steps: int, is_hidden: bool) -> None:
+    loads = {Level(START_CODEC): load_of(Level(START_CODEC), SHAPES, 2)}
+    link = link_of(1)
+    step_s = 4 * loads[Level(START_CODEC)].wire_s(link)
+    window = ComputeWindow(step_s, step_s / 20, 1.0)
+    choice = choose_level(loads, link, window, trial_s=step_s / 30, pretraining=replace(MUON, steps=steps))
+    assert choice.level == Level(START_CODEC, hidden=is_hidden)

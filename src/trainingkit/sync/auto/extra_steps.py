@@ -9,12 +9,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.forecast import DRAINED_SHARE, ExchangeLoad
 from trainingkit.sync.auto.levels import MAX_EVERY, START_CODEC, Level
 
 HIDING = 0.25
 LOCAL_STEPS, PER_LOCAL_STEP = 0.19, 0.04
 """The cost of hiding, and of local steps with their period, on two ranks with Muon."""
+SHORT_RUN_UPDATES, LONG_RUN_HIDING = 700, 0.08
+"""With Muon, hiding costs less in a longer run, whose larger batch and momentum make a trial step more accurate."""
+DRAINED_EXCHANGES = 10
+"""About this many hidden exchanges of a run are exposed, before its evaluations and snapshots."""
 PER_DOUBLING = 0.5
 """Each doubling of the ranks adds this fraction of those costs. More than eight ranks have not been measured."""
 HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 2.2, 2.0
@@ -48,11 +52,16 @@ class Pretraining:
         """The numbers of steps above one that may share an exchange. They leave the run enough updates."""
         return [period for period in PERIODS if period <= min(self.max_period, (self.steps or 0) // MIN_UPDATES)]
 
+    @property
+    def drained_share(self) -> float:
+        """The fraction of hidden exchanges that are exposed."""
+        return min(DRAINED_SHARE, DRAINED_EXCHANGES / self.steps) if self.steps else DRAINED_SHARE
+
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
         staleness = 0.0
         if level.is_stale:
-            staleness = HIDING * (1.0 if self.uses_muon else HIDING_WITHOUT_MUON)
+            staleness = self._hiding_cost(level)
             stale_share = level.stale_steps / level.accumulate
             staleness *= stale_share * stale_share
         elif level.local_steps:
@@ -62,6 +71,18 @@ class Pretraining:
         batch = (level.accumulate - 1) * max(PER_BATCH, MIN_UPDATES / self.steps if self.steps else 0.0)
         staleness *= (1.0 + batch) * (1.0 + batch)  # It applies to the batch's extra steps, and to larger updates.
         return staleness + batch + PER_COMPRESSION * max(0.0, self._compression(level, loads) - 1.0)
+
+    def _hiding_cost(self, level: Level) -> float:
+        """Return the extra steps of two ranks whose exchange overlaps with all steps of an update."""
+        if not self.uses_muon:
+            return HIDING * HIDING_WITHOUT_MUON
+        updates = (self.steps or 0) / level.accumulate
+        # Long runs were measured only with dense formats of 4 bits and more.
+        is_measured = not level.low_rank and level.ratio <= Level(START_CODEC).ratio
+        if updates <= SHORT_RUN_UPDATES or not is_measured:
+            return HIDING
+        shortness = SHORT_RUN_UPDATES / updates
+        return max(LONG_RUN_HIDING, HIDING * shortness * shortness)
 
     def _compression(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return a level's compression ratio relative to int4. For low-rank codecs, it depends on the model."""

@@ -11,7 +11,7 @@ A hidden exchange has the next K steps, which include a trial step:
 
     busy      = K x compute + shared x (code + byte x sent) + trial
     wire      = trips x latency + stretch x sent / rate
-    exposed   = max(0, wire - FIT_SHARE x busy) + DRAINED_SHARE x min(wire, busy)
+    exposed   = max(0, wire - FIT_SHARE x busy) + drained x min(wire, busy)
     step      = (busy + exposed) / K
 
 With local steps, a round overlaps with `lag` steps, and its cost is spread over H steps:
@@ -108,12 +108,14 @@ class ComputeWindow:
         hide_s: Time from the first bucket to the last, during which communication can overlap.
         shared: Fraction of codec time that delays training, from 0 to 1.
         byte_s: CPU seconds per byte sent, if measured.
+        drained: Fraction of hidden exchanges that no step follows.
     """
 
     compute_s: float
     hide_s: float
     shared: float
     byte_s: float = 0.0
+    drained: float = DRAINED_SHARE
 
 
 @dataclass(frozen=True)
@@ -138,7 +140,7 @@ def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial
     """Predict the step time if the exchange overlaps with the next `steps`, at an extra optimizer cost of `trial_s`."""
     busy_s = steps * window.compute_s + window.shared * (load.code_s + window.byte_s * load.sent_bytes) + trial_s
     wire_s = load.wire_s(link)
-    exposed_s = max(0.0, wire_s - FIT_SHARE * busy_s) + DRAINED_SHARE * min(wire_s, busy_s)
+    exposed_s = max(0.0, wire_s - FIT_SHARE * busy_s) + window.drained * min(wire_s, busy_s)
     return Forecast((busy_s + exposed_s) / steps, exposed_s / steps)
 
 

@@ -42,6 +42,8 @@ MIN_WIRE_SHARE = 0.2
 """From scratch, local steps compete with a level that fits only if sending int4 takes this fraction of a step."""
 MAX_EXTRA_STEPS, EXCESS_FACTOR = 0.3, 1.5
 """A level that needs more extra steps must reach a loss this many times as soon, because a run's length is fixed."""
+JITTER = 0.03
+"""The assumed fraction of a step that ranks wait for each other by chance, unless an overlapped exchange absorbs it."""
 HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on compressed messages, which pass through the host and Gloo."""
 
@@ -93,6 +95,8 @@ def choose_level(
             that saves time. The same holds for a change between formats of 4 bits and more.
         pretraining: Describes the run if it is known to start from random weights.
     """
+    if pretraining is not None:
+        window = replace(window, drained=pretraining.drained_share)
     options = list_choices(loads, link, window, trial_s)
     if options[0].level.codec == PLAIN and options[0].step_s <= window.compute_s + MIN_WAIT_S:
         return options[0]
@@ -186,7 +190,10 @@ def _choose_by_time_to_loss(
         weight = local_steps_weight if choice.level.local_steps else 1.0
         extra_steps = weight * choice.extra_steps
         penalty = EXCESS_FACTOR if extra_steps > MAX_EXTRA_STEPS else 1.0
-        return penalty * (choice.step_s + update_s / choice.level.accumulate) * (1.0 + extra_steps)
+        step_s = choice.step_s + update_s / choice.level.accumulate
+        if not (choice.level.is_stale or choice.level.local_steps):
+            step_s *= 1.0 + JITTER
+        return penalty * step_s * (1.0 + extra_steps)
 
     limit_s = min(map(cost_s, options)) * (1.0 + SLACK)
     best = min((each for each in options if cost_s(each) <= limit_s), key=lambda each: each.extra_steps)
