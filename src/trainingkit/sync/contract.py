@@ -153,6 +153,9 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
     def begin(self) -> None:
         """Start a step."""
 
+    def mark_forward(self) -> None:
+        """Start timing a step whose forward passes do not call `module`."""
+
     def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
         """Unscale the exchanged gradients and clip their total norm.
 

@@ -138,6 +138,7 @@ class TrainerSource:
     def plan(self, accumulator: Accumulator) -> None:
         """Generate any completions, update the savings, and divide the samples among the workers."""
         self._accumulator = accumulator
+        accumulator.begin_external_passes()
         self._refuse_fp16_parameters()
         if not self._pass.model.training:  # TRL chooses its metrics by this mode, also on an idle worker.
             self._pass.model.train()

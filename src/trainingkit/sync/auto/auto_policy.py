@@ -58,6 +58,8 @@ STABLE_STEPS = 200
 """After this many consecutive committed steps, a run may exceed `max_ratio` and `min_density`."""
 CHANGE_FACTOR = 2.0
 """The factor by which two probes, or the bytes of two gradients, must differ for a new decision."""
+GAIN_TOLERANCE = 0.1
+"""A predicted speedup is reported again if it has changed by this fraction, as it does once warm-up has ended."""
 MAX_MERGE_STEPS = 20
 MERGE_BYTES_RATIO = 1.5
 """Ending local steps sends this multiple of an uncompressed exchange, and may take `MAX_MERGE_STEPS` at most."""
@@ -275,6 +277,7 @@ class AutoPolicy(Policy):
         self._stable_steps = 0
         self._decided_bytes = self._network.plain_bytes
         self._gain: float | None = None
+        self._has_reported = False
         self.extra_steps = 0.0
         self._unrecorded = ""
         self._schedule = LevelSchedule(Level(PLAIN))
@@ -385,22 +388,31 @@ class AutoPolicy(Policy):
         if refusal:
             self._no_local_steps, cause = True, refusal
             choice = self.choose(self.link)
-        gain, last_gain = self._expected_gain(choice, share), self._gain
+        gain = self._expected_gain(choice, share)
         self.extra_steps = choice.extra_steps
-        is_news = gain is not None and (last_gain is None or (gain < 1.0) != (last_gain < 1.0))
-        if choice.level == current and not (is_news or refusal):
+        if choice.level == current and not (self._is_worth_reporting(gain) or refusal):
             return
         if choice.level != current:
-            if last_gain is not None and not cause and choice.step_s > self.step_s(self.link):
+            if self._has_reported and not cause and choice.step_s > self.step_s(self.link):
                 cause = "its better accuracy is worth a longer step"
             self._schedule.change(step, choice.level)
             self._unprepared, self._code_scales = choice.level, []
         self._gain = gain
+        self._has_reported = self._network.link is not None
         self._record(LevelChange(step, choice.level, self._explain(choice, cause)))
 
+    def _is_worth_reporting(self, gain: float | None) -> bool:
+        """Return whether to report a decision that keeps the level: the first on several hosts, or a new speedup."""
+        if not self._has_reported:
+            return self._network.link is not None
+        if gain is None or self._gain is None:
+            return False
+        changes_advice = (gain < 1.0) != (self._gain < 1.0)
+        return changes_advice or abs(gain - self._gain) > GAIN_TOLERANCE * self._gain
+
     def _expected_gain(self, choice: Choice, share: float) -> float | None:
-        """Predict the speedup over the fastest host alone, or None on one host. `share` scales that host's time."""
-        if self._network.link is None:
+        """Predict the speedup over the fastest host alone, if possible. `share` scales that host's time."""
+        if self._network.link is None or not self._settings.predicts_gain:
             return None
         update_s = self._costs.trial_s
         alone_s = share * self._history.alone_s(self._network.hosts) + update_s

@@ -222,6 +222,13 @@ class StepTimer:
         """Drop the timings of earlier steps, which do not apply after a change of the compression level."""
         self._unread.clear()
 
+    def mark_forward(self) -> None:
+        """Record that a forward pass begins. After the last gradient, it belongs to the next step."""
+        if self._marks.began is None:
+            self._marks.began = self._device_clock.mark()
+        elif self._marks.ready and self._next_began is None:
+            self._next_began = self._device_clock.mark()
+
     def bucket_ready(self) -> None:
         """Record that a bucket's gradients have been computed."""
         self._marks.ready.append(self._device_clock.mark())
@@ -288,14 +295,8 @@ class StepTimer:
     def _on_forward(self, _module: nn.Module, _args: Any) -> None:
         if not torch.is_grad_enabled():
             return
-        mark: Any = torch.compiler.disable(self._mark_forward) if torch.compiler.is_compiling() else self._mark_forward
+        mark: Any = torch.compiler.disable(self.mark_forward) if torch.compiler.is_compiling() else self.mark_forward
         mark()
-
-    def _mark_forward(self) -> None:
-        if self._marks.began is None:
-            self._marks.began = self._device_clock.mark()
-        elif self._marks.ready and self._next_began is None:
-            self._next_began = self._device_clock.mark()
 
 
 @dataclass

@@ -203,6 +203,8 @@ class AutoSettings:
         finetuning: Whether the run starts from pretrained weights.
         pretraining: Describes the run if it is known to start from random weights.
         may_take_local_steps: Whether the rule may choose local steps. Unlike `max_every`, it lets a snapshot have them.
+        predicts_gain: Whether a decision states the speedup over one host. That assumes that a rank's time is
+            proportional to its weight, which does not hold for samples of unequal length or for generation.
     """
 
     max_ratio: float | None = None
@@ -217,6 +219,7 @@ class AutoSettings:
     finetuning: bool = False
     pretraining: Pretraining | None = None
     may_take_local_steps: bool = True
+    predicts_gain: bool = True
 
 
 def build_fixed_policy(codec: str, *, warmup_steps: int | None, normalise: bool) -> FixedPolicy:

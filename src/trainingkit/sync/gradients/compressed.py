@@ -208,6 +208,10 @@ class CompressedSync(Sync):
         self.commit_open_step()
         self._exchange_check.check_drift()
 
+    def mark_forward(self) -> None:
+        """Start timing a step whose forward passes do not call `module`."""
+        self._timer.mark_forward()
+
     def commit(self) -> SyncStats:
         """Keep the new residuals, unless a gradient was NaN or Inf.
 

@@ -109,6 +109,10 @@ class SwitchingSync(Sync):
         if not self.local_steps:
             self.gradients.begin()
 
+    def mark_forward(self) -> None:
+        """Start timing a step whose forward passes do not call `module`."""
+        self.gradients.mark_forward()
+
     def commit(self) -> SyncStats:
         """Finish an applied step, then switch modes if the policy asks for it.
 

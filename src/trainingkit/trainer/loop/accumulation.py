@@ -210,6 +210,10 @@ class Accumulator:
         ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
         self.clock.add(("backward", "stall"), begin, ready, end)
 
+    def begin_external_passes(self) -> None:
+        """Start timing the computation of a source that calls the model itself. The codec "auto" needs that time."""
+        self._sync.mark_forward()
+
     def external_backward(self) -> contextlib.AbstractContextManager[None]:
         """Return the context for code that calls `Tensor.backward` itself. Nothing is sent before `exchange`."""
         module = self._sync.module

@@ -266,6 +266,7 @@ def make_sync(
                 replay=Path(section.replay) if section.replay else None,
                 may_hide=config.memory.budget is None and not (driver.runs_user_code or must_wait),
                 may_take_local_steps=not must_wait,
+                predicts_gain=not driver.deals_samples,
                 local_workers=session.place.local_world_size,
                 link=link,
                 finetuning=isinstance(config, Recipe) and config.model_section().is_pretrained(),
