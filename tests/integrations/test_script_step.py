@@ -1,6 +1,7 @@
 """A Trainer script takes its steps through the same function as a recipe, and gets the same safeguards."""
 
 import json
+import re
 import sys
 import traceback
 from pathlib import Path
@@ -148,3 +149,19 @@ callbacks = [Writer()]
 
     assert (tmp_path / "steps.txt").read_text().split() == ["1", "2", "3", "4"]
     assert output.count("'grad_norm'") == 2
+
+
+SEPARATE_HOSTS = """
+import os
+from trainingkit.sync.auto import link_probe
+
+link_probe.host_key = lambda: str(os.getpid())
+settings["max_steps"] = 10
+"""
+
+
+def test_auto_measures_the_steps_of_a_trainer_and_reports_its_choice(tmp_path):
+    _, output = run(tmp_path, SEPARATE_HOSTS, "--workers", "2", "--set", "sync.codec=auto")
+
+    assert re.search(r"Compression (off|level \S+): .* a step computes for", output)
+    assert "the speed of the fastest host" not in output

@@ -82,6 +82,12 @@ def test_auto_reports_when_the_fastest_host_alone_would_be_faster() -> None:
     assert "One host alone would be faster" in slow_link.policy.changes[-1].reason
 
 
+def test_speedup_predicted_from_a_cold_first_step_is_corrected() -> None:
+    warm, cold = (Job(110, cold=cold, can_hide=False, settings=AutoSettings(max_ratio=2.1)).run(10) for cold in (1, 3))
+    assert set(cold.used) == set(warm.used) == {Level("all|bf16")}
+    assert parse_predicted_speedup(cold) == pytest.approx(parse_predicted_speedup(warm), rel=0.02)
+
+
 def test_auto_follows_link_changes_and_ignores_short_dips() -> None:
     job = Job(10_000).run(10)
     for mbit, steps in ((10, 2), (10_000, 8), (2.5, 20), (10_000, 20)):
