@@ -116,9 +116,3 @@ def test_the_baseline_computes_the_loss_of_gpt2() -> None:
 def test_all_contenders_launch_on_emulated_hosts(can_lab: None) -> None:
     result = BENCHMARK.run(EfficiencySettings(cases=("pretrain",), scale="tiny", seeds=1))
     assert len(result.rows) == 4 and all(row["bits_per_byte"] and row["other_bits_per_byte"] for row in result.rows)
-
-
-def test_first_launch_of_two_hosts_gets_the_given_extra_tokens() -> None:
-    result, launches = run_benchmark(None, parts=("two-hosts",), seeds=1, tokens=1_000_000, extra_tokens=0.12)
-    assert [each.tokens for each in launches if each.method == "two-hosts"] == [1_120_000]
-    assert result.rows[0]["reached"]

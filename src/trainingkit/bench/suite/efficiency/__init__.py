@@ -114,8 +114,6 @@ class EfficiencySettings(Settings):
     """pretrain: the token budget of the plain GPT, and of the one host that two hosts must match."""
     rate: Annotated[str, parsed_by(parse_rate)] | None = None
     """pretrain: the link between two hosts, such as 25mbit. Default: one at which fp32 DDP waits for 90% of a step."""
-    extra_tokens: float | None = Field(default=None, ge=0, le=1)
-    """pretrain: how many more tokens the first launch of two hosts gets, such as 0.1. A good guess saves launches."""
     parts: tuple[Annotated[str, one_of(PARTS)], ...] = Field(default=PARTS, min_length=1)
     """pretrain: what to run, separated by commas. A part also runs the missing launches that it depends on."""
     failure_minutes: float = Field(default=10.0, ge=1, le=1e6)
@@ -205,7 +203,6 @@ def _measure_pretraining(settings: EfficiencySettings, context: Context, folder:
     store = context.store
     plan: dict[str, Any] = {"tokens": TINY_TOKENS if settings.scale == "tiny" else settings.tokens}
     plan["rate"] = settings.rate or ""
-    plan["extra_tokens"] = settings.extra_tokens
     plan["seeds"] = settings.seeds if "seeds" in settings.model_fields_set else pretraining.SEEDS
     runs = WholeRuns(settings.corpus, settings.size, plan["tokens"], folder, context.show)
     store.begin(CASE, runs.work, runs.work["data"])

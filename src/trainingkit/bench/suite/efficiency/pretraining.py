@@ -123,7 +123,6 @@ class Comparison:
         tokens: The budget of the plain GPT, and of the one host that two hosts are compared with.
         run: Returns a launch's stored or new outcome, or raises `NotMeasured`.
         rate: The rate of the link between two hosts, or "" to derive it from `WAIT_SHARE`.
-        extra_tokens: The fraction by which the first budget of two hosts exceeds one host's, or None to predict it.
     """
 
     parameters: int
@@ -131,7 +130,6 @@ class Comparison:
     seeds: int
     run: Callable[[Launch], Outcome]
     rate: str = ""
-    extra_tokens: float | None = None
 
     def measure(self, parts: Sequence[str]) -> None:
         """Launch the runs that the selected `PARTS` need, alternating between the contenders."""
@@ -178,12 +176,8 @@ class Comparison:
             tokens = min(first.tokens_to(target), round(first.tokens * min(2.0, CLEAR_LOSS * limit_s / first.total_s)))
         elif method == ONE_HOST:
             tokens = self.run(self.tuned(method)).tokens_to(target)
-        elif is_rival:
-            tokens = self.to_target(TWO_HOSTS, seed).tokens
-        elif self.extra_tokens is None:
-            tokens = reference.tokens_to(target)
         else:
-            tokens = round(reference.tokens * (1 + self.extra_tokens))
+            tokens = self.to_target(TWO_HOSTS, seed).tokens if is_rival else reference.tokens_to(target)
         runs: list[Outcome] = []
         for _ in range(MAX_LAUNCHES):
             runs.append(last := self.run(replace(launch, tokens=tokens)))
