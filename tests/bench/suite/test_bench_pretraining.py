@@ -68,6 +68,16 @@ def test_source_change_invalidates_only_cached_trainingkit_timings(tmp_path: Pat
         assert {(each.method, each.seed) for each in run_benchmark(path, **options)[1]} == {("one-host", 1)}
 
 
+def test_keep_one_host_repeats_only_the_launches_of_two_hosts(tmp_path: Path) -> None:
+    path = tmp_path / "result.json"
+    options = {"parts": ("two-hosts",), "seeds": 1}
+    run_benchmark(path, **options)
+    with patch("trainingkit.bench.store.source_digest", return_value="edited"):
+        result, launches = run_benchmark(path, keep_one_host=True, **options)
+    assert {each.method for each in launches} == {"two-hosts"}
+    assert {each.source == "edited" for each in result.origins} == {False, True}
+
+
 def test_two_hosts_train_at_the_given_rate() -> None:
     result, launches = run_benchmark(None, parts=("two-hosts",), seeds=1, rate="25mbit")
     assert {each.link for each in launches if each.method == "two-hosts"} == {"25mbit"}

@@ -15,8 +15,9 @@ from trainingkit.sync.auto.levels import MAX_EVERY, START_CODEC, Level
 HIDING = 0.25
 LOCAL_STEPS, PER_LOCAL_STEP = 0.19, 0.04
 """The cost of hiding, and of local steps with their period, on two ranks with Muon."""
-SHORT_RUN_UPDATES, LONG_RUN_HIDING = 700, 0.08
-"""With Muon, hiding costs less in a longer run, whose larger batch and momentum make a trial step more accurate."""
+LONG_RUN_HIDING = 0.04
+SHORT_RUN_UPDATES, LONG_RUN_UPDATES = 700, 1000
+"""With Muon, hiding costs less in a long run, which also has a larger batch. In between, the cost is interpolated."""
 DRAINED_EXCHANGES = 10
 """About this many hidden exchanges of a run are exposed, before its evaluations and snapshots."""
 PER_DOUBLING = 0.5
@@ -81,8 +82,8 @@ class Pretraining:
         is_measured = not level.low_rank and level.ratio <= Level(START_CODEC).ratio
         if updates <= SHORT_RUN_UPDATES or not is_measured:
             return HIDING
-        shortness = SHORT_RUN_UPDATES / updates
-        return max(LONG_RUN_HIDING, HIDING * shortness * shortness)
+        length = min(1.0, (updates - SHORT_RUN_UPDATES) / (LONG_RUN_UPDATES - SHORT_RUN_UPDATES))
+        return HIDING + length * (LONG_RUN_HIDING - HIDING)
 
     def _compression(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return a level's compression ratio relative to int4. For low-rank codecs, it depends on the model."""

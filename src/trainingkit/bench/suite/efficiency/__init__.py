@@ -37,7 +37,7 @@ from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_
 from trainingkit.bench.result import Check, Result, interval_columns, make_check, make_result
 from trainingkit.bench.store import Cases, MeasurementStore, stdlib_digest
 from trainingkit.bench.suite.efficiency import pretraining
-from trainingkit.bench.suite.efficiency.pretraining import CASE, PARTS, Comparison, Launch, Outcome
+from trainingkit.bench.suite.efficiency.pretraining import CASE, ONE_HOST, PARTS, Comparison, Launch, Outcome
 from trainingkit.bench.suite.efficiency.stages import (
     HALF,
     HEADLINE,
@@ -114,6 +114,8 @@ class EfficiencySettings(Settings):
     """pretrain: the token budget of the plain GPT, and of the one host that two hosts must match."""
     rate: Annotated[str, parsed_by(parse_rate)] | None = None
     """pretrain: the link between two hosts, such as 25mbit. Default: one at which fp32 DDP waits for 90% of a step."""
+    keep_one_host: Flag = False
+    """pretrain: keep the stored runs on one host although the code has changed, to tune what only two hosts use."""
     parts: tuple[Annotated[str, one_of(PARTS)], ...] = Field(default=PARTS, min_length=1)
     """pretrain: what to run, separated by commas. A part also runs the missing launches that it depends on."""
     failure_minutes: float = Field(default=10.0, ge=1, le=1e6)
@@ -208,6 +210,8 @@ def _measure_pretraining(settings: EfficiencySettings, context: Context, folder:
     store.begin(CASE, runs.work, runs.work["data"])
     store.work[CASE] = runs.work | {"plan": plan}  # Another plan selects other launches, but outdates none.
     timed = [name for name, outcome in store.cases[CASE].items() if outcome.times_our_code]
+    if settings.keep_one_host:
+        timed = [name for name in timed if not name.startswith(f"method {ONE_HOST},")]
     store.discard(CASE, *(name for name in timed if not store.is_current(CASE, name)))
     _open_comparison(store, runs.run).measure(settings.parts)
 
