@@ -33,7 +33,7 @@ from trainingkit.optim import OPTIMIZERS, SCHEDULES, OptimizerSection, ScheduleS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.precision.section import PrecisionSection
-from trainingkit.sync.auto.extra_steps import Pretraining
+from trainingkit.sync.auto.extra_steps import LARGE_BATCH_TOKENS, Pretraining
 from trainingkit.sync.auto.levels import MAX_EVERY
 from trainingkit.sync.section import SyncSection
 from trainingkit.trackers import TRACKERS
@@ -265,7 +265,9 @@ class Recipe(KitConfig):
         uses_muon = self.optimizer["kind"] == "muon"
         # A snapshot applies an update early, which would move adaptive clipping's limits in the middle of a period.
         max_period = 1 if self.step.clip == "adaptive" else self.sync.max_every or MAX_EVERY
-        return Pretraining(replicas, uses_muon, self.run.steps, max_period)
+        step_tokens = (self.batch.global_size or 0) * (getattr(self.data_section(), "seq_len", None) or 0)
+        has_large_batch = step_tokens >= LARGE_BATCH_TOKENS
+        return Pretraining(replicas, uses_muon, self.run.steps, max_period, has_large_batch)
 
     def model_section(self) -> ModelSection:
         """Return the validated `[model]` table."""

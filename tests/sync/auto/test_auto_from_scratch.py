@@ -143,11 +143,13 @@ def test_long_delays_do_not_force_a_lossy_level() -> None:
     assert choice.level.lookahead == "none" and choice.extra_steps == 0
 
 
-@pytest.mark.parametrize(("steps", "is_hidden"), [(600, False), (1600, True)])
-def test_exchange_of_a_quarter_step_is_hidden_only_in_a_long_run(steps: int, is_hidden: bool) -> None:
+@pytest.mark.parametrize(("steps", "batch", "is_hidden"), [(600, 96, False), (1600, 16, False), (1600, 96, True)])
+def test_short_exchange_is_hidden_only_in_a_long_run_with_a_large_batch(steps, batch, is_hidden) -> None:
+    overrides = [f"run.steps={steps}", f"batch.global={batch}", "data.seq_len=128"]
+    run = load_recipe("quickstart", overrides).describe_pretraining(2)
     loads = {Level(START_CODEC): load_of(Level(START_CODEC), SHAPES, 2)}
     link = link_of(1)
     step_s = 4 * loads[Level(START_CODEC)].wire_s(link)
     window = ComputeWindow(step_s, step_s / 20, 1.0)
-    choice = choose_level(loads, link, window, trial_s=step_s / 30, pretraining=replace(MUON, steps=steps))
+    choice = choose_level(loads, link, window, trial_s=step_s / 30, pretraining=run)
     assert choice.level == Level(START_CODEC, hidden=is_hidden)

@@ -411,7 +411,11 @@ class AutoPolicy(Policy):
         return changes_advice or abs(gain - self._gain) > GAIN_TOLERANCE * self._gain
 
     def _expected_gain(self, choice: Choice, share: float) -> float | None:
-        """Predict the speedup over the fastest host alone, if possible. `share` scales that host's time."""
+        """Predict the speedup over the fastest host alone. `share` scales that host's time.
+
+        Returns:
+            None on one host, or if the settings ask for no prediction.
+        """
         if self._network.link is None or not self._settings.predicts_gain:
             return None
         update_s = self._costs.trial_s

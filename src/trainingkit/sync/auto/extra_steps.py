@@ -16,8 +16,11 @@ HIDING = 0.25
 LOCAL_STEPS, PER_LOCAL_STEP = 0.19, 0.04
 """The cost of hiding, and of local steps with their period, on two ranks with Muon."""
 LONG_RUN_HIDING = 0.04
+"""The cost of hiding in a long run with a large batch, on two ranks with Muon."""
 SHORT_RUN_UPDATES, LONG_RUN_UPDATES = 700, 1000
-"""With Muon, hiding costs less in a long run, which also has a larger batch. In between, the cost is interpolated."""
+"""Between these lengths, the cost falls linearly from `HIDING` to `LONG_RUN_HIDING`."""
+LARGE_BATCH_TOKENS = 6144
+"""The smallest batch with which a long run has been measured."""
 DRAINED_EXCHANGES = 10
 """About this many hidden exchanges of a run are exposed, before its evaluations and snapshots."""
 PER_DOUBLING = 0.5
@@ -41,12 +44,14 @@ class Pretraining:
     Args:
         steps: The length of the run. If it is unknown, the batch does not grow.
         max_period: The most steps that may share an update.
+        has_large_batch: Whether a step has at least `LARGE_BATCH_TOKENS`.
     """
 
     ranks: int
     uses_muon: bool
     steps: int | None = None
     max_period: int = MAX_EVERY
+    has_large_batch: bool = False
 
     @property
     def periods(self) -> list[int]:
@@ -55,7 +60,7 @@ class Pretraining:
 
     @property
     def drained_share(self) -> float:
-        """The fraction of hidden exchanges that are exposed."""
+        """The fraction of hidden exchanges that are exposed, if every step has one."""
         return min(DRAINED_SHARE, DRAINED_EXCHANGES / self.steps) if self.steps else DRAINED_SHARE
 
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
@@ -78,12 +83,12 @@ class Pretraining:
         if not self.uses_muon:
             return HIDING * HIDING_WITHOUT_MUON
         updates = (self.steps or 0) / level.accumulate
-        # Long runs were measured only with dense formats of 4 bits and more.
-        is_measured = not level.low_rank and level.ratio <= Level(START_CODEC).ratio
-        if updates <= SHORT_RUN_UPDATES or not is_measured:
+        # Long runs were not measured with stronger compression.
+        is_mild = not level.low_rank and level.ratio <= Level(START_CODEC).ratio
+        if updates <= SHORT_RUN_UPDATES or not (is_mild and self.has_large_batch):
             return HIDING
-        length = min(1.0, (updates - SHORT_RUN_UPDATES) / (LONG_RUN_UPDATES - SHORT_RUN_UPDATES))
-        return HIDING + length * (LONG_RUN_HIDING - HIDING)
+        fraction = min(1.0, (updates - SHORT_RUN_UPDATES) / (LONG_RUN_UPDATES - SHORT_RUN_UPDATES))
+        return HIDING + fraction * (LONG_RUN_HIDING - HIDING)
 
     def _compression(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return a level's compression ratio relative to int4. For low-rank codecs, it depends on the model."""

@@ -108,7 +108,7 @@ class ComputeWindow:
         hide_s: Time from the first bucket to the last, during which communication can overlap.
         shared: Fraction of codec time that delays training, from 0 to 1.
         byte_s: CPU seconds per byte sent, if measured.
-        drained: Fraction of hidden exchanges that no step follows.
+        drained: Fraction of hidden exchanges that are exposed, if every step has one.
     """
 
     compute_s: float
@@ -140,7 +140,8 @@ def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial
     """Predict the step time if the exchange overlaps with the next `steps`, at an extra optimizer cost of `trial_s`."""
     busy_s = steps * window.compute_s + window.shared * (load.code_s + window.byte_s * load.sent_bytes) + trial_s
     wire_s = load.wire_s(link)
-    exposed_s = max(0.0, wire_s - FIT_SHARE * busy_s) + window.drained * min(wire_s, busy_s)
+    drained = min(DRAINED_SHARE, steps * window.drained)
+    exposed_s = max(0.0, wire_s - FIT_SHARE * busy_s) + drained * min(wire_s, busy_s)
     return Forecast((busy_s + exposed_s) / steps, exposed_s / steps)
 
 

@@ -43,7 +43,7 @@ MIN_WIRE_SHARE = 0.2
 MAX_EXTRA_STEPS, EXCESS_FACTOR = 0.3, 1.5
 """A level that needs more extra steps must reach a loss this many times as soon, because a run's length is fixed."""
 JITTER = 0.03
-"""The assumed fraction of a step that ranks wait for each other by chance, unless an overlapped exchange absorbs it."""
+"""The assumed fraction of a step that is lost to random delays of a rank, unless an overlapped exchange absorbs it."""
 HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on compressed messages, which pass through the host and Gloo."""
 
