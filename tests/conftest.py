@@ -15,7 +15,7 @@ from ranks.collector import leave_out_imports
 from ranks.processes import PRELOAD, TRAINER_PRELOAD
 from support.system import require_lab
 
-pytest_plugins = ["determinism", "processor_time", "scheduling"]
+pytest_plugins = ["determinism", "kernel_cache", "processor_time", "scheduling"]
 
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # read when torch is loaded: threads that wait do not spin
 os.environ["SE_OFFLINE"] = "true"  # Selenium would otherwise download a missing browser or driver.
