@@ -66,7 +66,7 @@ def test_resuming_keeps_the_origin_of_each_measurement(path):
     assert "1 from 2020-01-01" in render_markdown("", [read(path)])
 
 
-@pytest.mark.parametrize("changed", ["steps", "cpu_name", "source_digest"])
+@pytest.mark.parametrize("changed", ["steps", "cpu_name", "has_fast_bf16", "source_digest"])
 def test_incomparable_measurements_are_replaced_and_backed_up(path, monkeypatch, changed):
     before, store = read(path), resume_store(path)
     if changed != "steps":

@@ -19,7 +19,7 @@ from typing import Any
 
 from trainingkit.bench import result as results
 from trainingkit.bench.result import Origin, Result, SectionT
-from trainingkit.cluster.machine import NUMERIC_PACKAGES, cpu_name, describe_machine, describe_versions
+from trainingkit.cluster.machine import NUMERIC_PACKAGES, cpu_name, describe_machine, describe_versions, has_fast_bf16
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_json_path
 from trainingkit.core.section import Section, check
@@ -111,7 +111,7 @@ class MeasurementStore:
         """
         self._data[case], self._packages, earlier = data, packages, self.cases.setdefault(case, {})
         changed = {name: self.work.get(case, work).get(name) != value for name, value in work.items()}
-        changed["cpu"] = any(self._origins[key].machine.get("cpu") != cpu_name() for key in self._origin_keys(case))
+        changed["cpu"] = not all(_is_this_cpu(self._origins[key].machine) for key in self._origin_keys(case))
         changed["code"] = same_code and not all(self.is_current(case, name) for name in earlier)
         if earlier and (reasons := ", ".join(name for name, differs in changed.items() if differs)):
             logger.warning("Measuring %s afresh, because the stored measurements differ in: %s.", case, reasons)
@@ -169,6 +169,12 @@ class MeasurementStore:
         return describe_versions((*NUMERIC_PACKAGES, *self._packages))
 
 
+def _is_this_cpu(machine: Mapping[str, Any]) -> bool:
+    """Compare a stored CPU with this one. Virtual machines give several generations one name, so bf16 counts too."""
+    has_bf16 = has_fast_bf16()
+    return machine.get("cpu") == cpu_name() and machine.get("bf16", has_bf16) == has_bf16
+
+
 def machine_path(folder: Path, key: object, *about: object) -> Path:
     """Return a measurement's cache path, named by a hash of `key`, `about`, the CPU and the package versions."""
     return folder / f"{results.hash_settings([key, [*about, cpu_name(), describe_versions()]])[:24]}.json"
@@ -194,7 +200,8 @@ def source_commit() -> str:
 
     try:
         git("ls-files", "--error-unmatch", "__init__.py")  # An installed copy may lie inside the user's repository.
-        return git("rev-parse", "--short=12", "HEAD") + "+changes" * bool(git("status", "--porcelain", "."))
+        commit = git("rev-parse", "--short=12", "HEAD")
+        return f"{commit}+changes" if git("status", "--porcelain", ".") else commit
     except (OSError, subprocess.CalledProcessError):
         return ""
 
