@@ -71,8 +71,9 @@ def main() -> None:
     if rank == 0:
         ranks = dist.get_world_size()
         plain = round(2 * (ranks - 1) / ranks * sum(4 * p.numel() for p in model.parameters()))
-        sent = sync.stats()["sent_bytes"] // options.steps if sync else plain
-        print(f"bytes per step: {sent} (plain DDP: {plain})", flush=True)
+        print(f"Uncompressed gradients would take {plain} bytes per step.", flush=True)
+        if sync:
+            print(f"This rank sent {sync.stats()['sent_bytes'] // options.steps} bytes per step.", flush=True)
     dist.barrier()
     dist.destroy_process_group()
 

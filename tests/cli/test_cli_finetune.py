@@ -80,7 +80,8 @@ def test_exports_are_complete_and_need_no_data(command, base, tmp_path):
 
     for path in tmp_path.glob("*.jsonl"):
         path.unlink()
-    assert "was not measured" in run_checked(command, "export", "run", "unmeasured", "--merge")
+    printed = run_checked(command, "export", "run", "unmeasured", "--merge")
+    assert "was not measured" in printed and ".jsonl (looked at" in printed
     run_checked(command, "export", "run", "exact", "--merge", "--dtype", "fp32")
     run_checked(command, "export", "run", "adapter")
     for folder in ("exact", "adapter"):

@@ -368,7 +368,8 @@ class OpenRun:
         """Copy the result of a finished host, and return whether this host has it now."""
         if not self._owns_folder:
             return True
-        print_line(f"Downloading the result of step {other.step} from the host that has finished the run.")
+        print_line("The run has already finished on another host, so this host has nothing left to train.")
+        print_line(f"Downloading the result of step {other.step}.")
         try:
             aside = fetch_result(self._replies[other.host_id], self._run)
         except TrainingKitError as error:

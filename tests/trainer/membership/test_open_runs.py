@@ -108,7 +108,7 @@ def test_host_that_returns_after_training_ends_downloads_the_result(open_run):
     open_run.pace(0, 0)
     open_run.expect(0, "to copy the result")
     open_run.finish(0, 1)
-    open_run.expect(1, f"Downloading the result of step {STEPS}.*set aside")
+    open_run.expect(1, f"nothing left to train.*Downloading the result of step {STEPS}.*set aside")
 
 
 @pytest.mark.long

@@ -331,7 +331,7 @@ def _round_and_compare(
     try:
         before, _ = trained.evaluate(_timed_batches(trained, batches), fp32=True)
     except TrainingKitError as error:
-        notify(f"The effect on the validation loss was not measured: {error.problem}")
+        notify(f"The effect on the validation loss was not measured: {error.text()}")
     for dtype in set(targets.values()) - {torch.float32}:
         export.round_parameters([p for p in targets if targets[p] == dtype], export.dtype_name(dtype))
     if before is not None:
