@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from kernel_cache import keep, restore
+from kernel_cache import restore_kernels, save_kernels
 
 KERNEL = """
 from numba import njit
@@ -31,10 +31,10 @@ def run_kernel(clone, factor, monkeypatch):
 def test_another_clone_reuses_a_kernel_only_if_its_source_is_equal(tmp_path, monkeypatch):
     archive = tmp_path / "cache" / "kernels.zip"
     assert run_kernel(tmp_path / "first", 2, monkeypatch) == (6, 0)
-    keep(tmp_path / "first", archive)
-    restore(archive, tmp_path / "equal")
+    save_kernels(tmp_path / "first", archive)
+    restore_kernels(archive, tmp_path / "equal")
     assert run_kernel(tmp_path / "equal", 2, monkeypatch) == (6, 1)
-    restore(archive, tmp_path / "changed")
+    restore_kernels(archive, tmp_path / "changed")
     assert run_kernel(tmp_path / "changed", 5, monkeypatch) == (15, 0)
 
 
@@ -42,16 +42,16 @@ def test_kernels_of_two_clones_are_never_mixed(tmp_path):
     for clone, name in (("first", "kernel.1.nbc"), ("second", "kernel.nbi")):
         (tmp_path / clone).mkdir()
         (tmp_path / clone / name).write_text(clone)
-    keep(tmp_path / "first", tmp_path / "kernels.zip")
-    restore(tmp_path / "kernels.zip", tmp_path / "second")
+    save_kernels(tmp_path / "first", tmp_path / "kernels.zip")
+    restore_kernels(tmp_path / "kernels.zip", tmp_path / "second")
     assert [path.name for path in (tmp_path / "second").iterdir()] == ["kernel.nbi"]
 
 
 def test_missing_or_damaged_archive_restores_nothing(tmp_path):
     archive = tmp_path / "kernels.zip"
-    restore(archive, tmp_path / "clone")
+    restore_kernels(archive, tmp_path / "clone")
     (tmp_path / "kernel.nbi").write_text("index")
-    keep(tmp_path, archive)
+    save_kernels(tmp_path, archive)
     archive.write_bytes(archive.read_bytes().replace(b"index", b"other"))
-    restore(archive, tmp_path / "clone")
+    restore_kernels(archive, tmp_path / "clone")
     assert not (tmp_path / "clone").exists()
