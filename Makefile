@@ -65,6 +65,8 @@ gpu: $(VENV)/.runtime ## check this machine's GPUs and write gpu-report.json; un
 	  || echo "TRL could not be installed, so the comparison with it will be skipped."
 	@$(BIN)/trainingkit bench gpu $(ARGS)
 
+# Huge pages make the tests' many forks and page faults cheaper, also where Linux grants them only on request.
+test: export GLIBC_TUNABLES ?= glibc.malloc.hugetlb=1
 test: style ## lint, then run the tests and the type checker in parallel
 	@echo "== pytest"
 	@types=$$(mktemp); trap 'kill -s TERM -- -$$pyright 2>/dev/null; rm -f $$types' EXIT; trap 'exit 130' INT TERM; \
