@@ -14,6 +14,7 @@ from pydantic import TypeAdapter
 
 from support.shared_files import TOKEN, read, write
 from trainingkit.core.gate import Gate
+from trainingkit.core.received_files import partial_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.launched.shared_files import fetch_when_opened
 from trainingkit.launch.shared_folder.connection import Connection
@@ -226,6 +227,13 @@ def test_next_job_sees_earlier_outputs_and_delivers_what_a_failure_has_left(host
     second.exchange.deliver()
     expected = {"out/model": LARGE, "out/small": "1", "out/shard": LARGE, "out/state": "newer"}
     assert read(first.work) == read(second.work) == expected
+
+
+def test_remains_of_a_killed_transfer_are_not_kept_as_outputs(hosts):
+    remains = partial_path(hosts[1].run.root / "exchange/arriving-0")
+    write(remains.parent, {remains.name: "half"})
+    start(hosts)
+    assert hosts[1].versions(remains.name) == set()
 
 
 def test_file_above_the_limit_is_refused(hosts):

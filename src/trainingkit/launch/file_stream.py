@@ -1,17 +1,15 @@
-"""What launchers send each other when they copy files: lines of JSON, and contents in blocks."""
+"""The lines of JSON with which launchers request and describe files. `core.file_copier` copies the contents."""
 
 from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Iterator
 from io import BufferedIOBase
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
 MAX_LINE_BYTES = 1 << 16
-BLOCK_BYTES = 1 << 18
 
 T = TypeVar("T")
 
@@ -30,13 +28,3 @@ def read_line(source: BufferedIOBase, schema: TypeAdapter[T]) -> T:
         return schema.validate_python(json.loads(line))  # Pydantic's parser refuses file names that are not UTF-8.
     except RecursionError:
         raise ValueError("a message that is nested too deeply") from None
-
-
-def read_blocks(source: BufferedIOBase, n_bytes: int) -> Iterator[bytes]:
-    """Yield the next `n_bytes` as they arrive."""
-    while n_bytes > 0:
-        block = source.read1(min(BLOCK_BYTES, n_bytes))  # `read` would drop what arrived before a reset.
-        if not block:
-            raise ConnectionError("the connection was closed")
-        n_bytes -= len(block)
-        yield block

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
 import hashlib
 import json
 import os
@@ -39,6 +40,7 @@ from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
 from trainingkit.config.local_settings import input_paths, setting_of
 from trainingkit.core import hub
 from trainingkit.core.errors import ClusterError, DataError
+from trainingkit.core.file_copier import read_blocks, write_file
 from trainingkit.core.files import cache_folder, short_path
 from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_line
@@ -47,7 +49,7 @@ from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.core.units import format_bytes, format_plural
 from trainingkit.data.dataset_files import find_dataset_files
 from trainingkit.data.files import DataFile, find_files
-from trainingkit.launch.file_stream import read_blocks, read_line, write_lines
+from trainingkit.launch.file_stream import read_line, write_lines
 from trainingkit.launch.frozen_files import FrozenFiles
 from trainingkit.models.model_folder import ADAPTER_WEIGHTS, weight_files
 from trainingkit.models.saved_adapter import ADAPTER_CONFIG
@@ -413,23 +415,16 @@ class _Client:
         write_lines(self._connection, *offsets.items(), None)
         self._connection.settimeout(STALL_S)
         for name, index in indices.items():
-            with receiving(folder, name, resumes=True) as partial:
-                self._receive_file(partial, self.entries[index], offsets[index], total)
+            entry = self.entries[index]
+            blocks = self._read_with_progress(entry.n_bytes - offsets[index], total)
+            write_file(blocks, folder, name, kept_bytes=offsets[index], verify=functools.partial(_verify, entry))
 
-    def _receive_file(self, path: Path, entry: FileEntry, offset: int, total: int) -> None:
-        with open(path, "ab" if offset else "wb") as target:
-            for block in read_blocks(self._stream, entry.n_bytes - offset):
-                target.write(block)
-                self.received_bytes += len(block)
-                amount = f"{format_bytes(self.received_bytes)} of {format_bytes(total)}"
-                self._progress(f"Downloading the shared {self._kind}", self.received_bytes / total, received=amount)
-        if not _matches(path, entry):
-            path.unlink()
-            raise DataError(
-                "A downloaded file does not match its SHA-256 digest.",
-                found=repr(entry.name.partition("/")[2]),
-                next_step="Join again. If the file has changed on the other host, restore it there first.",
-            )
+    def _read_with_progress(self, n_bytes: int, total: int) -> Iterator[bytes]:
+        for block in read_blocks(self._stream, n_bytes):
+            yield block
+            self.received_bytes += len(block)
+            amount = f"{format_bytes(self.received_bytes)} of {format_bytes(total)}"
+            self._progress(f"Downloading the shared {self._kind}", self.received_bytes / total, received=amount)
 
     def _read_entries(self) -> Iterator[FileEntry]:
         chars = 0
@@ -522,6 +517,16 @@ def _check_entries(listing: _Listing, entries: Sequence[FileEntry], keys: Sequen
 
 def _matches(path: Path, entry: FileEntry) -> bool:
     return path.is_file() and path.stat().st_size == entry.n_bytes and _sha256(path) == entry.sha256
+
+
+def _verify(entry: FileEntry, path: Path) -> None:
+    if not _matches(path, entry):
+        path.unlink()
+        raise DataError(
+            "A downloaded file does not match its SHA-256 digest.",
+            found=repr(entry.name.partition("/")[2]),
+            next_step="Join again. If the file has changed on the other host, restore it there first.",
+        )
 
 
 def _count_kept_bytes(target: Path, entry: FileEntry) -> int:

@@ -19,9 +19,10 @@ from typing import Any, TypeVar
 from pydantic import TypeAdapter
 
 from trainingkit.cluster.network import Address, connect
-from trainingkit.core.gate import Gate, apply_masks
+from trainingkit.core.file_copier import read_blocks, read_file, write_file
+from trainingkit.core.gate import Gate
 from trainingkit.core.units import format_bytes
-from trainingkit.launch.file_stream import BLOCK_BYTES, read_blocks, read_line, write_lines
+from trainingkit.launch.file_stream import read_line, write_lines
 from trainingkit.launch.shared_folder.versions import Stamp
 
 CONNECT_S = 1800.0
@@ -83,10 +84,9 @@ class Connection:
                     if gate.admits(path) and Stamp.of(path) == opened:
                         stamp = opened
             self.write(stamp)
-            for offset in range(0, stamp.n_bytes, BLOCK_BYTES):
-                assert file is not None
-                n_bytes = min(BLOCK_BYTES, stamp.n_bytes - offset)
-                self._socket.sendall(apply_masks(file.read(n_bytes).ljust(n_bytes), offset, masks))
+            if file is not None:
+                for block in read_file(file.fileno(), (0, stamp.n_bytes), masks, pads=True):
+                    self._socket.sendall(block)
             self.write(file is not None and Stamp.of(file.fileno()) == stamp)
 
     @contextlib.contextmanager
@@ -97,10 +97,8 @@ class Connection:
             raise OSError(errno.EFBIG, f"A file of {format_bytes(stamp.n_bytes)} exceeds --max-data")
         path = folder / f"arriving-{uuid.uuid4().hex}"
         try:
-            path.touch(0o777 if stamp.is_executable else 0o666)
-            with open(path, "wb") as file:
-                for block in read_blocks(self._stream, stamp.n_bytes):
-                    file.write(block)
+            mode = 0o777 if stamp.is_executable else 0o666
+            write_file(read_blocks(self._stream, stamp.n_bytes), folder, path.name, mode=mode)
             os.utime(path, ns=(stamp.modified_ns, stamp.modified_ns))
             yield path if self.read(FLAG) else None
         finally:

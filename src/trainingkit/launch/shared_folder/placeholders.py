@@ -23,7 +23,7 @@ from trainingkit.launch.shared_folder.versions import Change, Stamp
 from trainingkit.launch.shared_folder.watcher import Watcher
 
 _LINK_TARGET = re.compile(r"/proc/\d+/fd/\d+/placeholder-[0-9a-f]{32}[^/]*")
-_BOOKKEEPING = re.compile(r"remote-\d+-\d+|(sorted|arriving)-[0-9a-f]{32}")
+_BOOKKEEPING = re.compile(r"remote-\d+-\d+|(sorted|arriving)-[0-9a-f]{32}|\.[0-9a-f]+\.partial")
 
 
 class Placeholder(NamedTuple):
