@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from pydantic import TypeAdapter
@@ -17,13 +21,15 @@ from trainingkit.core.gate import Gate
 from trainingkit.core.received_files import partial_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.launched.shared_files import fetch_when_opened
+from trainingkit.launch.shared_folder.commands import CommandEffects
 from trainingkit.launch.shared_folder.connection import Connection
 from trainingkit.launch.shared_folder.exchange import FileExchange
+from trainingkit.launch.shared_folder.opening import ExchangeOffer
 from trainingkit.launch.shared_folder.versions import Change, Stamp, Version
 
 LARGE = "x" * 1_100_000
 WORKER = """
-import os, shutil
+import os, shutil, subprocess
 from trainingkit.launch.shared_folder.opening import FileOpener
 FileOpener().install()
 """
@@ -300,6 +306,114 @@ def test_folder_is_fetched_before_it_leaves_the_shared_paths(hosts, code):
     assert (first.work / "unused").stat().st_blocks == 0
     first.stop()
     assert read(first.run.root / "kept") == {"deep/shard": LARGE}
+
+
+@pytest.mark.parametrize(
+    ("line", "needed", "may_copy_others"),
+    [
+        ("ls out; mkdir -p out && nvidia-smi > /dev/null 2>&1; rm -r out/a", [], False),
+        ("if [ -d out ]; then mv 'out/b c' out/a; fi  # mv out x", ["out/b c"], False),
+        ("cp -a $OUT/a* x 2>/dev/null", ["out/a"], False),
+        ("mv out/$step x", [], True),
+        ("tar -C . -cf x.tar out/a", ["out/a"], True),
+        ("python export.py --from=out/a", ["out/a"], True),
+        ("./keep", ["keep", "out/a"], True),
+    ],
+)
+def test_command_needs_only_the_paths_that_it_may_read(tmp_path, monkeypatch, line, needed, may_copy_others):
+    write(tmp_path, {"out/a/shard": "", "out/b c/shard": "", "keep": "#!/bin/sh\nFROM=out/a\nmv $FROM x || ./keep"})
+    monkeypatch.setenv("OUT", "out")
+    effects = CommandEffects(["/bin/sh", "-c", line], tmp_path)
+    assert effects.read == {tmp_path / name for name in needed}
+    assert effects.may_copy_others == may_copy_others
+
+
+def test_shell_script_moves_a_remote_shard_to_another_file_system(hosts):
+    write(hosts[0].work, {"out/keep.sh": 'mv ckpt "$1"'})
+    first, second = start(hosts)
+    second.save({"out/ckpt/shard": LARGE})
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as disk:
+        first.execute(f"subprocess.run(['sh', 'keep.sh', {disk!r}], cwd='out')")
+        first.ask("barrier")
+        first.stop()
+        assert read(Path(disk)) == {"ckpt/shard": LARGE}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_writer_keeps_each_version_that_an_unseen_program_has_moved(hosts, order):
+    mover, writer = start(hosts)[::order]
+    for contents in (LARGE, LARGE.upper()):
+        writer.save({"ckpt/shard": contents})
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as disk:
+            subprocess.run(["mv", mover.work / "ckpt", disk], check=True)
+        mover.ask("barrier")
+    assert read(writer.work) == {}
+    assert writer.versions("shard") == {LARGE, LARGE.upper()}
+    assert "aside/files-1/removed" in writer.exchange.warnings[0]
+
+
+def test_scripts_deletion_frees_a_shard_unless_a_program_may_have_copied_it(hosts):
+    first, second = start(hosts)
+    second.save({"copied/shard": LARGE.upper()})
+    first.execute("os.system('end=ied; cp -a cop$end ../kept')")
+    second.save({"a/shard": LARGE, "b/shard": LARGE})
+    first.execute("shutil.rmtree('copied'); shutil.rmtree('a'); os.system('rm -r b')")
+    first.ask("barrier")
+    assert second.versions("shard") == {LARGE.upper()}
+
+
+DYING_LAUNCHER = """
+import json, os, resource, signal, socket, sys
+from pathlib import Path
+from pydantic import TypeAdapter
+from trainingkit.core.gate import Gate
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.shared_folder.exchange import ExchangeOffer, FileExchange
+
+def send_until_killed(connection, data, send=socket.socket.sendall):
+    send(connection, data[:10_000])
+    if len(data) > 10_000:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+socket.socket.sendall = send_until_killed
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+resource.setrlimit(resource.RLIMIT_FSIZE, (10_000, 10_000))  # The kernel kills a receiver in the middle of a file.
+signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+run = RunFolder(Path(sys.argv[1]))
+first = TypeAdapter(ExchangeOffer | None).validate_json(sys.argv[2])
+print(json.dumps(FileExchange(run, "127.0.0.1", {".": run.work}, Gate(), first=first).offer), flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("new", [LARGE[:500_000], LARGE], ids=["sent", "fetched"])
+@pytest.mark.parametrize("order", [1, -1], ids=["to the joiner", "to the first"])
+@pytest.mark.parametrize("victim", [0, 1])
+def test_killed_launcher_leaves_the_old_file_and_the_next_job_gets_the_new_one(hosts, victim, order, new):
+    writer, reader = hosts[::order]
+    with contextlib.ExitStack() as stack:
+        for host in hosts:
+            write(host.work, {"model": "old"})
+            first = hosts[0].exchange.offer if hosts[0].exchange else None
+            if host is not hosts[victim]:
+                host.start(first, ["."])
+                continue
+            command = [sys.executable, "-c", DYING_LAUNCHER, host.run.root, json.dumps(first)]
+            process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            offer = TypeAdapter(ExchangeOffer).validate_json(process.stdout.readline())
+            host.exchange = SimpleNamespace(offer=offer, close=process.kill)
+            host.ask("start")
+        with pytest.raises(OSError):
+            writer.save({"model": new})
+            reader.load("model")
+        assert -process.wait(60) == (signal.SIGKILL if writer is hosts[victim] else signal.SIGXFSZ)
+    assert read(reader.work) == {"model": "old"}
+    assert read(writer.work) == {"model": new}
+
+    start(hosts)
+    writer.ask("barrier")
+    assert reader.load("model") == new
 
 
 def test_holder_keeps_a_file_whose_placeholder_native_code_has_moved_away(hosts, tmp_path):

@@ -40,7 +40,7 @@ from trainingkit.launch import console
 from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.last_lines import lines_to_send, quote
 
-VERSION = f"{__version__} (protocol 5)"
+VERSION = f"{__version__} (protocol 6)"
 """What hosts compare. Raise the number when hosts of the same package version can no longer train together."""
 POLL_S = 0.1
 RETRY_S = 1.0

@@ -6,5 +6,5 @@ local_copy         collect this host's changes, and apply those of others
 placeholders       stand in for large files until they are opened
 exchange           send changes and contents between the launchers
 connection         the requests of launchers and workers
-opening            fetch a file before a worker opens it
+opening, commands  fetch a file before a worker or its child process opens it
 """

@@ -3,6 +3,8 @@
     worker -> launcher   start                Catch up with the first host before the script runs.
                          broadcast, barrier   Return once all hosts have this host's changes.
                          read, overwrite      Fetch or remove the placeholder at a path. Reading a folder fetches all.
+                         delete               The script is about to delete the placeholders at a path.
+                         spawn                It is about to start a program that may copy any placeholder.
     joiner -> first      join                 Send me the outputs so far, and all later changes.
                          collect              My ranks have ended, so fetch what only I have.
     first -> joiner      outputs              These are the outputs so far.
@@ -142,6 +144,8 @@ class FileExchange:
                 "barrier": partial(self._publish, "barrier"),
                 "read": partial(self._fetch_path, Path(argument)),
                 "overwrite": partial(self._prepare_overwrite, Path(argument)),
+                "delete": partial(self._expect_deletion, Path(argument)),
+                "spawn": self._expect_copies,
             }
         actions[kind]()
 
@@ -225,6 +229,14 @@ class FileExchange:
         with self._copy.lock:
             if placeholder := self._copy.placeholders.find(path):
                 self._copy.prepare_overwrite(placeholder)
+
+    def _expect_deletion(self, path: Path) -> None:
+        with self._copy.lock:
+            self._copy.placeholders.expect_deletion(path)
+
+    def _expect_copies(self) -> None:
+        with self._copy.lock:
+            self._copy.placeholders.expect_copies()
 
     def _fetch_path(self, path: Path) -> None:
         self._fetch_moved()

@@ -11,6 +11,7 @@ import filecmp
 import os
 import re
 import shutil
+import socket
 import threading
 import uuid
 from collections.abc import Collection, Mapping, Sequence
@@ -260,6 +261,7 @@ class LocalCopy:
             return None
         self._unsent.discard(name)
         base = self._version(name)
+        may_be_copied = self.placeholders.may_be_copied(name)
         self.placeholders.discard(name)
         stamp = Stamp.of(path)
         is_moved_away = had_placeholder and stamp.kind == "absent" and path in self._watcher.moved_away
@@ -275,7 +277,8 @@ class LocalCopy:
         self._store(name, Stored(stamp, version, True, stored.sent_ns))
         limit = MAX_RESENT_BYTES if stored.stamp.kind == "file" else MAX_SENT_BYTES
         has_contents = stamp.kind == "file" and (stamp.n_bytes <= limit or name.endswith(NATIVELY_READ))
-        return Change(name, stamp, version, base, has_contents, target)
+        needs_backup = may_be_copied and stamp.kind == "absent"
+        return Change(name, stamp, version, base, has_contents, target, needs_backup)
 
     def _may_send(self, path: Path) -> bool:
         with contextlib.suppress(OSError):
@@ -312,6 +315,8 @@ class LocalCopy:
         if change.stamp.kind == "folder":
             make_folder(*self.paths.locate(name))
         elif change.stamp.kind == "absent":
+            if change.needs_backup:
+                self._back_up(name)
             self._delete(name)
         elif change.stamp.kind == "link":
             self._keep_own(name, None)
@@ -325,6 +330,16 @@ class LocalCopy:
         self.placeholders.discard(name)
         stamp = change.stamp if change.stamp.kind == "folder" else Stamp.of(path)
         self._store(name, Stored(stamp, change.version))
+
+    def _back_up(self, name: str) -> None:
+        stored = self._versions.get(name)
+        if not (stored.is_own or self._is_first) or not is_plain_file(*self.paths.locate(name)):
+            return
+        self._link_aside(self.paths.path(name), f"removed/version-{stored.version.number}/{name}")
+        self._warn(
+            "Files were removed on a host that had not fetched them. If a program has moved or copied them there, it "
+            f"got no contents. They are kept in {short_path(self._aside / 'removed')} on {socket.gethostname()}."
+        )
 
     def _delete(self, name: str) -> None:
         path = self.paths.path(name)
@@ -354,12 +369,15 @@ class LocalCopy:
             self._keep(path, name, "own" if stored else "original")
 
     def _keep(self, source: Path, name: str, label: str) -> None:
-        with receiving(self._aside, f"{label}/{name}") as partial:
+        self._link_aside(source, f"{label}/{name}")
+        self._report_conflict(name, f"The other version is in {short_path(self._aside / label)}")
+
+    def _link_aside(self, source: Path, name: str) -> None:
+        with receiving(self._aside, name) as partial:
             try:
                 partial.hardlink_to(source)
             except OSError:
                 shutil.copy2(source, partial)
-        self._report_conflict(name, f"The other version is in {short_path(self._aside / label)}")
 
     def _report_conflict(self, name: str, place: str) -> None:
         self._conflicts.add(name)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import glob
 import inspect
 import os
-import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -16,13 +14,13 @@ from pydantic import TypeAdapter
 
 from trainingkit.cluster.network import Address
 from trainingkit.launch.same_program import MARKERS_VARIABLE
+from trainingkit.launch.shared_folder.commands import CommandEffects
 from trainingkit.launch.shared_folder.connection import Connection
 
 EXCHANGE_VARIABLE = "TRAININGKIT_FILE_EXCHANGE"
 """Holds the `ExchangeOffer` of a worker's own launcher, and that of the first host."""
-_EVENTS = frozenset(("open", "os.rename", "os.link", "os.truncate", "os.utime", "os.chmod"))
-_COMMAND_POSITIONS = {"os.system": 0, "subprocess.Popen": 1}
-_COPYING_COMMANDS = frozenset(("cp", "mv", "rsync"))
+_FILE_EVENTS = frozenset(("open", "os.link", "os.truncate", "os.utime", "os.chmod", "shutil.copyfile"))
+_EVENTS = _FILE_EVENTS | {"os.rename", "os.remove", "os.system", "subprocess.Popen"}
 
 
 class ExchangeOffer(NamedTuple):
@@ -59,7 +57,7 @@ class FileOpener:
         audit = self._audit
 
         def hook(event: str, arguments: tuple[Any, ...]) -> None:
-            if event in _EVENTS or event in _COMMAND_POSITIONS:
+            if event in _EVENTS:
                 audit(event, arguments)
             elif event == "shutil.copytree":
                 frame = inspect.currentframe()
@@ -72,8 +70,7 @@ class FileOpener:
         """Make sure that a path is no placeholder. Values other than paths are ignored."""
         if not isinstance(path, str | bytes | os.PathLike):
             return
-        marker = marker_name(path)
-        if marker and os.access(f"{self._markers}/{marker}", os.F_OK):
+        if self._is_placeholder(path):
             self._ask("overwrite" if overwrites else "read", path)
 
     def resolve(self, realpath: Callable[..., Any], filename: Any, **options: Any) -> Any:
@@ -87,6 +84,10 @@ class FileOpener:
                 path = path.parent / target
         return str(Path(realpath(path.parent), path.name))
 
+    def _is_placeholder(self, path: Any) -> bool:
+        marker = marker_name(path)
+        return bool(marker) and os.access(f"{self._markers}/{marker}", os.F_OK)
+
     def _prepare_tree(self, path: Any) -> None:
         if os.path.isdir(path) and not os.path.islink(path):  # noqa: PTH112, PTH114  It may be bytes.
             self._ask("read", path)
@@ -98,25 +99,28 @@ class FileOpener:
             launcher.request(kind, str(Path(os.fsdecode(path)).absolute()))
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "os.rename":
-            self._prepare_tree(arguments[0])
-            return
-        if event in _EVENTS:
+        if event in _FILE_EVENTS:
             self.prepare(arguments[0], overwrites=event == "open" and bool(arguments[2] & os.O_TRUNC))
-            return
-        command = arguments[_COMMAND_POSITIONS[event]]
-        words = list(map(os.fsdecode, command if isinstance(command, list) else [command]))
-        for source in _find_copied(words):
-            self._prepare_tree(source)
-        for argument in words:
-            for word in {argument, *re.split(r"""[\s"'=<;|]+""", argument)}:
-                self.prepare(word)
+        elif event == "os.rename":
+            self._prepare_tree(arguments[0])
+        elif event == "os.remove":
+            self._announce_removal(*arguments)
+        elif event == "os.system":
+            self._prepare_command(["sh", "-c", arguments[0]], None)
+        else:
+            self._prepare_command(arguments[1], arguments[2])
 
+    def _announce_removal(self, name: Any, descriptor: int) -> None:
+        path = Path(f"/proc/self/fd/{descriptor}" if descriptor >= 0 else "", os.fsdecode(name))
+        if self._is_placeholder(path):
+            self._ask("delete", path.parent.resolve() / path.name)
 
-def _find_copied(arguments: list[str]) -> list[str]:
-    """Return the paths that a command copies or moves. Any argument may be a line for a shell."""
-    commands = [arguments]
-    for argument in arguments:
-        commands += [re.findall(r"""[^\s"']+""", part) for part in re.split(r"[;&|>\n]", argument)]
-    copying = [words for words in commands if words and Path(words[0]).name in _COPYING_COMMANDS]
-    return [path for words in copying for word in words[1:-1] for path in glob.glob(word)]  # noqa: PTH207
+    def _prepare_command(self, words: list[Any], folder: Any) -> None:
+        effects = CommandEffects(list(map(os.fsdecode, words)), Path(os.fsdecode(folder or "")))
+        for path in effects.read:
+            self._prepare_tree(f"{path}/" if path.is_dir() else path)
+        for path in effects.deleted:
+            self._ask("delete", path)
+        if effects.may_copy_others:
+            with contextlib.suppress(OSError):  # The script may still start programs after its launcher has ended.
+                self._ask("spawn", "")

@@ -62,6 +62,8 @@ class Placeholders:
     def __init__(self, folder: Path, paths: SharedPaths, watcher: Watcher, warn: Callable[[str], None]) -> None:
         self.by_name: dict[str, Placeholder] = {}
         self._by_marker: dict[str, Placeholder] = {}
+        self._deleted_by_script: set[str] = set()
+        self._seen_by_programs: set[str] = set()
         self._wrong_read = ""
         self._folder = folder
         self._paths = paths
@@ -107,6 +109,18 @@ class Placeholders:
         placeholder = self.find(path)
         return [placeholder.change.name] if placeholder else []
 
+    def expect_deletion(self, path: Path) -> None:
+        """Note that the script itself deletes a file or a folder."""
+        self._deleted_by_script.update(self.names_at(path))
+
+    def expect_copies(self) -> None:
+        """Note that another program may copy the present placeholders out of the shared paths."""
+        self._seen_by_programs.update(self.by_name)
+
+    def may_be_copied(self, name: str) -> bool:
+        """Return whether a placeholder that has vanished may have been copied first, as by `mv` to another disk."""
+        return name in self.by_name and (name in self._seen_by_programs or name not in self._deleted_by_script)
+
     def find_wrong_read(self) -> str:
         """Describe a read of a sparse file, or return "" if there was none."""
         self._watcher.poll()
@@ -126,6 +140,8 @@ class Placeholders:
         placeholder = self.by_name.pop(name, None)
         if placeholder is None:
             return
+        self._deleted_by_script.discard(name)
+        self._seen_by_programs.discard(name)
         self._watcher.unwatch_file(placeholder.watch)
         if placeholder.stand_in.parent == self._folder:  # The script may have resolved the link.
             with receiving(self._folder, placeholder.stand_in.name) as link:

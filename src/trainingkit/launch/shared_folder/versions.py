@@ -53,6 +53,7 @@ class Change(NamedTuple):
         base: The version that it replaces on its writer's host.
         has_contents: Whether a file's contents are sent with it. Otherwise they are fetched when it is opened.
         target: The name to which a link points.
+        needs_backup: Whether the file's writer must keep what this deletes, because a placeholder may have been copied.
     """
 
     name: str
@@ -61,6 +62,7 @@ class Change(NamedTuple):
     base: Version = Version()
     has_contents: bool = False
     target: str = ""
+    needs_backup: bool = False
 
 
 class Stored(NamedTuple):
