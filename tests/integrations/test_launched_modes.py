@@ -20,6 +20,7 @@ from ranks import until
 from support.slow_link import pretend_link
 from trainingkit.integrations.launched import replicas
 from trainingkit.integrations.launched.loop_watch import compares_gradients
+from trainingkit.launch.job_reports import RankReport
 from trainingkit.sync.auto import quality_floor
 
 STREAM, HIDDEN = "stream(3)", "hidden"
@@ -323,3 +324,22 @@ def test_finished_folds_free_their_models_threads_and_groups(pool, codec):
     for are_freed, resources in pool.run(train_folds, 2, codec):
         assert all(are_freed)
         assert resources[-1] == resources[0]
+
+
+def count_plain_bytes(context, codec, habit):
+    report = RankReport()
+    with contextlib.ExitStack() as undo:
+        models = replicas.Replicas(codec, mock.Mock(), undo, sends_only_differences=True)
+        script = Script(context.rank, [habit])
+        script.optimizers[0].register_step_pre_hook(lambda optimizer, *_: models.before_step(optimizer))
+        for step in range(8):
+            script.step(step)
+        models.update(report)
+        models.release()
+    return report.plain_bytes / flat(script.module).nbytes
+
+
+@pytest.mark.parametrize("codec", ["none", "all|bf16", STREAM])
+@pytest.mark.parametrize(("habit", "exchanges"), [("accumulation", 16), ("no_sync", 8)])
+def test_plain_bytes_count_each_pass_that_ddp_would_synchronize(pool, codec, habit, exchanges):
+    assert pool.run(count_plain_bytes, 2, codec, habit) == [exchanges] * 2

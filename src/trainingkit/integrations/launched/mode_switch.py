@@ -80,6 +80,11 @@ class ModeSwitch(StepListener):
         # If the script wraps the module again, `close` must run on all ranks, whenever each has freed the old wrapper.
         keep_with_model(self._ddp.module, ATTRIBUTE, self)
 
+    @property
+    def passes_per_step(self) -> int:
+        """The number of backward passes in a step that plain DDP would synchronize."""
+        return self._passes_per_step
+
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         """Prepare a forward pass with gradients, unless it is an evaluation."""
         if self._is_training:

@@ -44,7 +44,7 @@ from trainingkit.sync.auto.rule import quality_note
 from trainingkit.sync.build import NOTHING_COMPRESSED, build_sync, unused_codec_notice
 from trainingkit.sync.driver.speed import LoopTimer
 from trainingkit.sync.every import parse_every, split_hidden, streams, takes_local_steps
-from trainingkit.sync.hooks import keep_with_model
+from trainingkit.sync.hooks import call_uncompiled, keep_with_model
 from trainingkit.sync.parameters import sparse_names, unsupported_names
 from trainingkit.sync.script.drift import DriftCheck
 from trainingkit.sync.script.loop_checks import ExchangeCheck
@@ -133,7 +133,7 @@ class Replicas:
             cleanup = contextlib.ExitStack()
             with destroying_groups_with(cleanup):
                 replica = _Replica(ddp, self._codec)
-        if replica.switch is not None and not self._wraps_backward:
+        if not self._wraps_backward:
             self._wraps_backward = True
             self._undo.enter_context(wrapped(torch.Tensor, "backward", self._backward))
         if replica.sync is not None:
@@ -195,6 +195,9 @@ class Replicas:
                 if is_outermost and replica.switch is not None:
                     stack.enter_context(replica.switch.backward())
             original(*arguments, **keywords)
+        if is_outermost:
+            for replica in list(self._replicas.values()):
+                call_uncompiled(replica.after_backward)
 
 
 @dataclass
@@ -228,11 +231,22 @@ class _Replica:
         self._optimizers_of_step: set[int] = set()
         self._steps = 0
         self._exchanges = 0
+        self._times_after_backward = self._exchange_times
+        self._synchronized_passes = 0
+        self._extra_local_passes = 0
 
     def is_updated_by(self, optimizer: Optimizer) -> bool:
         """Return whether the optimizer has a gradient for this model."""
         parameters = (each for group in optimizer.param_groups for each in group["params"])
         return any(each in self._parameters and each.grad is not None for each in parameters)
+
+    def after_backward(self) -> None:
+        """Count an uncompressed exchange. A step has several if it accumulates gradients without `no_sync`."""
+        if self.sync is None:
+            times = ddp_internals.last_exchange_times(self.ddp)
+            if times != self._times_after_backward:
+                self._synchronized_passes += 1
+            self._times_after_backward = times
 
     def before_step(self, optimizer: Optimizer, comparison: StartComparison) -> None:
         """Count a step, in which several optimizers may update parts of the model."""
@@ -248,6 +262,8 @@ class _Replica:
         self._optimizers_of_step = {id(optimizer)}
         if self._steps == 0:
             comparison.compare(list(self._parameters), optimizer, self._ranks, are_replicas=True)
+        if self.switch is not None and self.sync is not None and self.sync.local is not None:
+            self._extra_local_passes += self.switch.passes_per_step - 1
         self._timer.step(self.sync)
         self._check_drift()
         self._steps += 1
@@ -263,10 +279,11 @@ class _Replica:
             link = self.sync.gradients.policy.measured_link
             totals.codec = stats["name"] if self.sync.local is None else str(self.sync.local.spec)
             totals.sent_bytes = stats["sent_bytes"]
-            totals.plain_bytes = stats["steps"] * self._exchange_bytes
+            totals.plain_bytes = (stats["steps"] + self._extra_local_passes) * self._exchange_bytes
             totals.link_rate = link.bytes_per_s if link else 0.0
         elif not self._has_own_hook():
-            totals.plain_bytes = self._exchanges * self._exchange_bytes
+            # A script that calls `torch.autograd.backward` is observed only at its steps.
+            totals.plain_bytes = max(self._synchronized_passes, self._exchanges) * self._exchange_bytes
             totals.sent_bytes = totals.plain_bytes
 
     def return_to_synchronous(self) -> None:
