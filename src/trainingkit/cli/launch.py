@@ -152,6 +152,7 @@ def launch(
     find_program(script, Path.cwd())
     if options is None or not options.min_hosts:
         console.outlive_terminal("launch", detach=detach)
+    print_line("Loading PyTorch, which takes a few seconds.")
     from trainingkit.launch.host_record import ScriptRecord
     from trainingkit.launch.job_reports import JobOptions
     from trainingkit.launch.same_program import choose_variables

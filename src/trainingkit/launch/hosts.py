@@ -363,7 +363,7 @@ class _JoiningHost(JobMember):
         lobby = self._connect(access, can_continue_alone=earlier is not None, is_first_contact=is_first_contact)
         stack.enter_context(contextlib.closing(lobby))
         offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
-        print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")
+        print_line(f"Connected to {lobby.peer}.")
         if offer.command == LAUNCH:
             return self._join_job(access, lobby, offer)
         with _reporting_failure(lobby):
@@ -375,6 +375,7 @@ class _JoiningHost(JobMember):
                     offer, run, self._overrides, allow_code=self._allow_code, download=self._download
                 )
                 return join_open_run(script, run, access, offer, stack, no_contact_s)
+            print_line("Looking for the model and the data on this host.")
             check_own_shards(offer, run)
             recipe = self._local_recipe(offer, run)
         print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n{summarize_recipe(recipe, run)}"))

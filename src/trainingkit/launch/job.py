@@ -158,7 +158,7 @@ class Job:
         if summary or monitor.own.solo_speed > 0:
             measured = speed.describe(solo_speeds, quality)
             if "sent" in measured and "sent" in summary:
-                measured["sent"] += f"; {summary['sent']}"
+                measured["network"] = f"{measured.pop('sent')}; traffic within this machine is not counted"
             summary |= measured
         self._status = replace(self._status, steps=steps, summary=summary)
         if monitor.obstacle:

@@ -194,6 +194,8 @@ class _FirstJobHost(Host):
     def _offer_files(self, stack: contextlib.ExitStack) -> tuple[Offer, FileExchange | None]:
         record = self.script.record
         is_first_start = self.offer.attempt == 0
+        if record.share:
+            print_line("Reading the shared files.")
         try:
             files = SentFiles(record, self.old_checkpoints)
         except ConfigError as error:

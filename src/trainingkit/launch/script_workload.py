@@ -306,7 +306,8 @@ def require_consent(script: ScriptOffer, *, allow_code: bool) -> None:
     lines += [f"  with the variable {name}={value!r}" for name, value in script.variables.items()]
     lines += _list_digests(script.digests)
     if script.layout.project_files:
-        lines.append(f"It can also run code from {format_plural(script.layout.project_files, 'file')} of its project.")
+        others = format_plural(script.layout.project_files, "more file")
+        lines.append(f"This host also receives {others} from the project, which the script can read or run.")
     lines += [
         f"Warning: This host has {name} {installed[name]}, and the run has {version}. They may train differently."
         for name, version in script.packages.items()
