@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import json
+import io
+import multiprocessing
 import os
+import resource
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -24,7 +27,6 @@ from trainingkit.integrations.launched.shared_files import fetch_when_opened
 from trainingkit.launch.shared_folder.commands import CommandEffects
 from trainingkit.launch.shared_folder.connection import Connection
 from trainingkit.launch.shared_folder.exchange import FileExchange
-from trainingkit.launch.shared_folder.opening import ExchangeOffer
 from trainingkit.launch.shared_folder.versions import Change, Stamp, Version
 
 LARGE = "x" * 1_100_000
@@ -352,6 +354,7 @@ def test_writer_keeps_each_version_that_an_unseen_program_has_moved(hosts, order
     assert "aside/files-1/removed" in writer.exchange.warnings[0]
 
 
+@pytest.mark.long
 def test_scripts_deletion_frees_a_shard_unless_a_program_may_have_copied_it(hosts):
     first, second = start(hosts)
     second.save({"copied/shard": LARGE.upper()})
@@ -362,52 +365,49 @@ def test_scripts_deletion_frees_a_shard_unless_a_program_may_have_copied_it(host
     assert second.versions("shard") == {LARGE.upper()}
 
 
-DYING_LAUNCHER = """
-import json, os, resource, signal, socket, sys
-from pathlib import Path
-from pydantic import TypeAdapter
-from trainingkit.core.gate import Gate
-from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.shared_folder.exchange import ExchangeOffer, FileExchange
+def serve_until_killed(host, pipe):
+    """Run a launcher that dies after 10 kB of the first file that it sends or receives."""
 
-def send_until_killed(connection, data, send=socket.socket.sendall):
-    send(connection, data[:10_000])
-    if len(data) > 10_000:
-        os.kill(os.getpid(), signal.SIGKILL)
+    def send_part(connection, data, send=socket.socket.sendall):
+        send(connection, data[:10_000])
+        if len(data) > 10_000:
+            os.kill(os.getpid(), signal.SIGKILL)
 
-socket.socket.sendall = send_until_killed
-resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-resource.setrlimit(resource.RLIMIT_FSIZE, (10_000, 10_000))  # The kernel kills a receiver in the middle of a file.
-signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
-run = RunFolder(Path(sys.argv[1]))
-first = TypeAdapter(ExchangeOffer | None).validate_json(sys.argv[2])
-print(json.dumps(FileExchange(run, "127.0.0.1", {".": run.work}, Gate(), first=first).offer), flush=True)
-sys.stdin.read()
-"""
+    socket.socket.sendall = send_part
+    sys.stdout = io.StringIO()
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (10_000, 10_000))
+    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+    host.start(pipe.recv(), ["."])
+    pipe.send(host.exchange.offer)
+    signal.pause()
 
 
-@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("new", [LARGE[:500_000], LARGE], ids=["sent", "fetched"])
 @pytest.mark.parametrize("order", [1, -1], ids=["to the joiner", "to the first"])
 @pytest.mark.parametrize("victim", [0, 1])
 def test_killed_launcher_leaves_the_old_file_and_the_next_job_gets_the_new_one(hosts, victim, order, new):
     writer, reader = hosts[::order]
-    with contextlib.ExitStack() as stack:
+    pipe, other_end = multiprocessing.Pipe()
+    process = multiprocessing.get_context("fork").Process(target=serve_until_killed, args=(hosts[victim], other_end))
+    process.start()
+    other_end.close()
+    with pipe, contextlib.ExitStack() as stack:
+        stack.callback(process.kill)
         for host in hosts:
             write(host.work, {"model": "old"})
             first = hosts[0].exchange.offer if hosts[0].exchange else None
             if host is not hosts[victim]:
                 host.start(first, ["."])
                 continue
-            command = [sys.executable, "-c", DYING_LAUNCHER, host.run.root, json.dumps(first)]
-            process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-            offer = TypeAdapter(ExchangeOffer).validate_json(process.stdout.readline())
-            host.exchange = SimpleNamespace(offer=offer, close=process.kill)
-            host.ask("start")
+            pipe.send(first)
+            host.exchange = SimpleNamespace(offer=pipe.recv(), close=process.kill)
         with pytest.raises(OSError):
             writer.save({"model": new})
             reader.load("model")
-        assert -process.wait(60) == (signal.SIGKILL if writer is hosts[victim] else signal.SIGXFSZ)
+        process.join(60)
+        assert -process.exitcode == (signal.SIGKILL if writer is hosts[victim] else signal.SIGXFSZ)
     assert read(reader.work) == {"model": "old"}
     assert read(writer.work) == {"model": new}
 
