@@ -10,6 +10,7 @@ import pytest
 
 from support.shared_files import PLANTED, TOKEN, find_token, read, write
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import resolve_all
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ignore_status
 from trainingkit.launch.host_record import ScriptRecord
@@ -17,6 +18,7 @@ from trainingkit.launch.offer import Offer
 from trainingkit.launch.old_checkpoints import OldCheckpoints
 from trainingkit.launch.project import MAX_UNTRACKED_BYTES
 from trainingkit.launch.same_program import WORK_VARIABLE, as_on_first_host, choose_variables
+from trainingkit.launch.script_files import list_files
 from trainingkit.launch.script_workload import ScriptWorkload, receive_script
 from trainingkit.launch.sent_files import SentFiles
 from trainingkit.launch.shared_data import Download
@@ -83,6 +85,17 @@ def test_restart_does_not_undo_a_save_that_the_first_host_has_missed(pair):
     VersionLog(pair.run).put("out/optimizer-1", Stored(stamp, is_own=True, sent_ns=(stamp.modified_ns,)))
     pair.start("out")
     assert read(pair.work / "out") == {"optimizer-1": "newer"}
+
+
+def test_files_resolve_and_sort_as_in_pathlib(tmp_path):
+    names = ["a/z", "a-b", "a.c/d", "A"]
+    write(tmp_path, dict.fromkeys([*names, ".hidden", "a/cache-1.arrow"], ""))
+    (tmp_path / "folder").symlink_to("a")
+    (tmp_path / "file").symlink_to("folder/z")
+    paths = sorted(tmp_path / name for name in (*names, "folder/z", "file"))
+    assert [tmp_path / file.name for file in list_files(tmp_path)] == paths  # Stored digests depend on the order.
+    paths.append(Path("relative"))
+    assert list(resolve_all(paths)) == [path.resolve() for path in paths]
 
 
 def test_sharing_a_path_that_was_linked_leaves_the_users_files_alone(pair):

@@ -9,6 +9,7 @@ import os
 import shutil
 import tempfile
 import zlib
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
@@ -23,6 +24,18 @@ def user_path(path: str | Path) -> Path:
         return Path(path).expanduser()
     except RuntimeError:  # unknown user, so "~name" is a literal file name
         return Path(path)
+
+
+def resolve_all(paths: Iterable[Path]) -> Iterator[Path]:
+    """Yield what `Path.resolve` returns for each file, but resolve each folder only once."""
+    is_resolved = functools.cache(lambda folder: os.path.realpath(folder) == folder)
+    resolve_folder = functools.cache(lambda folder: Path(folder).resolve())
+    for path in paths:
+        folder, name = os.path.split(path)
+        if os.path.islink(path):  # noqa: PTH114  An unreadable folder is no error here.
+            yield path.resolve()
+        else:
+            yield path if is_resolved(folder) else resolve_folder(folder) / name
 
 
 def short_path(path: str | os.PathLike[str]) -> str:

@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import itertools
 import os
+import stat
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -29,7 +30,7 @@ def receiving(root: Path, name: str, *, aside: Path | None = None, resumes: bool
     make_folder(root, name.rpartition("/")[0], aside=aside)
     target = root / name
     partial = partial_path(target)
-    if not resumes or partial.is_symlink():
+    if os.path.lexists(partial) and (not resumes or partial.is_symlink()):
         remove_path(partial)
     try:
         yield partial
@@ -38,7 +39,7 @@ def receiving(root: Path, name: str, *, aside: Path | None = None, resumes: bool
             set_aside(root, name, aside, keeps_name=partial.is_file() and is_plain_file(root, name))
         partial.replace(target)
     finally:
-        if not resumes:
+        if not resumes and os.path.lexists(partial):
             remove_path(partial)
 
 
@@ -57,6 +58,8 @@ def partial_path(target: Path) -> Path:
 
 def make_folder(root: Path, name: str, *, aside: Path | None = None) -> None:
     """Create a folder and its parents. Move a link or a file in the way to `aside`, or raise FileExistsError."""
+    if stat.S_ISDIR(_read_mode(root, name)):
+        return
     root.mkdir(parents=True, exist_ok=True)
     folder = root
     for part in Path(name).parts:
@@ -86,17 +89,27 @@ def new_aside(parent: Path) -> Path:
 
 def is_plain_file(root: Path, name: str) -> bool:
     """Return whether a name is a regular file that is reached from `root` without any link."""
-    path = root
+    return stat.S_ISREG(_read_mode(root, name))
+
+
+def _read_mode(root: Path, name: str) -> int:
+    """Return the mode of a name or of the first link on the way to it, or 0 if it cannot be reached."""
+    path = str(root)  # This runs for every file of a dataset, and a `Path` costs more than the system call.
+    mode = 0
     for part in name.split("/"):
-        path /= part
-        if path.is_symlink():
-            return False
-    return path.is_file()
+        path += f"/{part}"
+        try:
+            mode = os.lstat(path).st_mode
+        except (OSError, ValueError):
+            return 0
+        if stat.S_ISLNK(mode):
+            break
+    return mode
 
 
 def is_inside(name: str) -> bool:
     """Return whether a name is a normalized relative path that stays below its folder."""
-    return "\0" not in name and not any(part in ("", ".", "..") for part in name.split("/"))
+    return "\0" not in name and {"", ".", ".."}.isdisjoint(name.split("/"))
 
 
 def require_inside(names: Iterable[str]) -> None:

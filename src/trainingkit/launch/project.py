@@ -60,9 +60,10 @@ def list_project(root: Path) -> Project:
         paths |= set(untracked) - set(large)
         if folder != root and not any(folder.iterdir()):
             project.empty_folders.append(folder)
-    for path in sorted(paths):
-        is_followed = path in tracked and path.resolve().is_relative_to(root)
-        if path.is_file() or is_followed:
+    for path in sorted(paths, key=lambda path: path.parts):
+        if path.is_file():
+            project.files.append(path)
+        elif path in tracked and path.resolve().is_relative_to(root):
             project.files.extend(file.path for file in list_files(path))
     return project
 
@@ -82,7 +83,7 @@ def _walk(folder: Path, ignored: set[Path], rules: Mapping[Path, GitIgnoreSpec])
     if is_readable(folder / ".gitignore"):
         rules = {folder: _read_rules(folder / ".gitignore"), **rules}
     files = []
-    for path in sorted(folder.iterdir()):
+    for path in sorted(folder.iterdir(), key=str):
         is_hidden = path.name.startswith(".") and path.name not in _HIDDEN_MARKERS
         if is_hidden or path in ignored or _GENERATED_NAME.fullmatch(path.name) or _is_ignored(path, rules):
             continue
@@ -105,7 +106,7 @@ def _read_rules(path: Path) -> GitIgnoreSpec:
 def _is_ignored(path: Path, rules: Mapping[Path, GitIgnoreSpec]) -> bool:
     """Apply the rules of the nearest folder that has one for this path."""
     for folder, spec in rules.items():
-        name = path.relative_to(folder).as_posix()
+        name = "/".join(path.parts[len(folder.parts) :])
         verdict = spec.check_file(f"{name}/" if path.is_dir() else name).include
         if verdict is not None:
             return verdict

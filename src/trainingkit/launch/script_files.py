@@ -8,6 +8,7 @@ import functools
 import hashlib
 import importlib.metadata
 import importlib.util
+import itertools
 import json
 import os
 import re
@@ -26,6 +27,7 @@ COMPARED_PACKAGES = ("transformers", "trl", "peft", "accelerate")
 CONFIG_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".args")
 MAX_CONFIG_BYTES = 1 << 17
 """A larger file is taken for data, and is not searched for paths."""
+_UNLISTED_FILE = re.compile(r"\.|cache-.*\.arrow$")
 
 
 def find_code(program: Program) -> tuple[list[Path], dict[str, str]]:
@@ -93,12 +95,16 @@ def list_files(path: Path, on_empty: Callable[[Path], None] = lambda _: None) ->
         return [DataFile(path.name, path, path.stat().st_size)]
     files = []
     for parent, folders, names in os.walk(path, followlinks=True):
-        folders[:] = [name for name in folders if _is_listed_folder(Path(parent, name))]
-        files += [Path(parent, each) for each in names if not each.startswith(".")]
+        folder = Path(parent)
+        folders[:] = [name for name in folders if _is_listed_folder(folder / name)]
+        prefix = "".join(f"{part}/" for part in folder.relative_to(path).parts)
+        for name in itertools.filterfalse(_UNLISTED_FILE.match, names):
+            file = folder / name
+            if file.is_file():
+                files.append(DataFile(prefix + name, file, file.stat().st_size))
         if not folders and all(name.startswith(".") for name in names):
-            on_empty(Path(parent))
-    files = [each for each in sorted(files) if each.is_file() and not each.match("cache-*.arrow")]
-    return [DataFile(each.relative_to(path).as_posix(), each, each.stat().st_size) for each in files]
+            on_empty(folder)
+    return sorted(files, key=lambda file: file.name.split("/"))
 
 
 def _is_listed_folder(folder: Path) -> bool:
@@ -116,16 +122,16 @@ def combine_digests(digests: Mapping[str, str]) -> str:
     return hashlib.sha256(json.dumps(list(digests.items())).encode()).hexdigest()
 
 
-def digest_file(path: Path, masks: Sequence[Span] = ()) -> str:
+def digest_file(path: Path | str, masks: Sequence[Span] = ()) -> str:
     """Return the SHA-256 of a file, with the ranges of `Gate.masks` masked."""
-    status = path.stat()
-    return _digest_file(path, tuple(masks), (status.st_ino, status.st_size, status.st_ctime_ns))
+    status = os.stat(path)  # noqa: PTH116
+    return _digest_file(str(path), tuple(masks), (status.st_ino, status.st_size, status.st_ctime_ns))
 
 
 @functools.cache
-def _digest_file(path: Path, masks: Sequence[Span], _version: tuple[int, ...]) -> str:
+def _digest_file(path: str, masks: Sequence[Span], _version: tuple[int, ...]) -> str:
     digest = hashlib.sha256()
-    with open(path, "rb") as file:
+    with open(path, "rb", buffering=0) as file:
         while block := file.read(BLOCK_BYTES):
             digest.update(apply_masks(block, file.tell() - len(block), masks))
     return digest.hexdigest()
@@ -152,7 +158,7 @@ def find_unshared(program: Program, folder: Path, sent: Collection[Path]) -> lis
 
 
 def _is_sent(path: Path, sent: Collection[Path], folders: Collection[Path]) -> bool:
-    if any(parent in sent for parent in (path, *path.parents)):
+    if path in sent or any(parent in sent for parent in path.parents):
         return True
     return path in folders and all(_is_sent(file.path, sent, ()) for file in list_files(path))
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from trainingkit.cluster.channel import printable
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import user_path
+from trainingkit.core.files import resolve_all, user_path
 from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
@@ -191,8 +191,9 @@ class SentFiles:
         return Path(os.path.commonpath([self._project or self._folder, *relative]))
 
     def _name(self, path: Path) -> str:
-        if path.is_relative_to(self._root):
-            return path.relative_to(self._root).as_posix()
+        depth = len(self._root.parts)
+        if path.parts[:depth] == self._root.parts:  # `relative_to` is too slow for the files of a dataset.
+            return "/".join(path.parts[depth:]) or "."
         return f"{ABSOLUTE_FOLDER}{path}"
 
     def _name_code(self, file: Path) -> str:
@@ -213,15 +214,17 @@ class SentFiles:
         return word
 
     def _is_in_part(self, path: Path) -> bool:
-        name = Path(self._name(path))
-        if any(part.startswith(".") for part in name.parts):  # A shared folder lacks its hidden files.
-            return str(name) in self.parts
-        return any(str(parent) in self.parts for parent in (name, *name.parents))
+        name = self._name(path)
+        if "/." in f"/{name}":  # A shared folder lacks its hidden files.
+            return name in self.parts
+        while name and name not in self.parts:
+            name = name.rpartition("/")[0]
+        return bool(name)
 
     def _list_project(self) -> list[Path]:
         if self._project is None:
             received = [self._root / name for name in self._record.project_files]
-            return self._admit(path for path in received if path.is_file())
+            return self._admit([path for path in received if path.is_file()])
         listing = project.list_project(self._project)
         self._empty_folders += listing.empty_folders
         for path in listing.too_large:
@@ -241,7 +244,7 @@ class SentFiles:
             for name, path in named.items():
                 is_visible = "/." not in f"/{os.path.relpath(path, self._folder)}"
                 is_code = name.endswith(".py") and name in text and path.is_file()
-                if is_code and is_visible and not self._find_obstacle(path):
+                if is_code and is_visible and not self._find_obstacle(path, path.resolve()):
                     files.append(path)
         return files
 
@@ -257,15 +260,15 @@ class SentFiles:
             self._empty_folders += filter(Path.is_dir, old)  # A joining host then keeps its own part of them.
             for path in sorted(old):
                 self._skip(path, "looks like an old checkpoint")
-        admitted = set(self._admit((file.path for file in files), is_required=not self._record.is_launched))
+        admitted = set(self._admit([file.path for file in files], is_required=not self._record.is_launched))
         if not (admitted or self._record.is_launched):
             raise _refusal("There is no file to share at this path.", root, "Check the spelling.")
         return [file for file in files if file.path in admitted]
 
-    def _admit(self, paths: Iterable[Path], *, is_required: bool = False) -> list[Path]:
+    def _admit(self, paths: Sequence[Path], *, is_required: bool = False) -> list[Path]:
         admitted = []
-        for path in paths:
-            obstacle = self._find_obstacle(path)
+        for path, target in zip(paths, resolve_all(paths), strict=True):
+            obstacle = self._find_obstacle(path, target)
             if obstacle and is_required:
                 is_link = obstacle == _LINKS_OUTSIDE
                 advice = "Name the link or its target with --share too." if is_link else "Make it readable."
@@ -276,8 +279,7 @@ class SentFiles:
                 admitted.append(path)
         return admitted
 
-    def _find_obstacle(self, path: Path) -> str:
-        target = path.resolve()
+    def _find_obstacle(self, path: Path, target: Path) -> str:
         if target != path and self._link_targets.isdisjoint((target, *target.parents)):
             return _LINKS_OUTSIDE
         return "" if os.access(path, os.R_OK) else "cannot be read"
@@ -322,9 +324,9 @@ class SentFiles:
         positions = []
         while name not in ("", ABSOLUTE_FOLDER):
             name, _, entry = name.rpartition("/")
-            path = path.parent
             if name not in self._positions:
-                entries = path.iterdir() if os.access(path, os.R_OK) else ()
+                folder = path.parents[len(positions)]
+                entries = folder.iterdir() if os.access(folder, os.R_OK) else ()
                 self._positions[name] = {child.name: index for index, child in enumerate(entries)}
             positions.append(self._positions[name].get(entry, 0))
         return tuple(positions)

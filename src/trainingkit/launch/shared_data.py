@@ -41,7 +41,7 @@ from trainingkit.config.local_settings import input_paths, setting_of
 from trainingkit.core import hub
 from trainingkit.core.errors import ClusterError, DataError
 from trainingkit.core.file_copier import read_blocks, write_file
-from trainingkit.core.files import cache_folder, short_path
+from trainingkit.core.files import cache_folder, resolve_all, short_path
 from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_line
 from trainingkit.core.received_files import is_inside, partial_path, receiving
@@ -305,7 +305,8 @@ def _served_names(source: Path, files: Sequence[DataFile]) -> tuple[str, list[Da
     else:
         name = "files"
     prefix = "" if source.is_file() else f"{name}/"
-    return name, [DataFile(prefix + each.name, each.path.resolve(), each.n_bytes) for each in files]
+    paths = resolve_all(file.path for file in files)
+    return name, [DataFile(prefix + file.name, path, file.n_bytes) for file, path in zip(files, paths, strict=True)]
 
 
 def fetch_data(address: Address, keys: Sequence[str], *, max_bytes: int, show: ShowStatus) -> dict[str, Path]:
@@ -348,12 +349,12 @@ class Download:
     def fetch_files(
         self, address: Address, keys: Sequence[str], choose: Callable[[dict[str, list[FileEntry]]], Collection[str]]
     ) -> None:
-        """Make single files available at `cached_file`. Only those that are not cached count toward the limit.
+        """Make single files available in `file_cache`. Only those that are not cached count toward the limit.
 
         Args:
             choose: Takes each key's files, with names relative to the key, and returns the digests that are needed.
         """
-        folder = cache_folder(FILE_CACHE_NAME) / "sha256"
+        folder = file_cache()
         with self.display() as show, _connected(address, keys, "data", show) as client, _translate_disk_errors(folder):
             digests = choose(client.entries_by_key())
             indices = {entry.sha256: index for index, entry in enumerate(client.entries) if entry.sha256 in digests}
@@ -366,9 +367,14 @@ class Download:
             print_line(f"Downloaded {format_plural(len(missing), 'file')} ({format_bytes(n_bytes)}).")
 
 
+def file_cache() -> Path:
+    """Return the folder in which `Download.fetch_files` keeps files under their digests."""
+    return cache_folder(FILE_CACHE_NAME) / "sha256"
+
+
 def cached_file(sha256: str) -> Path:
-    """Return where `Download.fetch_files` keeps the file with this digest."""
-    return cache_folder(FILE_CACHE_NAME) / "sha256" / sha256
+    """Return the path of one file in `file_cache`."""
+    return file_cache() / sha256
 
 
 class _Client:
@@ -403,11 +409,15 @@ class _Client:
 
     def find_missing(self, folder: Path, indices: Mapping[str, int]) -> dict[str, int]:
         """Return those of the entries, given by their names in `folder`, that are absent or damaged there."""
+        if not folder.exists():
+            return dict(indices)
         return {name: index for name, index in indices.items() if not _matches(folder / name, self.entries[index])}
 
     def receive(self, folder: Path, indices: Mapping[str, int]) -> None:
         """Download entries under the given names, and verify each."""
-        offsets = {index: _count_kept_bytes(folder / name, self.entries[index]) for name, index in indices.items()}
+        offsets = dict.fromkeys(indices.values(), 0)
+        if folder.exists():
+            offsets = {index: _count_kept_bytes(folder / name, self.entries[index]) for name, index in indices.items()}
         total = sum(self.entries[index].n_bytes - offset for index, offset in offsets.items())
         free = shutil.disk_usage(folder.parent).free
         if total > free:

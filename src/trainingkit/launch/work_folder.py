@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import short_path
+from trainingkit.core.files import resolve_all, short_path
 from trainingkit.core.gate import TRAINER_ARGUMENTS, Gate
 from trainingkit.core.logging import print_line
 from trainingkit.core.received_files import is_plain_file, make_folder, new_aside, receiving, require_inside, set_aside
@@ -29,7 +29,7 @@ from trainingkit.launch.old_checkpoints import CHECKPOINT_SUFFIXES
 from trainingkit.launch.same_program import positions_file, read_positions
 from trainingkit.launch.script_files import combine_digests, digest_file, list_files
 from trainingkit.launch.sent_files import PROJECT
-from trainingkit.launch.shared_data import Download, FileEntry, cached_file
+from trainingkit.launch.shared_data import Download, FileEntry, cached_file, file_cache
 from trainingkit.launch.shared_folder.exchange import FileExchange
 from trainingkit.launch.shared_folder.placeholders import is_placeholder_link
 from trainingkit.launch.shared_folder.versions import read_versions
@@ -47,6 +47,7 @@ class WorkFolder:
         assert offer.script is not None
         self._run = run
         self._root = run.work
+        self._cache = file_cache()
         self._offer = offer
         self._script = offer.script
         self._aside = new_aside(run.root / ASIDE)
@@ -97,8 +98,9 @@ class WorkFolder:
             sources = {"" if file.path == path else file.name: file.path for file in files}
             entries = [FileEntry.of(name, source, digest_file(source)) for name, source in sources.items()]
             if self._has_announced_digest(part, entries):
-                self._files |= {_join(part, entry.name): entry for entry in entries}
-                self._local_copies |= {_join(part, name): source.resolve() for name, source in sources.items()}
+                names = [_join(part, name) for name in sources]
+                self._files.update(zip(names, entries, strict=True))
+                self._local_copies.update(zip(names, resolve_all(sources.values()), strict=True))
                 return True
         return False
 
@@ -117,28 +119,28 @@ class WorkFolder:
             elif not self._has_announced_digest(part, entries):
                 raise _wrong_digest(part)
             self._files |= {_join(part, entry.name): entry for entry in entries}
-        return {self._files[name].sha256 for name in self._list_outdated() if name not in self._local_copies}
+        return {
+            self._files[name].sha256
+            for name in self._files
+            if name not in self._local_copies and self._is_outdated(name)
+        }
 
-    def _list_outdated(self) -> list[str]:
-        return [
-            name
-            for name, entry in self._files.items()
-            if not (is_plain_file(self._root, name) and digest_file(self._root / name) == entry.sha256)
-            and not self._has_newer_version(name)
-        ]
+    def _is_outdated(self, name: str) -> bool:
+        if not is_plain_file(self._root, name):
+            return True
+        return digest_file(f"{self._root}/{name}") != self._files[name].sha256 and not self._has_newer_version(name)
 
     def _has_newer_version(self, name: str) -> bool:
         """Return whether the offered file came from this host, which has rewritten it since."""
         output = self._outputs.get(name)
-        was_sent = output is not None and output.is_own and self._files[name].modified_ns in output.sent_ns
-        return was_sent and is_plain_file(self._root, name)
+        return output is not None and output.is_own and self._files[name].modified_ns in output.sent_ns
 
     def _install(self) -> None:
         self._root.mkdir(parents=True, exist_ok=True)
         for name, output in self._outputs.items():
             if not output.is_own and (name in self._files or self._is_shared(name)):
                 self._received_ns[name] = output.stamp.modified_ns
-        outdated = self._list_outdated()
+        outdated = list(filter(self._is_outdated, self._files))
         withdrawn = [name for name in self._received_ns if name not in self._files and self._is_as_received(name)]
         replaced = filter(self._is_as_received, outdated)
         superseded = {digest_file(self._root / name) for name in (*withdrawn, *replaced) if self._is_shared(name)}
@@ -153,7 +155,7 @@ class WorkFolder:
         for name in (layout.subfolder, *layout.folders, *filter(self._offer.shared.get, self._offer.shared)):
             make_folder(self._root, name, aside=self._aside)
         received = {*outdated, *filter(self._is_as_received, self._files)}
-        write_report(self._record, {name: (self._root / name).stat().st_mtime_ns for name in received})
+        write_report(self._record, {name: self._read_modified_ns(name) for name in received})
         self._store_positions()
         for digest in superseded - uses.keys():  # Otherwise the cache would keep every checkpoint.
             cached_file(digest).unlink(missing_ok=True)
@@ -168,18 +170,23 @@ class WorkFolder:
         write_report(positions_file(self._root), self._positions)
 
     def _is_as_received(self, name: str) -> bool:
-        return is_plain_file(self._root, name) and (self._root / name).stat().st_mtime_ns == self._received_ns.get(name)
+        is_present = name in self._received_ns and is_plain_file(self._root, name)
+        return is_present and self._read_modified_ns(name) == self._received_ns[name]
+
+    def _read_modified_ns(self, name: str) -> int:
+        return os.lstat(f"{self._root}/{name}").st_mtime_ns
 
     def _is_shared(self, name: str) -> bool:
         return any(map(Path(name).is_relative_to, self._offer.shared))
 
     def _clear_own_files(self) -> None:
         """Set aside what only this host has in the shared paths, unless it completes an offered checkpoint."""
-        folders = {str(parent) for name in self._files for parent in Path(name).parents}
+        innermost = map(Path, {name.rpartition("/")[0] for name in self._files})
+        folders = {str(parent) for folder in innermost for parent in (folder, *folder.parents)}
         folders.update(self._script.layout.folders)
         for part in {*self._script.digests, *self._offer.shared}:
             for file in list_files(self._root / part):
-                name = file.path.relative_to(self._root).as_posix()
+                name = "/".join(file.path.parts[len(self._root.parts) :])
                 is_own = name not in self._files and is_plain_file(self._root, name)
                 if is_own and not self._completes_checkpoint(name, folders):
                     set_aside(self._root, name, self._aside)
@@ -194,7 +201,7 @@ class WorkFolder:
 
     def _place(self, name: str, *, is_unique: bool) -> None:
         entry = self._files[name]
-        source = self._local_copies.get(name) or cached_file(entry.sha256)
+        source = self._local_copies.get(name) or self._cache / entry.sha256
         is_large_input = entry.n_bytes >= MIN_LINKED_BYTES and not name.endswith(CHECKPOINT_SUFFIXES)
         may_link = source.stat().st_nlink == 1 or (is_unique and is_large_input)
         is_replaceable = self._is_as_received(name) or is_placeholder_link(self._root / name)
@@ -220,7 +227,9 @@ def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | No
 
 
 def _join(part: str, name: str) -> str:
-    return Path(part, name).as_posix()
+    if not name:
+        return part
+    return name if part == PROJECT else f"{part}/{name}"
 
 
 def _wrong_digest(part: str) -> ConfigError:
