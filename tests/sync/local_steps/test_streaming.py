@@ -102,8 +102,11 @@ def test_streaming_equals_plain_pytorch_and_prints_its_correction(pool, shares):
 
 
 def first_step_ratios(context):
+    rms = float(flat(new_model()).square().mean().sqrt())
     cases = {
         "adam": ("stream(2)", adamw),
+        "lora's rate": ("stream(2)", lambda model: adamw(model, 0.1 * rms)),
+        "near the limit": ("stream(2)", lambda model: adamw(model, 0.16 * rms)),
         "high rate": ("stream(2)", lambda model: adamw(model, 0.5)),
         "off": ("stream(2, correct_lr=false)", adamw),
         "sgd": ("stream(2)", lambda model: torch.optim.SGD(model.parameters(), 0.1)),
@@ -122,7 +125,8 @@ def first_step_ratios(context):
 
 
 def test_correction_spares_sgd_and_rates_that_are_already_high(pool):
-    assert pool.run(first_step_ratios, 2)[0] == {"adam": 1.41, "high rate": 1.0, "off": 1.0, "sgd": 1.0}
+    expected = {"adam": 1.41, "lora's rate": 1.41, "near the limit": 1.25, "high rate": 1.0, "off": 1.0, "sgd": 1.0}
+    assert pool.run(first_step_ratios, 2)[0] == expected
 
 
 def resume_and_replay(context):

@@ -27,7 +27,7 @@ from trainingkit.sync.parameters import read_norms
 
 MAX_FACTOR = 2.0
 """The limit on the correction. It also multiplies the noise, which drives the replicas apart between sync rounds."""
-MAX_RELATIVE_LR = 0.1
+MAX_RELATIVE_LR = 0.2
 """Adam moves a weight by about its rate. The correction never lifts that above this fraction of the weights' RMS."""
 SHARE_DECAY = 0.9
 """Shares are averaged over about ten steps, because the number of tokens varies from batch to batch."""
