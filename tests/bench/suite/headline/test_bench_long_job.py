@@ -94,6 +94,17 @@ def test_notes_name_what_was_not_measured(results):
     assert "before its second host had joined" in notes
 
 
+def test_all_cores_runs_one_contender_at_a_time_and_has_its_own_goals(results):
+    results.store.begin("long-job", FACTS | {"all_cores": True, "steps": 24}, "digest")
+    assert simulate(results, all_cores=True, initial_loss=1.3) == [[TRL_ALONE], [OURS_ALONE], [OURS_ALONE], [TRL_ALONE]]
+    result = long_job.extend(summarize(results), results)
+    verdicts = {check.name.partition("@")[0]: check.holds for check in result.checks}
+    assert verdicts == {"loss_spread": True, "improvement_kept": False, "vs_trl_best": True}
+    assert result.notes == []
+    with pytest.raises(ConfigError, match="--links does not apply to the case long-job with --all-cores"):
+        HeadlineSettings(cases=("long-job",), all_cores=True, links=("10mbit",))
+
+
 def test_report_is_refused_for_other_cases():
     with pytest.raises(ConfigError, match="--report does not apply"):
         HeadlineSettings(cases=("whole-job",), report=Path("report.html"))

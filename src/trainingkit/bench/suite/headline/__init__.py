@@ -1,10 +1,11 @@
 """Time TrainingKit on one or several hosts against TRL and stock PyTorch.
 
---cases selects one comparison below. The README's fine-tuning figures come from whole-job, which is not the default.
+--cases selects one comparison below. The README's fine-tuning figures come from long-job, which is not the default.
 
 whole-job times a LoRA fine-tune with the defaults from launch to exit, in three alternating rounds: TRL's fastest
 settings, one host, and two invited hosts at 10 Mbit/s, with and without int8. It takes about an hour.
-long-job trains for 48 steps with empty caches, and its second host joins an open run.
+long-job trains for 48 steps with empty caches, and its second host joins an open run. Each host has one core.
+With --all-cores, it compares one host with TRL over 24 steps, and both have their default threads.
 
 The script cases time an unchanged TRL script under `trainingkit train`. script-sft and script-dpo compare one host with
 `python SCRIPT`, at TRL's default and fastest settings. script-dpo-hosts and script-grpo-hosts compare the steps of two
@@ -27,6 +28,7 @@ All cases need an idle machine and the right to create network namespaces. Most 
 compare with TRL need it installed.
 
 Examples:
+  trainingkit bench headline --cases long-job --all-cores --json default.json
   trainingkit bench headline --cases whole-job --cold --json job.json
   trainingkit bench headline --cases script-sft,script-dpo --data chats.jsonl --json scripts.json
   trainingkit bench headline --cases launch --data scripts.toml --json launch.json
@@ -71,7 +73,7 @@ GOALS = {"vs_best_stock": ">= 3", "vs_one_host": ">= 1.5", "of_free_network": ">
 CASE_GOALS = {"vs_best_stock@lora": ">= 1"}
 BOUNDS = "range over repeats"
 CHAT_OPTIONS = ("model", "data", "steps", "contenders", "again", "side_by_side")
-JOB_OPTIONS = ("cold", "trl_dtype", "report")
+JOB_OPTIONS = ("cold", "trl_dtype", "report", "all_cores")
 TARGET_OPTIONS = ("part", "repeats", "cache")
 
 
@@ -106,6 +108,8 @@ class HeadlineSettings(Settings):
     Script cases: fp32 runs the plain script with bf16=False, for CPUs whose emulated bf16 is too slow to measure."""
     report: Path | None = None
     """long-job: add a run whose second host is killed and returns, and save its HTML report in this file."""
+    all_cores: Flag = False
+    """long-job: run only TRL and one host, one after the other, with a thread per core."""
     part: tuple[Annotated[str, one_of(PARTS)], ...] = PARTS[1:]
     """Parts, separated by commas: curves (loss curves), times (the rivals' step times), clock (whole runs of
     trainingkit train and the best rival), free (the former on an unshaped link), auto (the former with
@@ -135,7 +139,9 @@ class HeadlineSettings(Settings):
         is_job = self.cases[0] in JOB_DEFAULTS
         refused = ("part", "cache") if is_job else TARGET_OPTIONS
         if JOB in self.cases:
-            refused += ("report",)
+            refused += ("report", "all_cores")
+        if self.all_cores:
+            refused += ("report", "links", "side_by_side")
         if self.cases[0] in SCRIPT_CASES:
             refused = ("part", "cache", "contenders", "links", "side_by_side")
         refused = (*(refused if self.is_chat else CHAT_OPTIONS), *(() if is_job else JOB_OPTIONS))
@@ -148,8 +154,9 @@ class HeadlineSettings(Settings):
             unused.append("contenders")
         if unused or (SLOWEST in self.links and not self.is_chat):
             option = option_name(unused[0] if unused else "links")
+            case = f"{LONG_JOB} with --all-cores" if self.all_cores and LONG_JOB in self.cases else self.cases[0]
             raise ConfigError(
-                f"{option if unused else SLOWEST} does not apply to the case {self.cases[0]}.",
+                f"{option if unused else SLOWEST} does not apply to the case {case}.",
                 field=option,
                 next_step="Remove it, or choose other --cases.",
             )
@@ -164,6 +171,8 @@ class HeadlineSettings(Settings):
     def chat_request(self) -> chats.ChatRequest:
         """The options of the chat workloads, with chat-specific defaults for those that the user omitted."""
         own = JOB_DEFAULTS.get(self.cases[0], {"links": CHAT_LINKS})
+        if self.all_cores:
+            own = long_job.ALL_CORES_DEFAULTS
         values = self.model_dump(include={"cases", "links", "repeats", *CHAT_OPTIONS, *JOB_OPTIONS})
         values.update({name: value for name, value in own.items() if name not in self.model_fields_set})
         return chats.ChatRequest(**values)

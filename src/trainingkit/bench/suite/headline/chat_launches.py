@@ -5,6 +5,7 @@ nothing while its neighbor waits. The hosts have separate disks for their runs. 
 this machine, and share its caches of tokenized data and timed kernels. In the whole job, they share only the data, so
 each launch pays for its own tuning and for torch.compile. Numba caches its kernels beside the installed source, so
 only the first launch that needs one compiles it. With `--cold`, they share no cache at all.
+With `--all-cores`, one host runs at a time, and is not pinned.
 """
 
 from __future__ import annotations
@@ -118,7 +119,9 @@ def measure(request: ChatRequest, context: Context, results: ChatResults) -> Non
         for name in dict.fromkeys(request.cases):
             is_job = name in JOBS
             case = JOBS[name].CASE if is_job else CHAT_CASES[name]
-            work = prepare(case, request.model or case.model, request.data, path, request.steps)
+            work = prepare(
+                case, request.model or case.model, request.data, path, request.steps, all_cores=request.all_cores
+            )
             if is_job:
                 work.facts["cold"] = request.cold
             results.store.begin(case.name, work.facts, work.facts["batches"], packages=TRL_PACKAGES)
@@ -129,11 +132,11 @@ def measure(request: ChatRequest, context: Context, results: ChatResults) -> Non
                     results.add(finished.model_copy(update={"bound_s": bounds_s.get(finished.int8, 0.0)}))
 
 
-def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int) -> Work:
+def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int, *, all_cores: bool = False) -> Work:
     """Download the model, tokenize the chats in `path`, and count the bytes that each rival must send."""
     is_job = case.name in JOBS
     prepared = workload.prepare_case(case.trained, model, path, steps, settings=() if is_job else as_overrides(STEADY))
-    machine = workload.measure_machine(prepared.recipe, 1, on_gpu=False)
+    machine = workload.measure_machine(prepared.recipe, None if all_cores else 1, on_gpu=False)
     environment = machine.environment | {"CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": DEVICE}
     facts = workload.describe_work(model, data, prepared, machine)
     if facts["samples_per_step"] % case.hosts:
@@ -160,6 +163,8 @@ def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int)
         ],
         "rival_bytes": {name: round(ring_bytes(size, case.hosts)) for name, size in sent.items()},
     }
+    if all_cores:
+        facts |= {"all_cores": True, "cores_per_host": machine.threads}
     work = Work(case, prepared, replace(machine, environment=environment), facts)
     if not is_job:
         return work
@@ -198,7 +203,11 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         route = HUB if is_job and not is_alone else DIRECT
-        free = [stack.enter_context(cpu_share(1 / sharing, host // sharing)) for host in range(hosts)]
+        free: list[CommandWrapper]
+        if work.facts.get("all_cores"):
+            free = [list]  # The command runs as it is.
+        else:
+            free = [stack.enter_context(cpu_share(1 / sharing, host // sharing)) for host in range(hosts)]
         spec = lab_spec(route, [turn.link] * max(hosts, len(waiting)), delay_s=0.0 if turn.link == FREE else DELAY_S)
         lab = stack.enter_context(Lab(replace(spec, disks=folder / "disks")))
         launcher, running = LabLauncher(lab, folder, title, route, work.machine.environment), {}

@@ -76,6 +76,7 @@ class ChatRequest:
     cold: bool = False
     trl_dtype: str | None = None
     report: Path | None = None
+    all_cores: bool = False
 
 
 @dataclass(frozen=True)

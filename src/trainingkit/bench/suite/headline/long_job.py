@@ -3,6 +3,8 @@
 Every launch starts with empty caches. Two hosts train an open run, so the first one starts alone. Each round also has a
 control: two independent fine-tunes with half the batch each, side by side. The control sends nothing and never waits,
 so it shows what a second host could gain at most on this machine.
+
+With `--all-cores`, only TRL and one host run, each with the whole machine.
 """
 
 from __future__ import annotations
@@ -34,6 +36,10 @@ IMPROVEMENT_GOAL = 0.98
 """The share of the best run's improvement that the worst must reach. A fine-tune's loss falls by only a few percent."""
 STEPS = 48
 DEFAULTS = {"links": (SLOW,), "steps": STEPS, "repeats": 2, "cold": True}
+ALL_CORES_TRL_GOAL = 2.5
+ALL_CORES_IMPROVEMENT_GOAL = 0.99
+ALL_CORES_STEPS = 24
+ALL_CORES_DEFAULTS = DEFAULTS | {"links": (), "steps": ALL_CORES_STEPS, "side_by_side": False}
 HALVES = (f"{OURS_ALONE}+half-a", f"{OURS_ALONE}+half-b")
 """The two runs of the control. Both train on the first half of the job's samples."""
 KILLED = f"{OURS}+killed"
@@ -48,7 +54,8 @@ def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
     rival = yield from plan.choose_rival()
     for number in range(1, request.repeats + 1):
         turns = [turn for link in request.links for turn in plan.missing([OURS], link, number)]
-        if plan.missing(HALVES, FREE, number):  # The control means nothing unless both run at once.
+        # The control means nothing unless both halves run at once.
+        if not request.all_cores and plan.missing(HALVES, FREE, number):
             turns.append(Turn(list(HALVES), FREE, number, keeps_cores_busy=True))
         turns += plan.missing([rival, OURS_ALONE], FREE, number)
         # Reversing every other round cancels a steady drift of the machine's speed.
@@ -70,8 +77,10 @@ def extend(result: Result, results: ChatResults) -> Result:
     seconds = _seconds_by_contender(launches, facts)
     one_host = seconds.get((OURS_ALONE, FREE), {})
     rival = next((name for name, _ in seconds if name.startswith(TRL_ALONE)), TRL_ALONE)
-    goals = {(OURS_ALONE, FREE): ("vs_trl_best", TRL_GOAL), (OURS, SLOW): ("vs_one_host", CASE.goal)}
-    checks = _check_losses(launches)
+    all_cores = facts.get("all_cores", False)
+    trl_goal = ALL_CORES_TRL_GOAL if all_cores else TRL_GOAL
+    goals = {(OURS_ALONE, FREE): ("vs_trl_best", trl_goal), (OURS, SLOW): ("vs_one_host", CASE.goal)}
+    checks = _check_losses(launches, ALL_CORES_IMPROVEMENT_GOAL if all_cores else IMPROVEMENT_GOAL)
     rows = []
     for (contender, link), own in seconds.items():
         against = rival if contender == OURS_ALONE else OURS_ALONE
@@ -103,7 +112,7 @@ def _seconds_by_contender(
     return seconds
 
 
-def _check_losses(launches: Sequence[Launch]) -> list[Check]:
+def _check_losses(launches: Sequence[Launch], improvement_goal: float) -> list[Check]:
     """Compare the final validation loss and its improvement between the worst and the best run with the full batch."""
     full = [each for each in launches if each.contender not in HALVES]
     losses = [each.validation_loss for each in full if each.validation_loss is not None]
@@ -114,16 +123,21 @@ def _check_losses(launches: Sequence[Launch]) -> list[Check]:
     if initial is not None:
         best_improvement = initial - min(losses)
         kept = (initial - max(losses)) / best_improvement if best_improvement > 0 else 0.0
-        checks.append(make_check(f"improvement_kept@{CASE.name}", kept, f">= {IMPROVEMENT_GOAL:g}"))
+        checks.append(make_check(f"improvement_kept@{CASE.name}", kept, f">= {improvement_goal:g}"))
     return checks
 
 
 def _list_gaps(checks: Sequence[Check], launches: Sequence[Launch], facts: Mapping[str, Any]) -> list[str]:
-    wanted = [f"{name}@{CASE.name}" for name in ("vs_one_host", "vs_trl_best", "loss_spread", "improvement_kept")]
+    names = ["vs_one_host", "vs_trl_best", "loss_spread", "improvement_kept"]
+    min_steps = STEPS
+    if facts.get("all_cores"):
+        names.remove("vs_one_host")
+        min_steps = ALL_CORES_STEPS
+    wanted = [f"{name}@{CASE.name}" for name in names]
     measured = [each.name for each in checks]
     notes = [f"Not measured: {name}." for name in wanted if name not in measured]
-    if facts["steps"] < STEPS:
-        notes.append(f"The checks of {CASE.name} need at least {STEPS} steps.")
+    if facts["steps"] < min_steps:
+        notes.append(f"The checks of {CASE.name} need at least {min_steps} steps.")
     if not all(each.was_joined for each in launches):
         notes.append("A run on two hosts ended before its second host had joined. Raise --steps.")
     if any(each.contender == KILLED and not each.killed_at_step for each in launches):
