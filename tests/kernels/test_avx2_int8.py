@@ -15,8 +15,10 @@ def skip_without_avx2():
         pytest.skip("needs Numba and AVX2")
 
 
-@pytest.mark.parametrize("tokens", [0, 1, 13])
-def test_products_equal_those_of_integers_and_of_onednn(tokens, monkeypatch):
+@pytest.mark.parametrize("tokens", [0, 1, 13, 2000])
+@pytest.mark.parametrize("threads", [1, 2])
+def test_products_equal_those_of_integers_and_of_onednn(tokens, threads, monkeypatch):
+    torch.set_num_threads(threads)
     monkeypatch.setattr(int8_matmul, "CACHED_WEIGHTS", 32 * 192)  # The last chunk has fewer panels than the others.
     weight = quantize_rotated(torch.randn(80, 192), torch.ones(192), 63)
     x = quantize_rotated(torch.randn(tokens, 192), torch.ones(192), dtype=torch.uint8)

@@ -8,9 +8,20 @@ import pytest
 import torch
 from torch.nn.functional import gelu, rms_norm, scaled_dot_product_attention, silu
 
-from trainingkit.kernels import layers
+from trainingkit.kernels import layers, tile_sizes
+from trainingkit.kernels.rotation import quantize_rotated
 
 pytestmark = pytest.mark.skipif(not layers.has_avx2(), reason="needs AVX2")
+
+
+@pytest.fixture(autouse=True, params=[1, 3])
+def threads(request, monkeypatch):
+    """Run each test on one thread, and in small chunks on three."""
+    torch.set_num_threads(request.param)
+    if request.param > 1:
+        monkeypatch.setattr(layers, "CHUNK_ELEMENTS", 96)
+        monkeypatch.setattr(tile_sizes, "CHUNK_ELEMENTS", 96)
+    return request.param
 
 
 def output_and_gradients(function, inputs, upstream):
@@ -90,7 +101,7 @@ def test_low_rank_products_match_pytorch(tokens, rank):
     assert_all_close(separate, expected)
 
 
-@pytest.mark.parametrize(("heads", "key_heads", "dim", "scale"), [(6, 2, 32, 0.2), (2, 2, 16, 5.0)])
+@pytest.mark.parametrize(("heads", "key_heads", "dim", "scale"), [(6, 2, 32, 0.2), (2, 2, 16, 5.0), (3, 1, 80, 0.1)])
 def test_attention_matches_pytorch_within_each_sample(heads, key_heads, dim, scale):
     queries, lengths = [1, 75, 24, 0, 30, 7], [1, 75, 24, 5, 49, 16]
     query, upstream = torch.randn(2, heads, sum(queries), dim).transpose(1, 2)
@@ -125,9 +136,30 @@ def test_nonfinite_inputs_give_nonfinite_outputs(value):
         assert output.isfinite().all(1).tolist() == [True, False, True]
 
 
-def test_kernels_need_whole_vectors_of_fp32_and_one_thread():
+def test_kernels_need_whole_vectors_of_fp32_and_all_threads(threads, monkeypatch):
     x = torch.ones(2, 32)
     assert layers.supports(x)
     assert not any(layers.supports(x, each) for each in (x.bfloat16(), x[:, :24], x.to("meta")))
-    torch.set_num_threads(2)
-    assert not layers.supports(x)
+    monkeypatch.setattr(layers, "_has_gnu_openmp", lambda: False)
+    assert layers.supports(x) == (threads == 1)
+
+
+def test_stored_version_4_uses_the_kernels_only_with_one_thread(threads):
+    assert [layers.are_enabled(version) for version in (3, 4, 5)] == [False, threads == 1, True]
+
+
+def test_kernels_with_scratch_memory_give_the_bits_of_one_thread():
+    """The inputs are large enough for the threads to overlap."""
+    lengths = np.array([200, 310, 90])
+    query, upstream = torch.randn(2, 600, 6, 64)
+    key, value = torch.randn(2, 600, 2, 64)
+    arguments = query, key, value, layers.attention_spans(lengths, lengths), 0.1
+    rows = torch.randn(4000, 512)
+
+    def run():
+        attention = layers.causal_attention(*arguments), *layers.causal_attention_backward(upstream, *arguments)
+        return *attention, *quantize_rotated(rows, rows[0])
+
+    actual = run()
+    torch.set_num_threads(1)
+    assert all(map(torch.equal, actual, run()))

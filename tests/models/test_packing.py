@@ -371,12 +371,13 @@ def test_numba_kernels_match_transformers_from_version_4_on(family, version, len
 
 @pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
 @pytest.mark.parametrize(("lengths", "uses_numba"), [((40, 37), True), ((55, 50), False), ((50, 50), False)])
-def test_numba_attention_is_limited_by_the_longest_sample(lengths, uses_numba, monkeypatch):
+@pytest.mark.parametrize(("head_dim", "limit"), [(32, "MAX_LENGTH"), (96, "MAX_NUMBA_LENGTH")])
+def test_numba_attention_is_limited_by_the_longest_sample(lengths, uses_numba, head_dim, limit, monkeypatch):
     spy = mock.Mock(wraps=kernels.causal_attention)
     monkeypatch.setattr(kernels, "causal_attention", spy)
     monkeypatch.setattr(kernels, "MIN_WIDTH", 0)
-    monkeypatch.setattr(tiled, "MAX_NUMBA_LENGTH", 40)
-    reference = tiny_model("llama", head_dim=32)
+    monkeypatch.setattr(tiled, limit, 40)
+    reference = tiny_model("llama", head_dim=head_dim)
     batch = chat_batch(lengths)
     model = copy.deepcopy(reference)
     speed_up(model, batch)

@@ -80,16 +80,16 @@ def test_rounding_errors_average_out_over_steps(direction):
 def test_the_avx2_kernel_gives_the_same_bits_as_onednn(outputs):
     weight, x, quantizer = torch.randn(outputs, 256), torch.randn(7, 256), InputQuantizer(torch.ones(256))
     products = []
-    for has_only_avx2 in (True, False):
-        with mock.patch.object(int8, "_has_only_avx2", return_value=has_only_avx2):
+    for lacks_vnni in (True, False):
+        with mock.patch.object(int8, "_lacks_vnni", return_value=lacks_vnni):
             products.append(int8.Int8Copy.of(weight, FORWARD, quantizer.factors).multiply(x, quantizer, outputs))
     assert torch.equal(*products)
 
 
 @pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
-@pytest.mark.parametrize(("has_only_avx2", "training"), [(True, True), (False, True), (True, False)])
-def test_adapters_added_in_the_int8_matmul_match_peft(monkeypatch, has_only_avx2, training):
-    monkeypatch.setattr(int8, "_has_only_avx2", lambda: has_only_avx2)
+@pytest.mark.parametrize(("lacks_vnni", "training"), [(True, True), (False, True), (True, False)])
+def test_adapters_added_in_the_int8_matmul_match_peft(monkeypatch, lacks_vnni, training):
+    monkeypatch.setattr(int8, "_lacks_vnni", lambda: lacks_vnni)
     model = nn.ModuleDict({"first": nn.Linear(512, 128), "second": nn.Linear(512, 256, bias=False)})
     inject_adapter_in_model(LoraConfig(r=8, lora_alpha=3, target_modules=list(model), init_lora_weights=False), model)
     x = torch.randn(9, 512, requires_grad=True)
@@ -258,7 +258,13 @@ def test_a_new_run_uses_int8_by_default_where_it_is_faster(tmp_path, base):
 @pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("instructions", "speedup", "uses_int8"),
-    [("avx512f", 1.4, True), ("avx512f", 1.05, False), ("avx2", 1.0, True), ("avx2", 0.7, False)],
+    [
+        ("amx_bf16", 1.4, True),
+        ("amx_bf16", 1.05, False),
+        ("avx512f", 1.0, True),
+        ("avx2", 1.0, True),
+        ("avx2", 0.7, False),
+    ],
 )
 def test_block_trial_overrules_the_default_only_clearly_and_is_remembered(
     tmp_path, base, monkeypatch, instructions, speedup, uses_int8

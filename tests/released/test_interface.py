@@ -20,7 +20,10 @@ NO_LIMITS = [
     for key in ("max_ratio", "min_density")
 ]
 STAGE_CODEC = {"recipe / parallel / boundary / default": "it is int8 on a slow link; stored runs keep their value"}
-CHANGED_SINCE_05F5421A: dict[str, str] = {}
+CHANGED_SINCE_05F5421A = {
+    "attach / run / fused_version": "it is the same setting as in a recipe",
+    "recipe / run / fused_version / default": "the Numba kernels use all threads; stored runs keep their value",
+}
 CHANGED_SINCE_615A225C = {
     "attach / run / fused_version": "it is the same setting as in a recipe",
     "recipe / run / fused_version / default": "CPUs use Numba kernels; stored runs keep their value",

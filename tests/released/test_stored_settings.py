@@ -38,7 +38,7 @@ def test_a_model_parallel_run_keeps_its_global_batch(tmp_path: Path, layout: str
     assert read_recipe(str(run.recipe), resume_run.call_args.args[1]).samples_per_step(data_ranks) == 16
 
 
-@pytest.mark.parametrize(("fused", "expected"), [("on", (1, False)), ("off", (4, True))])
+@pytest.mark.parametrize(("fused", "expected"), [("on", (1, False)), ("off", (5, True))])
 def test_resumed_script_keeps_the_stored_fused_kernel_version(
     tmp_path: Path, fused: str, expected: tuple[int, bool]
 ) -> None:

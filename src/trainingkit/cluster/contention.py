@@ -139,9 +139,14 @@ def _request_time_slices(slice_ns: int) -> None:
 
 
 def _adjustable_openmp() -> ctypes.CDLL | None:
-    """Return the GNU OpenMP library that PyTorch has loaded, or None if it has another or the user set a policy."""
+    """Return `gnu_openmp`, or None if the user has set a wait policy."""
     if any(map(os.environ.get, POLICY_VARIABLES)):
         return None
+    return gnu_openmp()
+
+
+def gnu_openmp() -> ctypes.CDLL | None:
+    """Return the GNU OpenMP library that PyTorch has loaded, or None if it has another."""
     with contextlib.suppress(OSError):
         lines = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace").splitlines()
         if paths := [line.split(maxsplit=5)[-1] for line in lines if "/libgomp" in line]:

@@ -1,4 +1,4 @@
-"""An int8 matmul for CPUs with AVX2 but without VNNI, which gives the same bits as oneDNN's in less time.
+"""An int8 matmul for CPUs with AVX2 or AVX-512 but without VNNI, which gives the same bits as oneDNN's in less time.
 
 AVX2 multiplies bytes and adds pairs of products in 16 bits. oneDNN then widens every pair to 32 bits, which takes a
 second multiplication. This kernel widens only sums of eight products. Such a sum fits into 16 bits if the magnitudes of
@@ -9,11 +9,13 @@ wrap around on the way, which does not change the result.
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 import torch
 from torch import Tensor
 
-from trainingkit.kernels.layers import are_available, can_read
+from trainingkit.kernels.layers import are_available, can_read, can_use_all_threads
 from trainingkit.kernels.tile_sizes import INT8_BLOCK, INT8_ENTRY_BYTES, LANES
 
 CACHED_WEIGHTS = 160 << 10
@@ -32,15 +34,15 @@ class Avx2Int8:
 
     @staticmethod
     def supports(codes: Tensor) -> bool:
-        """Return whether the kernel can multiply by this matrix, and PyTorch would also use only one thread."""
+        """Return whether the kernel can multiply by this matrix."""
         is_whole = len(codes) % LANES == 0 and codes.shape[1] % INT8_BLOCK == 0
         if not (type(codes) is Tensor and codes.is_cpu and is_whole and codes.numel() >= MIN_WEIGHTS):
             return False
-        if torch.get_num_threads() > 1 or not are_available():
+        if not (can_use_all_threads() and are_available()):
             return False
-        from trainingkit.kernels.numba.int8_matmul import targets_avx2
+        from trainingkit.kernels.numba.options import targets
 
-        return targets_avx2()
+        return targets("avx2")
 
     def multiply(
         self,
@@ -69,13 +71,21 @@ class Avx2Int8:
         assert codes.dtype == torch.uint8 and all(map(can_read, (scales, left, right, out)))
         assert codes.shape == (scales.numel(), self._inputs) and left.shape == (tokens, len(right))
         assert out.shape == (tokens, self._outputs) == (tokens, right.shape[1]) and out.stride(1) == 1
-        panels = max(1, CACHED_WEIGHTS // (LANES * self._inputs))
+        threads = torch.get_num_threads()
+        panels = self._panels_per_chunk(threads)
         max_entries = 2 * panels * self._inputs // INT8_BLOCK
-        entries = codes.new_empty(max_entries * INT8_ENTRY_BYTES)
-        offsets = codes.new_empty(max_entries, dtype=torch.int64)
+        entries = codes.new_empty(threads * max_entries * INT8_ENTRY_BYTES)
+        offsets = codes.new_empty(threads * max_entries, dtype=torch.int64)
         x = codes.data_ptr(), scales.data_ptr(), *codes.shape
         weight = self._codes.data_ptr(), self._scales.data_ptr(), self._outputs
         output = out.data_ptr(), out.stride(0), int(accumulate)
         factors = left.data_ptr(), right.data_ptr(), len(right)
-        multiply(x, weight, output, factors, (entries.data_ptr(), offsets.data_ptr()), np.zeros(panels + 1, np.int64))
+        scratch = entries.data_ptr(), offsets.data_ptr(), max_entries, np.zeros((threads, panels + 1), np.int64)
+        multiply(len(self._codes), panels, (x, weight, output, factors), scratch)
         return out
+
+    def _panels_per_chunk(self, threads: int) -> int:
+        """Return a number of panels that fits into the cache, and gives all threads about equal work."""
+        cached = max(1, CACHED_WEIGHTS // (LANES * self._inputs))
+        per_thread = math.ceil(len(self._codes) / threads)
+        return math.ceil(per_thread / math.ceil(per_thread / cached))

@@ -1,7 +1,7 @@
 """CPU kernels for the fused layers in fp32: an MLP's gate, RMSNorm, rotary embeddings, LoRA, attention and the loss.
 
-Each replaces several PyTorch operations with one pass over memory, and agrees with them up to rounding. They use one
-thread and are compiled on first use, so callers check `supports` first.
+Each replaces several PyTorch operations with one pass over memory, and agrees with them up to rounding. They run on
+PyTorch's threads and are compiled on first use, so callers check `supports` first.
 """
 
 from __future__ import annotations
@@ -14,16 +14,22 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from trainingkit.cluster.contention import gnu_openmp
 from trainingkit.core.logging import LOG
-from trainingkit.kernels.tile_sizes import LANES, QUERY_TILE, RANK_LANES
+from trainingkit.kernels.tile_sizes import CHUNK_ELEMENTS, LANES, QUERY_TILE, RANK_LANES, chunk_rows
 
 FIRST_VERSION = 4
-"""The first `run.fused_version` that uses these kernels."""
+"""The first `run.fused_version` that uses these kernels. It does so only with one thread."""
 MAX_RANK = 32
 MIN_WIDTH = 512
 """Layers with fewer features are too quick to repay compiling a kernel."""
 GATE_POLYNOMIALS = {"silu": (1.0, 0.0), "gelu": (math.sqrt(8 / math.pi), 0.044715 * math.sqrt(8 / math.pi))}
 """The linear and cubic coefficients of the polynomial p for which an activation is x * sigmoid(p(x))."""
+
+
+def are_enabled(version: int) -> bool:
+    """Return whether a value of `run.fused_version` uses the kernels in this process."""
+    return version > FIRST_VERSION or (version == FIRST_VERSION and torch.get_num_threads() == 1)
 
 
 def can_read(tensor: Tensor) -> bool:
@@ -32,12 +38,22 @@ def can_read(tensor: Tensor) -> bool:
 
 
 def supports(*tensors: Tensor) -> bool:
-    """Return whether the rows of these inputs are whole vectors, and PyTorch would also use only one thread."""
+    """Return whether the rows of these inputs are whole vectors, and the kernels can run."""
     if torch.compiler.is_compiling():
         return False
     if not all(map(can_read, tensors)) or any(each.shape[-1] % LANES for each in tensors):
         return False
-    return torch.get_num_threads() == 1 and are_available()
+    return can_use_all_threads() and are_available()
+
+
+def can_use_all_threads() -> bool:
+    """Return whether the kernels would have as many threads as PyTorch's operators."""
+    return torch.get_num_threads() == 1 or _has_gnu_openmp()
+
+
+@functools.cache
+def _has_gnu_openmp() -> bool:
+    return gnu_openmp() is not None
 
 
 def has_avx2() -> bool:
@@ -72,7 +88,7 @@ def gated_product(gate: Tensor, up: Tensor, activation: str) -> Tensor:
     assert gate.shape == up.shape
     product = gate.new_empty(gate.shape)
     tensors = gate.contiguous(), up.contiguous(), product
-    forward(_addresses(tensors), gate.numel(), *GATE_POLYNOMIALS[activation])
+    forward(gate.numel(), CHUNK_ELEMENTS, _addresses(tensors), *GATE_POLYNOMIALS[activation])
     return product
 
 
@@ -85,7 +101,7 @@ def gate_backward(gradient: Tensor, gate: Tensor, up: Tensor, activation: str) -
     grad_gate = gradient.contiguous()
     grad_up = torch.empty_like(product)
     tensors = gate.contiguous(), up.contiguous(), product, grad_gate, grad_up
-    backward(_addresses(tensors), gate.numel(), *GATE_POLYNOMIALS[activation])
+    backward(gate.numel(), CHUNK_ELEMENTS, _addresses(tensors), *GATE_POLYNOMIALS[activation])
     return product, grad_gate, grad_up
 
 
@@ -97,7 +113,7 @@ def rms_norm(x: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:
     output = x.new_empty(x.shape)
     inverse = x.new_empty((*x.shape[:-1], 1))
     tensors = x.contiguous(), weight.contiguous(), inverse, output
-    forward(_addresses(tensors), inverse.numel(), len(weight), float(eps))
+    forward(inverse.numel(), chunk_rows(len(weight)), _addresses(tensors), len(weight), float(eps))
     return output, inverse
 
 
@@ -108,7 +124,7 @@ def rms_norm_backward(gradient: Tensor, x: Tensor, weight: Tensor, inverse: Tens
     assert gradient.shape == x.shape == (*inverse.shape[:-1], len(weight))
     grad_x = x.new_empty(x.shape)
     tensors = x.contiguous(), weight.contiguous(), inverse.contiguous(), gradient.contiguous(), grad_x
-    backward(_addresses(tensors), inverse.numel(), len(weight))
+    backward(inverse.numel(), chunk_rows(len(weight)), _addresses(tensors), len(weight))
     return grad_x
 
 
@@ -124,7 +140,7 @@ def rotate_halves(x: Tensor, cos: Tensor, first_sin: Tensor, second_sin: Tensor,
     assert cos.shape == (batch, 1, tokens, dim) and first_sin.shape == second_sin.shape == (batch, 1, tokens, dim // 2)
     output = x.new_empty((batch, tokens, heads, dim))
     tensors = [each.contiguous() for each in (x.transpose(1, 2), cos, first_sin, second_sin, output)]
-    rotate(_addresses(tensors), (batch * tokens, heads, dim // 2), float(sign))
+    rotate(batch * tokens, chunk_rows(heads * dim), _addresses(tensors), heads, dim // 2, float(sign))
     return output.transpose(1, 2).detach()  # Autograd would forbid modifying a view in place.
 
 
@@ -136,8 +152,9 @@ def softmax_in_place(logits: Tensor) -> tuple[Tensor, Tensor]:
     from trainingkit.kernels.numba.softmax import softmax
 
     assert logits.is_contiguous()
-    maxima, sums = logits.new_empty((2, len(logits), 1))
-    softmax(_addresses((logits, maxima, sums)), *logits.shape)
+    rows, width = logits.shape
+    maxima, sums = logits.new_empty((2, rows, 1))
+    softmax(rows, chunk_rows(width), _addresses((logits, maxima, sums)), width)
     return maxima, sums
 
 
@@ -157,11 +174,13 @@ def low_rank_products(x: Tensor, weight: Tensor | None = None, factor: Tensor | 
     assert weight is None or (len(weight) == width and rank % RANK_LANES == 0)
     assert factor is None or len(factor) == tokens
     projected = x.new_empty((0 if weight is None else tokens, rank))
-    total = x.new_zeros((0 if factor is None else rank, width))
+    # A sum per chunk, instead of per thread, makes the result independent of which thread takes a chunk.
+    chunk = max(chunk_rows(width), math.ceil(tokens / torch.get_num_threads()))
+    totals = x.new_zeros((math.ceil(tokens / chunk), 0 if factor is None else rank, width))
     weight, factor = (x.new_empty(0) if each is None else each.contiguous() for each in (weight, factor))
-    tensors = x.contiguous(), weight, projected, factor, total
-    multiply(*_addresses(tensors), (tokens, width, rank))
-    return projected, total
+    tensors = x.contiguous(), weight, projected, factor, totals
+    multiply(tokens, chunk, _addresses(tensors), (chunk, width, rank))
+    return projected, totals[0] if len(totals) == 1 else totals.sum(0)
 
 
 def attention_spans(queries: np.ndarray, lengths: np.ndarray) -> np.ndarray:
@@ -184,9 +203,8 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarra
 
     sizes = _attention_sizes(query, key, value, spans)
     output = query.new_empty(query.shape)
-    weights = query.new_empty((QUERY_TILE, _padded(int(spans[:, 3].max()))))
-    tensors = query, _tokens_last(key), value.contiguous(), output
-    forward(tuple(map(_strided, tensors)), _strided(weights), spans, sizes, float(scale))
+    tensors = query, _tokens_last(key), _heads_first(value), output, _scratch_tiles(query, spans, per_thread=1)
+    forward(len(spans) * query.shape[1], 1, tuple(map(_strided, tensors)), _longest_first(spans), sizes, float(scale))
     return output
 
 
@@ -198,11 +216,25 @@ def causal_attention_backward(
 
     assert gradient.shape == query.shape
     sizes = _attention_sizes(query, key, value, spans)
-    gradients = query.new_empty(query.shape), key.new_zeros(key.shape), value.new_zeros(value.shape)
-    scratch = query.new_empty((2, QUERY_TILE, _padded(int(spans[:, 3].max()))))
-    inputs = query.contiguous(), key.contiguous(), _tokens_last(key), _tokens_last(value), gradient.contiguous()
-    backward(tuple(map(_strided, (*inputs, *gradients))), tuple(map(_strided, scratch)), spans, sizes, float(scale))
+    key_rows = _heads_first(key)
+    gradients = query.new_empty(query.shape), torch.zeros_like(key_rows), torch.zeros_like(key_rows)
+    inputs = query.contiguous(), key_rows, _tokens_last(key), _tokens_last(value), gradient.contiguous()
+    tensors = *inputs, *gradients, _scratch_tiles(query, spans, per_thread=2)
+    heads, group, _ = sizes
+    # The heads of a group add to the gradients of the same keys, so one thread takes them all.
+    backward(len(spans) * heads, group, tuple(map(_strided, tensors)), _longest_first(spans), sizes, float(scale))
     return gradients
+
+
+def _scratch_tiles(query: Tensor, spans: np.ndarray, per_thread: int) -> Tensor:
+    """Return memory [QUERY_TILE, tiles, keys] for the threads' attention weights, in which each tile is contiguous."""
+    keys = _padded(int(spans[:, 3].max()))
+    return query.new_empty((per_thread * torch.get_num_threads(), QUERY_TILE, keys)).transpose(0, 1)
+
+
+def _longest_first(spans: np.ndarray) -> np.ndarray:
+    """Order the samples so that the threads finish at about the same time."""
+    return spans[np.argsort(-spans[:, 3])]
 
 
 def _attention_sizes(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray) -> tuple[int, int, int]:
@@ -217,6 +249,11 @@ def _attention_sizes(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarra
 def _padded(length: int) -> int:
     """Round a row's length up to an odd number of vectors, so that consecutive rows use different cache sets."""
     return (math.ceil(length / LANES) | 1) * LANES
+
+
+def _heads_first(x: Tensor) -> Tensor:
+    """Return x [tokens, heads, dim] in a layout in which each head is contiguous, and so uses all cache sets."""
+    return x.transpose(0, 1).contiguous().transpose(0, 1)
 
 
 def _tokens_last(x: Tensor) -> Tensor:

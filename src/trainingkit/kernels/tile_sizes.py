@@ -10,3 +10,10 @@ INT8_BLOCK = 16
 """The inputs whose int8 products are summed before widening. Each output has two 16-bit sums."""
 INT8_ENTRY_BYTES = LANES * (INT8_BLOCK + 4)
 """The size of a block of `LANES` outputs, with the initial values of its sums."""
+CHUNK_ELEMENTS = 1 << 15
+"""The elements that a thread takes at once. PyTorch does not split smaller tensors either."""
+
+
+def chunk_rows(width: int) -> int:
+    """Return the rows of `width` elements that a thread takes at once."""
+    return max(1, CHUNK_ELEMENTS // max(1, width))

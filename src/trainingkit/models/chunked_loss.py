@@ -93,7 +93,7 @@ class ChunkedHead:
     ) -> None:
         self._head = head
         self._fused = fused
-        self._may_use_numba = fused_version >= kernels.FIRST_VERSION and _linear(head).in_features >= kernels.MIN_WIDTH
+        self._may_use_numba = kernels.are_enabled(fused_version) and _linear(head).in_features >= kernels.MIN_WIDTH
         self._min_logits = min_logits
         self._calls: list[HeadCall] | None = None
         self._needed_by: str | None = None

@@ -48,7 +48,7 @@ __all__ = ["COMPILED", "FUSED", "Fusion", "REFERENCE", "find_fusions"]
 REFERENCE, FUSED, COMPILED = "reference", "fused", "compiled"
 """The implementations of a layer: its own code, the fused form, and the fused form with compiled elementwise parts."""
 
-VERSION = 4
+VERSION = 5
 """The newest `run.fused_version`. A wrapper's default is 1, for models that an earlier release pickled."""
 
 OVERRIDDEN = "a layer has its own number format, a hook or an unsupported weight"
@@ -370,7 +370,7 @@ def _norm_forward(
         TALLY.hit(RMS_NORM)
     weight = weight.float() + offset if offset else weight.float()
     is_wide = weight.shape[0] >= kernels.MIN_WIDTH
-    uses_numba = fused_version >= kernels.FIRST_VERSION and is_wide and kernels.supports(args[0], weight)
+    uses_numba = kernels.are_enabled(fused_version) and is_wide and kernels.supports(args[0], weight)
     return _FusedNorm.apply(args[0], weight, _norm_epsilon(norm), compiled, uses_numba)
 
 
@@ -529,7 +529,7 @@ class _FusedRotary(torch.autograd.Function):
         first, second = sin.chunk(2, -1)
         is_wide = query.shape[1] * query.shape[3] >= kernels.MIN_WIDTH
         is_per_sample = cos.shape == sin.shape and cos.shape[0] == query.shape[0] == key.shape[0]
-        is_wanted = version >= kernels.FIRST_VERSION and is_wide and is_per_sample
+        is_wanted = kernels.are_enabled(version) and is_wide and is_per_sample
         uses_numba = is_wanted and kernels.supports(query, key, cos, first)
         ctx.rotate = kernels.rotate_halves if uses_numba else maybe_compiled(_rotate, compiled)
         return tuple(ctx.rotate(x, cos, first, second, 1) for x in (query, key))

@@ -155,7 +155,7 @@ def _lora_operands(layer: Any, version: int) -> Operands | None:
     if base is None or _parameter(b, "bias") is not None or not is_plain(a_weight):
         return None
     observers = (*base.options.observers, _observer(a), _observer(b))
-    may_use_numba = version >= kernels.FIRST_VERSION
+    may_use_numba = kernels.are_enabled(version)
     options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate, version > 1, may_use_numba)
     return Operands(base.weight, base.bias, a_weight, _parameter(b, "weight"), options)
 
@@ -171,7 +171,7 @@ def _base_operands(layer: Any, version: int) -> Operands | None:
         weight, matmul = _parameter(layer, "weight"), layer.packed_matmul()
     else:
         return None
-    options = LayerOptions(matmul, (_observer(layer),), may_use_numba=version >= kernels.FIRST_VERSION)
+    options = LayerOptions(matmul, (_observer(layer),), may_use_numba=kernels.are_enabled(version))
     return Operands(weight, _parameter(layer, "bias"), None, None, options)
 
 

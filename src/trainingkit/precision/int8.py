@@ -290,12 +290,12 @@ def unsupported_reason(device: torch.device) -> str | None:
 
 def _pack(weight: QuantizedRows) -> PackedInt8 | Avx2Int8:
     """Lay out a weight for the fastest kernel. All kernels of a CPU give the same products."""
-    return Avx2Int8(*weight) if _has_only_avx2() and Avx2Int8.supports(weight.codes) else PackedInt8(*weight)
+    return Avx2Int8(*weight) if _lacks_vnni() and Avx2Int8.supports(weight.codes) else PackedInt8(*weight)
 
 
 @functools.cache
-def _has_only_avx2() -> bool:
-    return matmul_instructions()[-1:] == ["avx2"]
+def _lacks_vnni() -> bool:
+    return matmul_instructions()[-1:] in (["avx2"], ["avx512f"])
 
 
 def _with_random_signs(factors: Tensor, seed: int) -> Tensor:

@@ -1,6 +1,7 @@
 """Causal attention and its gradients in Numba; see `trainingkit.kernels.layers`.
 
 A tensor [tokens, heads, dim] is a tuple of its address and its three strides, in elements.
+An item of work is one head of one sample.
 """
 
 from __future__ import annotations
@@ -13,17 +14,28 @@ from numba.core import cgutils
 
 from trainingkit.kernels.numba.intrinsics import intrinsic
 from trainingkit.kernels.numba.matmul import MATRIX, Matrix, tiled_matmul
-from trainingkit.kernels.numba.options import compiled, driver
+from trainingkit.kernels.numba.options import compiled, targets
 from trainingkit.kernels.numba.softmax import emit_softmax
+from trainingkit.kernels.numba.threads import ThreadedKernel
 from trainingkit.kernels.numba.vectors import FLOAT_BYTES, Accumulator, Vector, for_each, row_address
 from trainingkit.kernels.tile_sizes import LANES, QUERY_TILE
 
 _matmul = tiled_matmul(6, LANES)  # The sums fill 12 of AVX2's 16 registers.
+WIDE_LANES = 4 * LANES
+_wide_matmul = tiled_matmul(6, WIDE_LANES)  # The sums fill 24 of AVX-512's 32 registers.
+HAS_WIDE_TILES = targets("avx512f")
 
 
 @compiled
 def _multiply(out: Matrix, left: Matrix, right: Matrix, sizes: tuple[int, ...], accumulate: bool) -> None:
-    """Call `_matmul`, so that its code is compiled only once."""
+    """Call `_matmul`, so that its code is compiled only once. Wide tiles give the same bits."""
+    if HAS_WIDE_TILES:
+        height, depth, width = sizes
+        wide = width - width % WIDE_LANES
+        _wide_matmul(out, left, right, (height, depth, wide), accumulate)
+        out = out[0] + wide * FLOAT_BYTES, out[1], out[2]
+        right = right[0] + wide * FLOAT_BYTES, right[1], right[2]
+        sizes = height, depth, width - wide
     _matmul(out, left, right, sizes, accumulate)
 
 
@@ -89,11 +101,14 @@ def _softmax_backward(typing_context: Any, gradient: Any, weights: Any, rows: An
     return types.void(MATRIX, MATRIX, types.intp, types.intp, types.float32), emit
 
 
-def _forward(tensors: Any, weights: Matrix, spans: Any, sizes: tuple[int, ...], scale: float) -> None:
-    query, key_columns, value, output = tensors
+def _forward(
+    first: int, count: int, thread: int, tensors: Any, spans: Any, sizes: tuple[int, ...], scale: float
+) -> None:
+    query, key_columns, value, output, scratch = tensors
+    weights = _rows_of(scratch, 0, thread)
     heads, group, dim = sizes
     overwrite = np.bool_(False)  # A literal would compile `_multiply` once for each value.
-    for index in range(len(spans) * heads):
+    for index in range(first, first + count):
         sample = index // heads
         head = index % heads
         first_query = spans[sample, 0]
@@ -110,13 +125,16 @@ def _forward(tensors: Any, weights: Matrix, spans: Any, sizes: tuple[int, ...], 
             _multiply(_rows_of(output, token, head), weights, values, (end - start, end, dim), overwrite)
 
 
-def _backward(tensors: Any, scratch: tuple[Matrix, ...], spans: Any, sizes: tuple[int, ...], scale: float) -> None:
-    query, key, key_columns, value_columns, gradient, grad_query, grad_key, grad_value = tensors
-    weights, grad_scores = scratch
+def _backward(
+    first: int, count: int, thread: int, tensors: Any, spans: Any, sizes: tuple[int, ...], scale: float
+) -> None:
+    query, key, key_columns, value_columns, gradient, grad_query, grad_key, grad_value, scratch = tensors
+    weights = _rows_of(scratch, 0, 2 * thread)
+    grad_scores = _rows_of(scratch, 0, 2 * thread + 1)
     heads, group, dim = sizes
     overwrite = np.bool_(False)
     accumulate = np.bool_(True)
-    for index in range(len(spans) * heads):
+    for index in range(first, first + count):
         sample = index // heads
         head = index % heads
         first_query = spans[sample, 0]
@@ -144,4 +162,4 @@ def _backward(tensors: Any, scratch: tuple[Matrix, ...], spans: Any, sizes: tupl
             _multiply(_rows_of(grad_query, token, head), grad_scores, keys, (rows, end, dim), overwrite)
 
 
-forward, backward = (driver(template, "attention") for template in (_forward, _backward))
+forward, backward = (ThreadedKernel(template, "attention") for template in (_forward, _backward))

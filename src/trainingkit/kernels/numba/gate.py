@@ -10,7 +10,7 @@ from typing import Any
 from numba import types
 
 from trainingkit.kernels.numba.intrinsics import intrinsic
-from trainingkit.kernels.numba.options import driver
+from trainingkit.kernels.numba.threads import ThreadedKernel
 from trainingkit.kernels.numba.vectors import Vector, for_each
 
 
@@ -20,24 +20,24 @@ def _emit_sigmoid(x: Vector, linear: Any, cubic: Any) -> Vector:
 
 
 @intrinsic
-def _gate(typing_context: Any, addresses: Any, count: Any, linear: Any, cubic: Any) -> Any:
+def _gate(typing_context: Any, addresses: Any, first: Any, count: Any, linear: Any, cubic: Any) -> Any:
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         gate, up, product = (builder.extract_value(arguments[0], index) for index in range(3))
-        count, linear, cubic = arguments[1:]
-        with for_each(builder, count) as index:
+        first, count, linear, cubic = arguments[1:]
+        with for_each(builder, count, first=first) as index:
             x = Vector.load(builder, gate, index)
             (x * _emit_sigmoid(x, linear, cubic) * Vector.load(builder, up, index)).store(product, index)
         return context.get_dummy_value()
 
-    return types.void(addresses, types.intp, types.float32, types.float32), emit
+    return types.void(addresses, types.intp, types.intp, types.float32, types.float32), emit
 
 
 @intrinsic
-def _gate_gradients(typing_context: Any, addresses: Any, count: Any, linear: Any, cubic: Any) -> Any:
+def _gate_gradients(typing_context: Any, addresses: Any, first: Any, count: Any, linear: Any, cubic: Any) -> Any:
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         gate, up, product, gradient, grad_up = (builder.extract_value(arguments[0], index) for index in range(5))
-        count, linear, cubic = arguments[1:]
-        with for_each(builder, count) as index:
+        first, count, linear, cubic = arguments[1:]
+        with for_each(builder, count, first=first) as index:
             x, factor, upstream = (Vector.load(builder, each, index) for each in (gate, up, gradient))
             sigmoid = _emit_sigmoid(x, linear, cubic)
             active = x * sigmoid
@@ -48,15 +48,15 @@ def _gate_gradients(typing_context: Any, addresses: Any, count: Any, linear: Any
             (upstream * factor * slope).store(gradient, index)
         return context.get_dummy_value()
 
-    return types.void(addresses, types.intp, types.float32, types.float32), emit
+    return types.void(addresses, types.intp, types.intp, types.float32, types.float32), emit
 
 
-def _forward(addresses: tuple[int, ...], count: int, linear: float, cubic: float) -> None:
-    _gate(addresses, count, linear, cubic)
+def _forward(first: int, count: int, _thread: int, addresses: tuple[int, ...], linear: float, cubic: float) -> None:
+    _gate(addresses, first, count, linear, cubic)
 
 
-def _backward(addresses: tuple[int, ...], count: int, linear: float, cubic: float) -> None:
-    _gate_gradients(addresses, count, linear, cubic)
+def _backward(first: int, count: int, _thread: int, addresses: tuple[int, ...], linear: float, cubic: float) -> None:
+    _gate_gradients(addresses, first, count, linear, cubic)
 
 
-forward, backward = (driver(template, "gate") for template in (_forward, _backward))
+forward, backward = (ThreadedKernel(template, "gate") for template in (_forward, _backward))

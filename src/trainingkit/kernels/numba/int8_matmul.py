@@ -1,4 +1,4 @@
-"""The int8 matmul for AVX2 in Numba; see `trainingkit.kernels.int8_matmul`.
+"""The int8 matmul for AVX2 and AVX-512 in Numba; see `trainingkit.kernels.int8_matmul`.
 
 A panel is `LANES` outputs of the weight, and a block is `INT8_BLOCK` inputs of a panel: [STEPS, LANES, 4] codes.
 Panels are expanded into entries, a few at a time, so that these stay in the L2 cache. An entry is a block followed by
@@ -13,10 +13,10 @@ from typing import Any
 from llvmlite import ir
 from numba import types
 from numba.core import cgutils
-from numba.core.registry import cpu_target
 
 from trainingkit.kernels.numba.intrinsics import emit_prefetch, intrinsic
-from trainingkit.kernels.numba.options import driver
+from trainingkit.kernels.numba.options import targets
+from trainingkit.kernels.numba.threads import ThreadedKernel
 from trainingkit.kernels.numba.vectors import (
     FLOAT_BYTES,
     FLOATS,
@@ -34,20 +34,18 @@ from trainingkit.kernels.tile_sizes import INT8_BLOCK, INT8_ENTRY_BYTES, LANES
 
 MAX_MAGNITUDE_SUM = 255
 """Weights whose magnitudes add up to at most this have a 16-bit sum of products with any signed bytes."""
-HEIGHT = 6
-"""The tokens of a tile, whose 16-bit sums fill 12 of AVX2's 16 registers."""
+HAS_AVX512 = targets("avx512bw")
+HEIGHT = 8 if HAS_AVX512 else 6
+"""The tokens of a tile, whose 16-bit sums fill 12 of AVX2's 16 registers. AVX-512 also holds the 32-bit totals."""
 STEPS = INT8_BLOCK // 4
-HALVES = 2
-REGISTER_BYTES = 32
+REGISTER_BYTES = 64 if HAS_AVX512 else 32
+PARTS = 4 * LANES // REGISTER_BYTES
+"""The registers that hold one step of a panel."""
+MULTIPLY_BYTES = "llvm.x86.avx512.pmaddubs.w.512" if HAS_AVX512 else "llvm.x86.avx2.pmadd.ub.sw"
+MULTIPLY_SHORTS = "llvm.x86.avx512.pmaddw.d.512" if HAS_AVX512 else "llvm.x86.avx2.pmadd.wd"
 OFFSET_BYTES = 8
 Integers = tuple[int, ...]
-BYTES, SHORTS, INTEGERS = (ir.VectorType(ir.IntType(bits), 256 // bits) for bits in (8, 16, 32))
-
-
-def targets_avx2() -> bool:
-    """Return whether Numba compiles for AVX2. It can be configured to compile for a generic CPU."""
-    context: Any = cpu_target.target_context
-    return "+avx2" in context.codegen().magic_tuple()[2].split(",")
+BYTES, SHORTS, INTEGERS = (ir.VectorType(ir.IntType(bits), 8 * REGISTER_BYTES // bits) for bits in (8, 16, 32))
 
 
 def _at(builder: Any, address: Any, offset: int, kind: Any) -> Any:
@@ -60,13 +58,13 @@ def _advance(builder: Any, address: Any, index: Any, size: Any) -> Any:
     return builder.add(address, builder.mul(index, index.type(size) if isinstance(size, int) else size))
 
 
-def _register(builder: Any, entry: Any, step: int, half: int, kind: Any) -> Any:
-    """Return a pointer to the codes of half a panel in a step. The initial sums follow the last step."""
-    return _at(builder, entry, (step * HALVES + half) * REGISTER_BYTES, kind)
+def _register(builder: Any, entry: Any, step: int, part: int, kind: Any) -> Any:
+    """Return a pointer to the codes of one part of a panel in a step. The initial sums follow the last step."""
+    return _at(builder, entry, (step * PARTS + part) * REGISTER_BYTES, kind)
 
 
 def _pair_products(builder: Any, unsigned: Any, signed: Any) -> Any:
-    return call(builder, "llvm.x86.avx2.pmadd.ub.sw", SHORTS, unsigned, signed)
+    return call(builder, MULTIPLY_BYTES, SHORTS, unsigned, signed)
 
 
 def _lane_sums(builder: Any, factor: int, codes: list[Any]) -> Any:
@@ -86,26 +84,28 @@ def _expand_panel(typing_context: Any, panel: Any, inputs: Any, entries: Any, of
         def append(block: list[list[Any]], offset: Any, steps: range) -> None:
             index = builder.load(count)
             entry = _advance(builder, entries, index, INT8_ENTRY_BYTES)
-            for half, codes in enumerate(block):
+            for part, codes in enumerate(block):
                 for step, each in enumerate(codes):
-                    builder.store(each if step in steps else BYTES(None), _register(builder, entry, step, half, BYTES))
+                    builder.store(each if step in steps else BYTES(None), _register(builder, entry, step, part, BYTES))
                 excess = _lane_sums(builder, UNSIGNED_ZERO, codes[steps.start : steps.stop])
-                builder.store(builder.sub(SHORTS(None), excess), _register(builder, entry, STEPS, half, SHORTS))
+                builder.store(builder.sub(SHORTS(None), excess), _register(builder, entry, STEPS, part, SHORTS))
             builder.store(offset, _at(builder, _advance(builder, offsets, index, OFFSET_BYTES), 0, offset.type))
             builder.store(builder.add(index, index.type(1)), count)
 
         with for_each(builder, inputs, INT8_BLOCK) as offset:
             source = _advance(builder, panel, offset, LANES)
             block = [
-                [builder.load(_register(builder, source, step, half, BYTES), align=1) for step in range(STEPS)]
-                for half in range(HALVES)
+                [builder.load(_register(builder, source, step, part, BYTES), align=1) for step in range(STEPS)]
+                for part in range(PARTS)
             ]
             excessive = []
             for codes in block:
-                magnitudes = [call(builder, "llvm.abs.v32i8", BYTES, each, cgutils.false_bit) for each in codes]
+                magnitudes = [
+                    call(builder, f"llvm.abs.v{BYTES.count}i8", BYTES, each, cgutils.false_bit) for each in codes
+                ]
                 limit = SHORTS([MAX_MAGNITUDE_SUM] * SHORTS.count)
                 excessive.append(builder.icmp_signed(">", _lane_sums(builder, 1, magnitudes), limit))
-            lanes = builder.bitcast(builder.or_(*excessive), ir.IntType(SHORTS.count))
+            lanes = builder.bitcast(functools.reduce(builder.or_, excessive), ir.IntType(SHORTS.count))
             with builder.if_else(cgutils.is_not_null(builder, lanes)) as (may_overflow, fits):
                 with may_overflow:
                     append(block, offset, range(STEPS // 2))
@@ -118,25 +118,25 @@ def _expand_panel(typing_context: Any, panel: Any, inputs: Any, entries: Any, of
 
 
 def _emit_entry(builder: Any, entry: Any, tokens: list[Any], totals: Any) -> None:
-    """Add the products of an entry and each token's inputs to `totals` [HEIGHT, LANES], which are in memory."""
-    initial = [builder.load(_register(builder, entry, STEPS, half, SHORTS)) for half in range(HALVES)]
+    """Add the products of an entry and each token's inputs to `totals` [HEIGHT, LANES]."""
+    initial = [builder.load(_register(builder, entry, STEPS, part, SHORTS)) for part in range(PARTS)]
     sums = [list(initial) for _ in tokens]
     for step in range(STEPS):
-        weights = [builder.load(_register(builder, entry, step, half, BYTES)) for half in range(HALVES)]
+        weights = [builder.load(_register(builder, entry, step, part, BYTES)) for part in range(PARTS)]
         for token, own in zip(tokens, sums, strict=True):
             word = builder.load(_at(builder, token, 4 * step, I32), align=1)
             codes = builder.bitcast(broadcast(builder, word, INTEGERS.count), BYTES)
-            for half in range(HALVES):
-                own[half] = _pinned(builder, builder.add(own[half], _pair_products(builder, codes, weights[half])))
+            for part in range(PARTS):
+                own[part] = _pinned(builder, builder.add(own[part], _pair_products(builder, codes, weights[part])))
     for index, each in enumerate(each for own in sums for each in own):
         place = builder.gep(totals, [I32(index)])
-        widened = call(builder, "llvm.x86.avx2.pmadd.wd", INTEGERS, each, SHORTS([1] * SHORTS.count))
+        widened = call(builder, MULTIPLY_SHORTS, INTEGERS, each, SHORTS([1] * SHORTS.count))
         builder.store(builder.add(builder.load(place), widened), place)
 
 
 def _pinned(builder: Any, value: Any) -> Any:
     """Return `value` through an empty assembly statement. LLVM would otherwise reorder the sums, and spill them."""
-    return builder.asm(ir.FunctionType(value.type, [value.type]), "", "=x,0", [value], side_effect=True)
+    return builder.asm(ir.FunctionType(value.type, [value.type]), "", "=v,0", [value], side_effect=True)
 
 
 @intrinsic
@@ -159,10 +159,11 @@ def _multiply_tile(typing_context: Any, x: Any, panel: Any, out: Any, update: An
         starts = [_advance(builder, codes, row, inputs) for row in rows]
         for row in rows:  # The output is rarely in the cache.
             emit_prefetch(builder, pointer(builder, out, builder.mul(row, stride), BYTES.element))
-        totals = cgutils.alloca_once(builder, INTEGERS, size=HEIGHT * HALVES)
-        # Exposing the address keeps the totals in memory, which leaves the registers to the 16-bit sums.
-        builder.asm(ir.FunctionType(ir.VoidType(), [totals.type]), "", "r", [totals], side_effect=True)
-        for index in range(HEIGHT * HALVES):
+        totals = cgutils.alloca_once(builder, INTEGERS, size=HEIGHT * PARTS)
+        if not HAS_AVX512:
+            # Exposing the address keeps the totals in memory, which leaves the registers to the 16-bit sums.
+            builder.asm(ir.FunctionType(ir.VoidType(), [totals.type]), "", "r", [totals], side_effect=True)
+        for index in range(HEIGHT * PARTS):
             builder.store(INTEGERS(None), builder.gep(totals, [I32(index)]))
         with for_each(builder, count, 1) as index:
             offset = builder.load(_at(builder, _advance(builder, offsets, index, OFFSET_BYTES), 0, index.type))
@@ -190,31 +191,32 @@ def _multiply_tile(typing_context: Any, x: Any, panel: Any, out: Any, update: An
     return types.void(x, panel, out, update, types.intp), emit
 
 
-def _multiply(x: Integers, weight: Integers, output: Integers, update: Integers, scratch: Integers, ends: Any) -> None:
+def _multiply(first: int, panels: int, thread: int, operands: tuple[Integers, ...], scratch: Any) -> None:
+    x, weight, output, update = operands
     tokens, inputs = x[2:]
     codes, scales, outputs = weight
     out, stride, accumulate = output
     left, right, rank = update
-    entries, offsets = scratch
-    width = (len(ends) - 1) * LANES
-    for first in range(0, outputs, width):
-        panels = min(width, outputs - first) // LANES
+    all_entries, all_offsets, max_entries, all_ends = scratch
+    entries = all_entries + thread * max_entries * INT8_ENTRY_BYTES
+    offsets = all_offsets + thread * max_entries * OFFSET_BYTES
+    ends = all_ends[thread]
+    for panel in range(panels):
+        source = codes + (first + panel) * LANES * inputs
+        ends[panel + 1] = _expand_panel(source, inputs, entries, offsets, ends[panel])
+    for token in range(0, tokens, HEIGHT):
         for panel in range(panels):
-            source = codes + (first + panel * LANES) * inputs
-            ends[panel + 1] = _expand_panel(source, inputs, entries, offsets, ends[panel])
-        for token in range(0, tokens, HEIGHT):
-            for panel in range(panels):
-                start = ends[panel]
-                column = (first + panel * LANES) * FLOAT_BYTES
-                expanded = (
-                    entries + start * INT8_ENTRY_BYTES,
-                    offsets + start * OFFSET_BYTES,
-                    scales + column,
-                    ends[panel + 1] - start,
-                )
-                _multiply_tile(
-                    x, expanded, (out + column, stride, accumulate), (left, right + column, outputs, rank), token
-                )
+            start = ends[panel]
+            column = (first + panel) * LANES * FLOAT_BYTES
+            expanded = (
+                entries + start * INT8_ENTRY_BYTES,
+                offsets + start * OFFSET_BYTES,
+                scales + column,
+                ends[panel + 1] - start,
+            )
+            _multiply_tile(
+                x, expanded, (out + column, stride, accumulate), (left, right + column, outputs, rank), token
+            )
 
 
-multiply = driver(_multiply, "int8_matmul")
+multiply = ThreadedKernel(_multiply, "int8_matmul")

@@ -11,7 +11,7 @@ from numba import types
 from numba.core import cgutils
 
 from trainingkit.kernels.numba.intrinsics import intrinsic
-from trainingkit.kernels.numba.options import driver
+from trainingkit.kernels.numba.threads import ThreadedKernel
 from trainingkit.kernels.numba.vectors import FLOAT_BYTES, Accumulator, Vector, for_each, pointer, tile_rows
 from trainingkit.kernels.tile_sizes import LANES, RANK_LANES
 
@@ -58,17 +58,25 @@ _narrow_matmul = tiled_matmul(8, RANK_LANES)
 _short_matmul = tiled_matmul(4, LANES)
 
 
-def _low_rank_products(x: int, weight: int, projected: int, factor: int, total: int, sizes: tuple[int, ...]) -> None:
-    """Store `x @ weight` in `projected`, and add `factor.T @ x` to `total`. An output with the address 0 is skipped."""
-    tokens, width, rank = sizes
-    for start in range(0, tokens, TOKEN_BLOCK):
-        count = min(TOKEN_BLOCK, tokens - start)
+def _low_rank_products(
+    first: int, tokens: int, _thread: int, addresses: tuple[int, ...], sizes: tuple[int, ...]
+) -> None:
+    """Store `x @ weight` in `projected`, and add `factor.T @ x` to this chunk's matrix in `totals`.
+
+    An output with the address 0 is skipped.
+    """
+    x, weight, projected, factor, totals = addresses
+    chunk, width, rank = sizes
+    total = totals + first // chunk * rank * width * FLOAT_BYTES
+    end = first + tokens
+    for start in range(first, end, TOKEN_BLOCK):
+        count = min(TOKEN_BLOCK, end - start)
         rows = x + start * width * FLOAT_BYTES, width, 1
         offset = start * rank * FLOAT_BYTES
         if projected:
             _narrow_matmul((projected + offset, rank, 1), rows, (weight, rank, 1), (count, width, rank), False)
-        if total:
+        if totals:
             _short_matmul((total, width, 1), (factor + offset, 1, rank), rows, (rank, count, width), True)
 
 
-low_rank_products = driver(_low_rank_products, "lora")
+low_rank_products = ThreadedKernel(_low_rank_products, "lora")

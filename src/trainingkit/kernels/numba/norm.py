@@ -8,7 +8,7 @@ from numba import types
 from numba.core import cgutils
 
 from trainingkit.kernels.numba.intrinsics import intrinsic
-from trainingkit.kernels.numba.options import driver
+from trainingkit.kernels.numba.threads import ThreadedKernel
 from trainingkit.kernels.numba.vectors import FLOATS, Accumulator, Vector, for_each, pointer
 
 
@@ -18,11 +18,11 @@ def _emit_mean(total: Accumulator, width: Any) -> Vector:
 
 
 @intrinsic
-def _normalize(typing_context: Any, addresses: Any, rows: Any, width: Any, eps: Any) -> Any:
+def _normalize(typing_context: Any, addresses: Any, first_row: Any, rows: Any, width: Any, eps: Any) -> Any:
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         x, weight, inverses, output = cgutils.unpack_tuple(builder, arguments[0])
-        rows, width, eps = arguments[1:]
-        with for_each(builder, rows, 1) as row:
+        first_row, rows, width, eps = arguments[1:]
+        with for_each(builder, rows, 1, first_row) as row:
             first = builder.mul(row, width)
             total = Accumulator(Vector.of(builder, 0))
             with for_each(builder, width) as column:
@@ -35,15 +35,15 @@ def _normalize(typing_context: Any, addresses: Any, rows: Any, width: Any, eps: 
                 (Vector.load(builder, x, index) * inverse * Vector.load(builder, weight, column)).store(output, index)
         return context.get_dummy_value()
 
-    return types.void(addresses, types.intp, types.intp, types.float32), emit
+    return types.void(addresses, types.intp, types.intp, types.intp, types.float32), emit
 
 
 @intrinsic
-def _input_gradient(typing_context: Any, addresses: Any, rows: Any, width: Any) -> Any:
+def _input_gradient(typing_context: Any, addresses: Any, first_row: Any, rows: Any, width: Any) -> Any:
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         x, weight, inverses, gradient, output = cgutils.unpack_tuple(builder, arguments[0])
-        rows, width = arguments[1:]
-        with for_each(builder, rows, 1) as row:
+        first_row, rows, width = arguments[1:]
+        with for_each(builder, rows, 1, first_row) as row:
             first = builder.mul(row, width)
             inverse = Vector.of(builder, builder.load(pointer(builder, inverses, row)))
             total = Accumulator(Vector.of(builder, 0))
@@ -59,15 +59,15 @@ def _input_gradient(typing_context: Any, addresses: Any, rows: Any, width: Any) 
                 Vector.load(builder, x, index).multiply_add(radial, scaled).store(output, index)
         return context.get_dummy_value()
 
-    return types.void(addresses, types.intp, types.intp), emit
+    return types.void(addresses, types.intp, types.intp, types.intp), emit
 
 
-def _forward(addresses: tuple[int, ...], rows: int, width: int, eps: float) -> None:
-    _normalize(addresses, rows, width, eps)
+def _forward(first_row: int, rows: int, _thread: int, addresses: tuple[int, ...], width: int, eps: float) -> None:
+    _normalize(addresses, first_row, rows, width, eps)
 
 
-def _backward(addresses: tuple[int, ...], rows: int, width: int) -> None:
-    _input_gradient(addresses, rows, width)
+def _backward(first_row: int, rows: int, _thread: int, addresses: tuple[int, ...], width: int) -> None:
+    _input_gradient(addresses, first_row, rows, width)
 
 
-forward, backward = (driver(template, "norm") for template in (_forward, _backward))
+forward, backward = (ThreadedKernel(template, "norm") for template in (_forward, _backward))

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 from numba import njit
+from numba.core.registry import cpu_target
 
 from trainingkit.compat.numba import cache_if_possible
 
@@ -44,6 +45,12 @@ inlined_once: Callable[..., Any] = njit(inline="always", **CALLEE_OPTIONS)
 
 START = np.int64(0)
 """Zero as int64. Numba gives a literal 0 its own type, which would compile the callee a second time."""
+
+
+def targets(feature: str) -> bool:
+    """Return whether Numba compiles for a CPU feature, such as "avx2". It can be configured for a generic CPU."""
+    context: Any = cpu_target.target_context
+    return f"+{feature}" in context.codegen().magic_tuple()[2].split(",")
 
 
 @functools.cache

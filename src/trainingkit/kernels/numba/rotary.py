@@ -8,7 +8,7 @@ from numba import types
 from numba.core import cgutils
 
 from trainingkit.kernels.numba.intrinsics import intrinsic
-from trainingkit.kernels.numba.options import driver
+from trainingkit.kernels.numba.threads import ThreadedKernel
 from trainingkit.kernels.numba.vectors import Vector, for_each
 
 
@@ -16,9 +16,9 @@ from trainingkit.kernels.numba.vectors import Vector, for_each
 def _rotate_heads(typing_context: Any, addresses: Any, sizes: Any, sign: Any) -> Any:
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         x, cos, first_sin, second_sin, output = cgutils.unpack_tuple(builder, arguments[0])
-        tokens, heads, half = cgutils.unpack_tuple(builder, arguments[1])
+        first_token, tokens, heads, half = cgutils.unpack_tuple(builder, arguments[1])
         dim = builder.add(half, half)
-        with for_each(builder, tokens, 1) as token, for_each(builder, half) as column:
+        with for_each(builder, tokens, 1, first_token) as token, for_each(builder, half) as column:
             angle = builder.add(builder.mul(token, dim), column)
             cosines = [Vector.load(builder, cos, index) for index in (angle, builder.add(angle, half))]
             in_half = builder.add(builder.mul(token, half), column)
@@ -34,8 +34,10 @@ def _rotate_heads(typing_context: Any, addresses: Any, sizes: Any, sign: Any) ->
     return types.void(addresses, sizes, types.float32), emit
 
 
-def _rotate(addresses: tuple[int, ...], sizes: tuple[int, ...], sign: float) -> None:
-    _rotate_heads(addresses, sizes, sign)
+def _rotate(
+    first: int, tokens: int, _thread: int, addresses: tuple[int, ...], heads: int, half: int, sign: float
+) -> None:
+    _rotate_heads(addresses, (first, tokens, heads, half), sign)
 
 
-rotate = driver(_rotate, "rotary")
+rotate = ThreadedKernel(_rotate, "rotary")

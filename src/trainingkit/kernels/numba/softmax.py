@@ -9,7 +9,7 @@ from numba import types
 from numba.core import cgutils
 
 from trainingkit.kernels.numba.intrinsics import intrinsic
-from trainingkit.kernels.numba.options import driver
+from trainingkit.kernels.numba.threads import ThreadedKernel
 from trainingkit.kernels.numba.vectors import Accumulator, Vector, for_each, row_address
 
 
@@ -38,21 +38,21 @@ def emit_softmax(builder: Any, address: Any, width: Any, visible: Any, scale: An
 
 
 @intrinsic
-def _softmax_rows(typing_context: Any, addresses: Any, rows: Any, width: Any) -> Any:
+def _softmax_rows(typing_context: Any, addresses: Any, first_row: Any, rows: Any, width: Any) -> Any:
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         logits, maxima, sums = cgutils.unpack_tuple(builder, arguments[0])
-        rows, width = arguments[1:]
-        with for_each(builder, rows, 1) as row:
+        first_row, rows, width = arguments[1:]
+        with for_each(builder, rows, 1, first_row) as row:
             largest, total = emit_softmax(builder, row_address(builder, logits, row, width), width, width, 1)
             largest.store_first(maxima, row)
             total.store_first(sums, row)
         return context.get_dummy_value()
 
-    return types.void(addresses, types.intp, types.intp), emit
+    return types.void(addresses, types.intp, types.intp, types.intp), emit
 
 
-def _softmax(addresses: tuple[int, ...], rows: int, width: int) -> None:
-    _softmax_rows(addresses, rows, width)
+def _softmax(first_row: int, rows: int, _thread: int, addresses: tuple[int, ...], width: int) -> None:
+    _softmax_rows(addresses, first_row, rows, width)
 
 
-softmax = driver(_softmax, "loss")
+softmax = ThreadedKernel(_softmax, "loss")

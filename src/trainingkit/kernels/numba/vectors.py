@@ -174,10 +174,10 @@ def row_address(builder: Any, address: Any, row: Any, stride: Any) -> Any:
 
 
 @contextlib.contextmanager
-def for_each(builder: Any, count: Any, step: int = LANES) -> Iterator[Any]:
-    """Emit a loop over `range(0, count, step)`, and yield its index."""
+def for_each(builder: Any, count: Any, step: int = LANES, first: Any = None) -> Iterator[Any]:
+    """Emit a loop over `range(0, count, step)`, and yield its index plus `first`."""
     with cgutils.for_range_slice(builder, count.type(0), count, count.type(step)) as (index, _):
-        yield index
+        yield index if first is None else builder.add(first, index)
 
 
 def broadcast(builder: Any, scalar: Any, lanes: int) -> Any:

@@ -7,7 +7,7 @@ compute little more than half of it, and heads that share their keys share a mat
 Under bf16 autocast, the scores and the softmax stay in fp32. Without AMX, PyTorch's bf16 kernel is slower than its fp32
 kernel, so tiles then gain at all but the shortest lengths.
 
-With one thread in fp32, a Numba kernel runs the same algorithm at any length, and on a whole packed row at once.
+In fp32, a Numba kernel runs the same algorithm on a whole packed row at once.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ MIN_LENGTH, MAX_LENGTH, TRIAL_LENGTH = 256, 1024, 384
 """Outside the first two lengths, PyTorch's kernel is as fast in fp32."""
 MIN_BF16_LENGTH = 32
 MAX_NUMBA_LENGTH = 512
-"""The Numba kernel takes up to twice the time of PyTorch's at 768 tokens, and four times at 4,096."""
+NARROW_HEAD = 64
+"""The Numba kernel beats PyTorch's while a head's keys and values stay in the L2 cache. That holds up to
+`MAX_NUMBA_LENGTH` tokens, and up to `MAX_LENGTH` for heads of at most this size."""
 
 _ATTRIBUTE = "_trainingkit_attention"
 _NUMBA_ATTRIBUTE = "_trainingkit_numba_attention"
@@ -50,13 +52,13 @@ def find_tiled_attention(model: nn.Module, version: int = VERSION) -> list[Fusio
     if not modules:
         return []
     width = modules[0].head_dim
-    may_use_numba = version >= kernels.FIRST_VERSION
+    may_use_numba = kernels.are_enabled(version)
     return [_TiledFusion(TILED_ATTENTION, modules, _attend, width, can_compile=False, may_use_numba=may_use_numba)]
 
 
 def find_numba_attention(model: Any, version: int) -> list[Fusion]:
     """Return `find_tiled_attention` if an fp32 model would run it in Numba, which gains without being timed."""
-    fusions = find_tiled_attention(model, version) if version >= kernels.FIRST_VERSION else []
+    fusions = find_tiled_attention(model, version) if kernels.are_enabled(version) else []
     if not fusions or not all(map(kernels.can_read, fusions[0].modules[0].parameters())):
         return []
     heads = getattr(fusions[0].modules[0].config, "num_attention_heads", 1)
@@ -81,9 +83,8 @@ def can_use_numba(module: nn.Module, query: Tensor, key: Tensor, value: Tensor, 
     Args:
         longest: The number of keys of the longest sample.
     """
-    return (
-        vars(module).get(_NUMBA_ATTRIBUTE, False) and longest <= MAX_NUMBA_LENGTH and _numba_supports(query, key, value)
-    )
+    max_length = MAX_LENGTH if query.shape[3] <= NARROW_HEAD else MAX_NUMBA_LENGTH
+    return vars(module).get(_NUMBA_ATTRIBUTE, False) and longest <= max_length and _numba_supports(query, key, value)
 
 
 def attend_in_numba(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray, scale: float | None) -> Tensor:

@@ -49,8 +49,8 @@ from trainingkit.tuning import ChoiceCache, Winner
 CHOICE = "int8 passes"
 MIN_WEIGHTS, MIN_SAMPLES = 50_000_000, 100
 """With fewer frozen weights in linear layers or fewer samples in the run, "auto" stays exact and measures nothing."""
-FAST_INT8_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512_vnni", "avx512_bf16")
-"""int8 is the default if one of these is a CPU's newest extension. AVX-512 alone and AMX also speed up floats."""
+FAST_INT8_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512f", "avx512_vnni", "avx512_bf16")
+"""int8 is the default if one of these is a CPU's newest extension. AMX also speeds up floats."""
 CALIBRATION_SAMPLES, CALIBRATION_TOKENS = 4, 128
 AMPLE_BYTES = 8
 """With less room per frozen weight, calibration uses activation checkpointing."""
