@@ -171,6 +171,14 @@ def test_local_steps_resume_on_another_world_size(pool: Pool, tmp_path: Path, be
     assert values[16] < values[1]
 
 
+def test_finished_run_has_the_same_model_when_one_rank_opens_it(pool: Pool, tmp_path: Path) -> None:
+    """A host that missed the end writes its outputs from the final snapshot."""
+    trained, _ = pool.run(train, 2, str(tmp_path), "stream(3)")
+    for codec in ("stream(3)", "none"):
+        (opened,) = pool.run(train, 1, str(tmp_path), codec)
+        assert opened["model"] == trained["model"]
+
+
 @pytest.mark.parametrize("codec", [INT4, "none"])
 @pytest.mark.long_variants
 def test_resume_switches_between_local_steps_and_gradients(pool: Pool, tmp_path: Path, codec: str) -> None:

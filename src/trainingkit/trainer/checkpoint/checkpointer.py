@@ -467,6 +467,9 @@ class Checkpointer:
         if is_local_steps(restored.sync):
             if old_world_size == ranks and self._sync.continues(restored.sync):
                 return restored
+            if snapshot.step == self._config.run.steps:
+                # The global model is the run's result. Adding the residuals would give this host a different one.
+                return replace(restored, sync={})
             restored, text = rank_state.convert_local_steps(
                 partial(read_rank, snapshot), old_world_size, (rank, ranks), self._sync
             )
