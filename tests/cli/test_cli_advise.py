@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from cli_inside import Command
 
 from ranks.cli import orphans, run_cli, start_cli
 from trainingkit.cli.advise import advise
@@ -35,6 +36,48 @@ def test_on_a_fast_link_plain_ddp_is_advised(capsys: pytest.CaptureFixture[str])
     shown = capsys.readouterr().out
     assert "Your link is fast enough: plain DDP keeps" in shown
     assert re.search(r"best\s+plain DDP", shown)
+
+
+def advise_at_home(command: Command, options: str) -> str:
+    done = command("advise", *options.split(), "--link", "20mbit", "--ping", "60ms")
+    assert done.code == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(("times", "measured"), [("1.7s", [1.8]), ("5.1s 1.7s", [1.2, 0.66])])
+def test_first_line_gives_the_gain_that_the_pace_benchmark_measures(command: Command, times, measured):
+    answer = advise_at_home(command, f"--params 21e6 --lora --step-alone {times}").splitlines()[0]
+    assert answer.startswith("With the default compression, 2 workers reach the same loss about ")
+    assert [float(gain) for gain in re.findall(r"\d\.\d", answer)] == pytest.approx(measured, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("options", "verdict", "remedy"),
+    [
+        ("--params 108e6 --step-alone 0.125s", "would not help, so `train --invite` keeps it out", "a link of"),
+        ("--params 26e6 --lora --step-alone 0.42s", "helps only with stream(", "name that codec"),
+        ("--params 21e6 --lora --step-alone 1.7s 170s", "2 workers would be no faster", "speeds differ too much"),
+        ("--params 108e6 --step-alone 0.125s --ranks 4", "4 workers would be no faster", "gradient accumulation"),
+    ],
+)
+def test_first_line_says_what_would_help_if_the_defaults_gain_nothing(command: Command, options, verdict, remedy):
+    answer = advise_at_home(command, options).splitlines()[0]
+    assert verdict in answer and remedy in answer
+
+
+def test_step_alone_and_ping_equal_a_share_of_the_step_and_half_of_the_ping(command: Command):
+    shares = command("advise", *NUMBERS, "--link", "20mbit", "--delay", "30ms")
+    assert advise_at_home(command, "--params 1e8 --step-alone 16s --ranks 8") == shares.stdout
+
+
+def test_low_rank_levels_are_shown_only_if_they_save_bytes(command: Command):
+    assert "lowrank" in advise_at_home(command, "--params 21e6 --step-alone 1.7s")
+    assert "lowrank" not in advise_at_home(command, "--params 21e6 --step-alone 1.7s --lora")
+
+
+def test_numeric_inputs_compile_no_kernel(command: Command, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("trainingkit.codec.Codec.warm", lambda codec: pytest.fail(f"{codec} was compiled"))
+    advise_at_home(command, "--params 21e6 --step-alone 1.7s")
 
 
 @pytest.mark.long
@@ -85,6 +128,13 @@ def test_under_torchrun_rank_0_prints_what_the_ranks_measured(tmp_path: Path):
         ),
         ({"step": "1s"}, "--params", "--step or --time-codecs without it", "--params 7e9"),
         ({"ranks": 4}, "--link", "--ranks or --delay without --link", "--link 25mbit"),
+        ({"step_alone": ["1s"]}, "--params", "--step-alone without it", "--params 21e6"),
+        ({"params": 1e9, "step_alone": ["1s"]}, "--params", "no --link", "--link 1gbit"),
+        ({"params": 1e9, "step_alone": ["1s"], "step": "1s"}, "--step-alone", "--step, too", "Remove --step"),
+        ({"params": 1e9, "step_alone": ["1s", "2s"], "ranks": 3}, "--ranks", "3", "Remove --ranks"),
+        ({"params": 1e9, "step_alone": ["1s", "0s"], "link": "1gbit"}, "--step-alone", "'0s'", "--step-alone 2.5s"),
+        ({"ping": "60ms"}, "--link", "--ping without --link", "--link 25mbit"),
+        ({"ping": "60ms", "delay": "30ms"}, "--ping", "--delay, too", "half of the ping"),
         ({"lab": 1}, "--lab", "1", "one host sends nothing"),
         ({"lab": 2, "workers": 2}, "--lab", "--workers or --ranks, too", "one rank on each host"),
         ({"link": "25mbps"}, "--link", "'25mbps'", "kbit, mbit or gbit"),

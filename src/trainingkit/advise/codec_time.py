@@ -81,6 +81,7 @@ class CodecBenchmark:
         exempt_codec: str = EXEMPT_CODEC,
         exchange: str | None = None,
         shapes: Mapping[str, tuple[int, int]] | None = None,
+        compiles: bool = True,
     ) -> CodecBenchmark:
         """Build the codecs and buckets as `sync.build.build_sync` would.
 
@@ -89,11 +90,13 @@ class CodecBenchmark:
             exempt_codec: The codec of all other parameters.
             exchange: The exchange algorithm. By default it depends on the number of ranks.
             shapes: The shapes of the matrices, which low-rank codecs need.
+            compiles: Whether to compile the kernels now. `loads` does not need them.
         """
         codecs = {level.codec: Codec(level.codec) for level in levels if level.codec != PLAIN}
         exempt = Codec(exempt_codec)
-        for codec in (*codecs.values(), exempt):
-            codec.warm()
+        if compiles:
+            for codec in (*codecs.values(), exempt):
+                codec.warm()
         communicators = [Loopback(ranks) for _ in range(MAX_COMMUNICATORS)]
         buckets = Buckets(
             Codecs(codecs, exempt, exchange or pick_exchange(ranks)),

@@ -59,6 +59,7 @@ class StatedWorkload:
         bucket_mb: The fp32 bucket size, or None for the trainer's default.
         code_here: Whether to time the codecs on this CPU and add the result to the step time.
         is_lora: Whether the matrices are adapters, which are too thin for low-rank codecs.
+        alone_s: See `JobProfile`.
     """
 
     params: int
@@ -69,6 +70,7 @@ class StatedWorkload:
     bucket_mb: float | None = None
     code_here: bool = False
     is_lora: bool = False
+    alone_s: tuple[float, ...] = ()
 
 
 def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = None) -> ForecastInputs:
@@ -81,7 +83,8 @@ def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = N
     elements -= elements % width
     buckets = max(1, round(workload.params / elements))
     shape = BucketShape((MATRIX,), {MATRIX: elements})
-    bench = CodecBenchmark.from_levels(levels, {MATRIX}, workload.ranks, shapes={MATRIX: (elements // width, width)})
+    shapes = {MATRIX: (elements // width, width)}
+    bench = CodecBenchmark.from_levels(levels, {MATRIX}, workload.ranks, shapes=shapes, compiles=workload.code_here)
     gradient = torch.randn(elements, generator=torch.Generator().manual_seed(0))
     scale = workload.params / elements
     loads = []
@@ -90,7 +93,9 @@ def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = N
         loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s))
     shared = 1.0 if workload.code_here else 0.0
     window = ComputeWindow(workload.step_s, workload.step_s * workload.backward_share, shared)
-    profile = JobProfile(workload.ranks, workload.link, window, 0.0, tuple(loads), tuple(levels))
+    profile = JobProfile(
+        workload.ranks, workload.link, window, 0.0, tuple(loads), tuple(levels), alone_s=workload.alone_s
+    )
     codecs = "timed on this CPU" if workload.code_here else "assumed to take no time, as on a GPU"
     return ForecastInputs(
         profile, {"parameters": workload.params, "buckets": buckets, "codecs": codecs, "link": STATED}

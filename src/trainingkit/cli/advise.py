@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import shlex
 import sys
 from collections.abc import Mapping
@@ -31,10 +32,10 @@ if TYPE_CHECKING:
     from trainingkit.sync.section import SyncSection
 
 EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
-COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides", "must gain")
+COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "extra steps")
 UNPROVEN_MARK = "*"
 BEST, OWN = "best", "recipe's own"
-RANKING_NOTE = "The best level reaches the same quality soonest. Levels that learn less must gain more."
+RANKING_NOTE = "The best level reaches the same quality soonest. That counts the extra steps, which are estimates."
 FORMAT = 1
 
 
@@ -47,8 +48,10 @@ def advise(
     ranks: int | None = None,
     link: str | None = None,
     delay: str = "0ms",
+    ping: str | None = None,
     lab: int | None = None,
     params: float | None = None,
+    step_alone: Annotated[list[str] | None, Parameter(negative="", consume_multiple=True)] = None,
     step: str | None = None,
     backward_share: float = 2 / 3,
     time_codecs: Flag = False,
@@ -62,14 +65,15 @@ def advise(
     ranks, in about half a minute. Start it with torchrun or srun to measure several hosts. Or give the numbers
     yourself: with --params nothing is measured.
 
-    It recommends what sync.codec = "auto" would choose: the mildest compression whose exchange fits into a step.
-    For a recipe that trains from scratch, that is the level with the shortest estimated time to a loss.
+    The first line of the output says what several workers gain over one.
+    It recommends what sync.codec = "auto" would choose: the level that reaches the same quality soonest.
     Embeddings and the output head are compressed too, unless sync.embeddings is false. The last line of the output has
     the options for `trainingkit train`.
 
     Examples:
       trainingkit advise
       trainingkit advise my.toml --workers 2 --link 25mbit --delay 20ms --ranks 4
+      trainingkit advise --params 21e6 --lora --step-alone 1.7s 2.5s --link 20mbit --ping 60ms
       trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8
       trainingkit advise --lab 4 --link 100mbit
       torchrun --nnodes 4 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST:29400 -m trainingkit advise
@@ -85,13 +89,18 @@ def advise(
     ranks
         Number of ranks of the job that you plan; needs --link. Default: the ranks that measure.
     link
-        Bandwidth of each host's network link, for example "25mbit". Default: it is measured.
+        Upload bandwidth of each host's link, for example "25mbit". Default: it is measured.
     delay
         One-way network delay between two hosts.
+    ping
+        Round-trip time between two hosts, as `ping` prints it. Replaces --delay.
     lab
         Measure on this many simulated hosts, whose links have the bandwidth of --link (see `trainingkit netlab`).
     params
-        Number of parameters of the model, for example 7e9. Needs --step, --link and --ranks; nothing is measured.
+        Number of trainable parameters, for example 7e9. Needs --link, and either --step-alone or --step and --ranks.
+    step_alone
+        With --params: time of a whole optimizer step on each GPU alone, for example 1.7s 2.5s. A single time stands
+        for two equal GPUs, or for as many as --ranks.
     step
         With --params: time of one rank's share of a step without communication, for example 2.5s.
     lora
@@ -106,7 +115,19 @@ def advise(
         Where to write the recommendation as JSON.
     """
     options = AdviseOptions(
-        recipe or model or data, workers, ranks, link, delay, lab, params, step, backward_share, time_codecs, lora
+        recipe=recipe or model or data,
+        workers=workers,
+        ranks=ranks,
+        link=link,
+        delay=delay,
+        lab=lab,
+        params=params,
+        step=step,
+        backward_share=backward_share,
+        time_codecs=time_codecs,
+        lora=lora,
+        ping=ping,
+        step_alone=tuple(step_alone or ()),
     )
     options.check()
     if params is not None:
@@ -180,10 +201,14 @@ class AdviseOptions:
     backward_share: float
     time_codecs: bool
     lora: bool = False
+    ping: str | None = None
+    step_alone: tuple[str, ...] = ()
 
     def check(self) -> None:
         """Raise `ConfigError` if options are missing or conflict."""
+        self._check_step_alone()
         self._check_stated_workload()
+        self._check_ping()
         self._check_lab()
         if self.ranks is not None and self.ranks < 2:
             raise _option_error(
@@ -210,15 +235,23 @@ class AdviseOptions:
         from trainingkit.advise.facts import StatedWorkload
 
         link = self.stated_link()
-        assert self.params is not None and self.step is not None and self.ranks is not None and link is not None
+        assert self.params is not None and link is not None
+        alone_s = tuple(_parse_step_time(text, "step-alone") for text in self.step_alone)
+        if len(alone_s) == 1:
+            alone_s *= self.ranks or 2
+        if self.step is None:
+            step_s = 1.0 / sum(1.0 / seconds for seconds in alone_s)
+        else:
+            step_s = _parse_step_time(self.step, "step")
         return StatedWorkload(
             params=round(self.params),
-            step_s=parse_seconds(self.step, field="--step"),
-            ranks=self.ranks,
+            step_s=step_s,
+            ranks=self.ranks or len(alone_s),
             link=link,
             backward_share=self.backward_share,
             code_here=self.time_codecs,
             is_lora=self.lora,
+            alone_s=alone_s,
         )
 
     def stated_link(self) -> Link | None:
@@ -232,7 +265,7 @@ class AdviseOptions:
             raise _option_error(
                 "link", repr(self.link), "a rate, for example 25mbit", "Name the rate, or leave --link out."
             )
-        return link
+        return link if self.ping is None else replace(link, latency_s=self._delay_s())
 
     def lab_spec(self) -> LabSpec:
         """Return the settings of the requested network lab."""
@@ -240,8 +273,31 @@ class AdviseOptions:
         from trainingkit.netlab.spec import UNSHAPED
 
         assert self.lab is not None
-        delay_s = parse_seconds(self.delay, field="--delay")
-        return LabSpec(hosts=self.lab, link=self.link or UNSHAPED, delay_s=delay_s)
+        return LabSpec(hosts=self.lab, link=self.link or UNSHAPED, delay_s=self._delay_s())
+
+    def _delay_s(self) -> float:
+        if self.ping is None:
+            return parse_seconds(self.delay, field="--delay")
+        return parse_seconds(self.ping, field="--ping") / 2
+
+    def _check_ping(self) -> None:
+        if self.ping is None:
+            return
+        if self.delay != "0ms":
+            raise _option_error("ping", "--delay, too", "one of the two", "Remove --delay, which is half of the ping.")
+        if self.link is None and self.lab is None:
+            raise _option_error("link", "--ping without --link", "a rate", "Add it, for example --link 25mbit.")
+
+    def _check_step_alone(self) -> None:
+        if not self.step_alone:
+            return
+        if self.params is None:
+            raise _option_error("params", "--step-alone without it", "a number", "Add it, for example --params 21e6.")
+        if self.step is not None:
+            raise _option_error("step-alone", "--step, too", "one of the two", "Remove --step.")
+        count = len(self.step_alone)
+        if count > 1 and self.ranks not in (None, count):
+            raise _option_error("ranks", self.ranks, f"{count}, one for each time of --step-alone", "Remove --ranks.")
 
     def _check_stated_workload(self) -> None:
         if self.params is None:
@@ -257,8 +313,10 @@ class AdviseOptions:
                 "params", "a recipe, --model, --data, --workers or --lab, too", "one of the two", "Remove one."
             )
         required = {"--step": self.step, "--link": self.link, "--ranks": self.ranks}
+        if self.step_alone:
+            required = {"--link": self.link}
         if missing := [option for option, value in required.items() if value is None]:
-            expected = "--step, --link and --ranks as well"
+            expected = "--link, and either --step-alone or --step and --ranks"
             raise _option_error("params", f"no {' and no '.join(missing)}", expected, f"For example: {EXAMPLE}")
         if not 1 <= self.params < 1e14:
             raise _option_error("params", f"{self.params:g}", "1 or more", f"For example: {EXAMPLE}")
@@ -266,9 +324,6 @@ class AdviseOptions:
             raise _option_error(
                 "backward-share", self.backward_share, "between 0 and 1", "Leave it out for two thirds."
             )
-        assert self.step is not None
-        if parse_seconds(self.step, field="--step") <= 0:
-            raise _option_error("step", repr(self.step), "a positive duration", f"For example: {EXAMPLE}")
 
     def _check_lab(self) -> None:
         if self.lab is None:
@@ -278,6 +333,13 @@ class AdviseOptions:
         if self.workers is not None or self.ranks is not None:
             found = "--workers or --ranks, too"
             raise _option_error("lab", found, "one of the two", "A lab has one rank on each host; leave the other out.")
+
+
+def _parse_step_time(text: str, option: str) -> float:
+    seconds = parse_seconds(text, field=f"--{option}")
+    if seconds <= 0:
+        raise _option_error(option, repr(text), "a positive duration", f"For example: --{option} 2.5s")
+    return seconds
 
 
 def _option_error(option: str, found: object, expected: str, next_step: str) -> ConfigError:
@@ -336,11 +398,12 @@ def _compresses_embeddings(level: Level, sync: SyncSection) -> bool:
 
 
 def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> None:
-    """Print the measurements, a table of compression levels, and the recommended changes to the recipe's `sync`."""
+    """Print the answer, the measurements, a table of compression levels, and the recommended changes to `sync`."""
     from trainingkit.report.tables import Table
 
+    sys.stdout.write(f"{advice.answer}\n\n")
     sys.stdout.write("\n".join(_measurement_lines(advice, notes)) + "\n\n")
-    rows = tuple(_row_cells(row, best=at == advice.best) for at, row in enumerate(advice.rows))
+    rows = tuple(_row_cells(row, best=row is advice.chosen) for row in _list_distinct_rows(advice))
     note = (
         "" if all(row.allowed for row in advice.rows) else f"{UNPROVEN_MARK} is used only once a run has proved stable"
     )
@@ -350,12 +413,22 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     sys.stdout.write("\n".join([RANKING_NOTE, *advice.sentences, *options]) + "\n")
 
 
+def _list_distinct_rows(advice: Advice) -> list[LevelForecast]:
+    """Return the rows without the low-rank levels that send no less than int4, as for LoRA's thin matrices."""
+    from trainingkit.sync.auto.levels import START_CODEC, Level
+
+    int4_bytes = next((row.sent_bytes for row in advice.rows if row.level == Level(START_CODEC)), math.inf)
+    useless = [row for row in advice.rows if row.level.low_rank and row.sent_bytes >= int4_bytes]
+    return [row for row in advice.rows if row is advice.chosen or row.own or row not in useless]
+
+
 def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dict[str, Any]:
     """Convert the advice to JSON values. Key names include their units."""
     situation = advice.situation
     rows = [{**_level_json(row.level), **{n: v for n, v in asdict(row).items() if n != "level"}} for row in advice.rows]
     return {
         "format": FORMAT,
+        "answer": advice.answer,
         "best": advice.best,
         "rho": advice.rho,
         "sentences": list(advice.sentences),
@@ -385,22 +458,23 @@ def _measurement_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
     parameters = format_count(notes["parameters"])
     return [
         f"model   {parameters} parameters in {notes['buckets']} buckets, {situation.ranks} ranks",
-        f"step    {format_seconds(situation.none_s)} without communication; "
+        f"step    {format_seconds(situation.none_s)} for a rank's share, without communication; "
         f"gradients are ready over the last {format_seconds(window.hide_s)} of it",
-        f"link    {_format_link_rate(link, notes)}, {format_seconds(link.latency_s)} per collective; {notes['link']}",
+        f"link    {_describe_link(link, notes)}",
         f"rho     {advice.rho:.3g}: sending fp32 gradients takes {advice.rho:.3g} times as long as computing a step",
     ]
 
 
-def _format_link_rate(link: Link, notes: Mapping[str, Any]) -> str:
-    """Format the link rate. If the user gave the rate, also show how much is left after packet headers."""
+def _describe_link(link: Link, notes: Mapping[str, Any]) -> str:
+    """Format the rate and the delay. If the user gave the rate, also show how much is left after packet headers."""
     from trainingkit.advise.link_rate import STATED, wire_bps
     from trainingkit.netlab.spec import format_rate
 
     payload = format_rate(8 * link.bytes_per_s)
+    delay = format_seconds(link.latency_s)
     if notes["link"] != STATED:
-        return f"{payload} per rank"
-    return f"{format_rate(wire_bps(link))} per rank ({payload} after headers)"
+        return f"{payload} per rank, {delay} per collective; {notes['link']}"
+    return f"{format_rate(wire_bps(link))} per rank ({payload} after headers), {delay} one way"
 
 
 def _row_cells(row: LevelForecast, *, best: bool) -> tuple[str, ...]:
@@ -413,7 +487,6 @@ def _row_cells(row: LevelForecast, *, best: bool) -> tuple[str, ...]:
         format_seconds(row.exposed_s),
         f"{row.vs_plain:.2f}",
         f"{row.kept_share:.1%}",
-        "yes" if row.hides else "no",
         f"{row.extra_steps:.0%}",
     )
 

@@ -4,7 +4,7 @@
     step_s = forecast + rest       a step at one level (see `sync.auto.forecast`)
     rho = transfer time of fp32 gradients / none_s
 
-The recommendation is what "auto" chooses for equal hosts (`sync.auto.decision`).
+The recommendation is what "auto" chooses (`sync.auto.decision`).
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.sync.auto.decision import Job, find_remedy, forecast_hosts
+from trainingkit.sync.auto.decision import Decision, Job, decide, find_remedy, forecast_hosts
 from trainingkit.sync.auto.extra_steps import Pretraining, typical_extra_steps
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_level
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level, within_limits
+from trainingkit.sync.auto.quality_floor import without_watched_levels
 from trainingkit.sync.auto.rule import quality_note
 
 MIN_SPEEDUP = 0.03
@@ -56,6 +57,7 @@ class JobProfile:
         loads: The traffic at each level.
         levels: The levels, least lossy first.
         own: The recipe's fixed codec, if it has one.
+        alone_s: Each rank's seconds to compute the whole batch alone. Without them, the ranks count as equal.
     """
 
     ranks: int
@@ -65,6 +67,7 @@ class JobProfile:
     loads: tuple[ExchangeLoad, ...]
     levels: tuple[Level, ...] = LEVELS
     own: RecipeLevel | None = None
+    alone_s: tuple[float, ...] = ()
 
     @property
     def none_s(self) -> float:
@@ -113,6 +116,7 @@ class Advice:
         best: Index of the level that "auto" would choose.
         keeps_own: Whether the recipe's codec is faster than every level that "auto" offers.
         rho: Transfer time of fp32 gradients divided by the step time without communication.
+        answer: Says what the ranks gain over the fastest one alone, or what would help if they gain nothing.
     """
 
     situation: JobProfile
@@ -121,6 +125,7 @@ class Advice:
     keeps_own: bool
     rho: float
     sentences: tuple[str, ...]
+    answer: str = ""
 
     @property
     def chosen(self) -> LevelForecast:
@@ -170,15 +175,10 @@ def advise(
         pretraining=pretraining,
         prefers_local_steps=prefers_local_steps,
     )
-    hosts = [profile.ranks * window.compute_s] * profile.ranks
+    hosts = profile.alone_s or [profile.ranks * window.compute_s] * profile.ranks
     decision = forecast_hosts(job, hosts, profile.link)
     level = decision.choice.level
-    verdict = f"{profile.ranks} equal ranks train {decision.speedup:.2f} times as fast as one."
-    if decision.gain * (1.0 + MIN_SPEEDUP) < 1.0:
-        verdict = (
-            f"One rank alone would be faster: {format_seconds(decision.alone_s)} for the same global batch, and no "
-            f"extra steps. {find_remedy(job, hosts, profile.link)}."
-        )
+    verdict = _compare_with_one_rank(decision, hosts)
     synchronous = level.synchronous
     best = profile.levels.index(synchronous)
     if level.hidden:
@@ -190,7 +190,42 @@ def advise(
     else:
         text = _explain_advice(rows, best, profile, verdict)
     rho = plain.sent_bytes / profile.link.bytes_per_s / profile.none_s
-    return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text))
+    answer = _state_answer(job, hosts, profile.link, decision)
+    return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text), answer)
+
+
+def _state_answer(job: Job, hosts: Sequence[float], link: Link, decision: Decision) -> str:
+    """Say whether these hosts are worth using with the default settings. `decision` is the forecast for all of them."""
+    helps = decision.gain > 1.0 + MIN_SPEEDUP
+    are_equal = min(hosts) == max(hosts)
+    gain = f"about {decision.gain:.1f} times as fast as {'one' if are_equal else 'the fastest'} alone"
+    if len(hosts) == 2:
+        # Admission counts a joiner as being as fast as the first host.
+        admission = decide(without_watched_levels(job), [min(hosts)] * 2, link)
+        if len(admission.hosts) == 1 and helps:
+            return (
+                f"A second worker helps only with {decision.choice.level}, which may cost quality: {gain}. "
+                f"`train --invite` keeps it out unless you name that codec. {admission.remedy}."
+            )
+        if len(admission.hosts) == 1:
+            return f"A second worker would not help, so `train --invite` keeps it out. {admission.remedy}."
+    if not helps:
+        return f"{len(hosts)} workers would be no faster than one. {find_remedy(job, hosts, link)}."
+    answer = f"With the default compression, {len(hosts)} workers reach the same loss {gain}."
+    if are_equal:
+        return answer
+    unbalanced = forecast_hosts(replace(job, shares=[1.0] * len(hosts)), hosts, link)
+    return f"{answer} Under `launch`, which cannot balance the batch, expect {unbalanced.gain:.1f}."
+
+
+def _compare_with_one_rank(decision: Decision, hosts: Sequence[float]) -> str:
+    if decision.gain * (1.0 + MIN_SPEEDUP) < 1.0:
+        alone = format_seconds(decision.alone_s)
+        return f"One rank alone would be faster: {alone} for the same global batch, and no extra steps."
+    verb = "take steps" if decision.choice.extra_steps else "train"
+    if min(hosts) == max(hosts):
+        return f"{len(hosts)} equal ranks {verb} {decision.speedup:.2f} times as fast as one."
+    return f"{len(hosts)} ranks {verb} {decision.speedup:.2f} times as fast as the fastest one."
 
 
 def _forecast_level(

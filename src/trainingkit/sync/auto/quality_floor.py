@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import math
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
+from trainingkit.sync.auto.decision import Job
+from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, MAX_EVERY, MAX_UNWATCHED_PERIOD, MIN_ACCURATE_RANK, Level
 from trainingkit.sync.auto.measurement import UNKNOWN
 
@@ -31,6 +33,15 @@ FIRST_RETRY_STEPS = 400
 def is_watched(level: Level) -> bool:
     """Return whether "auto" may use a level only while its error stays below the limit."""
     return 0 < level.rank < MIN_ACCURATE_RANK or (level.streams and level.every > MAX_UNWATCHED_PERIOD)
+
+
+def without_watched_levels(job: Job) -> Job:
+    """Return the job without the levels that the floor may withdraw. A second host must gain with the others."""
+
+    def loads(ranks: int) -> dict[Level, ExchangeLoad]:
+        return {level: load for level, load in job.loads(ranks).items() if not is_watched(level)}
+
+    return replace(job, loads=loads)
 
 
 class ErrorMeter:

@@ -13,9 +13,9 @@ from typing import NamedTuple
 from trainingkit.cluster.membership.roster import Spare
 from trainingkit.core.units import format_rate, format_seconds
 from trainingkit.sync.auto.decision import Job, decide, forecast_hosts
-from trainingkit.sync.auto.forecast import ExchangeLoad, Link
+from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import START_CODEC, Level
-from trainingkit.sync.auto.quality_floor import is_watched
+from trainingkit.sync.auto.quality_floor import without_watched_levels
 from trainingkit.trainer.membership.spares import MAX_SLOWDOWN, with_remedy
 
 MAX_TRIAL_S = 2.0
@@ -67,7 +67,7 @@ def judge_joiner(job: Job, run: RunSpeed, link: Link, pause_s: float) -> Spare |
     measured = f"its link carries about {format_rate(link.bytes_per_s)}"
     members_link = link
     if run.link is None:
-        job = _without_watched_levels(job)
+        job = without_watched_levels(job)  # If the floor withdrew the level, the pause would be wasted.
     else:
         members_link = Link(*run.link)
         link = replace(link, bytes_per_s=min(LINK_MARGIN * link.bytes_per_s, members_link.bytes_per_s))
@@ -84,12 +84,3 @@ def judge_joiner(job: Job, run: RunSpeed, link: Link, pause_s: float) -> Spare |
         ending = f"the run ends in about {format_seconds(run.remaining_s)}"
         return Spare(f"{ending}, too soon to make up for a pause of {format_seconds(pause_s)}", run.workers)
     return None
-
-
-def _without_watched_levels(job: Job) -> Job:
-    """Leave out the levels that the floor on quality may withdraw, which would waste the pause."""
-
-    def loads(ranks: int) -> dict[Level, ExchangeLoad]:
-        return {level: load for level, load in job.loads(ranks).items() if not is_watched(level)}
-
-    return replace(job, loads=loads)
