@@ -21,7 +21,6 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "older-defaults": recipe_keys.older_defaults,
     "optimizer-advice": results.optimizer_advice,
     "script-speedups": results.script_speedups,
-    "technique-factors": results.technique_factors,
     "scaling-calculated": scaling.calculated,
     "scaling-pace": scaling.pace,
     "scaling-measured": scaling.measured,

@@ -8,6 +8,7 @@ from generators.tables import table
 A100_FLOPS = 312e12
 GPT3_FLOP = 6 * 175e9 * 300e9
 REPRODUCED, PARTLY, CALCULATED, IMPOSSIBLE = "reproduced", "partly", "calculated", "impossible"
+UNMEASURED = "not measured"
 
 
 def _figure(result: str, prefix: str, form: str) -> str:
@@ -21,7 +22,6 @@ def render() -> str:
     ratio = find_row(load("quality-full"), codec="lowrank(48)|int4+embeddings")["ratio"]
     network = load("network")
     plain, compressed = (find_row(network, contender=name)["kept_share"] for name in ("plain", "squeezed"))
-    savings = [1 - 1 / row["factor"] for row in load("efficiency").rows if row["kind"] == "total"]
     rows = [
         (
             "Traffic cut to 1/10 and 1/20",
@@ -90,16 +90,13 @@ def render() -> str:
         ),
         (
             "19.7x per dollar",
-            PARTLY,
-            "[The techniques together](efficiency.md#what-each-technique-is-worth) gained "
-            f"{_figure('efficiency', 'total_factor', '.1f')}x per machine-second over fp32 DDP, depending on the link. "
-            f"Against a stock loop on one host, the factor is {_figure('efficiency', 'vs_best_stock', '.1f')}.",
+            UNMEASURED,
+            "The link and the baseline decide such a factor. `bench efficiency` measures it per machine-second.",
         ),
         (
             "82% less energy",
-            CALCULATED,
-            f"At constant power, the same runs save {min(savings):.0%} to {max(savings):.0%} over fp32 DDP. This is an "
-            "upper bound, because a waiting host draws less. Our virtual machines have no energy counters.",
+            UNMEASURED,
+            "Our virtual machines have no energy counters.",
         ),
         (
             "GPT-3 175B in 36 hours on 1,024 A100",

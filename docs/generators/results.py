@@ -56,30 +56,6 @@ def script_speedups() -> str:
     return table(("Script", "Hosts", "Against", "Speedup from launch to exit", "Speedup of a step"), rows)
 
 
-def technique_factors() -> str:
-    """Tabulate the speedups of `bench efficiency`, with a column for each workload and link."""
-    workloads = {"finetune": "Fine-tune", "scratch": "From scratch"}
-    labels = {"stage": "{}", "total": "**Total**", "rival": "Rival: {}"}
-    columns: list[str] = []
-    cells: dict[str, dict[str, str]] = {}
-    for row in load("efficiency").rows:
-        if row["kind"] == "baseline":
-            columns.append(f"{workloads[row['case']]}, {row['rate'].replace('mbit', ' Mbit/s')}")
-        elif "factor" in row:
-            cells.setdefault(labels[row["kind"]].format(row["name"]), {})[columns[-1]] = _format_factor(row)
-    rows = [(name, *(own.get(column, "not run") for column in columns)) for name, own in cells.items()]
-    return table(("Speedup", *columns), rows)
-
-
-def _format_factor(row: dict[str, Any]) -> str:
-    if not row["reached"]:
-        return "target not reached"
-    if row["kind"] == "total":
-        return f"**{row['factor']:.1f}** ({row['factor_low']:.1f} to {row['factor_high']:.1f})"
-    text = format(row["factor"], ".2f" if row["factor"] < 10 else ".0f")
-    return text if row.get("kept", True) else f"{text}, dropped"
-
-
 def optimizer_advice() -> str:
     """Recommend an optimizer for each model of `bench steps`, where an interval excludes a tie."""
     result = load("steps")
