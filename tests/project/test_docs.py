@@ -16,6 +16,7 @@ import pytest
 
 import trainingkit
 from ranks.cli import run_cli
+from trainingkit.cluster.machine import describe_versions
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
@@ -130,6 +131,7 @@ def test_the_package_and_the_changelog_have_the_same_version() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     newest = re.findall(r"(?m)^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))[0]
     assert trainingkit.__version__ == declared == newest
+    assert describe_versions()["trainingkit"] == declared
 
 
 def test_the_diagram_of_packages_shows_the_enforced_order() -> None:

@@ -21,6 +21,7 @@ import psutil
 
 from trainingkit.cluster.rank import find_place
 from trainingkit.core.units import parse_bytes
+from trainingkit.core.version import __version__
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
@@ -197,6 +198,8 @@ def memory_kills(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS, host: Path =
 
 @functools.cache
 def _version(package: str) -> str:
+    if package == "trainingkit":
+        return __version__  # The metadata of an editable installation keeps the version that it was installed with.
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
