@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -11,6 +13,7 @@ from torch import nn
 
 from ranks import Context, Fault, Pool, RankFailed
 from support.small_runs import FEATURES, config, digest, events, losses, open_rank, train_rank
+from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE
 from trainingkit.recovery import load_new, newest_good
 from trainingkit.trainer.kit import Kit
 
@@ -40,7 +43,7 @@ def loss_fn(model: Any, batch: Any) -> torch.Tensor:
     return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
 
-def train(context: Context, folder: str, codec: str, steps: int = TOTAL) -> dict[str, Any]:
+def train(context: Context, folder: str, codec: str, steps: int = TOTAL, ends_at: int = -1) -> dict[str, Any]:
     sync = {"codec": codec, "bucket_mb": 0.02, "islands": "off"}
     settings = config(run={"steps": steps}, sync=sync, snapshot={"every": 4})
     session = open_rank(context, Path(folder))
@@ -50,6 +53,8 @@ def train(context: Context, folder: str, codec: str, steps: int = TOTAL) -> dict
     torch.manual_seed(2 + context.rank)
     with Kit(session, model, optimizer, settings, rate=rate) as kit:
         for batch in kit.batches(samples(context.rank)):
+            if kit.step_number == ends_at:
+                break
             kit._runtime.checkpointer._snapshots.wait()
             context.at_step(kit.step_number + 1)
             kit.step(loss_fn, batch)
@@ -171,12 +176,28 @@ def test_local_steps_resume_on_another_world_size(pool: Pool, tmp_path: Path, be
     assert values[16] < values[1]
 
 
-def test_finished_run_has_the_same_model_when_one_rank_opens_it(pool: Pool, tmp_path: Path) -> None:
+def open_copied_result(context: Context, *arguments: Any) -> dict[str, Any]:
+    with mock.patch.dict(os.environ, {COPIED_RESULT_VARIABLE: "1"}):
+        return train(context, *arguments)
+
+
+@pytest.mark.parametrize(("ends_at", "reopen"), [(TOTAL, train), (5, open_copied_result)])
+def test_finished_run_has_the_same_model_when_one_rank_opens_it(
+    pool: Pool, tmp_path: Path, ends_at: int, reopen: Any
+) -> None:
     """A host that missed the end writes its outputs from the final snapshot."""
-    trained, _ = pool.run(train, 2, str(tmp_path), "stream(3)")
+    trained, _ = pool.run(train, 2, str(tmp_path), "stream(3)", TOTAL, ends_at)
     for codec in ("stream(3)", "none"):
-        (opened,) = pool.run(train, 1, str(tmp_path), codec)
+        (opened,) = pool.run(reopen, 1, str(tmp_path), codec, TOTAL, ends_at)
         assert opened["model"] == trained["model"]
+
+
+@pytest.mark.long
+def test_run_that_is_shortened_to_its_snapshot_keeps_the_unsynchronized_steps(pool: Pool, tmp_path: Path) -> None:
+    with pytest.raises(RankFailed):
+        pool.run(train, 2, str(tmp_path), f"every(8)|{INT4}", faults=[Fault(r, 6, "kill") for r in range(2)])
+    (opened,) = pool.run(train, 1, str(tmp_path), "none", 4)
+    assert opened["model"] != digest(make_model().state_dict())
 
 
 @pytest.mark.parametrize("codec", [INT4, "none"])

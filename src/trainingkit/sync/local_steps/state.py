@@ -195,6 +195,11 @@ def gradient_state(states: Sequence[SavedState], rank: int | None) -> dict[str, 
     return SyncState.resize(saved) if rank is None else dict(saved[rank])
 
 
+def is_settled(state: SavedState) -> bool:
+    """Return whether the global model includes every step, so that only residuals are outstanding."""
+    return not any(fragment["since"] or fragment["flying"] for fragment in state["fragments"])
+
+
 def final_model(states: Sequence[SavedState]) -> Tensors:
     """Apply all outstanding updates in one last outer step, and return flat fp32 weights by name.
 

@@ -53,7 +53,7 @@ from trainingkit.recovery.snapshots import between_failures_s
 from trainingkit.recovery.training_state import model_tensors, unwrap_model
 from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.contract import PERIOD, Sync, is_local_steps
-from trainingkit.sync.local_steps.state import GRADIENTS_KEY
+from trainingkit.sync.local_steps.state import GRADIENTS_KEY, is_settled
 from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint import rank_state
 from trainingkit.trainer.checkpoint.collection import ShardCollector, spans_disks
@@ -467,7 +467,7 @@ class Checkpointer:
         if is_local_steps(restored.sync):
             if old_world_size == ranks and self._sync.continues(restored.sync):
                 return restored
-            if snapshot.step == self._config.run.steps:
+            if rank_state.has_finished(snapshot, self._config.run.steps) and is_settled(restored.sync):
                 # The global model is the run's result. Adding the residuals would give this host a different one.
                 return replace(restored, sync={})
             restored, text = rank_state.convert_local_steps(

@@ -16,6 +16,7 @@ On separate disks every replica stores both, so that any one is enough to resume
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -23,6 +24,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.sharded_state import ShardedState
@@ -192,6 +194,11 @@ def describe_resize(old: int, ranks: int, *, scales_batch: bool = True) -> str:
     return (
         f"The snapshot was taken by {old} rank{'s' if old > 1 else ''}, and the run continues with {ranks}{reseeded}."
     ) + (f" A step now has {ranks}/{old} of its former samples." if scales_batch else "")
+
+
+def has_finished(snapshot: LocatedSnapshot, steps: int | None) -> bool:
+    """Return whether no step follows the snapshot, because it has all `steps` or is another host's result."""
+    return snapshot.step == steps or COPIED_RESULT_VARIABLE in os.environ
 
 
 def was_model_parallel(snapshot: LocatedSnapshot) -> bool:
