@@ -349,9 +349,16 @@ def test_gpus_use_the_variable_length_kernel_where_it_is_exact(family, calls, mo
 @pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
 @pytest.mark.parametrize(
     ("family", "version", "lengths"),
-    [("llama", 4, LENGTHS), ("llama", 4, (40,)), ("gemma3_text", 4, LENGTHS), ("llama", 3, LENGTHS)],
+    [
+        ("llama", 4, LENGTHS),
+        ("llama", 4, (40,)),
+        ("gemma3_text", 4, LENGTHS),
+        ("llama", 3, LENGTHS),
+        ("llama", 5, LENGTHS),
+    ],
 )
 def test_numba_kernels_match_transformers_from_version_4_on(family, version, lengths, monkeypatch):
+    torch.set_num_threads(2 if version == 5 else 1)
     names = "gated_product", "gate_backward", "rms_norm", "rms_norm_backward", "low_rank_products"
     names += "rotate_halves", "softmax_in_place", "causal_attention_backward"
     spies = {name: mock.Mock(wraps=getattr(kernels, name)) for name in names}
@@ -366,7 +373,18 @@ def test_numba_kernels_match_transformers_from_version_4_on(family, version, len
     for fusion in (*find_fusions(model, version), *tiled.find_tiled_attention(model, version)):
         fusion.install(FUSED)
     assert_same_step(model, reference, batch)
-    assert {name: spy.called for name, spy in spies.items()} == dict.fromkeys(spies, version == 4)
+    assert {name: spy.called for name, spy in spies.items()} == dict.fromkeys(spies, version >= 4)
+
+
+@pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
+def test_numba_attention_needs_a_key_head_of_a_sample_for_each_thread():
+    torch.set_num_threads(3)
+    module = torch.nn.Module()
+    vars(module)[tiled._NUMBA_ATTRIBUTE] = True
+    query = torch.empty(1, 8, 20, 64)
+    key = query[:, :2]
+    assert tiled.can_use_numba(module, query, key, key, np.array([10, 10]))
+    assert not tiled.can_use_numba(module, query, key, key, np.array([20]))
 
 
 @pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")

@@ -29,7 +29,9 @@ GATE_POLYNOMIALS = {"silu": (1.0, 0.0), "gelu": (math.sqrt(8 / math.pi), 0.04471
 
 def are_enabled(version: int) -> bool:
     """Return whether a value of `run.fused_version` uses the kernels in this process."""
-    return version > FIRST_VERSION or (version == FIRST_VERSION and torch.get_num_threads() == 1)
+    if version == FIRST_VERSION and not torch.compiler.is_compiling():
+        return torch.get_num_threads() == 1
+    return version > FIRST_VERSION
 
 
 def can_read(tensor: Tensor) -> bool:
@@ -180,7 +182,8 @@ def low_rank_products(x: Tensor, weight: Tensor | None = None, factor: Tensor | 
     weight, factor = (x.new_empty(0) if each is None else each.contiguous() for each in (weight, factor))
     tensors = x.contiguous(), weight, projected, factor, totals
     multiply(tokens, chunk, _addresses(tensors), (chunk, width, rank))
-    return projected, totals[0] if len(totals) == 1 else totals.sum(0)
+    total = totals[0] if len(totals) == 1 else totals.sum(0)
+    return projected, total
 
 
 def attention_spans(queries: np.ndarray, lengths: np.ndarray) -> np.ndarray:

@@ -226,7 +226,7 @@ def _attend(
     causal = options.get("is_causal")
     causal = getattr(module, "is_causal", True) if causal is None else causal
     is_causal_self_attention = causal and mask.segments.keys is mask.segments.queries
-    suits_numba = can_use_numba(module, query, key, value, int(mask.segments.keys.lengths.max(initial=0)))
+    suits_numba = can_use_numba(module, query, key, value, mask.segments.keys.lengths)
     if is_plain_call and is_causal_self_attention and suits_numba and mask.is_plain:
         keys, values = map(mask.segments.single_samples.keys.to_groups, rows[1:])
         return attend_in_numba(rows[0], keys, values, mask.segments.spans, options.get("scaling"))[None], None

@@ -77,14 +77,19 @@ def with_tiles(attend: Forward, module: nn.Module) -> Forward:
     return attend if wrapper is None else partial(wrapper, attend)
 
 
-def can_use_numba(module: nn.Module, query: Tensor, key: Tensor, value: Tensor, longest: int) -> bool:
+def can_use_numba(module: nn.Module, query: Tensor, key: Tensor, value: Tensor, lengths: np.ndarray) -> bool:
     """Return whether `attend_in_numba` is enabled for `module`, and suits inputs [samples, heads, length, dim].
 
     Args:
-        longest: The number of keys of the longest sample.
+        lengths: The number of keys of each sample.
     """
+    if not vars(module).get(_NUMBA_ATTRIBUTE, False):
+        return False
     max_length = MAX_LENGTH if query.shape[3] <= NARROW_HEAD else MAX_NUMBA_LENGTH
-    return vars(module).get(_NUMBA_ATTRIBUTE, False) and longest <= max_length and _numba_supports(query, key, value)
+    is_short = int(lengths.max(initial=0)) <= max_length
+    # In backward, a thread takes a whole key head of a sample.
+    fills_threads = len(lengths) * key.shape[1] >= torch.get_num_threads()
+    return is_short and fills_threads and _numba_supports(query, key, value)
 
 
 def attend_in_numba(query: Tensor, key: Tensor, value: Tensor, spans: np.ndarray, scale: float | None) -> Tensor:
@@ -136,7 +141,7 @@ def _attend(attend: Forward, module: nn.Module, *args: Any, **options: Any) -> A
         and not (rest or options.get("dropout"))
         and options.get("is_causal") is not False
     )
-    if is_covered and can_use_numba(module, query, key, value, key.shape[2]):
+    if is_covered and can_use_numba(module, query, key, value, np.full(len(key), key.shape[2])):
         return _attend_batch_in_numba(query, key, value, options.get("scaling")), None
     min_length = MIN_BF16_LENGTH if dtype == torch.bfloat16 else MIN_LENGTH
     if not (is_covered and min_length <= query.shape[2] <= MAX_LENGTH):

@@ -32,6 +32,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes
 from trainingkit.data.batch import eval_batches, sample_length
 from trainingkit.data.contract import Corpus
+from trainingkit.kernels import layers as kernels
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.build_local import DENSE_CODEC
@@ -131,6 +132,8 @@ def predict(
     try:
         before = _resident_bytes()
         shares = count(model := build_on_meta(tracing.build))
+        if not on_gpu:
+            _load_layer_kernels(recipe, model)
         measured[LIBRARIES] += max(0, _resident_bytes() - before)
         traces, how = [tracing.on_fake_tensors(each) for each in shares], FAKE_TENSOR_METHOD
     except TrainingKitError:
@@ -290,6 +293,15 @@ def _library_overhead(make_codec: Callable[[], Codec | None], *, small_states: b
     convolution(torch.zeros(4, 3, 32, 32)).sum().backward()
     del weight, convolution
     return max(0, _resident_bytes() - before)
+
+
+def _load_layer_kernels(recipe: Recipe, model: nn.Module) -> None:
+    """Load the compiler of the CPU kernels if a run would, so that its memory is measured."""
+    is_fused = recipe.run.fused_kernels != "off" and recipe.model.get("kind") == "hf"
+    is_wide = getattr(getattr(model, "config", None), "hidden_size", 0) >= kernels.MIN_WIDTH
+    is_wanted = is_fused and is_wide and kernels.are_enabled(recipe.run.fused_version)
+    if is_wanted and predicted_compute(recipe, on_gpu=False, model=model) == "fp32":
+        kernels.are_available()
 
 
 def _resident_bytes() -> int:
