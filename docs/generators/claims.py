@@ -91,7 +91,8 @@ def render() -> str:
         (
             "19.7x per dollar",
             UNMEASURED,
-            "The link and the baseline decide such a factor. `bench efficiency` measures it per machine-second.",
+            "The link and the baseline decide such a factor. Several hosts take more machine time than one. "
+            "`bench efficiency` measures it.",
         ),
         (
             "82% less energy",

@@ -283,7 +283,7 @@ class AdviseOptions:
     def _check_ping(self) -> None:
         if self.ping is None:
             return
-        if self.delay != "0ms":
+        if parse_seconds(self.delay, field="--delay"):
             raise _option_error("ping", "--delay, too", "one of the two", "Remove --delay, which is half of the ping.")
         if self.link is None and self.lab is None:
             raise _option_error("link", "--ping without --link", "a rate", "Add it, for example --link 25mbit.")

@@ -208,9 +208,9 @@ def _state_answer(job: Job, hosts: Sequence[float], link: Link, decision: Decisi
                 f"`train --invite` keeps it out unless you name that codec. {admission.remedy}."
             )
         if len(admission.hosts) == 1:
-            return f"A second worker would not help, so `train --invite` keeps it out. {admission.remedy}."
+            return f"A second worker would not help, so `train --invite` keeps it out by default. {admission.remedy}."
     if not helps:
-        return f"{len(hosts)} workers would be no faster than one. {find_remedy(job, hosts, link)}."
+        return f"Together, {len(hosts)} workers would be no faster than one. {find_remedy(job, hosts, link)}."
     answer = f"With the default compression, {len(hosts)} workers reach the same loss {gain}."
     if are_equal:
         return answer

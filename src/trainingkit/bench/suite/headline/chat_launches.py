@@ -205,7 +205,7 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
         route = HUB if is_job and not is_alone else DIRECT
         free: list[CommandWrapper]
         if work.facts.get("all_cores"):
-            free = [list]  # The command runs as it is.
+            free = [_unpinned]
         else:
             free = [stack.enter_context(cpu_share(1 / sharing, host // sharing)) for host in range(hosts)]
         spec = lab_spec(route, [turn.link] * max(hosts, len(waiting)), delay_s=0.0 if turn.link == FREE else DELAY_S)
@@ -243,6 +243,10 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
                         **fields,
                     )
             context.show(Status(f"{title}: {', '.join(done)}", min(done.values()) / steps))
+
+
+def _unpinned(argv: Sequence[str]) -> list[str]:
+    return list(argv)
 
 
 def _restart_second_host(launcher: LabLauncher) -> bool:

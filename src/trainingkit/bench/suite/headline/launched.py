@@ -163,7 +163,7 @@ def _run(
             raise launcher.failure(0, str(error)) from error
         output = launcher.output(0)
     step_s = [round(float(each) * job.step_unit_s, 5) for each in re.findall(job.step, output)]
-    levels = ["", *re.findall(r"Compression (?:level )?(.*?) from step", output)]
+    levels = ["", *re.findall(r"(?:Compression|Local steps with) (?:level )?(.*?) from step", output)]
     return ScriptRun(first_step_s=first_step_s, step_s=step_s[-2 * FAST_STEPS :], curve=curve, codec=levels[-1])
 
 
