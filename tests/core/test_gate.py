@@ -69,7 +69,7 @@ def test_received_file_never_passes_through_a_link(tmp_path, link, target):
     (root / link).parent.mkdir(parents=True)
     (root / link).symlink_to(tmp_path / target)
     with pytest.raises(OSError, match="symbolic links"):
-        extend_record(root / link, 0, b"new")
+        extend_record(root / link, [b"new"])
     with receiving(root, "data/rows", aside=tmp_path / "aside") as partial:
         partial.write_text("new")
     assert read(tmp_path / "mine") == {"rows": "own"}

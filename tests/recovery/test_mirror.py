@@ -4,7 +4,10 @@ import random
 
 import pytest
 
+from support.shared_files import TOKEN, limited_file_size, read, write
 from trainingkit.cluster.disks import Disks
+from trainingkit.cluster.peak_memory import PeakRam
+from trainingkit.core.file_copier import BLOCK_BYTES
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery.mirror import MAX_GATHERED_BYTES, mirror_records
 
@@ -40,3 +43,40 @@ def test_every_disk_gets_the_longest_copy_of_each_file(pool, tmp_path, seed):
 
     for run in runs:
         assert {name: (run.root / name).read_bytes() for name in names} == contents
+
+
+def mirror_to_small_disk(context, root):
+    with limited_file_size(500_000 if context.rank == 1 else 10**9):
+        mirror(context, root)
+
+
+def test_interrupted_update_keeps_the_old_file_and_spares_other_files_and_disks(pool, tmp_path):
+    text = random.Random(0).randbytes(500_000).hex()
+    new = {"timeline/rank-0.json": text, "metrics/rank-1.jsonl": text[:300_000]}
+    old = {"timeline/rank-0.json": "{}"}
+    write(tmp_path / "0", new)
+    write(tmp_path / "1", old)
+    pool.run(mirror_to_small_disk, RANKS, tmp_path)
+    assert read(tmp_path / "1") == new | old
+    assert read(tmp_path / "2") == new
+
+
+def test_token_across_two_blocks_is_masked(pool, tmp_path):
+    padding = " " * (BLOCK_BYTES - 10)
+    write(tmp_path / "0", {"decisions.jsonl": padding + TOKEN})
+    pool.run(mirror, RANKS, tmp_path)
+    assert read(tmp_path / "1") == {"decisions.jsonl": padding + "*" * len(TOKEN)}
+
+
+def measure_mirror(context, root):
+    peak = PeakRam()
+    mirror(context, root)
+    return peak.grown
+
+
+@pytest.mark.long
+def test_no_rank_holds_a_whole_record_in_memory(pool, tmp_path):
+    text = '{"loss": 1.25}\n' * 4_000_000
+    write(tmp_path / "0", {"decisions.jsonl": text})
+    assert max(pool.run(measure_mirror, RANKS, tmp_path)) < len(text) / 3
+    assert (tmp_path / "1/decisions.jsonl").stat().st_size == len(text)

@@ -20,6 +20,7 @@ import xxhash
 
 from trainingkit.cluster.messages import SIZE_BYTES, broadcast_row, reduce_max
 from trainingkit.core.errors import PeerLost
+from trainingkit.core.file_copier import Transport
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import format_bytes, format_seconds
 
@@ -63,7 +64,6 @@ def send_tensors(
     source: int = 0,
     receivers: Collection[int] | None = None,
     label: str = "Transferring tensors",
-    after_chunk: Callable[[], None] = lambda: None,
     first_chunk_bytes: int = MIN_CHUNK_BYTES,
 ) -> int:
     """Copy the source's tensors into those of the receivers, in place, and return their size in bytes.
@@ -75,7 +75,6 @@ def send_tensors(
         source: The sender's rank within `group`.
         receivers: Ranks within `group` that receive. By default, all but the source.
         label: Title of the progress bar. An empty one shows no progress.
-        after_chunk: Called after each chunk, for example to release the pages of memory-mapped tensors.
         first_chunk_bytes: The same on all ranks. A larger one saves round trips, but must arrive within the timeout.
 
     Raises:
@@ -85,7 +84,7 @@ def send_tensors(
     targets = [tensor.detach() for tensor in tensors] if transfer.sends or transfer.receives else []
     dense = [tensor.contiguous() for tensor in targets]
     n_bytes, _ = transfer.announce(sum(tensor.nbytes for tensor in dense))
-    transfer.run([_as_bytes(tensor) for tensor in dense], n_bytes, after_chunk, first_chunk_bytes)
+    transfer.run([_as_bytes(tensor) for tensor in dense], n_bytes, first_chunk_bytes)
     for target, received in zip(targets, dense, strict=True):
         if transfer.receives and received is not target:
             target.copy_(received)
@@ -101,7 +100,6 @@ def send_bytes(
     label: str = "Transferring data",
     max_bytes: int | None = None,
     inline_bytes: int = 0,
-    first_chunk_bytes: int = MIN_CHUNK_BYTES,
 ) -> bytearray:
     """Send the source's `data` to the receivers, which need not know its length. See `send_tensors` for the arguments.
 
@@ -123,9 +121,7 @@ def send_bytes(
         return bytearray(inline[:n_bytes]) if transfer.receives else buffer
     if transfer.receives:
         buffer = bytearray(n_bytes)
-    transfer.run(
-        [torch.frombuffer(buffer, dtype=torch.uint8)] if buffer else [], n_bytes, chunk_bytes=first_chunk_bytes
-    )
+    transfer.run([torch.frombuffer(buffer, dtype=torch.uint8)] if buffer else [], n_bytes, MIN_CHUNK_BYTES)
     return buffer
 
 
@@ -155,13 +151,7 @@ class _Transfer:
             received = message.cpu().numpy().tobytes()
             return int.from_bytes(received[:SIZE_BYTES]), received[SIZE_BYTES:]
 
-    def run(
-        self,
-        parts: list[torch.Tensor],
-        n_bytes: int,
-        after_chunk: Callable[[], None] = lambda: None,
-        chunk_bytes: int = MIN_CHUNK_BYTES,
-    ) -> None:
+    def run(self, parts: list[torch.Tensor], n_bytes: int, chunk_bytes: int) -> None:
         """Transfer flat uint8 tensors as one stream, so that small tensors share a chunk."""
         assert not self.receives or sum(map(len, parts)) == n_bytes, "the tensors differ in size between ranks"
         remaining = parts[::-1]
@@ -172,9 +162,8 @@ class _Transfer:
                 size = min(chunk_bytes, n_bytes - done)
                 if self.sends or self.receives:
                     self._transfer_chunk(_pop_bytes(remaining, size))
-                chunk_bytes = self._acknowledge(size, time.monotonic() - started_s)
+                chunk_bytes = self._agree(_next_chunk_bytes(size, started_s))
                 done += size
-                after_chunk()
                 show(done)
 
     def _transfer_chunk(self, pieces: list[torch.Tensor]) -> None:
@@ -196,12 +185,10 @@ class _Transfer:
         if self._device.type != "cpu":
             torch.accelerator.synchronize(self._device)  # NCCL returns before the data arrives, and the caller times it
 
-    def _acknowledge(self, size: int, elapsed_s: float) -> int:
-        """Wait until every rank has the chunk, and return the next chunk size, which the slowest rank determines."""
-        growth = CHUNK_S / max(elapsed_s, CHUNK_S / 2)
-        proposal = torch.tensor([int(size * growth)], device=self._device)
-        smallest = -int(reduce_max(-proposal, self._group))
-        return min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, smallest))
+    def _agree(self, chunk_bytes: int) -> int:
+        """Wait until every rank has the last chunk, and return the smallest size that any proposes for the next."""
+        with self._raising_peer_lost():
+            return -int(reduce_max(torch.tensor([-chunk_bytes], device=self._device), self._group))
 
     @contextlib.contextmanager
     def _raising_peer_lost(self) -> Iterator[None]:
@@ -215,6 +202,80 @@ class _Transfer:
                 found=str(error).partition("\n")[0],
                 next_step="Check the other hosts and the network, then run the command again.",
             ) from error
+
+
+class _StreamEnded(Exception):
+    """The source has no more data, or another rank has stopped."""
+
+
+class RankStream(_Transfer):
+    """A transport for `core.file_copier` that holds one chunk at a time. See `send_tensors` for the arguments.
+
+    Any rank can end the stream, by proposing an empty chunk.
+    """
+
+    def copy(
+        self,
+        blocks: Iterable[bytes],
+        receive: Callable[[Transport], None],
+        n_bytes: int,
+        first_chunk_bytes: int = MIN_CHUNK_BYTES,
+    ) -> None:
+        """Pass the source's `blocks` to `receive` on the receivers. All ranks must call this.
+
+        If either fails, that rank raises the error and the others return early. `n_bytes` serves only to show progress.
+        """
+        with transfer_progress(self._label, n_bytes) as show, contextlib.suppress(_StreamEnded):
+            chunks = self._chunks(iter(blocks), first_chunk_bytes, show)
+            try:
+                if self.receives:
+                    receive(_ChunkReader(chunks))
+                for _ in chunks:
+                    pass
+            except (PeerLost, _StreamEnded):
+                raise
+            except Exception:
+                self._agree(0)
+                raise
+
+    def _chunks(self, blocks: Iterator[bytes], proposal: int, show: Callable[[int], None]) -> Iterator[bytearray]:
+        """Transfer one chunk per iteration, and yield its contents on the receivers."""
+        buffer = bytearray()
+        done = 0
+        while True:
+            while self.sends and len(buffer) < proposal and (block := next(blocks, None)) is not None:
+                buffer += block
+            size = self._agree(min(proposal, len(buffer)) if self.sends else proposal)
+            if not size:
+                raise _StreamEnded
+            started_s = time.monotonic()
+            if self.receives:
+                buffer = bytearray(size)
+            if buffer:
+                with self._raising_peer_lost():
+                    self._transfer_chunk([torch.frombuffer(buffer, dtype=torch.uint8, count=size)])
+            proposal = _next_chunk_bytes(size, started_s)
+            done += size
+            show(done)
+            yield buffer
+            del buffer[:size]
+
+
+class _ChunkReader:
+    def __init__(self, chunks: Iterator[bytearray]) -> None:
+        self._chunks = chunks
+        self._unread = bytearray()
+
+    def read1(self, size: int, /) -> bytes:
+        self._unread = self._unread or next(self._chunks)
+        block = bytes(self._unread[:size])
+        del self._unread[:size]
+        return block
+
+
+def _next_chunk_bytes(size: int, started_s: float) -> int:
+    growth = CHUNK_S / max(time.monotonic() - started_s, CHUNK_S / 2)
+    return min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(size * growth)))
 
 
 def _pop_bytes(stack: list[torch.Tensor], n_bytes: int) -> list[torch.Tensor]:

@@ -11,13 +11,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from io import BufferedIOBase
 from pathlib import Path
+from typing import Protocol
 
 from trainingkit.core.gate import Span, apply_masks
 from trainingkit.core.received_files import receiving
 
 BLOCK_BYTES = 1 << 18
+
+
+class Transport(Protocol):
+    """The receiving end of a stream of bytes."""
+
+    def read1(self, size: int, /) -> bytes:
+        """Return up to `size` bytes, or none at the end."""
+        ...
 
 
 def read_file(descriptor: int, span: Span, masks: Sequence[Span] = (), *, pads: bool = False) -> Iterator[bytes]:
@@ -37,7 +45,7 @@ def read_file(descriptor: int, span: Span, masks: Sequence[Span] = (), *, pads: 
         position += len(block)
 
 
-def read_blocks(source: BufferedIOBase, n_bytes: int) -> Iterator[bytes]:
+def read_blocks(source: Transport, n_bytes: int) -> Iterator[bytes]:
     """Yield a transport's next `n_bytes` as they arrive."""
     while n_bytes > 0:
         block = source.read1(min(BLOCK_BYTES, n_bytes))  # `read` would drop what arrived before a reset.

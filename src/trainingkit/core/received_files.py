@@ -43,12 +43,10 @@ def receiving(root: Path, name: str, *, aside: Path | None = None, resumes: bool
             remove_path(partial)
 
 
-def extend_record(path: Path, offset: int, content: bytes) -> None:
-    """Replace a run's record from `offset` on. Its readers skip an incomplete line, so it is not copied first."""
-    path.parent.mkdir(exist_ok=True)
+def extend_record(path: Path, blocks: Iterable[bytes]) -> None:
+    """Append to a run's record. Its readers skip an incomplete line, so it is not copied first."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o666), "ab") as file:
-        file.truncate(offset)
-        file.write(content)
+        file.writelines(blocks)
 
 
 def partial_path(target: Path) -> Path:

@@ -1,18 +1,22 @@
 """Keep the run folders on separate disks consistent: run identity, rollbacks, skipped batches and records.
 
-Records only grow, so a disk receives just the compressed bytes that it lacks.
+Records only grow, so a disk receives just the compressed bytes that it lacks. An update is a series of frames, each of
+which starts with its length: the offset in the file, the compressed blocks, and an empty frame.
 """
 
 from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 import io
+import itertools
+import os
 import re
 import socket
 import uuid
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,8 +24,9 @@ from torch.distributed import ProcessGroup
 
 from trainingkit.cluster.disks import Disks
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.cluster.transfer import send_bytes
+from trainingkit.cluster.transfer import RankStream
 from trainingkit.core.errors import ConfigError, PeerLost
+from trainingkit.core.file_copier import BLOCK_BYTES, Transport, read_blocks, read_file, write_file
 from trainingkit.core.files import write_atomic
 from trainingkit.core.gate import Gate
 from trainingkit.core.logging import LOG
@@ -41,6 +46,7 @@ INLINE_BYTES, MAX_GATHERED_BYTES = 4096, 1 << 16
 """Updates up to the second size go to all ranks in one collective, which takes one round trip up to the first."""
 FIRST_CHUNK_BYTES = 1 << 20
 """The first chunk is large, because training may wait for the transfer and each chunk costs a round trip."""
+_NUMBER_BYTES = 8
 _ATTEMPT = re.compile(rb'"attempt": ?(\d+)')
 
 
@@ -218,14 +224,9 @@ def _file_state(path: Path, gate: Gate, size: int | None = None) -> _FileState:
 
 
 def _send_updates(transfers: Sequence[_Transfer], group: ProcessGroup, gate: Gate) -> None:
-    """Gather the small updates, and send the large ones in one message per source and set of receivers."""
+    """Gather the small updates, and send the large ones in one stream per source and set of receivers."""
     rank = group.rank()
-    own = {
-        str(number): _read_update(path, list(outdated.values()), gate)
-        for number, (path, source, outdated) in enumerate(transfers)
-        if source == rank
-    }
-    announced = {key: _announce(update) for key, update in own.items()}
+    announced = {str(number): _announce(each, gate) for number, each in enumerate(transfers) if each.source == rank}
     gathered = all_gather_json(announced, group, inline_bytes=INLINE_BYTES)
     announcements = [_Announcement(*gathered[each.source][str(number)]) for number, each in enumerate(transfers)]
     large_by_route: dict[tuple[int, tuple[int, ...]], list[int]] = {}
@@ -234,35 +235,70 @@ def _send_updates(transfers: Sequence[_Transfer], group: ProcessGroup, gate: Gat
         if inline is None:
             large_by_route.setdefault((source, tuple(outdated)), []).append(number)
         elif inline and rank in outdated:
-            _apply_update(path, base64.b64decode(inline), source)
+            _apply_updates([path], io.BytesIO(base64.b64decode(inline)))
     for (source, receivers), numbers in large_by_route.items():
-        payload = b"".join(own[str(number)] for number in numbers) if rank == source else None
-        message = send_bytes(
-            payload, group, source=source, receivers=receivers, label=_COPYING, first_chunk_bytes=FIRST_CHUNK_BYTES
-        )
-        if rank in receivers:
-            stream = io.BytesIO(message)
-            for number in numbers:
-                _apply_update(transfers[number].path, stream.read(announcements[number].size), source)
+        frames = (frame for number in numbers for frame in _encode_update(transfers[number], gate))
+        receive = functools.partial(_apply_updates, [transfers[number].path for number in numbers])
+        size = sum(announcements[number].size for number in numbers)
+        with contextlib.suppress(OSError):  # The source cannot read a file, and the next call tries again.
+            RankStream(group, source, receivers, _COPYING).copy(frames, receive, size, FIRST_CHUNK_BYTES)
 
 
-def _announce(update: bytes) -> _Announcement:
-    if len(update) > MAX_GATHERED_BYTES:
-        return _Announcement(len(update), None)
+def _announce(transfer: _Transfer, gate: Gate) -> _Announcement:
+    frames = _encode_update(transfer, gate)
+    update = b""
+    try:
+        for frame in frames:
+            update += frame
+            if len(update) > MAX_GATHERED_BYTES:
+                return _Announcement(len(update) + sum(map(len, frames)), None)
+    except OSError:
+        update = b""
     return _Announcement(len(update), base64.b64encode(update).decode())
 
 
-def _apply_update(path: Path, update: bytes, source: int) -> None:
-    try:
-        extend_record(path, int.from_bytes(update[:8]), zlib.decompress(update[8:]))
-    except OSError as error:
-        LOG.info("%s could not be updated from rank %d: %s", path, source, error)
+def _encode_update(transfer: _Transfer, gate: Gate) -> Iterator[bytes]:
+    """Yield the frames with the part of a file that other disks lack."""
+    path, _, outdated = transfer
+    start = min(copy.size if _file_state(path, gate, copy.size) == copy else 0 for copy in outdated.values())
+    with open(path, "rb") as file:
+        yield _frame(start.to_bytes(_NUMBER_BYTES))
+        size = os.fstat(file.fileno()).st_size
+        for position in range(start, size, BLOCK_BYTES):
+            margin = min(position, TAIL_BYTES)  # A credential may cross either end of the block.
+            span = (position - margin, min(size, position + BLOCK_BYTES + TAIL_BYTES))
+            window = gate.redact(b"".join(read_file(file.fileno(), span)))
+            yield _frame(zlib.compress(window[margin : margin + BLOCK_BYTES]))
+    yield _frame(b"")
 
 
-def _read_update(path: Path, copies: Sequence[_FileState], gate: Gate) -> bytes:
-    """Return the part of a file that other disks lack, as an 8-byte offset followed by the compressed bytes."""
-    start = min(copy.size if _file_state(path, gate, copy.size) == copy else 0 for copy in copies)
-    with contextlib.suppress(OSError), open(path, "rb") as handle:
-        handle.seek(start)
-        return start.to_bytes(8) + zlib.compress(gate.redact(handle.read()))
-    return b""
+def _frame(content: bytes) -> bytes:
+    return len(content).to_bytes(_NUMBER_BYTES) + content
+
+
+def _read_frames(transport: Transport) -> Iterator[bytes]:
+    while size := int.from_bytes(b"".join(read_blocks(transport, _NUMBER_BYTES))):
+        yield b"".join(read_blocks(transport, size))
+
+
+def _apply_updates(paths: Sequence[Path], transport: Transport) -> None:
+    for path in paths:
+        frames = _read_frames(transport)
+        offset = int.from_bytes(next(frames))
+        try:
+            _write_record(path, offset, map(zlib.decompress, frames))
+        except OSError as error:
+            LOG.info("%s could not be updated from another host: %s", path, error)
+            for _ in frames:  # The next update follows them.
+                pass
+
+
+def _write_record(path: Path, offset: int, blocks: Iterator[bytes]) -> None:
+    """Replace a file from `offset` on. An interruption loses nothing that the file held before."""
+    if not offset:
+        write_file(blocks, path.parent, path.name)
+    elif offset == path.stat().st_size:
+        extend_record(path, blocks)
+    else:
+        with open(path, "rb") as old:
+            write_file(itertools.chain(read_file(old.fileno(), (0, offset)), blocks), path.parent, path.name)

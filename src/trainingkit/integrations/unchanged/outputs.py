@@ -128,7 +128,8 @@ class Outputs:
         best = _best_folder(trainer)
         earlier = Path(earlier_output_dir or best.parent, best.name)
         if os.access(earlier, os.R_OK) and not best.exists():
-            shutil.copytree(earlier, best)
+            with _receiving_checkpoint(best) as staging:
+                shutil.copytree(earlier, staging)
         self._saved_steps.add(trainer.state.best_global_step)
 
     def record_best_checkpoint(self, trainer: Any, run: RunFolder) -> None:
