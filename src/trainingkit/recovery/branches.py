@@ -83,7 +83,12 @@ def switch_branch(run: RunFolder, lineage: Sequence[Branch], step: int) -> Path 
     with run.written():
         snapshots = [each.path for each in list_snapshot_folders(run.snapshots) if each.step > common]
         snapshots += [each for each in run.best_checkpoint.glob("[0-9]*") if int(each.name) > common]
-        if snapshots or (own and own[-1] not in lineage):
+        has_lost = bool(own) and own[-1] not in lineage
+        # A change of members applies the residuals of local steps, so the branches already differ at the common step.
+        best_at_fork = run.best_checkpoint / str(common)
+        if has_lost and _was_written_on_last_branch(best_at_fork, run):
+            snapshots.append(best_at_fork)
+        if snapshots or has_lost:
             (parent := run.root / ASIDE).mkdir(exist_ok=True)
             older = sorted(parent.glob("branch-*"), key=lambda path: path.stat().st_mtime, reverse=True)
             for path in older[KEPT_ASIDE - 1 :]:
@@ -96,3 +101,7 @@ def switch_branch(run: RunFolder, lineage: Sequence[Branch], step: int) -> Path 
                 path.rename(target)
     write_lineage(run, lineage)
     return aside
+
+
+def _was_written_on_last_branch(path: Path, run: RunFolder) -> bool:
+    return path.exists() and path.lstat().st_mtime > (run.root / BRANCHES_FILE).stat().st_mtime
