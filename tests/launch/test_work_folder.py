@@ -1,7 +1,10 @@
 """A joining host's folder over several starts of a `launch` job, with a real server on loopback."""
 
 import contextlib
+import multiprocessing
 import os
+import resource
+import signal
 import subprocess
 from functools import partial
 from pathlib import Path
@@ -23,6 +26,7 @@ from trainingkit.launch.script_workload import ScriptWorkload, receive_script
 from trainingkit.launch.sent_files import SentFiles
 from trainingkit.launch.shared_data import Download
 from trainingkit.launch.shared_folder.versions import Stamp, Stored, VersionLog
+from trainingkit.launch.work_folder import WorkFolder
 
 
 class TwoHosts:
@@ -85,6 +89,33 @@ def test_restart_does_not_undo_a_save_that_the_first_host_has_missed(pair):
     VersionLog(pair.run).put("out/optimizer-1", Stored(stamp, is_own=True, sent_ns=(stamp.modified_ns,)))
     pair.start("out")
     assert read(pair.work / "out") == {"optimizer-1": "newer"}
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("phase", ["update", "_install"])
+def test_kill_at_the_start_leaves_whole_files(pair, phase):
+    write(pair.first / "out", dict.fromkeys("ab", "old"))
+    pair.start("out")
+    new = "x" * 200_000
+    write(pair.first / "out", dict.fromkeys("ab", new))  # The second of two equal files is copied from the cache.
+    original = getattr(WorkFolder, phase)
+
+    def die_within_a_file(*arguments):
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
+        signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+        original(*arguments)
+
+    process = multiprocessing.get_context("fork").Process(target=pair.start, args=["out"], daemon=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(WorkFolder, phase, die_within_a_file)
+        process.start()
+    process.join(60)
+    assert process.exitcode == -signal.SIGXFSZ
+    assert (pair.work / "out/a").read_text() in ("old", new)
+    assert (pair.work / "out/b").read_text() == "old"
+    pair.start("out")
+    assert read(pair.work / "out") == dict.fromkeys("ab", new)
 
 
 def test_files_resolve_and_sort_as_in_pathlib(tmp_path):

@@ -23,6 +23,7 @@ from trainingkit.core.gate import TRAINER_ARGUMENTS, Gate
 from trainingkit.core.logging import print_line
 from trainingkit.core.received_files import is_plain_file, make_folder, new_aside, receiving, require_inside, set_aside
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.status import ProgressEstimator, ignore_status
 from trainingkit.launch.job_reports import read_report, write_report
 from trainingkit.launch.offer import Offer
 from trainingkit.launch.old_checkpoints import CHECKPOINT_SUFFIXES
@@ -77,8 +78,9 @@ class WorkFolder:
             if download is None or self._offer.data is None:
                 raise _wrong_digest(remote[0])
             download.fetch_files(self._offer.data.address, remote, self._choose_downloads)
-        with self._run.written():
-            self._install()
+        display = download.display() if download else contextlib.nullcontext(ignore_status)
+        with display as show, self._run.written():
+            self._install(ProgressEstimator(show))
         if self._aside.exists():
             print_line(f"Note: This host's own files in the shared paths were moved to {short_path(self._aside)}.")
         return self._project_files
@@ -135,7 +137,7 @@ class WorkFolder:
         output = self._outputs.get(name)
         return output is not None and output.is_own and self._files[name].modified_ns in output.sent_ns
 
-    def _install(self) -> None:
+    def _install(self, progress: ProgressEstimator) -> None:
         self._root.mkdir(parents=True, exist_ok=True)
         for name, output in self._outputs.items():
             if not output.is_own and (name in self._files or self._is_shared(name)):
@@ -149,7 +151,8 @@ class WorkFolder:
             _remove_empty_parents(self._root, name)
         self._clear_own_files()
         uses = Counter(entry.sha256 for entry in self._files.values())
-        for name in outdated:
+        for index, name in enumerate(outdated):
+            progress("Putting the files in place", index / len(outdated))
             self._place(name, is_unique=uses[self._files[name].sha256] == 1)
         layout = self._script.layout
         for name in (layout.subfolder, *layout.folders, *filter(self._offer.shared.get, self._offer.shared)):
