@@ -397,7 +397,7 @@ if RANK == 1:
 dist.barrier()
 if RANK == 0:
     Path("ckpt/shard").resolve().with_name("score").write_text("1")
-    os.system("cd ckpt && cksum shard")
+    os.system("cd ck?t && cksum shard")  # A folder that the command names would be fetched.
     os.system("cp -r ckpt best")
 dist.barrier()
 """

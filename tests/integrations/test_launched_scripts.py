@@ -238,7 +238,9 @@ def test_kill_during_a_transfer_leaves_whole_files_and_loses_none(job, victim):
     job.put("out/a-replaced", "old")
     job.run(scripts.TRANSFER, "--share", "out")
     job.until(
-        lambda: any(path.stat().st_size for path in first.rglob("arriving-*")), "a transfer", deadline_s=DEADLINE_S
+        lambda: any(path.stat().st_size for path in first.rglob("exchange/.*.partial")),
+        "a transfer",
+        deadline_s=DEADLINE_S,
     )
     job.lab.signal_host(victim, signal.SIGKILL)
     assert job.processes[1 - victim].wait(DEADLINE_S) == 1
