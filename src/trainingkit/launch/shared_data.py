@@ -40,7 +40,7 @@ from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
 from trainingkit.config.local_settings import input_paths, setting_of
 from trainingkit.core import hub
 from trainingkit.core.errors import ClusterError, DataError
-from trainingkit.core.file_copier import read_blocks, write_file
+from trainingkit.core.file_copier import BLOCK_BYTES, read_blocks, write_file
 from trainingkit.core.files import cache_folder, resolve_all, short_path
 from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_line
@@ -59,6 +59,7 @@ FILE_CACHE_NAME = "shared-files"
 DATA_SETTINGS = ("data.path", "data.extra_paths", "data.validation_path")
 MODEL_SETTINGS = ("model.path", "lora.adapter", "data.tokenizer")
 MAX_FILES = 1_000_000
+ENTRIES_PER_WRITE = 256
 MAX_LISTING_CHARS = 1 << 28
 """The limit on all names and digests together, which are held in memory."""
 TIMEOUT_S = 600.0
@@ -268,7 +269,11 @@ class DataServer:
             sizes = {file.path: file.n_bytes for file in files}
             write_lines(connection, _Listing(paths, len(files), sum(sizes.values())))
             first_index: dict[Path, int] = {}
+            unsent: list[FileEntry] = []
             for index, file in enumerate(files):
+                if len(unsent) == ENTRIES_PER_WRITE or file.n_bytes > BLOCK_BYTES:  # A digest may take long.
+                    write_lines(connection, *unsent)
+                    unsent.clear()
                 digest = self._contents.sha256(file.path)
                 if not digest:
                     name = repr(short_path(file.path))
@@ -276,14 +281,15 @@ class DataServer:
                 first = first_index.setdefault(file.path, index)
                 same_as = None if first == index else first
                 entry = self._entries[file.path]._replace(name=file.name, position=positions[index])
-                write_lines(connection, entry._replace(sha256=digest, same_as=same_as))
+                unsent.append(entry._replace(sha256=digest, same_as=same_as))
+            write_lines(connection, *unsent)
             offsets: dict[Path, int] = {}
             while request := read_line(requests, _POSITION):
                 index, offset = request
                 offsets[files[index].path] = offset
-            for path, offset in offsets.items():
-                for block in self._contents.read(path, offset):
-                    connection.sendall(block)
+            with connection.makefile("wb") as contents:  # The buffer puts many small files into one packet.
+                for path, offset in offsets.items():
+                    contents.writelines(self._contents.read(path, offset))
 
     def _assign_folders(self, keys: Sequence[str]) -> tuple[dict[str, str], list[DataFile]]:
         """Give each setting a folder, and return the settings' paths and all files."""

@@ -207,16 +207,27 @@ class WorkFolder:
         source = self._local_copies.get(name) or self._cache / entry.sha256
         is_large_input = entry.n_bytes >= MIN_LINKED_BYTES and not name.endswith(CHECKPOINT_SUFFIXES)
         may_link = source.stat().st_nlink == 1 or (is_unique and is_large_input)
+        may_link &= name not in self._local_copies
+        if may_link and self._link_new_file(name, source):
+            return
         is_replaceable = self._is_as_received(name) or is_placeholder_link(self._root / name)
         with receiving(self._root, name, aside=None if is_replaceable else self._aside) as partial:
-            if may_link and name not in self._local_copies:
+            if may_link:
                 with contextlib.suppress(OSError):
                     partial.hardlink_to(source)
             if not partial.exists():
                 shutil.copyfile(source, partial)
-            if entry.is_executable:
-                partial.chmod(partial.stat().st_mode | 0o100)
-            os.utime(partial, ns=(entry.modified_ns, entry.modified_ns))  # Scripts resume from the newest file.
+            _set_attributes(partial, entry)
+
+    def _link_new_file(self, name: str, source: Path) -> bool:
+        """Try to link a cached file to an unused name. That is atomic, so it needs no temporary name."""
+        require_inside([name])
+        make_folder(self._root, name.rpartition("/")[0], aside=self._aside)
+        with contextlib.suppress(OSError):
+            _set_attributes(source, self._files[name])
+            os.link(source, f"{self._root}/{name}")
+            return True
+        return False
 
 
 def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | None) -> FileExchange | None:
@@ -227,6 +238,12 @@ def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | No
     roots = {name: run.work.resolve() / name for name in offer.exchange.roots}
     max_bytes = download.max_bytes if download else math.inf
     return FileExchange(run, ip, roots, Gate(), first=offer.exchange, max_bytes=max_bytes)
+
+
+def _set_attributes(path: Path, entry: FileEntry) -> None:
+    if entry.is_executable:
+        path.chmod(path.stat().st_mode | 0o100)
+    os.utime(path, ns=(entry.modified_ns, entry.modified_ns))  # Scripts resume from the newest file.
 
 
 def _join(part: str, name: str) -> str:
