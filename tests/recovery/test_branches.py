@@ -16,6 +16,7 @@ FORK_TIME = 1000
 )
 def test_only_a_best_checkpoint_from_before_the_fork_is_kept(tmp_path, step, written_at, is_kept):
     run = RunFolder(tmp_path)
+    run.snapshots.mkdir()
     best = run.best_checkpoint / str(step)
     best.mkdir(parents=True)
     write_lineage(run, [Branch("common", 0), Branch("loser", 10)])
