@@ -214,6 +214,8 @@ class RankStream(_Transfer):
     Any rank can end the stream, by proposing an empty chunk.
     """
 
+    _has_ended = False
+
     def copy(
         self,
         blocks: Iterable[bytes],
@@ -235,7 +237,8 @@ class RankStream(_Transfer):
             except (PeerLost, _StreamEnded):
                 raise
             except Exception:
-                self._agree(0)
+                if not self._has_ended:  # Closing a file can raise an error that replaces `_StreamEnded`.
+                    self._agree(0)
                 raise
 
     def _chunks(self, blocks: Iterator[bytes], proposal: int, show: Callable[[int], None]) -> Iterator[bytearray]:
@@ -247,6 +250,7 @@ class RankStream(_Transfer):
                 buffer += block
             size = self._agree(min(proposal, len(buffer)) if self.sends else proposal)
             if not size:
+                self._has_ended = True
                 raise _StreamEnded
             started_s = time.monotonic()
             if self.receives:
@@ -267,6 +271,7 @@ class _ChunkReader:
         self._unread = bytearray()
 
     def read1(self, size: int, /) -> bytes:
+        """Return up to `size` bytes. At the end, `_StreamEnded` interrupts the receiver."""
         self._unread = self._unread or next(self._chunks)
         block = bytes(self._unread[:size])
         del self._unread[:size]

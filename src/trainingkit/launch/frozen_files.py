@@ -24,13 +24,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from trainingkit.core.background import in_background
+from trainingkit.core.file_copier import read_file
 from trainingkit.core.files import cache_folder
-from trainingkit.core.gate import Span, apply_masks
+from trainingkit.core.gate import Span
 
 MAX_COPY_BYTES = 10**9
 MAX_FREE_SPACE_SHARE = 0.1
 MAX_OPEN_FILES = 256
-BLOCK_BYTES = 1 << 20
 _FICLONE = 0x40049409
 
 _Version = tuple[int, int, int, int]
@@ -180,12 +180,9 @@ def _read_blocks(source: _Source, start: int = 0) -> Iterator[bytes]:
         descriptor = source.descriptor
         if descriptor is None:
             descriptor = stack.enter_context(open(source.path, "rb")).fileno()
-        while start < source.n_bytes:
-            block = os.pread(descriptor, min(BLOCK_BYTES, source.n_bytes - start), source.offset + start)
-            if not block:
-                raise OSError(f"{source.path} has been truncated")
-            yield apply_masks(block, start, source.masks)
-            start += len(block)
+        offset = source.offset
+        masks = [(offset + first, offset + end) for first, end in source.masks]
+        yield from read_file(descriptor, (offset + start, offset + source.n_bytes), masks)
 
 
 def _version(file: Path | int) -> _Version:

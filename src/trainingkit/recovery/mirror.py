@@ -300,5 +300,5 @@ def _write_record(path: Path, offset: int, blocks: Iterator[bytes]) -> None:
     elif offset == path.stat().st_size:
         extend_record(path, blocks)
     else:
-        with open(path, "rb") as old:
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as old:
             write_file(itertools.chain(read_file(old.fileno(), (0, offset)), blocks), path.parent, path.name)

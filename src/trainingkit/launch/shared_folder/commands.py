@@ -19,9 +19,12 @@ _SHEBANG = re.compile(rb"#!.*\b(ba|da|z)?sh\b")
 _COPYING = frozenset(("cp", "mv", "rsync"))
 _NEVER_COPYING = re.compile(
     r"ls|du|df|mkdir|touch|ln|echo|printf|test|\[+|set|sleep|sync|date|uname|hostname|git|nvidia-smi|tensorboard"
-    r"|ffmpeg|ffprobe|gcc|g\+\+|nvcc|ptxas|ldconfig"
+    r"|ffmpeg|ffprobe|gcc|g\+\+|nvcc|ptxas|ldconfig|stat|tree"
 )
 _KEYWORDS = frozenset(("if", "then", "else", "fi", "do", "done", "exec"))
+_TARGET_OPTION = re.compile(r"-[a-zA-Z]*t|--target-directory")
+_QUOTED_OR_IGNORED = re.compile(r"""(?m)(?P<quoted>"[^"\n]*"|'[^'\n]*')|(^|\s)#.*|\\\n|\d?>&\d""")
+"""Comments, line continuations and duplicated file descriptors are ignored outside quotes."""
 _WORD = re.compile(r"""(?:[^\s"']|"[^"]*"|'[^']*')+""")
 
 
@@ -63,7 +66,9 @@ class CommandEffects:
         self.read.update(files)
         if program in _COPYING:
             sources = [word for word in words[1:-1] if not word.startswith("-")]
-            self.read.update(self._expand(words[1:] if "-t" in words else sources))
+            if program != "rsync" and any(map(_TARGET_OPTION.match, words)):
+                sources.append(words[-1])
+            self.read.update(self._expand(sources))
             self.may_copy_others |= not sources or not all(self._expand([source]) for source in sources)
         elif not _NEVER_COPYING.fullmatch(program):
             self.may_copy_others = True
@@ -88,7 +93,7 @@ class CommandEffects:
                 self._add_lines(os.fsdecode(text.replace(b"\0", b"")))
 
     def _add_lines(self, text: str) -> None:
-        text = re.sub(r"(?m)(^|\s)#.*|\\\n|\d?>&\d", " ", text)
+        text = _QUOTED_OR_IGNORED.sub(lambda match: match["quoted"] or " ", text)
         for line in re.split(r"[;&|\n`()]", text):
             command, *outputs = re.split(r"(?:\s\d)?>+", line)
             self._add_command(_split_words(command))

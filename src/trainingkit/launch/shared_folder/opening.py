@@ -117,10 +117,13 @@ class FileOpener:
 
     def _prepare_command(self, words: list[Any], folder: Any) -> None:
         effects = CommandEffects(list(map(os.fsdecode, words)), Path(os.fsdecode(folder or "")))
-        for path in effects.read:
-            self._prepare_tree(f"{path}/" if path.is_dir() else path)
-        for path in effects.deleted:
-            self._ask("delete", path)
-        if effects.may_copy_others:
-            with contextlib.suppress(OSError):  # The script may still start programs after its launcher has ended.
+        # The script may still start programs after its launcher has ended, which removes the placeholders.
+        with contextlib.suppress(ConnectionRefusedError):
+            for path in effects.read:
+                self._prepare_tree(f"{path}/" if path.is_dir() else path)
+        with contextlib.suppress(OSError):
+            for path in effects.deleted:
+                if path.is_dir() or self._is_placeholder(path):
+                    self._ask("delete", path)
+            if effects.may_copy_others:
                 self._ask("spawn", "")
