@@ -162,8 +162,8 @@ class SentFiles:
         paths = script_files.find_unshared(self._program, self._folder, {*self._paths, *self.shared.values()})
         if paths:
             options = " ".join(f"--share {shlex.quote(path)}" for path in paths[:MAX_LISTED])
-            lines = [f"Note: Other machines will not have {format_names(paths, MAX_LISTED)}."]
-            lines.append(f"To send those that the script reads, add: {options}")
+            lines = [f"Note: Other machines will not have {format_names(paths, MAX_LISTED)}, or only in part."]
+            lines.append(f"Outputs need not be sent. For paths that the script reads, add: {options}")
             if self._project is None:
                 lines.append("`--share .` sends the whole project, without large or ignored files.")
             print_line(printable("\n  ".join(lines)))

@@ -137,7 +137,7 @@ def _check_layouts_match(tables: Sequence[Sequence[_TensorSummary]]) -> None:
                     field="model",
                     found=f"{first.name or other.name} is {first.layout} on rank 0 and {other.layout} on rank {rank}",
                     expected="the same shapes, dtypes and frozen parameters on all ranks",
-                    next_step="Build the same model on every rank.",
+                    next_step="Build the same model on every rank. If it depends on a file, every host needs that.",
                 )
 
 

@@ -363,7 +363,7 @@ def _build_switch(sync: Synchronizer, setting: str) -> ModeSwitch | None:
     policy = sync.gradients.policy
     if not (takes_local_steps(codec) or split_hidden(codec)[1] or policy.slow_link):
         if isinstance(policy, AutoPolicy):
-            policy.review_loop(0, NO_LOCAL_STEPS + "the link was fast when the job started")
+            policy.review_loop(0, NO_LOCAL_STEPS + "an uncompressed exchange was short when the job started")
         return None
     spec = parse_every(codec) if takes_local_steps(codec) else None
     return ModeSwitch(sync, spec, _read_timeout_s(sync.gradients.ddp), notify)
