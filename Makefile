@@ -173,11 +173,12 @@ bench-%: $(VENV)/.runtime ## run a benchmark and store its result; `.venv/bin/tr
 	@$(BIN)/trainingkit bench $(BENCH) $(JSON) $(ARGS)
 
 MEMORY_CASES ?= --pretrained --minutes 30
-bench-finetune bench-headline bench-headline-job bench-headline-long bench-headline-scripts: $(VENV)/.dev
+bench-finetune bench-headline bench-headline-default bench-headline-job bench-headline-long bench-headline-scripts: $(VENV)/.dev
 bench-headline: BENCH = headline --cases chat-lora,chat-full,chat-lora-4
 bench-headline: JSON = --json $(RESULTS)/headline-chats.json
 bench-efficiency-pretrain: BENCH = efficiency --cases pretrain
 bench-headline-job: BENCH = headline --cases whole-job --cold
+bench-headline-default: BENCH = headline --cases long-job --all-cores
 bench-headline-long: BENCH = headline --cases long-job
 bench-headline-scripts: BENCH = headline --cases script-sft,script-dpo,script-dpo-hosts,script-grpo-hosts
 bench-headline-targets: BENCH = headline

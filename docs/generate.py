@@ -41,8 +41,7 @@ def main() -> None:
     old = {page: page.read_text(encoding="utf-8") for page in sorted(DOCS.rglob("*.md"))}
     changed = {page: new for page, text in old.items() if (new := _PART.sub(_regenerate, text)) != text}
     if not check:
-        plots = {DOCS / "benchmarks" / name: svg for name, svg in results.plots().items()}
-        for path, text in (changed | plots).items():
+        for path, text in changed.items():
             path.write_text(text, encoding="utf-8")
     elif changed:
         sys.exit(f"Outdated: {', '.join(page.name for page in changed)}. Run: python docs/generate.py")

@@ -8,7 +8,6 @@ from typing import Any
 from generators.tables import table
 from trainingkit.bench.render import pictures, render_markdown
 from trainingkit.bench.result import Result, read
-from trainingkit.bench.suite.headline.render import job_svg
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 
@@ -32,11 +31,6 @@ def site_files() -> dict[str, str]:
         for name, content in {"README.md": f"{title}\n\n{tables}", **pictures([result])}.items():
             files[f"results/{path.stem}/{name}"] = content
     return files
-
-
-def plots() -> dict[str, str]:
-    """Return the plots that the repository's pages show, by file name."""
-    return {"headline-job.svg": job_svg(load("headline-job"))}
 
 
 def script_speedups() -> str:
