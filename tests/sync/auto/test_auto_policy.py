@@ -13,9 +13,9 @@ from auto_job import DISTILGPT2, SMOLLM2_LORA, Job, link_of
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.sync.auto.auto_policy import STABLE_STEPS
-from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, released_levels, stored_levels
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, is_watched, released_levels, stored_levels
 from trainingkit.sync.auto.policy import AutoSettings
-from trainingkit.sync.auto.quality_floor import FIRST_RETRY_STEPS, is_watched
+from trainingkit.sync.auto.quality_floor import FIRST_RETRY_STEPS
 
 
 def find_level_change_steps(job: Job) -> list[int]:

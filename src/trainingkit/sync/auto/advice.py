@@ -15,11 +15,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.sync.auto.decision import Decision, Job, decide, find_remedy, forecast_hosts
+from trainingkit.sync.auto.decision import Decision, Job, decide, find_remedy, forecast_hosts, without_watched_levels
 from trainingkit.sync.auto.extra_steps import Pretraining, typical_extra_steps
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_level
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level, within_limits
-from trainingkit.sync.auto.quality_floor import without_watched_levels
 from trainingkit.sync.auto.rule import quality_note
 
 MIN_SPEEDUP = 0.03

@@ -14,7 +14,7 @@ from trainingkit.core.plainsum import plain_sum
 from trainingkit.core.units import format_rate
 from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.forecast import ASSUMED_OVERLAP, ComputeWindow, ExchangeLoad, Forecast, Link
-from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, stream_level
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, is_watched, stream_level
 from trainingkit.sync.auto.rule import SLACK, Choice, choose_level
 
 USEFUL_GAIN = 1.1
@@ -82,6 +82,15 @@ class Decision:
     def gain(self) -> float:
         """The speedup to the same quality, which counts the extra steps that the level needs."""
         return self.speedup / (1.0 + self.choice.extra_steps)
+
+
+def without_watched_levels(job: Job) -> Job:
+    """Return the job without the levels that the floor may withdraw. A second host must gain with the others."""
+
+    def loads(ranks: int) -> dict[Level, ExchangeLoad]:
+        return {level: load for level, load in job.loads(ranks).items() if not is_watched(level)}
+
+    return replace(job, loads=loads)
 
 
 def decide(job: Job, hosts: Sequence[float], link: Link, *, ranks: Sequence[int] | None = None) -> Decision:

@@ -443,3 +443,8 @@ def _parse_level(row: Sequence[Any]) -> Level:
     (streams,) = row[8:9] or (False,)
     level = Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), accumulate, lookahead)
     return replace(level, streams=streams)
+
+
+def is_watched(level: Level) -> bool:
+    """Return whether "auto" may use a level only while its error stays below the limit."""
+    return 0 < level.rank < MIN_ACCURATE_RANK or (level.streams and level.every > MAX_UNWATCHED_PERIOD)

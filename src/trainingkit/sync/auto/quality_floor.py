@@ -11,13 +11,16 @@ from __future__ import annotations
 
 import math
 import threading
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 
-from trainingkit.sync.auto.decision import Job
-from trainingkit.sync.auto.forecast import ExchangeLoad
-from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, MAX_EVERY, MAX_UNWATCHED_PERIOD, MIN_ACCURATE_RANK, Level
+from trainingkit.sync.auto.levels import (
+    LOCAL_STEP_LEVELS,
+    MAX_EVERY,
+    Level,
+    is_watched,
+)
 from trainingkit.sync.auto.measurement import UNKNOWN
 
 MAX_RESIDUAL_RATIO = 2.0
@@ -28,20 +31,6 @@ RESIDUAL_STEPS = 8
 """The number of steps over which the residual ratio is measured. Drift is measured over one period."""
 FIRST_RETRY_STEPS = 400
 """Errors are often largest early in a run, so an excluded level is tried again. The interval doubles each time."""
-
-
-def is_watched(level: Level) -> bool:
-    """Return whether "auto" may use a level only while its error stays below the limit."""
-    return 0 < level.rank < MIN_ACCURATE_RANK or (level.streams and level.every > MAX_UNWATCHED_PERIOD)
-
-
-def without_watched_levels(job: Job) -> Job:
-    """Return the job without the levels that the floor may withdraw. A second host must gain with the others."""
-
-    def loads(ranks: int) -> dict[Level, ExchangeLoad]:
-        return {level: load for level, load in job.loads(ranks).items() if not is_watched(level)}
-
-    return replace(job, loads=loads)
 
 
 class ErrorMeter:

@@ -31,10 +31,10 @@ from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.queue import STAGES, OrderedQueue
 from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
 from trainingkit.sync.auto.bucket_formats import BucketFormats
-from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange
+from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange, is_watched
 from trainingkit.sync.auto.measurement import Measurement, StepTimer
 from trainingkit.sync.auto.policy import Policy
-from trainingkit.sync.auto.quality_floor import RESIDUAL_STEPS, ErrorMeter, is_watched
+from trainingkit.sync.auto.quality_floor import RESIDUAL_STEPS, ErrorMeter
 from trainingkit.sync.contract import SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.every import FP32_CODEC
 from trainingkit.sync.gradients.bucket_exchange import CompressedBuckets, PlainBuckets, create_bucket_future

@@ -12,10 +12,9 @@ from typing import NamedTuple
 
 from trainingkit.cluster.membership.roster import Spare
 from trainingkit.core.units import format_rate, format_seconds
-from trainingkit.sync.auto.decision import Job, decide, forecast_hosts
+from trainingkit.sync.auto.decision import Job, decide, forecast_hosts, without_watched_levels
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import START_CODEC, Level
-from trainingkit.sync.auto.quality_floor import without_watched_levels
 from trainingkit.trainer.membership.spares import MAX_SLOWDOWN, with_remedy
 
 MAX_TRIAL_S = 2.0
