@@ -17,7 +17,7 @@ from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.access import Access
 from trainingkit.launch.elastic import ElasticJob
-from trainingkit.launch.ending import Attempt
+from trainingkit.launch.ending import DEPARTED, Attempt
 from trainingkit.launch.offer import Offer
 
 
@@ -80,7 +80,8 @@ class GroupPolicy:
             self._restarts += 1
             self._announce_restart(previous, remaining)
             if self._index not in remaining:
-                return Verdict(exitcodes.PREEMPTED, "preempted", "The smaller mesh has no place for this host.")
+                message = "The smaller mesh has no place for this host. The run continues on the other hosts."
+                return Verdict(exitcodes.PREEMPTED, DEPARTED, message, advised=True)
             self._host_of_rank = remaining
         elastic = self._elastic_limits(self._host_of_rank.count(self._index))
         if elastic is None:

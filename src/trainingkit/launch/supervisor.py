@@ -36,7 +36,7 @@ from trainingkit.core.space_wait import describe_space_wait
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.access import Access, InvitedAccess
 from trainingkit.launch.elastic import ElasticJob, accepting_joins
-from trainingkit.launch.ending import Attempt, NextAction, Role, WorkersEnd, decide_ending, judge_launch
+from trainingkit.launch.ending import DEPARTED, Attempt, NextAction, Role, WorkersEnd, decide_ending, judge_launch
 from trainingkit.launch.host_group import GATHER_S, HostGroup
 from trainingkit.launch.host_record import is_model_parallel
 from trainingkit.launch.offer import Offer
@@ -132,6 +132,8 @@ class Supervisor:
         while True:
             decision = policy.next_launch(attempt)
             if not isinstance(decision, Launch):
+                if attempt is not None and attempt.lost_hosts and decision.status == DEPARTED and self._owns_folder:
+                    outcome.clear(self._run)  # The others restart, so `status` must not report the failed attempt.
                 return decision
             attempt = self.launch(decision)
 

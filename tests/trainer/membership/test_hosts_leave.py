@@ -176,6 +176,9 @@ def test_sharded_run_restarts_on_a_valid_mesh_after_losing_a_host(hosts):
     hosts.commands[1].kill()
     hosts.finish(0, 0, 3)
     hosts.finish(75, 2)
+    last_words = hosts.commands[2].stdout().partition("no place for this host")[2]
+    assert "continues on the other hosts" in last_words
+    assert "trainingkit resume" not in last_words
     output = hosts.commands[0].stdout()
     assert "the others restart from the newest snapshot" in output and "2 of 4 workers continue" in output
     assert ending(read_run(hosts.run(0))).status == "done"
