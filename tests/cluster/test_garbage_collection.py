@@ -63,3 +63,21 @@ cycle.itself = cycle
 freeze_gc()
 """
     assert subprocess.check_output([sys.executable, "-c", program]) == b"finalized"
+
+
+@pytest.mark.parametrize(
+    "module",
+    ["trainer.worker", "launch.script_worker", "integrations.launched.worker", "integrations.unchanged.worker"],
+)
+def test_workers_defer_collections_before_importing_torch(module):
+    program = """
+import gc, os, runpy, sys
+def stop_at_torch(event, arguments):
+    if event == "import" and arguments[0].partition(".")[0] == "torch":
+        print(gc.get_threshold()[0], flush=True)
+        os._exit(0)
+sys.addaudithook(stop_at_torch)
+runpy.run_module(sys.argv[1], run_name="__main__")
+"""
+    threshold = subprocess.check_output([sys.executable, "-c", program, f"trainingkit.{module}"])
+    assert int(threshold) > 1_000_000

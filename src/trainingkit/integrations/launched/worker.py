@@ -17,8 +17,6 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from trainingkit.cluster.garbage_collection import defer_full_collections
-from trainingkit.core.runfolder import RunFolder
-from trainingkit.integrations.launched.step_records import StepRecorder
 
 if __name__ == "__main__":  # before the slow imports
     defer_full_collections()
@@ -34,12 +32,14 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.checkpoint import is_initializing_optimizer
 from trainingkit.config.script_settings import BEFORE_ATTACH
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.launched import frameworks, shared_files
 from trainingkit.integrations.launched.activity import ActivityWatcher
 from trainingkit.integrations.launched.comparison import StartComparison
 from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.launched.process_groups import TunneledGroups
 from trainingkit.integrations.launched.replicas import OWN_REDUCTION, Replicas
+from trainingkit.integrations.launched.step_records import StepRecorder
 from trainingkit.launch import script_worker
 from trainingkit.launch.job_reports import UNCOMPRESSED, RankReport, WorkerSettings, write_report
 from trainingkit.launch.last_lines import lines_to_send
