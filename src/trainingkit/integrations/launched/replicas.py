@@ -276,8 +276,12 @@ class _Replica:
         totals.quality = quality_note(self._timer.level)
         if self.sync is not None:
             stats = self.sync.stats()
-            link = self.sync.gradients.policy.measured_link
-            totals.codec = stats["name"] if self.sync.local is None else str(self.sync.local.spec)
+            policy = self.sync.gradients.policy
+            link = policy.measured_link
+            totals.codec = stats["name"]
+            if self.sync.local is not None:
+                prefix = f"{AUTO_CODEC}: " if isinstance(policy, AutoPolicy) else ""
+                totals.codec = f"{prefix}{self.sync.local.spec}"
             totals.sent_bytes = stats["sent_bytes"]
             totals.plain_bytes = (stats["steps"] + self._extra_local_passes) * self._exchange_bytes
             totals.link_rate = link.bytes_per_s if link else 0.0
