@@ -409,7 +409,9 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     )
     print_table(Table("Predicted time of a step with each compression", COLUMNS, rows, note))
     level = advice.chosen.level
-    options = [] if advice.keeps_own else [script_line(level, sync), train_options_line(level, sync)]
+    options = []
+    if not advice.keeps_own:
+        options = ["\nTo set this level yourself:", script_line(level, sync), train_options_line(level, sync)]
     sys.stdout.write("\n".join([RANKING_NOTE, *advice.sentences, *options]) + "\n")
 
 

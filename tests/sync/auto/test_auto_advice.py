@@ -47,7 +47,7 @@ def test_advice_picks_the_least_lossy_codec_that_overlaps_with_compute():
     assert str(found.chosen.level) == "all|int4(block=64)"
     assert found.chosen.hides and not found.rows[2].hides
     assert found.rho == pytest.approx(60e6 / 7.5e6 / 2.1)
-    assert found.sentences[0].startswith("Take all|int4(block=64): a step of 2.")
+    assert found.sentences[0].startswith("The best level is all|int4(block=64): a step of 2.")
     assert "times as fast as plain DDP" in found.sentences[0] and "instead of 60 MB a step" in found.sentences[0]
     assert found.sentences[1:] == ("4 equal ranks train 3.59 times as fast as one.", AUTO_NOTE)
 

@@ -23,7 +23,7 @@ from trainingkit.sync.auto.rule import quality_note
 
 MIN_SPEEDUP = 0.03
 """Minimum relative speedup for recommending a codec."""
-AUTO_NOTE = 'With sync.codec = "auto" a run chooses by the same rule, from its own measurements.'
+AUTO_NOTE = 'The codec "auto" needs no settings: it applies the same rule to a run\'s own measurements.'
 LOCAL_STEPS_NOTE = " Ranks then train on their own between rounds, so more steps may be needed for the same loss."
 TOLERABLE_SHARE = 0.1
 """The fraction of a step that is acceptable to spend waiting."""
@@ -274,7 +274,8 @@ def _explain_advice(rows: Sequence[LevelForecast], best: int, profile: JobProfil
         return [f"Your link is fast enough: plain DDP keeps {speed}. Compression does not pay here. {verdict}"]
     plain = next(row for row in rows if row.level.codec == PLAIN)
     text = (
-        f"Take {chosen.level}: a step of {format_seconds(chosen.step_s)} instead of {format_seconds(plain.step_s)}, "
+        f"The best level is {chosen.level}: "
+        f"a step of {format_seconds(chosen.step_s)} instead of {format_seconds(plain.step_s)}, "
         f"{chosen.vs_plain:.2g} times as fast as plain DDP, {speed}; "
         f"{format_bytes(chosen.sent_bytes)} instead of {format_bytes(plain.sent_bytes)} a step."
     )
