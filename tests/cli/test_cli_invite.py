@@ -268,6 +268,7 @@ def test_relayed_run_survives_first_host_and_relay_failures_without_leaking_the_
     hosts.start(0, "resume", "runs/job", "--hosts", "1:2", "--invite")
     hosts.expect(1, "has joined")
     hosts.expect_steps(0)
+    until((tmp_path / "h1/mlflow.db").exists, deadline_s=120, what="MLflow, which starts in the background")
     hosts.commands[1].signal(signal.SIGUSR1)
     hosts.finish(75, 0, 1)
     assert set(check_each_sample_once([hosts.run(1), hosts.run(0)])) == {1, 2}

@@ -230,6 +230,7 @@ def run_sixteen_members(context):
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # The members need both cores to meet.
 def test_heartbeats_of_64_members_in_four_processes_grow_linearly(pool):
     writers, sizes, n_bytes = zip(*pool.run(run_sixteen_members, 4, deadline_s=4 * DEADLINE_S), strict=True)
     assert sum(writers) <= 4 * 64 and set(sizes) == {64}
