@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from trainingkit.compat.trainer import has_media
 from trainingkit.integrations.unchanged.rollouts import RoundTimes, describe_host_gain
 
 FORWARD_S = 0.1
@@ -34,3 +35,11 @@ def test_forecast_matches_two_hosts_and_its_advice_reaches_the_promised_gain(lat
         completions = int(advice[1])
         assert completions % 16 == 0
         assert true_gain(completions, *costs) >= 1.7 > true_gain(completions - 16, *costs)
+
+
+def test_text_prompts_are_divided_whichever_arguments_trl_passes():
+    num_generations = 4
+    assert not has_media(None, [num_generations])
+    assert not has_media(None, [{}, num_generations])
+    assert has_media([["an image"]], [num_generations])
+    assert has_media(None, [{"pixel_values": [0.0]}, num_generations])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 RUN_EPOCH = "_run_epoch"
@@ -79,6 +79,14 @@ def missing_online_names(trainer: Any) -> list[str]:
         except TypeError:
             return [f"{GENERATE}(prompt_ids, images, multimodal_fields)"]
     return missing
+
+
+def has_media(images: Any, later_arguments: Sequence[Any]) -> bool:
+    """Return whether the prompts in a call of `GENERATE` have more than text.
+
+    Before TRL 1.21, a mapping with the processor's outputs follows `images`.
+    """
+    return bool(images) or any(argument for argument in later_arguments if isinstance(argument, Mapping))
 
 
 @contextlib.contextmanager

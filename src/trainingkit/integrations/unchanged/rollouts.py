@@ -116,11 +116,11 @@ class HostGainForecast:
             text = describe_host_gain(times, arguments.generation_batch_size, arguments.num_iterations)
             self._group.notify_once(text)
 
-    def _generate(self, generate: Callable[..., Any], prompts: list[Any], images: Any, fields: Any, *rest: Any) -> Any:
-        if images or fields:  # Such prompts are not divided.
+    def _generate(self, generate: Callable[..., Any], prompts: list[Any], images: Any, *rest: Any) -> Any:
+        if private.has_media(images, rest):  # Such prompts are not divided.
             self._is_due = False
         began_at = time.perf_counter()
-        result = generate(prompts, images, fields, *rest)
+        result = generate(prompts, images, *rest)
         self._generation_s += time.perf_counter() - began_at
         return result
 
@@ -171,12 +171,12 @@ class Rollouts:
         buffer, _ = group.unify(self._buffer, fingerprints, source=is_missing.index(False))
         return buffer
 
-    def _generate(self, generate: Callable[..., Any], prompts: list[Any], images: Any, fields: Any, *rest: Any) -> Any:
+    def _generate(self, generate: Callable[..., Any], prompts: list[Any], images: Any, *rest: Any) -> Any:
         """Generate this worker's share, and return all completions. Groups stay whole if each worker can have one."""
         trainer = self._trainer
         group = self._group
         size = trainer.num_generations if len(prompts) >= trainer.num_generations * group.kit.world_size else 1
-        if images or fields:
+        if private.has_media(images, rest):
             group.notify_once("Prompts with images are not divided, so one worker generates all completions.")
             size = len(prompts)
         dealt = group.deal([size] * (len(prompts) // size), group.gather(self._pace.report()))
@@ -184,7 +184,7 @@ class Rollouts:
         own = [prompts[index] for index in shares[group.kit.rank]]
         began_s = time.perf_counter()
         with group.own_randomness((trainer.args.seed, getattr(trainer, private.MICRO_STEP))):
-            result = generate(own, images, fields, *rest) if own else []
+            result = generate(own, images, *rest) if own else []
         self._pace.record(time.perf_counter() - began_s, len(own))
         # GRPO returns the tokens together with values that only vLLM fills in. RLOO returns the tokens alone.
         results = group.gather(list(result) if isinstance(result, tuple) else [result])
