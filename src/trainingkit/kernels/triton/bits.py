@@ -7,10 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import triton
 import triton.language as tl
 
-from trainingkit.kernels.triton.options import jit
+from trainingkit.kernels.triton.options import constexpr_function, jit
 
 ABSOLUTE = tl.constexpr(0x7FFFFFFF)
 INFINITE = tl.constexpr(0x7F800000)
@@ -72,7 +71,7 @@ def read_bf16(ptr, valid):
     return ((low << 16) | (high << 24)).to(tl.float32, bitcast=True)
 
 
-@triton.constexpr_function
+@constexpr_function
 def group_size(bits: Any) -> Any:
     """Return how many `bits`-bit integers fill a whole number of bytes, for example 2 for 4 bits and 8 for 3 bits."""
     common = bits & -bits

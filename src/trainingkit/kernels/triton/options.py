@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 import triton
+import triton.language as tl
 from triton.runtime import driver
 
 from trainingkit.kernels.triton_support import is_interpreted
@@ -23,6 +24,8 @@ MAX_TILE = MAX_THREADS * VALUES_PER_THREAD
 
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
 """Decorator of the functions that run on the device."""
+constexpr_function: Any = getattr(triton, "constexpr_function", None) or vars(tl)["constexpr_function"]
+"""Decorator of the functions that run at compile time. Triton 3.4 has it only in `triton.language`."""
 
 
 def lanes(count: int, minimum: int = 1) -> int:
