@@ -167,8 +167,11 @@ def avoid_math_attention(device: torch.device) -> None:
 
     Before PyTorch 2.14, the only other kernel that accepts them is flash attention, which needs 16 bits and compute
     capability 8.0. With repeated heads, the memory-efficient kernel runs. This also applies to padded batches.
+    On a CPU, only PyTorch 2.8 needs repeated heads.
     """
-    if is_gpu(device) and torch.__version__ < "2.14":
+    if device.type == "cpu" and torch.__version__ < "2.9":
+        restrict_grouped_attention(lambda _key: False)
+    elif is_gpu(device) and torch.__version__ < "2.14":
         has_flash = gpu_supports(device, torch.bfloat16)
         restrict_grouped_attention(lambda key: not key.is_cuda or (has_flash and _compute_dtype(key) != torch.float32))
 
