@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 import random
 import re
 import shutil
@@ -159,10 +160,6 @@ class HabitRuns(Hosts):
 class StreamedRuns(HabitRuns):
     """Runs a composed script with local steps, whose result is only near that of the plain run."""
 
-    def run_plain(self):
-        self.launch(PLAIN, *self.words, command=(sys.executable, SCRIPT))
-        self.end(PLAIN)
-
     def launch(self, host, *words, **options):
         words = [f"sync.codec={STREAM}" if word == "sync.codec=none" else word for word in words]
         if host == RESUMED and words[0] == "train":
@@ -170,8 +167,8 @@ class StreamedRuns(HabitRuns):
         super().launch(host, *words, **options)
 
     def assert_plain_result(self, host):
-        weights, log = self.read(host)
-        plain_weights, plain_log = self.read(PLAIN)
+        _, log = self.read(host)
+        _, plain_log = self.read(PLAIN)
         for entry, expected in zip(log, plain_log, strict=True):
             assert entry.keys() == expected.keys()
             assert all(entry.get(key) == expected.get(key) for key in EXACT_KEYS), (entry, expected)
@@ -181,13 +178,24 @@ class StreamedRuns(HabitRuns):
             assert own == pytest.approx(plain, rel=0.2 if self.is_random else 0.1), key
         if "best_model" not in self.words:  # Another checkpoint may be the best.
             assert self.files(host) == self.files(PLAIN)
-            initial = torch.load(self.folder(PLAIN) / "result.pt")["initial"]
-            own, plain = (
-                torch.cat([(final[name] - initial[name]).flatten() for name in initial])
-                for final in (weights, plain_weights)
-            )
-            print("The updates differ by", float(own.dist(plain) / plain.norm()))
-            assert own.dist(plain) < MAX_UPDATE_ERROR * plain.norm()
+            self.assert_plain_update(host)
+
+    def assert_plain_update(self, host):
+        own = self.read_update(host)
+        plain = self.read_update(PLAIN)
+        limit = MAX_UPDATE_ERROR * plain.norm()
+        # Two workers draw other noise than one. That alone separates plain runs, independently of streaming's error.
+        noise = 0.0
+        if self.is_random:
+            noise = statistics.fmean(self.read_update(reseeded).dist(plain) for reseeded in RESEEDED)
+        print(f"The updates differ by {own.dist(plain) / plain.norm():.2f}, plain ones by {noise / plain.norm():.2f}")
+        assert own.dist(plain) < math.hypot(limit, noise)
+        assert abs(own.norm() - plain.norm()) < limit
+
+    def read_update(self, host):
+        initial = torch.load(self.folder(PLAIN) / "result.pt")["initial"]
+        weights, _ = self.read(host)
+        return torch.cat([(weights[name] - initial[name]).flatten() for name in initial])
 
 
 @pytest.fixture
