@@ -29,7 +29,7 @@ jobs:
   test:
     name: ${{ matrix.targets }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.complete && 180 || 45 }}
+    timeout-minutes: ${{ matrix.complete && 300 || 45 }}
     strategy:
       fail-fast: false
       matrix:
