@@ -124,6 +124,7 @@ def _details(run: RunFolder, status: RunStatus) -> list[str]:
     details = {
         name: short_path(path) for name, path in (("output", run.output), ("report", run.report)) if path.exists()
     }
+    continues_elsewhere = status.state == "stopped" and bool(status.message) and not run.job.is_file()
     if status.is_active:
         if HostRecord.read(run).invited:
             from trainingkit.launch.invitations import saved_path
@@ -131,7 +132,7 @@ def _details(run: RunFolder, status: RunStatus) -> list[str]:
             details["invitation"] = f"cat {shlex.quote(str(saved_path(run.root)))}"
         details["process"] = str(status.pid or "unknown")
         details["stop"] = f"trainingkit stop {shlex.quote(short_path(run.root))}"
-    elif status.state != "finished" and newest_step(run) is not None:
+    elif status.state != "finished" and not continues_elsewhere and newest_step(run) is not None:
         from trainingkit.trainer.resume_advice import describe_how_to_resume, is_resumed_by_script
 
         details["continue"] = describe_how_to_resume(run) if is_resumed_by_script(run) else resume_command(run)

@@ -184,5 +184,7 @@ def verdict(outcomes: dict[int, Outcome], world_size: int, crashed: dict[int, st
         return Verdict(exitcodes.FAILED, "failed", f"Rank {missing[0]} ended without an outcome.", missing[0])
     if any(o.status == "preempted" for o in outcomes.values()):
         step = max(o.step for o in outcomes.values())
-        return Verdict(exitcodes.PREEMPTED, "preempted", f"Stopped on request after step {step}; the state is saved.")
+        advice = next((o.message for o in outcomes.values() if o.advised), "")
+        text = advice or f"Stopped on request after step {step}; the state is saved."
+        return Verdict(exitcodes.PREEMPTED, "preempted", text, advised=bool(advice))
     return Verdict(exitcodes.DONE, "done", "")

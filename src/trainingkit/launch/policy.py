@@ -80,8 +80,11 @@ class GroupPolicy:
             self._restarts += 1
             self._announce_restart(previous, remaining)
             if self._index not in remaining:
-                message = "The smaller mesh has no place for this host. The run continues on the other hosts."
-                return Verdict(exitcodes.PREEMPTED, DEPARTED, message, advised=True)
+                message = (
+                    "The smaller mesh has no place for this host. "
+                    "The run continues on the other hosts, so do not resume it here."
+                )
+                return Verdict(exitcodes.PREEMPTED, DEPARTED, message, step=previous.verdict.step, advised=True)
             self._host_of_rank = remaining
         elastic = self._elastic_limits(self._host_of_rank.count(self._index))
         if elastic is None:

@@ -129,13 +129,22 @@ class Supervisor:
     def train(self, policy: MembershipPolicy) -> Verdict:
         """Launch the workers for as long as the policy asks for it."""
         attempt = None
+        ranks = 0
         while True:
             decision = policy.next_launch(attempt)
             if not isinstance(decision, Launch):
                 if attempt is not None and attempt.lost_hosts and decision.status == DEPARTED and self._owns_folder:
-                    outcome.clear(self._run)  # The others restart, so `status` must not report the failed attempt.
+                    self._record_departure(decision, ranks)
                 return decision
+            ranks = len(decision.host_of_rank)
             attempt = self.launch(decision)
+
+    def _record_departure(self, verdict: Verdict, ranks: int) -> None:
+        """Replace the outcomes of a failed launch, from which the other hosts recover without this one."""
+        with contextlib.suppress(OSError):  # A full disk must not hide the verdict.
+            for rank in range(ranks):
+                stopped = Outcome(rank, "preempted", verdict.exit_code, verdict.step, verdict.message, advised=True)
+                stopped.write(self._run)
 
     def launch(self, launch: Launch) -> Attempt:
         """Run the workers once."""

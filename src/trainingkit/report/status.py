@@ -178,7 +178,7 @@ def last_message(log: Path) -> str:
 
 
 def _final_state(data: RunData, step: int) -> tuple[State, str]:
-    """Return how a run has ended, and why if it has failed."""
+    """Return how a run has ended, and why if it has failed or continues without this host."""
     # A worker that has dropped out of an elastic run leaves an outcome of an earlier step.
     outcomes = {rank: each for rank, each in data.outcomes.items() if each.step >= step}
     outcomes = outcomes or {
@@ -189,4 +189,6 @@ def _final_state(data: RunData, step: int) -> tuple[State, str]:
     verdict = outcome.verdict(outcomes, 0, {})
     if verdict.status not in ("done", "preempted"):
         return "failed", " ".join(verdict.message.splitlines()[:2])
-    return "finished" if verdict.status == "done" else "stopped", ""
+    if verdict.status == "done":
+        return "finished", ""
+    return "stopped", verdict.message if verdict.advised else ""

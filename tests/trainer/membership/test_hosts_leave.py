@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from ranks.cli import run_cli
 from support.elastic_runs import (
     BATCH,
     INT4,
@@ -177,8 +178,10 @@ def test_sharded_run_restarts_on_a_valid_mesh_after_losing_a_host(hosts):
     hosts.finish(0, 0, 3)
     hosts.finish(75, 2)
     last_words = hosts.commands[2].stdout().partition("no place for this host")[2]
-    assert "continues on the other hosts" in last_words
-    assert "trainingkit resume" not in last_words
+    status = run_cli(["status", str(hosts.run(2).root)], cwd=hosts.run(2).root).stdout
+    for text in (last_words, status, ending(read_run(hosts.run(2))).message):
+        assert "continues on the other hosts" in text
+        assert "trainingkit resume" not in text
     output = hosts.commands[0].stdout()
     assert "the others restart from the newest snapshot" in output and "2 of 4 workers continue" in output
     assert ending(read_run(hosts.run(0))).status == "done"
