@@ -35,7 +35,7 @@ IDLE_NOTICE = r"computes alone|as there are gradient_accumulation_steps \(1\)"
 STREAM = "stream(3)"
 EXACT_KEYS = ("step", "epoch", "learning_rate", "num_input_tokens_seen", "total_flos")
 MAX_UPDATE_ERROR = 0.6
-"""How far streamed steps may end from the plain run, relative to the distance that it has moved the weights."""
+"""The error that streaming may add to the plain run, relative to the distance that it has moved the weights."""
 
 
 def compose(seed):
@@ -184,11 +184,12 @@ class StreamedRuns(HabitRuns):
         own = self.read_update(host)
         plain = self.read_update(PLAIN)
         limit = MAX_UPDATE_ERROR * plain.norm()
-        # Two workers draw other noise than one. That alone separates plain runs, independently of streaming's error.
+        # Two workers draw different random numbers than one, which adds an independent error.
         noise = 0.0
         if self.is_random:
             noise = statistics.fmean(self.read_update(reseeded).dist(plain) for reseeded in RESEEDED)
         print(f"The updates differ by {own.dist(plain) / plain.norm():.2f}, plain ones by {noise / plain.norm():.2f}")
+        assert noise < 1.1 * plain.norm(), "With so much noise, an unrelated update would pass."
         assert own.dist(plain) < math.hypot(limit, noise)
         assert abs(own.norm() - plain.norm()) < limit
 
