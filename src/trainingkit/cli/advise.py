@@ -411,7 +411,7 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     level = advice.chosen.level
     options = []
     if not advice.keeps_own:
-        options = ["\nTo set this level yourself:", script_line(level, sync), train_options_line(level, sync)]
+        options = ["\nTo set the best level yourself:", script_line(level, sync), train_options_line(level, sync)]
     sys.stdout.write("\n".join([RANKING_NOTE, *advice.sentences, *options]) + "\n")
 
 

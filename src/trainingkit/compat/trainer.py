@@ -84,7 +84,7 @@ def missing_online_names(trainer: Any) -> list[str]:
 def has_media(images: Any, later_arguments: Sequence[Any]) -> bool:
     """Return whether the prompts in a call of `GENERATE` have more than text.
 
-    Before TRL 1.21, a mapping with the processor's outputs follows `images`.
+    Before TRL 1.21, the argument after `images` is a mapping of the processor's outputs.
     """
     return bool(images) or any(argument for argument in later_arguments if isinstance(argument, Mapping))
 

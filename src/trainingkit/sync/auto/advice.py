@@ -23,7 +23,7 @@ from trainingkit.sync.auto.rule import quality_note
 
 MIN_SPEEDUP = 0.03
 """Minimum relative speedup for recommending a codec."""
-AUTO_NOTE = 'The codec "auto" needs no settings: it applies the same rule to a run\'s own measurements.'
+AUTO_NOTE = 'With the default, sync.codec = "auto", a run chooses by the same rule from its own measurements.'
 LOCAL_STEPS_NOTE = " Ranks then train on their own between rounds, so more steps may be needed for the same loss."
 TOLERABLE_SHARE = 0.1
 """The fraction of a step that is acceptable to spend waiting."""

@@ -163,7 +163,7 @@ class AutoPolicy(Policy):
             plain = format_seconds(self._network.plain_bytes / link.bytes_per_s)
             reason = f"at about {format_rate(link.bytes_per_s)}, an uncompressed exchange would take {plain}"
             if not self.slow_link:
-                reason += ". Compression starts later if the measured steps show a gain"
+                reason += ". Compression starts later if the measured steps predict a gain"
         return LevelChange(step, self._schedule.latest, reason, self.embeddings, self.slow_link)
 
     def listen(self, on_change: Callable[[LevelChange], None]) -> None:
