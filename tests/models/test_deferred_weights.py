@@ -1,6 +1,8 @@
 """Deferred loading gives bitwise the model of `from_pretrained`, and a rank holds only its own part."""
 
+import contextlib
 import copy
+import io
 from functools import partial
 
 import pytest
@@ -111,7 +113,9 @@ def load_part(_context, folder, degrees):
         (tied, {"pipeline": 2, "tensor": 2}),
         (mixtral, {"shard": 2, "expert": 2}),
         pytest.param(mixtral, {"pipeline": 2}, marks=pytest.mark.slow),
-        pytest.param(mixtral, {"shard": 2, "tensor": 2}, marks=pytest.mark.slow),
+        pytest.param(
+            partial(mixtral, num_local_experts=4), {"shard": 2, "tensor": 2, "expert": 2}, marks=pytest.mark.slow
+        ),
     ],
 )
 def test_peak_loading_memory_is_the_local_shard_plus_about_one_block(pool, tmp_path, make, degrees):
@@ -119,6 +123,24 @@ def test_peak_loading_memory_is_the_local_shard_plus_about_one_block(pool, tmp_p
     ranks = Degrees(**degrees).ranks
     for fraction in pool.run(load_part, ranks, tmp_path, degrees):
         assert 0.9 / ranks < fraction < 1 / ranks + 0.25
+
+
+def load_part_with_output(context, folder, degrees):
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        fraction = load_part(context, folder, degrees)
+    return fraction, output.getvalue()
+
+
+@pytest.mark.long
+def test_unsplit_experts_get_a_warning_whose_advice_splits_them(pool, tmp_path):
+    mixtral(tmp_path, dtype=torch.bfloat16, num_hidden_layers=6, intermediate_size=2048)
+    (fraction, output), (_, other_output) = pool.run(load_part_with_output, 2, tmp_path, {"tensor": 2})
+    assert 0.9 < fraction < 1.25
+    assert "--set parallel.expert=2" in output
+    assert not other_output
+    for fraction, output in pool.run(load_part_with_output, 2, tmp_path, {"tensor": 2, "expert": 2}):
+        assert fraction < 0.75
+        assert not output
 
 
 @pytest.mark.parametrize("make", [tied, mixtral], ids=["tied", "fused-experts"])

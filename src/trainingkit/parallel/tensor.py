@@ -18,6 +18,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from trainingkit.compat.transformers import parallel_plans
 from trainingkit.compat.versions import PARALLEL_PLANS
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import print_line
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
 
@@ -73,6 +74,12 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
             expected="a transformers model with a parallel plan, such as Llama, Mistral or Qwen",
             next_step="Use parallel.shard instead, which works with any model.",
         ) from error
+    splits_experts = degrees.expert > 1 or any("experts" in name.split(".") for name in tensor_plan)
+    if getattr(model, "ep_plan", None) and not splits_experts and dist.get_rank() == 0:
+        print_line(
+            "Warning: parallel.tensor does not split this model's experts, so it saves less memory than predicted. "
+            f"To split them, add --set parallel.expert={degrees.tensor}."
+        )
     return [name for name, style in expert_plan.items() if style == "ep_dispatch_experts"]
 
 
