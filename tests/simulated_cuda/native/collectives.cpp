@@ -88,8 +88,17 @@ class DeviceBackend final : public Backend {
   }
 
   WorkPtr allreduce(Tensors& tensors, const AllreduceOptions& options) override {
-    return run("allreduce", tensors, {}, options.asyncOp,
-               [&](Tensors& out, Tensors&) { return gloo_->allreduce(out, options); });
+    return run("allreduce", tensors, {}, options.asyncOp, [&](Tensors& out, Tensors&) {
+      bool averagesIntegers = options.reduceOp.op_ == ReduceOp::AVG && c10::isIntegralType(out[0].scalar_type(), false);
+      if (name_ != "nccl" || !averagesIntegers) return gloo_->allreduce(out, options);
+      // NCCL truncates the mean of integers, which Gloo refuses to compute.
+      AllreduceOptions sum = options;
+      sum.reduceOp = ReduceOp::SUM;
+      WorkPtr transfer = gloo_->allreduce(out, sum);
+      transfer->wait();
+      for (Tensor& tensor : out) tensor.div_(getSize(), "trunc");
+      return transfer;
+    });
   }
 
   WorkPtr allreduce_coalesced(Tensors& tensors, const AllreduceCoalescedOptions& options) override {
