@@ -137,6 +137,7 @@ def test_one_worker_skips_a_step_on_a_batch_of_its_own(tmp_path, codec):
         pytest.param(STREAM, 0, 32, marks=long),
         pytest.param(HIDDEN, 0, 32, marks=slow),
         pytest.param(STREAM, 2, 30, marks=slow),
+        pytest.param(STREAM, 2, 35, marks=slow),
         pytest.param(HIDDEN, 1, 29, marks=slow),
     ],
 )

@@ -3,7 +3,7 @@
 Without compression, every mode of synchronization must therefore give the weights and the log of plain Python.
 `OPTIONS` is a JSON object with some of the keys of `DEFAULTS`. The script writes result.pt and, on each worker, a trace
 of its callbacks, both in the folder `$CONTROL`. While that has a file `hold`, the steps get ever slower.
-A host dies after `$KILLED_STEP`, once another is a step ahead if that is possible. `$LAGGING_STEP` waits for that.
+A host dies in `$KILLED_STEP`, once another is a step ahead if that is possible. `$LAGGING_STEP` waits for that.
 """
 
 import json
@@ -46,6 +46,12 @@ class Model(torch.nn.Module):
         return (value - value.detach() + labels.mean() if self.training else value,)
 
 
+def kill_host():
+    (CONTROL.parent / "killed").touch()
+    os.kill(os.getppid(), signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 class Trace(hf.TrainerCallback):
     def write(self, event, state, model):
         weights = torch.cat([model.first.weight, model.second.weight]).flatten().tolist()
@@ -68,6 +74,9 @@ class Trace(hf.TrainerCallback):
     def on_pre_optimizer_step(self, args, state, control, model, **_):
         assert model.first.weight.grad is not None
         self.write("pre_optimizer_step", state, model)
+        step = state.global_step + 1
+        if str(step) == os.environ.get("KILLED_STEP") and step % args.eval_steps == 0:
+            kill_host()  # The update before an evaluation would wait for the lagging host.
 
     def on_optimizer_step(self, args, state, control, model, **_):
         self.write("optimizer_step", state, model)
@@ -87,9 +96,7 @@ class Trace(hf.TrainerCallback):
         if str(step) == os.environ.get("KILLED_STEP"):
             while not (control.should_log or list(CONTROL.parent.glob(f"*/began-{step + 1}-*"))):
                 time.sleep(0.01)
-            (CONTROL.parent / "killed").touch()
-            os.kill(os.getppid(), signal.SIGKILL)
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_host()
 
 
 class Trainer(hf.Trainer):
