@@ -49,7 +49,7 @@ class Run:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.125)  # exact with or without fused multiply-add
         group: Any = dist.new_group(backend="nccl") if kind == "cuda" else context.group
         self.sync: Any
-        if codec.startswith("every"):
+        if codec.startswith(("every", "stream")):
             self.sync = build_local_steps(self.model, self.optimizer, codec, group=group, bucket_mb=0.05, **options)
         else:
             ddp = wrapped(self.model, process_group=group)
