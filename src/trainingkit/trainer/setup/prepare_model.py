@@ -29,7 +29,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from trainingkit.cluster.allocator import return_freed_memory
+from trainingkit.cluster.allocator import return_free_pages, return_freed_memory
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import combined_digest
@@ -319,11 +319,11 @@ def _load_replica(model: nn.Module, config: KitConfig, session: Session, corpus:
     """Load a whole model, and return a line about its int8 layers."""
     room = _training_room(model, config, session, corpus)
     int8 = Int8Base(model, config, session, corpus, room) if isinstance(config, Recipe) and corpus is not None else None
-    _load_weights(model, session.device, room, int8.offloaded if int8 else ())
-    notice = int8.install() if int8 else None
     if corpus is not None and not is_gpu(session.device) and has_large_compact_base(model, session.compute):
-        return_freed_memory()
-    return notice
+        return_freed_memory()  # Before loading, because each read buffer can leave a hole between the weights.
+        return_free_pages()
+    _load_weights(model, session.device, room, int8.offloaded if int8 else ())
+    return int8.install() if int8 else None
 
 
 def _load_stage(split: SplitModel, recipe: Recipe | None, session: Session, corpus: Corpus | None) -> str | None:
