@@ -55,4 +55,4 @@ def summarize(settings: ParallelSettings, outcome: tuple[Any, TimeLimit]) -> Res
     return limit.annotate(summarize_meshes(measured), "jobs and trials")
 
 
-BENCHMARK = Benchmark(ParallelSettings, measure, summarize, smallest="--minutes 1.5")
+BENCHMARK = Benchmark(ParallelSettings, measure, summarize, smallest="--minutes 4")
