@@ -147,6 +147,47 @@ def test_eight_joiners_that_finish_one_after_another_take_one_regrouping(cluster
     assert regroup(members + joiners, Phase.PAUSING) == ids_of(members + joiners)
 
 
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_leader_waits_for_a_member_that_has_not_heard_it_yet(cluster, monkeypatch, has_begun):
+    workers = leader, late = cluster.add(), cluster.add()
+    members = [worker.member for worker in workers]
+    may_connect = threading.Event()
+    connect = late._heartbeats._connect
+
+    async def connect_if_allowed(address, timeout_s):
+        if not may_connect.is_set():
+            raise OSError(errno.EHOSTUNREACH, "No route to host")
+        return await connect(address, timeout_s)
+
+    def give_up(_waited_s):
+        raise TimeoutError
+
+    monkeypatch.setattr(late._heartbeats, "_connect", connect_if_allowed)
+    if has_begun:
+        late.begin(members)
+    leader.begin(members)
+    wait_until(lambda: sees(leader, [late], lambda _peer: True))
+    with pytest.raises(TimeoutError):
+        leader.agree(Phase.REGROUPING, patience_s=DEADLINE_S, check=give_up)
+
+    if not has_begun:
+        late.begin(members)
+    may_connect.set()
+    assert regroup(workers, Phase.REGROUPING) == ids_of(workers)
+
+
+def test_leader_drops_a_member_that_never_hears_it(cluster, monkeypatch):
+    workers = leader, deaf = cluster.add(), cluster.add(grace_s=1.0)
+
+    async def fail_to_connect(_address, _timeout_s):
+        raise OSError(errno.EHOSTUNREACH, "No route to host")
+
+    monkeypatch.setattr(deaf._heartbeats, "_connect", fail_to_connect)
+    for worker in workers:
+        worker.begin([leader.member, deaf.member])
+    assert regroup([leader], Phase.REGROUPING) == ids_of([leader])
+
+
 def test_lone_joiner_does_not_wait(cluster):
     members = cluster.begin(2)
     joiner = cluster.arrive(members[0])

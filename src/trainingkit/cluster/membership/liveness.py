@@ -253,6 +253,11 @@ class Heartbeats(LivenessService):
         """Return the statuses of the peers that have neither exited nor exceeded the grace period."""
         return {key: peer.status for key, peer in self.peers.items() if peer.status and not self.is_lost(peer)}
 
+    def awaited_members(self, status: Status) -> set[str]:
+        """Return the IDs of the members in `status` that have sent nothing yet, but are within the grace period."""
+        unheard = {key for key, peer in self.peers.items() if peer.status is None and not self.is_lost(peer)}
+        return {key for roster in status.rosters for key in unheard.intersection(roster.ids)}
+
     def is_lost(self, peer: Peer) -> bool:
         """Return whether a peer has exited or exceeded the grace period."""
         return peer.exited or peer.silent_s > self.grace_s
@@ -260,7 +265,8 @@ class Heartbeats(LivenessService):
     def publish(self, status: Status) -> None:
         """Replace this worker's status, and send any change to all peers by the next heartbeat."""
         with self.changed:
-            status = replace(status, hears=frozenset(self.heard()))
+            # A leader would take a member that is missing here for a broken link, and drop one of its two ends.
+            status = replace(status, hears=frozenset(self.heard()) | self.awaited_members(status))
             if status != self.status:
                 # Sending each newly heard peer at once would take N^3 messages while N workers meet.
                 is_small_run = len(self.peers) <= MAX_PEERS_BEHIND_HUB

@@ -606,8 +606,7 @@ class Membership:
 
     def _awaits_first_status(self) -> bool:
         """Return whether some member has not sent a status yet, but is still within its grace period."""
-        peers = (self._heartbeats.peers.get(member.id) for member in self._heartbeats.status.candidates)
-        return any(peer and peer.status is None and not self._heartbeats.is_lost(peer) for peer in peers)
+        return bool(self._heartbeats.awaited_members(self._heartbeats.status))
 
     def _is_still_training(self, peer: Status) -> bool:
         return peer.phase == Phase.TRAINING and peer.generation <= self._heartbeats.status.generation

@@ -112,7 +112,7 @@ class Status:
         generation: The generation of the latest roster that the worker has adopted or declined.
         pending: The rosters that it has adopted since `confirmed`.
         leader: The member whose proposal it would adopt.
-        hears: The workers whose heartbeats reach it.
+        hears: The workers whose heartbeats reach it, and the members whose first heartbeat it still awaits.
         donors: The members from which it wants to download the training state.
         request: The sequence number of its latest download request.
         greetings: What it has told the other members since it adopted its latest roster, before they had any group.
@@ -243,6 +243,8 @@ def _new_roster(
     """Return the leader's proposal, or None if a reachable member is not ready for one or a quorum is missing."""
     chosen = [own]
     for peer in (heard[member.id] for member in own.candidates if member.id in heard):
+        if not peer.rosters and own.confirmed and peer.member in own.confirmed.members:
+            return None  # This status dates from before the peer became a member.
         if not peer.rosters or not _is_connected_to_all(peer, chosen):
             continue
         if not peer.is_stopped or peer.leader != own.member.id:
