@@ -20,6 +20,10 @@ from trainingkit.models.deferred import DeferredTensor, materialize
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.section import Degrees
+from trainingkit.planner.cluster import cluster_of
+from trainingkit.planner.layout import Layout, TrainerSettings, TrainingJob
+from trainingkit.planner.memory import peak_memory
+from trainingkit.planner.models import find_model
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.precision.updates import cast_weights
 from trainingkit.trainer.loss import find_loss
@@ -141,6 +145,21 @@ def test_unsplit_experts_get_a_warning_whose_advice_splits_them(pool, tmp_path):
     for fraction, output in pool.run(load_part_with_output, 2, tmp_path, {"tensor": 2, "expert": 2}):
         assert fraction < 0.75
         assert not output
+
+
+def local_weight_bytes(_context, folder, degrees):
+    model = build_model(folder, deferred=True)
+    parallel = parallelize(model, Mesh(Degrees(**degrees), "cpu"), loss=find_loss, weigh=len, sample=SAMPLE)
+    return sum(parameter.nbytes for parameter in parallel.shards.parameters())
+
+
+@pytest.mark.parametrize("expert", [1, 2])
+def test_planner_predicts_the_experts_that_a_tensor_parallel_rank_loads(pool, tmp_path, expert):
+    mixtral(tmp_path, num_hidden_layers=4, intermediate_size=2048)
+    job = TrainingJob(find_model(tmp_path), 8, 2, "fp32", trainer=TrainerSettings())
+    predicted = peak_memory(job, cluster_of({"gpu": "a100-80g", "per_node": 2}), Layout(tp=2, ep=expert)).weights
+    loaded = pool.run(local_weight_bytes, 2, tmp_path, {"tensor": 2, "expert": expert})
+    assert loaded == pytest.approx([predicted, predicted], rel=0.03)
 
 
 @pytest.mark.parametrize("make", [tied, mixtral], ids=["tied", "fused-experts"])

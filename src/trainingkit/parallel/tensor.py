@@ -77,7 +77,7 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
     splits_experts = degrees.expert > 1 or any("experts" in name.split(".") for name in tensor_plan)
     if getattr(model, "ep_plan", None) and not splits_experts and dist.get_rank() == 0:
         print_line(
-            "Warning: parallel.tensor does not split this model's experts, so it saves less memory than predicted. "
+            "Warning: parallel.tensor does not split this model's experts, so it saves little memory. "
             f"To split them, add --set parallel.expert={degrees.tensor}."
         )
     return [name for name, style in expert_plan.items() if style == "ep_dispatch_experts"]

@@ -138,7 +138,7 @@ def _owned_params(job: TrainingJob, layout: Layout, stage: int, params: float) -
     if layout.ep == 1 or not isinstance(job.model, Transformer):
         return params / layout.shard_over
     layers = sum(layer_counts(job, layout)[stage]) - sum(dense_layer_counts(job, layout)[stage])
-    experts = layers * expert_params_per_rank(job.model, layout)
+    experts = layers * expert_params_per_rank(job, job.model, layout)
     return (params - experts) / layout.shard_over + experts / expert_shards(layout)
 
 
@@ -155,7 +155,8 @@ def _stage_params(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, 
     if not isinstance(model, Transformer):
         return float(model.params()), float(model.params()) / 50
     layers, dense = sum(layer_counts(job, layout)[stage]), sum(dense_layer_counts(job, layout)[stage])
-    layer, dense_layer = layer_params_per_rank(model, layout), model.dense_layer_params / layout.tp
+    layer = layer_params_per_rank(job, model, layout)
+    dense_layer = model.dense_layer_params / layout.tp
     total = (layers - dense) * layer + dense * dense_layer
     if stage == 0:
         total += (model.embedding_params + model.other_params) / layout.tp
@@ -207,6 +208,8 @@ def layer_bytes(job: TrainingJob, layout: Layout, *, dense: bool = False) -> Lay
     sequence_shards = layout.tp if layout.sequence_parallel else 1
     replicated = tokens * _replicated_bytes(job, model) / sequence_shards
     split = tokens * _tensor_parallel_bytes(job, model, dense) / layout.tp
+    if model.experts and not dense:
+        split += tokens * _routed_expert_bytes(job, model) / job.expert_tp(layout.tp, layout.ep)
     scores = 0.0 if job.software.flash else tokens * 5.0 * model.heads * job.seq / layout.cp / layout.tp
     fp32_norms = tokens * _fp32_norm_bytes(job, model) / sequence_shards
     full = replicated + fp32_norms + split + scores
@@ -230,10 +233,15 @@ def _fp32_norm_bytes(job: TrainingJob, model: Transformer) -> float:
 
 
 def _tensor_parallel_bytes(job: TrainingJob, model: Transformer, dense: bool) -> float:
-    """Return the bytes per token of queries, keys, values, attention output and MLP activations."""
+    """Return the bytes per token of queries, keys, values, attention output and the MLP without routed experts."""
     q_width, kv_width = model.heads * model.head_size, model.kv_heads * model.head_size
     eager = 0 if not job.software.wide_norms or not model.rms else q_width + kv_width + model.ffn // 2
-    active_experts = model.experts_per_token if model.experts and not dense else 1
-    mlp = (3 if model.gated else 2) * (model.dense_ffn if dense else model.ffn * active_experts + model.shared_ffn)
-    sent = 2 * model.hidden * active_experts if model.experts and not dense else 0
-    return job.width * (2 * q_width + 2 * kv_width + mlp + sent + eager)
+    unrouted_ffn = model.shared_ffn if model.experts else model.ffn + model.shared_ffn
+    mlp = (3 if model.gated else 2) * (model.dense_ffn if dense else unrouted_ffn)
+    return job.width * (2 * q_width + 2 * kv_width + mlp + eager)
+
+
+def _routed_expert_bytes(job: TrainingJob, model: Transformer) -> float:
+    """Return the bytes per token of the routed experts' inputs, outputs and activations."""
+    mlp = (3 if model.gated else 2) * model.ffn
+    return job.width * model.experts_per_token * (2 * model.hidden + mlp)

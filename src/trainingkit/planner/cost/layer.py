@@ -132,7 +132,7 @@ def _matmuls(job: TrainingJob, model: Transformer, layout: LayerSettings, tokens
         return [*matmuls, (tokens, matrices * ffn, h, 1, 1), (tokens, h, ffn, 1, 1)]
     local_experts = max(1, model.experts // layout.ep)
     rows = max(1, tokens * model.experts_per_token // local_experts)
-    inner = max(1, model.ffn // tp)
+    inner = max(1, model.ffn // job.expert_tp(tp, layout.ep))
     slowdown = 1 / EXPERT_SHARE
     matmuls.append((tokens, model.experts, h, 1, 1))
     matmuls += [(rows, matrices * inner, h, local_experts, slowdown), (rows, h, inner, local_experts, slowdown)]

@@ -56,19 +56,20 @@ def stage_params(job: TrainingJob, layout: Layout) -> float:
     ends = max(model.embedding_params, model.head_params)
     both = layout.pp == 1 or SCHEDULES.get(layout.schedule).folded
     ends = model.embedding_params + model.head_params if both else ends
-    inner = (layers - dense) * layer_params_per_rank(model, layout)
+    inner = (layers - dense) * layer_params_per_rank(job, model, layout)
     return inner + dense * model.dense_layer_params / layout.tp + ends / layout.tp
 
 
-def layer_params_per_rank(model: Transformer, layout: Layout) -> float:
+def layer_params_per_rank(job: TrainingJob, model: Transformer, layout: Layout) -> float:
     """Count one layer's parameters per rank, including experts, before data-parallel sharding."""
     expert = model.experts * model.mlp_params(model.ffn) if model.experts else 0
-    return (model.layer_params() - expert) / layout.tp + expert_params_per_rank(model, layout)
+    return (model.layer_params() - expert) / layout.tp + expert_params_per_rank(job, model, layout)
 
 
-def expert_params_per_rank(model: Transformer, layout: Layout) -> float:
+def expert_params_per_rank(job: TrainingJob, model: Transformer, layout: Layout) -> float:
     """Count one layer's expert parameters per rank. Experts cannot be spread over more ranks than a stage has."""
-    return model.experts * model.mlp_params(model.ffn) / (min(layout.ep, layout.dp * layout.cp) * layout.tp)
+    ranks = min(layout.ep, layout.dp * layout.cp) * job.expert_tp(layout.tp, layout.ep)
+    return model.experts * model.mlp_params(model.ffn) / ranks
 
 
 def expert_shards(layout: Layout) -> int:
@@ -170,7 +171,7 @@ def sharded_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple
         return gather, gather + scatter
     parts = [(group, params)]
     if layout.ep > 1 and isinstance(job.model, Transformer):
-        experts = (layers - job.model.dense_layers / layout.pp) * expert_params_per_rank(job.model, layout)
+        experts = (layers - job.model.dense_layers / layout.pp) * expert_params_per_rank(job, job.model, layout)
         expert_group = axis_group(cluster, expert_shards(layout), layout.tp * layout.ep)
         parts = [(group, params - experts), (expert_group, experts)]
     gather = sum(gather_seconds(cluster, ranks, count * width, layers) for ranks, count in parts)
