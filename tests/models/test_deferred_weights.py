@@ -153,13 +153,15 @@ def local_weight_bytes(_context, folder, degrees):
     return sum(parameter.nbytes for parameter in parallel.shards.parameters())
 
 
-@pytest.mark.parametrize("expert", [1, 2])
-def test_planner_predicts_the_experts_that_a_tensor_parallel_rank_loads(pool, tmp_path, expert):
-    mixtral(tmp_path, num_hidden_layers=4, intermediate_size=2048)
+@pytest.mark.parametrize(("replicate", "shard", "expert"), [(1, 1, 1), (1, 1, 2), (2, 1, 2), (1, 2, 2), (1, 2, 4)])
+def test_planner_predicts_the_experts_that_a_tensor_parallel_rank_loads(pool, tmp_path, replicate, shard, expert):
+    mixtral(tmp_path, num_local_experts=4, intermediate_size=2048)
     job = TrainingJob(find_model(tmp_path), 8, 2, "fp32", trainer=TrainerSettings())
-    predicted = peak_memory(job, cluster_of({"gpu": "a100-80g", "per_node": 2}), Layout(tp=2, ep=expert)).weights
-    loaded = pool.run(local_weight_bytes, 2, tmp_path, {"tensor": 2, "expert": expert})
-    assert loaded == pytest.approx([predicted, predicted], rel=0.03)
+    layout = Layout(tp=2, dp=replicate * shard, ep=expert, shard=3 if shard > 1 else 0)
+    predicted = peak_memory(job, cluster_of({"gpu": "a100-80g", "per_node": layout.devices}), layout).weights
+    degrees = {"replicate": replicate, "shard": shard, "tensor": 2, "expert": expert}
+    loaded = pool.run(local_weight_bytes, layout.devices, tmp_path, degrees)
+    assert loaded == pytest.approx([predicted] * layout.devices, rel=0.03)
 
 
 @pytest.mark.parametrize("make", [tied, mixtral], ids=["tied", "fused-experts"])

@@ -254,7 +254,7 @@ class TrainingJob:
         return (self.trainer.weight_bytes if self.trainer else None) or self.width
 
     def expert_tp(self, tp: int, ep: int) -> int:
-        """Return how many tensor-parallel ranks share the routed experts. Our trainer splits them only if `ep > 1`."""
+        """Return how many tensor-parallel ranks split the routed experts. Our trainer splits them only if `ep > 1`."""
         return 1 if self.trainer and ep == 1 else tp
 
     @property

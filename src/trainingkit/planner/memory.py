@@ -139,7 +139,7 @@ def _owned_params(job: TrainingJob, layout: Layout, stage: int, params: float) -
         return params / layout.shard_over
     layers = sum(layer_counts(job, layout)[stage]) - sum(dense_layer_counts(job, layout)[stage])
     experts = layers * expert_params_per_rank(job, job.model, layout)
-    return (params - experts) / layout.shard_over + experts / expert_shards(layout)
+    return (params - experts) / layout.shard_over + experts / expert_shards(job, layout)
 
 
 def _exchange_bytes(cluster: Cluster, layout: Layout) -> int:

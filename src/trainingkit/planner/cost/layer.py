@@ -173,7 +173,9 @@ def _elementwise_seconds(
     width = job.width
     n_bytes = hidden_values * (10 * width + (2 if job.drops else 0))
     matrices = 3 if model.gated else 2
-    active_experts = model.experts_per_token if model.experts and not dense else 1
+    expert_tp = job.expert_tp(layout.tp, layout.ep)
+    expert_replicas = layout.tp // expert_tp
+    active_experts = model.experts_per_token * expert_replicas if model.experts and not dense else 1
     ffn = model.dense_ffn if dense and model.dense_ffn else model.ffn * active_experts + model.shared_ffn
     n_bytes += split_tokens * ffn * matrices * width
     n_bytes += split_tokens * (model.heads + 2 * model.kv_heads) * model.head_size * (2 * width if model.rms else width)
@@ -181,7 +183,7 @@ def _elementwise_seconds(
         casts = hidden_values * 8 + split_tokens * (ffn + model.heads * model.head_size) * 4
         n_bytes += casts * FP8_COSTS[job.software.fp8_scaling].cast_traffic
     if model.experts and not dense:
-        n_bytes += tokens * model.hidden * model.experts_per_token * EXPERT_PASSES * width / layout.tp
+        n_bytes += tokens * model.hidden * model.experts_per_token * EXPERT_PASSES * width / expert_tp
     return stream_seconds(chip, n_bytes * _unfused_factor(job), 8 if job.software.fused else 16)
 
 

@@ -68,13 +68,18 @@ def layer_params_per_rank(job: TrainingJob, model: Transformer, layout: Layout) 
 
 def expert_params_per_rank(job: TrainingJob, model: Transformer, layout: Layout) -> float:
     """Count one layer's expert parameters per rank. Experts cannot be spread over more ranks than a stage has."""
-    ranks = min(layout.ep, layout.dp * layout.cp) * job.expert_tp(layout.tp, layout.ep)
+    ranks = min(_expert_ranks(job, layout), layout.dp * layout.cp * layout.tp)
     return model.experts * model.mlp_params(model.ffn) / ranks
 
 
-def expert_shards(layout: Layout) -> int:
+def expert_shards(job: TrainingJob, layout: Layout) -> int:
     """Return the number of ranks that shard one expert. Expert parallelism uses up part of the sharding group."""
-    return max(1, layout.shard_over // layout.ep)
+    return max(1, layout.shard_over * job.expert_tp(layout.tp, layout.ep) // _expert_ranks(job, layout))
+
+
+def _expert_ranks(job: TrainingJob, layout: Layout) -> int:
+    """Return how many ranks split a layer's experts. In our trainer, `ep` includes the tensor-parallel ranks."""
+    return layout.ep if job.trainer else layout.ep * layout.tp
 
 
 def replica_group(cluster: Cluster, layout: Layout, size: int | None = None) -> Group:
@@ -172,7 +177,7 @@ def sharded_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple
     parts = [(group, params)]
     if layout.ep > 1 and isinstance(job.model, Transformer):
         experts = (layers - job.model.dense_layers / layout.pp) * expert_params_per_rank(job, job.model, layout)
-        expert_group = axis_group(cluster, expert_shards(layout), layout.tp * layout.ep)
+        expert_group = axis_group(cluster, expert_shards(job, layout), _expert_ranks(job, layout))
         parts = [(group, params - experts), (expert_group, experts)]
     gather = sum(gather_seconds(cluster, ranks, count * width, layers) for ranks, count in parts)
     scatter = sum(
