@@ -83,14 +83,14 @@ def sees(observer, workers, condition):
     return all(each.member.id in heard and condition(heard[each.member.id]) for each in workers if each is not observer)
 
 
-def regroup(workers, phase):
+def regroup(workers, phase, patience_s=DEADLINE_S):
     """Take the workers through one change of members, and return the IDs in the new roster."""
 
     def change(worker):
         def check(waited_s):
             assert waited_s < DEADLINE_S
 
-        roster = worker.agree(phase if worker.has_roster else Phase.READY, patience_s=DEADLINE_S, check=check)
+        roster = worker.agree(phase if worker.has_roster else Phase.READY, patience_s=patience_s, check=check)
         assert worker.all_gather(roster, worker.member.id, timeout_s=DEADLINE_S) == roster.ids
         worker.confirm()
         return roster
@@ -186,6 +186,12 @@ def test_leader_drops_a_member_that_never_hears_it(cluster, monkeypatch):
     for worker in workers:
         worker.begin([leader.member, deaf.member])
     assert regroup([leader], Phase.REGROUPING) == ids_of([leader])
+
+
+def test_leader_drops_a_member_that_never_begins(cluster):
+    leader, stuck = cluster.add(), cluster.add()
+    leader.begin([leader.member, stuck.member])
+    assert regroup([leader], Phase.REGROUPING, patience_s=0.0) == ids_of([leader])
 
 
 def test_lone_joiner_does_not_wait(cluster):

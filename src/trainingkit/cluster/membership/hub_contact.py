@@ -78,7 +78,7 @@ def consult_hub(
 
 
 def _is_fully_connected(own: Status, heard: Mapping[str, Status]) -> bool:
-    """Return whether all members that this worker can reach also receive each other's heartbeats."""
+    """Return whether none of the members that this worker can reach has lost another one's heartbeats."""
     peers = [heard[member.id] for member in own.candidates if member.id in heard and member.id != own.member.id]
     ids = {own.member.id, *(peer.member.id for peer in peers)}
     return all(ids <= {peer.member.id, *peer.hears} for peer in peers)

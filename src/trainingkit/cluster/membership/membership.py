@@ -44,6 +44,7 @@ from trainingkit.cluster.membership.roster import (
     joiners,
     next_status,
     on_same_side,
+    predates_membership,
     was_dropped,
 )
 from trainingkit.cluster.network import Address, bound_address, listen, serve_store, use_tunnel
@@ -498,7 +499,7 @@ class Membership:
                 if was_dropped(heartbeats.status, known.values()):
                     raise Dropped("The other workers have continued without this one.")
                 if waited_s > patience_s:
-                    heard = {key: each for key, each in heard.items() if not self._is_still_training(each)}
+                    heard = {key: each for key, each in heard.items() if not self._delays_agreement(each)}
                 exited = {key for key, peer in heartbeats.peers.items() if peer.exited and peer.doubted_at is None}
                 hub = self._consult_hub(heard, exited)
                 if hub.is_dropped:
@@ -608,8 +609,10 @@ class Membership:
         """Return whether some member has not sent a status yet, but is still within its grace period."""
         return bool(self._heartbeats.awaited_members(self._heartbeats.status))
 
-    def _is_still_training(self, peer: Status) -> bool:
-        return peer.phase == Phase.TRAINING and peer.generation <= self._heartbeats.status.generation
+    def _delays_agreement(self, peer: Status) -> bool:
+        own = self._heartbeats.status
+        is_still_training = peer.phase == Phase.TRAINING and peer.generation <= own.generation
+        return is_still_training or predates_membership(peer, own)
 
     def _on_change(self) -> None:
         """React to a tick or to a change of a peer. The heartbeats' thread calls this with `changed` held."""

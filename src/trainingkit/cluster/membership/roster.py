@@ -196,6 +196,11 @@ def has_abandoned(peer: Status, roster: Roster) -> bool:
     return peer.phase == Phase.REGROUPING or peer.rosters[-1:] != (roster,)
 
 
+def predates_membership(peer: Status, own: Status) -> bool:
+    """Return whether `peer` is a status that a confirmed member sent before it became a member."""
+    return not peer.rosters and own.confirmed is not None and peer.member in own.confirmed.members
+
+
 def next_status(
     own: Status,
     heard: Mapping[str, Status],
@@ -243,8 +248,8 @@ def _new_roster(
     """Return the leader's proposal, or None if a reachable member is not ready for one or a quorum is missing."""
     chosen = [own]
     for peer in (heard[member.id] for member in own.candidates if member.id in heard):
-        if not peer.rosters and own.confirmed and peer.member in own.confirmed.members:
-            return None  # This status dates from before the peer became a member.
+        if predates_membership(peer, own):
+            return None
         if not peer.rosters or not _is_connected_to_all(peer, chosen):
             continue
         if not peer.is_stopped or peer.leader != own.member.id:
