@@ -192,6 +192,7 @@ class StreamedRuns(HabitRuns):
         assert noise < 1.1 * plain.norm(), "With so much noise, an unrelated update would pass."
         assert own.dist(plain) < math.hypot(limit, noise)
         assert abs(own.norm() - plain.norm()) < limit
+        assert torch.cosine_similarity(own, plain, dim=0) > 0.3, "A short, unrelated update is within both bounds."
 
     def read_update(self, host):
         initial = torch.load(self.folder(PLAIN) / "result.pt")["initial"]
