@@ -115,6 +115,7 @@ def test_under_torchrun_rank_0_prints_what_the_ranks_measured(tmp_path: Path):
     ("options", "field", "found", "next_step"),
     [
         ({"params": 7e9}, "--params", "no --step and no --link and no --ranks", "--params 7e9"),
+        ({"params": 21e6, "lora": True, "link": "20mbit"}, "--params", "no --step", "--step-alone 1.7s"),
         ({"params": 7e9, "lab": 4}, "--params", "a recipe, --model, --data, --workers or --lab", "Remove one"),
         ({"params": 0.0, "step": "1s", "link": "1gbit", "ranks": 2}, "--params", "0", "--params 7e9"),
         ({"params": 1e9, "step": "0s", "link": "1gbit", "ranks": 2}, "--step", "'0s'", "--step 2.5s"),

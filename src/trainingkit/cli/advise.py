@@ -316,8 +316,16 @@ class AdviseOptions:
         if self.step_alone:
             required = {"--link": self.link}
         if missing := [option for option, value in required.items() if value is None]:
-            expected = "--link, and either --step-alone or --step and --ranks"
-            raise _option_error("params", f"no {' and no '.join(missing)}", expected, f"For example: {EXAMPLE}")
+            next_step = f"For example: {EXAMPLE}"
+            if self.link is not None and self.step is None:
+                next_step = "Add the time of a step on each GPU alone, for example: --step-alone 1.7s"
+            raise ConfigError(
+                "`--params` needs more options to describe the job.",
+                field="--params",
+                found=f"no {' and no '.join(missing)}",
+                expected="--link, and either --step-alone or --step and --ranks",
+                next_step=next_step,
+            )
         if not 1 <= self.params < 1e14:
             raise _option_error("params", f"{self.params:g}", "1 or more", f"For example: {EXAMPLE}")
         if not 0 < self.backward_share < 1:
