@@ -12,7 +12,7 @@ from trainingkit.bench.result import Check
 from trainingkit.bench.suite.scale.pace_jobs import Row
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
-from trainingkit.launch.host_record import OPEN_RUN_HOSTS
+from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS
 from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.levels import START_CODEC, Level
 from trainingkit.sync.auto.traffic import forecast_step_s

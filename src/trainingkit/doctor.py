@@ -35,7 +35,7 @@ from trainingkit.cluster.probe.tcp import measure_download
 from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.compat.versions import NEWEST_TESTED, REQUIREMENTS, untested_notice
 from trainingkit.core.units import format_bytes
-from trainingkit.launch.host_group import (
+from trainingkit.launch.hosts.host_group import (
     Connection,
     Endpoint,
     Finding,

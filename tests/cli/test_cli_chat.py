@@ -15,7 +15,7 @@ from trainingkit.cli.export import export
 from trainingkit.cli.next_step import command_after_training, warn_if_unfinished
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.trainer.trained.generate import TextModel, _Stream
 
 GREEDY = ("--temperature", 0, "--max-new-tokens", 6)

@@ -10,7 +10,7 @@ import pytest
 from trainingkit.cli.host_options import hide_invitation, parse_join_target
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, Invitation
-from trainingkit.launch.invitations import InviteOptions, describe_joining, find_mapped_port, read_invitation
+from trainingkit.launch.hosts.invitations import InviteOptions, describe_joining, find_mapped_port, read_invitation
 
 INVITATION = Invitation(Address("127.0.0.1", 9), bytes(range(32)))
 TEXT = INVITATION.reveal()

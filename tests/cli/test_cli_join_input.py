@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from trainingkit.config.local_settings import as_overrides, moved_inputs
 from trainingkit.core import toml
-from trainingkit.launch.lobby import VERSION
-from trainingkit.launch.offer import Offer, local_recipe, local_run_folder
+from trainingkit.launch.hosts.lobby import VERSION
+from trainingkit.launch.hosts.offer import Offer, local_recipe, local_run_folder
 
 RECIPE = {"run": {"steps": 1}, "model": {"kind": "llama"}, "data": {"kind": "text", "path": "/elsewhere/a.txt"}}
 

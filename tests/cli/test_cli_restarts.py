@@ -13,7 +13,7 @@ from ranks.cli import Finished, run_cli
 from trainingkit.core import decisions
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.supervisor import judge_launch
+from trainingkit.launch.workers.supervisor import judge_launch
 
 BATCH = 2
 

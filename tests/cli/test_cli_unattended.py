@@ -20,7 +20,7 @@ LOCAL = ("--listen", "127.0.0.1:0")
 INTERRUPTING_HOST = """
 import sys
 from trainingkit.cli import main
-from trainingkit.launch.frozen_files import FrozenFiles
+from trainingkit.launch.sharing.frozen_files import FrozenFiles
 
 def read_half(self, path, offset=0):
     data = b"".join(read(self, path, offset))

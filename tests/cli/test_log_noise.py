@@ -9,8 +9,8 @@ from trainingkit.cli.train_output import conclude
 from trainingkit.core import exitcodes
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.host_record import HostRecord
-from trainingkit.launch.invitations import saved_path
+from trainingkit.launch.hosts.host_record import HostRecord
+from trainingkit.launch.hosts.invitations import saved_path
 
 
 @pytest.mark.long

@@ -21,7 +21,7 @@ from trainingkit.cluster.rendezvous import find_ranks
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.launch.start import load_for_host
-from trainingkit.launch.worker_count import fit_workers_to_devices, load_for_devices, note_idle_devices
+from trainingkit.launch.workers.worker_count import fit_workers_to_devices, load_for_devices, note_idle_devices
 from trainingkit.trainer.memory import check
 
 STAND_IN = """

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from trainingkit.cluster.machine import physical_cores, threads_per_worker, usable_cores
 from trainingkit.core.errors import ConfigError
-from trainingkit.launch.pool import launch
+from trainingkit.launch.workers.pool import launch
 from trainingkit.trainer.memory.check import check_workers_fit
 
 

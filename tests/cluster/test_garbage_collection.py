@@ -67,7 +67,7 @@ freeze_gc()
 
 @pytest.mark.parametrize(
     "module",
-    ["trainer.worker", "launch.script_worker", "integrations.launched.worker", "integrations.unchanged.worker"],
+    ["trainer.worker", "launch.workers.script_worker", "integrations.launched.worker", "integrations.unchanged.worker"],
 )
 def test_workers_defer_collections_before_importing_torch(module):
     program = """

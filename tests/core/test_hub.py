@@ -9,7 +9,7 @@ from huggingface_hub import constants, hf_hub_download
 from support.mock_hub import NAME, mock_hub
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
-from trainingkit.launch.retry import JoinRetry
+from trainingkit.launch.hosts.retry import JoinRetry
 
 METADATA = {"config.json": b"{}", "tokenizer.json": b"[1]"}
 SHARDS = {f"model-0000{n}-of-00002.safetensors": bytes([n]) for n in (1, 2)} | {"model.safetensors.index.json": b"i"}

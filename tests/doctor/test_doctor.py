@@ -15,7 +15,7 @@ from trainingkit.cluster.network import Address
 from trainingkit.cluster.probe.tcp import LinkServer, translated_address
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.doctor import LinkSpeed, diagnose_alone, diagnose_group, diagnose_hosts, diagnose_speeds, inspect_host
-from trainingkit.launch.lobby import DOCTOR, Lobby, LobbyClient
+from trainingkit.launch.hosts.lobby import DOCTOR, Lobby, LobbyClient
 
 
 @pytest.fixture(autouse=True)

@@ -20,7 +20,7 @@ from ranks import until
 from support.slow_link import pretend_link
 from trainingkit.integrations.launched import replicas
 from trainingkit.integrations.launched.loop_watch import compares_gradients
-from trainingkit.launch.job_reports import RankReport
+from trainingkit.launch.workers.job_reports import RankReport
 from trainingkit.sync.auto import quality_floor
 
 STREAM, HIDDEN = "stream(3)", "hidden"

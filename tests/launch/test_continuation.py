@@ -17,12 +17,12 @@ from trainingkit.config.recipe import load_recipe, save_recipe
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch import continuation
 from trainingkit.launch.checks import report_changes
-from trainingkit.launch.continuation import describe_origin, joined_run, joining_folder, started_run
-from trainingkit.launch.host_record import HostRecord
-from trainingkit.launch.invitations import InviteOptions, read_saved, save_invitation, saved_path
-from trainingkit.launch.offer import Offer
+from trainingkit.launch.hosts import continuation
+from trainingkit.launch.hosts.continuation import describe_origin, joined_run, joining_folder, started_run
+from trainingkit.launch.hosts.host_record import HostRecord
+from trainingkit.launch.hosts.invitations import InviteOptions, read_saved, save_invitation, saved_path
+from trainingkit.launch.hosts.offer import Offer
 
 INVITATION = Invitation(Address("127.0.0.1", 1), bytes(32))
 TIMES = itertools.count(1)

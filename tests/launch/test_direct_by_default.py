@@ -12,7 +12,7 @@ import pytest
 from support.system import require_program
 from trainingkit.cli.host_options import parse_invite_options
 from trainingkit.core.errors import ConfigError
-from trainingkit.launch.invitations import open_hub
+from trainingkit.launch.hosts.invitations import open_hub
 from trainingkit.netlab import Lab, LabSpec
 
 DEADLINE_S = 120.0
@@ -22,7 +22,7 @@ from trainingkit.cli.host_options import parse_invite_options
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.invitation import Invitation
 from trainingkit.cluster.tunnel.tunnel import Tunnel
-from trainingkit.launch.invitations import join_hub
+from trainingkit.launch.hosts.invitations import join_hub
 
 hub, role, result = sys.argv[1:]
 invitation = Invitation(Address(hub, 29400), bytes(32), True)

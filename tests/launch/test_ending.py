@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from trainingkit.core.outcome import Outcome
-from trainingkit.launch.ending import NextAction, Role, WorkersEnd, decide_ending
+from trainingkit.launch.workers.ending import NextAction, Role, WorkersEnd, decide_ending
 
 OUTCOMES = {
     "done": {"status": "done", "exit_code": 0},

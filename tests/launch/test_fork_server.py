@@ -36,8 +36,8 @@ if __name__ == "__main__":
 """
 LAUNCHER = """
 import json, os, signal, sys, threading, psutil
-from trainingkit.launch.fork_server import start_fork_server
-from trainingkit.launch.pool import launch
+from trainingkit.launch.workers.fork_server import start_fork_server
+from trainingkit.launch.workers.pool import launch
 
 os.environ.pop("OMP_NUM_THREADS", None)
 if "thread" in sys.argv:
@@ -84,7 +84,8 @@ def test_workers_start_without_the_fork_server(tmp_path: Path, cause: str) -> No
 @pytest.mark.slow
 @pytest.mark.alone
 def test_waiting_launcher_compiles_codecs_and_leaves_no_process(tmp_path: Path) -> None:
-    program = "from trainingkit.launch.fork_server import *; start_fork_server('json', precompile=True); signal.pause()"
+    program = "from trainingkit.launch.workers.fork_server import *\n"
+    program += "start_fork_server('json', precompile=True); signal.pause()"
     env = {"NUMBA_CACHE_DIR": str(tmp_path)}
     launcher = start_cli([], cwd=tmp_path, env=env, command=(sys.executable, "-c", program), fresh=True)
     until(lambda: any(tmp_path.rglob("*encode*.nbi")), deadline_s=240, what="a compiled codec")

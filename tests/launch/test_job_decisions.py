@@ -12,9 +12,9 @@ import pytest
 
 from trainingkit.cluster.tunnel.local import AgentState
 from trainingkit.cluster.tunnel.protocol import Host
-from trainingkit.launch.last_lines import MAX_LINE_CHARS, MAX_LINES, lines_to_send, quote
-from trainingkit.launch.saves import SaveDetector, handles_signal
-from trainingkit.launch.silent_hosts import SilencePolicy
+from trainingkit.launch.hosts.last_lines import MAX_LINE_CHARS, MAX_LINES, lines_to_send, quote
+from trainingkit.launch.hosts.silent_hosts import SilencePolicy
+from trainingkit.launch.workers.saves import SaveDetector, handles_signal
 
 FIRST, SECOND, SPARE, RELAY = (Host(f"127.64.0.{number}") for number in range(1, 5))
 

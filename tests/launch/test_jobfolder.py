@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from trainingkit.core.errors import ClusterError
-from trainingkit.launch.jobfolder import JobFolder, job_folder
+from trainingkit.launch.workers.jobfolder import JobFolder, job_folder
 
 
 def test_complete_report_lines_are_read_once(tmp_path: Path) -> None:

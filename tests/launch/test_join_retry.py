@@ -12,11 +12,11 @@ from support.ports import reserve_port
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.tunnel import Tunnel
 from trainingkit.core.errors import ClusterError, ConfigError, ModelError
-from trainingkit.launch import retry
-from trainingkit.launch.access import joining_host
-from trainingkit.launch.lobby import LobbyClosed
-from trainingkit.launch.retry import JoinRetry
-from trainingkit.launch.shared_data import DownloadInterrupted
+from trainingkit.launch.hosts import retry
+from trainingkit.launch.hosts.access import joining_host
+from trainingkit.launch.hosts.lobby import LobbyClosed
+from trainingkit.launch.hosts.retry import JoinRetry
+from trainingkit.launch.sharing.shared_data import DownloadInterrupted
 from trainingkit.models.model_folder import model_folder
 
 

@@ -7,7 +7,7 @@ import pytest
 from ranks.cli import run_cli
 from trainingkit.cli.launch import separate_script
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.job_reports import HostReport, RankReport, summarize
+from trainingkit.launch.workers.job_reports import HostReport, RankReport, summarize
 from trainingkit.report.live import LiveReport
 from trainingkit.report.rundata import read_run
 

@@ -12,7 +12,7 @@ from support.small_runs import losses
 from trainingkit.config.recipe import load_recipe, load_run_recipe
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch import layout
+from trainingkit.launch.hosts import layout
 from trainingkit.trainer.memory.layouts import LayoutComparison
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.worker_memory import Device, Link

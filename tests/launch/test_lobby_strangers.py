@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from trainingkit.cluster.network import MAX_SERVED_CONNECTIONS, Address
-from trainingkit.launch.host_group import Connection, Endpoint, diagnose_connections
-from trainingkit.launch.lobby import MAX_STRANGERS, VERSION, JoinServer, Lobby, LobbyClient
+from trainingkit.launch.hosts.host_group import Connection, Endpoint, diagnose_connections
+from trainingkit.launch.hosts.lobby import MAX_STRANGERS, VERSION, JoinServer, Lobby, LobbyClient
 
 OFFER = {"recipe": "the secret recipe"}
 LOCAL = Address("127.0.0.1", 0)

@@ -11,7 +11,7 @@ from trainingkit.cluster.machine import OomKills
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch import supervisor
+from trainingkit.launch.workers import supervisor
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
 DIED = Verdict(1, "failed", "Rank 1 died: killed by SIGKILL.", 1)

@@ -6,7 +6,7 @@ import pytest
 
 from trainingkit.cluster.membership.states import HostStatus, State
 from trainingkit.cluster.network import Address
-from trainingkit.launch.open_peers import choose_hosts_to_ask
+from trainingkit.launch.hosts.open_peers import choose_hosts_to_ask
 
 LOBBIES = [Address(f"127.64.0.{number}", 1) for number in range(1, 64)]
 

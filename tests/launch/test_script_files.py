@@ -13,11 +13,11 @@ from support.shared_files import read, write
 from trainingkit.cluster.channel import parse_body
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.host_record import ScriptRecord
-from trainingkit.launch.invitations import InviteOptions
-from trainingkit.launch.offer import Offer
+from trainingkit.launch.hosts.host_record import ScriptRecord
+from trainingkit.launch.hosts.invitations import InviteOptions
+from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script
-from trainingkit.launch.shared_data import Download
+from trainingkit.launch.sharing.shared_data import Download
 
 SENT = {
     "code/main.py": "import numpy, helper\nfrom pack.a import x\ntry:\n import psutil\nfinally:\n open('big.bin')",

@@ -21,9 +21,9 @@ from trainingkit.core.errors import ClusterError, ConfigError, DataError
 from trainingkit.core.status import ignore_status
 from trainingkit.data.dataset_files import find_dataset_files
 from trainingkit.data.files import digest_files
-from trainingkit.launch import frozen_files
-from trainingkit.launch.offer import Offer, local_recipe, local_run_folder
-from trainingkit.launch.shared_data import DataServer, SharedData, fetch_data, is_downloaded, model_inputs
+from trainingkit.launch.hosts.offer import Offer, local_recipe, local_run_folder
+from trainingkit.launch.sharing import frozen_files
+from trainingkit.launch.sharing.shared_data import DataServer, SharedData, fetch_data, is_downloaded, model_inputs
 
 CONTENT = random.Random(0).randbytes(700_000)
 KEY = "data.path"
@@ -172,7 +172,7 @@ def test_a_large_file_is_hashed_before_any_host_asks(tmp_path):
 
 
 def test_a_listing_past_the_limit_is_refused(data, monkeypatch):
-    monkeypatch.setattr("trainingkit.launch.shared_data.MAX_LISTING_CHARS", 100)
+    monkeypatch.setattr("trainingkit.launch.sharing.shared_data.MAX_LISTING_CHARS", 100)
     with pytest.raises(ClusterError, match="more than 100 characters"):
         serve_and_fetch({KEY: data})
 

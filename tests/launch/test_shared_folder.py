@@ -24,15 +24,15 @@ from trainingkit.core.gate import Gate
 from trainingkit.core.received_files import partial_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.launched.shared_files import fetch_when_opened
-from trainingkit.launch.shared_folder.commands import CommandEffects
-from trainingkit.launch.shared_folder.connection import Connection
-from trainingkit.launch.shared_folder.exchange import FileExchange
-from trainingkit.launch.shared_folder.versions import Change, Stamp, Version
+from trainingkit.launch.sharing.commands import CommandEffects
+from trainingkit.launch.sharing.connection import Connection
+from trainingkit.launch.sharing.exchange import FileExchange
+from trainingkit.launch.sharing.versions import Change, Stamp, Version
 
 LARGE = "x" * 1_100_000
 WORKER = """
 import os, shutil, subprocess
-from trainingkit.launch.shared_folder.opening import FileOpener
+from trainingkit.launch.sharing.opening import FileOpener
 FileOpener().install()
 """
 

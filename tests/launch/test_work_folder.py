@@ -16,17 +16,17 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import resolve_all
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ignore_status
-from trainingkit.launch.host_record import ScriptRecord
-from trainingkit.launch.offer import Offer
-from trainingkit.launch.old_checkpoints import OldCheckpoints
-from trainingkit.launch.project import MAX_UNTRACKED_BYTES
-from trainingkit.launch.same_program import WORK_VARIABLE, as_on_first_host, choose_variables
-from trainingkit.launch.script_files import list_files
+from trainingkit.launch.hosts.host_record import ScriptRecord
+from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.script_workload import ScriptWorkload, receive_script
-from trainingkit.launch.sent_files import SentFiles
-from trainingkit.launch.shared_data import Download
-from trainingkit.launch.shared_folder.versions import Stamp, Stored, VersionLog
-from trainingkit.launch.work_folder import WorkFolder
+from trainingkit.launch.sharing.old_checkpoints import OldCheckpoints
+from trainingkit.launch.sharing.project import MAX_UNTRACKED_BYTES
+from trainingkit.launch.sharing.same_program import WORK_VARIABLE, as_on_first_host, choose_variables
+from trainingkit.launch.sharing.script_files import list_files
+from trainingkit.launch.sharing.sent_files import SentFiles
+from trainingkit.launch.sharing.shared_data import Download
+from trainingkit.launch.sharing.versions import Stamp, Stored, VersionLog
+from trainingkit.launch.sharing.work_folder import WorkFolder
 
 
 class TwoHosts:

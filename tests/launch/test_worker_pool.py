@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from ranks import until
-from trainingkit.launch.pool import AGENT_SIGNALS, LaunchResult, WorkerPool, launch
+from trainingkit.launch.workers.pool import AGENT_SIGNALS, LaunchResult, WorkerPool, launch
 
 WAIT_FOREVER = ("-S", "-c", "import signal; signal.pause()")
 

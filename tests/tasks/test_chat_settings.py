@@ -17,7 +17,7 @@ from trainingkit.cli.recipe_options import path_overrides
 from trainingkit.config.recipe import load_recipe, load_run_recipe, save_recipe, source_overrides
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.offer import Offer, local_recipe, local_run_folder, shared_table
+from trainingkit.launch.hosts.offer import Offer, local_recipe, local_run_folder, shared_table
 from trainingkit.tasks import encoding, opening
 from trainingkit.tasks.chat_template import ChatTemplate
 from trainingkit.trainer.session.agreement import settings_fingerprint

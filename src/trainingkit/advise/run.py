@@ -37,8 +37,8 @@ from trainingkit.core.logging import capture_output
 from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import Loader
-from trainingkit.launch.jobfolder import JobFolder, job_folder
-from trainingkit.launch.pool import launch
+from trainingkit.launch.workers.jobfolder import JobFolder, job_folder
+from trainingkit.launch.workers.pool import launch
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link

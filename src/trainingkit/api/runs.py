@@ -169,7 +169,7 @@ class Run:
     @property
     def invitation(self) -> str | None:
         """The secret with which other machines join this unfinished run, or None."""
-        from trainingkit.launch.invitations import read_saved, saved_path
+        from trainingkit.launch.hosts.invitations import read_saved, saved_path
 
         saved = read_saved(saved_path(self.folder))
         return None if saved is None else saved.reveal()

@@ -21,7 +21,7 @@ from trainingkit.core.logging import LOG, print_line
 from trainingkit.core.registry import has_user_entries
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.launch.extension import restore_tokenizer, rewind_if_extended
-from trainingkit.launch.worker_count import file_sets_workers, workers_given
+from trainingkit.launch.workers.worker_count import file_sets_workers, workers_given
 from trainingkit.report import read_run, write
 from trainingkit.report.status import read_status
 from trainingkit.trainer import trainer

@@ -37,7 +37,7 @@ from trainingkit.data import SOURCES
 from trainingkit.data.batch import Batch, eval_batches, gather
 from trainingkit.data.contract import Corpus
 from trainingkit.data.order import SampleOrder
-from trainingkit.launch.jobfolder import JobFolder
+from trainingkit.launch.workers.jobfolder import JobFolder
 from trainingkit.models import MODELS
 from trainingkit.optim.registry import OPTIMIZERS
 from trainingkit.precision.compute import ComputePrecision, choose_compute, forward_context

@@ -5,8 +5,8 @@ A worker function is defined at module level, with annotated types:
     def time_steps(job: SomeSettings, worker: Worker) -> SomeMeasurements: ...
 
 Every rank runs it as `python -m trainingkit.bench.workers MODULE:FUNCTION FOLDER`, and the caller gets the value that
-rank 0 returns. The job and the value pass through the folder (see `launch.jobfolder`) as JSON, and are rebuilt from
-the annotations. They can be pydantic models, dataclasses, or containers of these.
+rank 0 returns. The job and the value pass through the folder (see `launch.workers.jobfolder`) as JSON, and are
+rebuilt from the annotations. They can be pydantic models, dataclasses, or containers of these.
 
 `TimeLimit` interrupts a benchmark as Ctrl-C would. Either way, the measurements that were saved so far are kept.
 """
@@ -39,7 +39,7 @@ from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.records import Record, read_records
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.jobfolder import REQUEST, JobFolder, OnReport, job_folder
+from trainingkit.launch.workers.jobfolder import REQUEST, JobFolder, OnReport, job_folder
 
 if TYPE_CHECKING:
     from trainingkit.cluster.rendezvous import JoinedRanks
@@ -233,7 +233,7 @@ def gather_here(
 
 
 def _launch_local_workers(call: Call[Any], workers: int, on_report: OnReport) -> None:
-    from trainingkit.launch.pool import launch
+    from trainingkit.launch.workers.pool import launch
 
     with call.files.followed(on_report):
         ended = launch(call.arguments, workers=workers, threads=1, grace_s=GRACE_S)

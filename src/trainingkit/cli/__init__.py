@@ -98,7 +98,7 @@ def _exit_unless_linux() -> None:
 
 def _advise_on_script_arguments(words: Sequence[str]) -> None:
     """After a usage error of `train SCRIPT`, say where the script's own arguments belong."""
-    from trainingkit.launch.program import MODULE_OPTION, is_program
+    from trainingkit.launch.workers.program import MODULE_OPTION, is_program
 
     if "train" not in words[:1] or "--" in words:
         return

@@ -27,8 +27,8 @@ from trainingkit.core.units import format_bytes, format_seconds, parse_seconds
 
 if TYPE_CHECKING:
     from trainingkit.doctor import Diagnosis
-    from trainingkit.launch.host_group import HostGroup
-    from trainingkit.launch.host_record import HostOptions
+    from trainingkit.launch.hosts.host_group import HostGroup
+    from trainingkit.launch.hosts.host_record import HostOptions
 
 GOODBYE_S = 10.0
 """How long the first host keeps its tunnel open, so that the others receive the last results."""
@@ -117,8 +117,8 @@ def _check_options(hosts: int, listen: str | None, *, is_first: bool, joins: boo
 
 @contextlib.contextmanager
 def _await_hosts(options: HostOptions, wait_s: float) -> Iterator[HostGroup]:
-    from trainingkit.launch.access import first_host
-    from trainingkit.launch.lobby import DOCTOR
+    from trainingkit.launch.hosts.access import first_host
+    from trainingkit.launch.hosts.lobby import DOCTOR
 
     with first_host(options, DOCTOR, timeout_s=wait_s) as access:
         group = access.wait_for_hosts(options.count, DOCTOR, timeout_s=wait_s)
@@ -128,8 +128,8 @@ def _await_hosts(options: HostOptions, wait_s: float) -> Iterator[HostGroup]:
 
 @contextlib.contextmanager
 def _join_hosts(address: str | None, listen: str | None, public: str | None, wait_s: float) -> Iterator[HostGroup]:
-    from trainingkit.launch.access import joining_host
-    from trainingkit.launch.lobby import DOCTOR
+    from trainingkit.launch.hosts.access import joining_host
+    from trainingkit.launch.hosts.lobby import DOCTOR
 
     with (
         joining_host(parse_join_target(address, listen, public), DOCTOR, timeout_s=wait_s) as access,

@@ -25,8 +25,8 @@ from trainingkit.core.errors import ConfigError
 if TYPE_CHECKING:
     from trainingkit.cluster.network import Address
     from trainingkit.cluster.tunnel.invitation import Invitation
-    from trainingkit.launch.host_record import HostOptions
-    from trainingkit.launch.invitations import InviteOptions
+    from trainingkit.launch.hosts.host_record import HostOptions
+    from trainingkit.launch.hosts.invitations import InviteOptions
 
 MAX_HOSTS = 64
 PLACEHOLDER = "INVITE"
@@ -129,7 +129,7 @@ def parse_host_options(
         may_be_open: Whether the command accepts `--invite` without `--hosts`.
     """
     from trainingkit.cluster.network import parse_address
-    from trainingkit.launch.host_record import HostOptions
+    from trainingkit.launch.hosts.host_record import HostOptions
 
     match = _HOSTS.fullmatch(str(given).strip())
     if match is None or (match[1] is not None and not 1 <= int(match[1]) <= int(match[2])):
@@ -174,7 +174,7 @@ def parse_invite_options(
     listen: str | None, public: str | None, file: Path | None, *, share_data: bool = False
 ) -> InviteOptions:
     """Validate the inviting machine's options. An invitation file takes precedence over the environment variable."""
-    from trainingkit.launch.invitations import InviteOptions, read_invitation
+    from trainingkit.launch.hosts.invitations import InviteOptions, read_invitation
 
     is_stored = file is not None and os.access(file, os.F_OK)
     invitation = read_invitation(file, field="--invite-file") if file and is_stored else _given_invitation()
@@ -194,7 +194,7 @@ def parse_join_target(
     """Interpret the argument of `join`: an invitation, a file that holds one, or an address."""
     from trainingkit.cluster.network import parse_address
     from trainingkit.cluster.tunnel.invitation import Invitation, is_invitation
-    from trainingkit.launch.invitations import InviteOptions, read_invitation
+    from trainingkit.launch.hosts.invitations import InviteOptions, read_invitation
 
     if text is None or (text == PLACEHOLDER and (has_invitation() or not os.access(text, os.F_OK))):
         invitation = _given_invitation()
@@ -265,7 +265,7 @@ def _holds_invitation(path: Path) -> bool:
 def _parse_port_options(listen: str | None, public: str | None) -> tuple[Address | None, Address | None]:
     """Parse `--listen` and `--public`. A public host without a port has the port of `--listen`."""
     from trainingkit.cluster.network import parse_address
-    from trainingkit.launch.invitations import NO_PORT
+    from trainingkit.launch.hosts.invitations import NO_PORT
 
     if listen is not None and listen.strip().lower() == NO_PORT.host:
         inner = NO_PORT

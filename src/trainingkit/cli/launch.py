@@ -26,7 +26,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import parse_seconds
 from trainingkit.launch import console
-from trainingkit.launch.program import MODULE_OPTION, find_program
+from trainingkit.launch.workers.program import MODULE_OPTION, find_program
 
 USAGE = "Run `trainingkit launch --hosts N --invite SCRIPT` on the first machine. It prints the command for the others."
 _FLAGS = ("--invite", "--detach", "--standalone", "--allow-differences", "--help", "-h", "--version")
@@ -153,10 +153,10 @@ def launch(
     if options is None or not options.min_hosts:
         console.outlive_terminal("launch", detach=detach)
     print_line("Loading PyTorch, which takes a few seconds.")
-    from trainingkit.launch.host_record import ScriptRecord
-    from trainingkit.launch.job_reports import JobOptions
-    from trainingkit.launch.same_program import choose_variables
+    from trainingkit.launch.hosts.host_record import ScriptRecord
     from trainingkit.launch.script import coordinate_range, join_script, start_job, start_script
+    from trainingkit.launch.sharing.same_program import choose_variables
+    from trainingkit.launch.workers.job_reports import JobOptions
 
     overrides = [f"workers={_count_workers(workers, nproc_per_node)}"]
     variables = choose_variables(env or [])

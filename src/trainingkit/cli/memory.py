@@ -61,7 +61,7 @@ def memory(
 
     from trainingkit.cluster.machine import threads_per_worker
     from trainingkit.device import find_cuda
-    from trainingkit.launch.worker_count import load_for_devices
+    from trainingkit.launch.workers.worker_count import load_for_devices
     from trainingkit.trainer import trainer  # noqa: F401  Count a worker's imports in the process overhead.
     from trainingkit.trainer.memory.check import check_fit
 

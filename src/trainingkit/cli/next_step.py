@@ -12,11 +12,11 @@ from trainingkit.core.runfolder import RunFolder
 
 def resume_command(run: RunFolder) -> str:
     """Return the shell command that resumes the run on as many hosts as before, listening on the same address."""
-    from trainingkit.launch.host_record import HostRecord, ScriptRecord  # --help must not wait for pydantic.
+    from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord  # --help must not wait for pydantic.
 
     record, folder = HostRecord.read(run), short_path(run.root)
     if record.is_open and not (record.listen or record.origin):  # `resume` would make a joined host a second hub.
-        from trainingkit.launch.invitations import saved_path
+        from trainingkit.launch.hosts.invitations import saved_path
 
         if (invitation := saved_path(run.root.resolve())).is_file():
             listen = ["--listen", "none"] if record.refuses_links else []
@@ -29,7 +29,7 @@ def resume_command(run: RunFolder) -> str:
 
 def resume_alone_lines(run: RunFolder) -> list[str]:
     """Return a line that shows how to resume a multi-host run on this host alone, or [] if that does not apply."""
-    from trainingkit.launch.host_record import HostRecord, is_model_parallel
+    from trainingkit.launch.hosts.host_record import HostRecord, is_model_parallel
 
     if "--hosts" not in HostRecord.read(run).resume_options or newest_step(run) is None or not run.recipe.is_file():
         return []
@@ -77,7 +77,7 @@ def _advice_without_all_shards(run: RunFolder) -> str:
 
 def warn_if_unfinished(run: RunFolder) -> None:
     """Warn if a multi-host run did not finish on this host, because its folder may lack the final model."""
-    from trainingkit.launch.host_record import HostRecord
+    from trainingkit.launch.hosts.host_record import HostRecord
 
     record = HostRecord.read(run)
     if (record.hosts > 1 or record.invited) and all(each.status != "done" for each in outcome.read(run).values()):
@@ -89,7 +89,7 @@ def warn_if_unfinished(run: RunFolder) -> None:
 
 def next_step(run: RunFolder, otherwise: str) -> str:
     """Return the command that resumes the run, or `otherwise` if it has no snapshot."""
-    from trainingkit.launch.host_record import HostRecord
+    from trainingkit.launch.hosts.host_record import HostRecord
 
     if HostRecord.read(run).hosts > 1:  # this host's command may be `join`
         otherwise = otherwise.replace("train again", "run the same command again")

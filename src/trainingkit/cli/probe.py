@@ -56,7 +56,7 @@ def _run_probe_workers(workers: int, seconds: float) -> dict[str, Any]:
     import tempfile
 
     from trainingkit.cluster.machine import threads_per_worker
-    from trainingkit.launch.pool import launch
+    from trainingkit.launch.workers.pool import launch
 
     with tempfile.TemporaryDirectory(prefix="trainingkit-probe-") as folder:
         file = Path(folder) / "inventory.json"

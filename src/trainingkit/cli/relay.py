@@ -37,7 +37,7 @@ def relay(*, listen: str | None = None, public: Public = None, invite_file: Path
         Use the invitation in this file. A new one is written there instead of printed.
     """
     from trainingkit.launch import console
-    from trainingkit.launch.invitations import describe_joining, open_hub, read_saved, save_invitation, saved_path
+    from trainingkit.launch.hosts.invitations import describe_joining, open_hub, read_saved, save_invitation, saved_path
 
     options = parse_invite_options(listen, public, invite_file)
     console.outlive_terminal("relay", listed=False)

@@ -119,7 +119,7 @@ def _cells(status: RunStatus) -> tuple[str, ...]:
 
 
 def _details(run: RunFolder, status: RunStatus) -> list[str]:
-    from trainingkit.launch.host_record import HostRecord
+    from trainingkit.launch.hosts.host_record import HostRecord
 
     details = {
         name: short_path(path) for name, path in (("output", run.output), ("report", run.report)) if path.exists()
@@ -127,7 +127,7 @@ def _details(run: RunFolder, status: RunStatus) -> list[str]:
     continues_elsewhere = status.state == "stopped" and bool(status.message) and not run.job.is_file()
     if status.is_active:
         if HostRecord.read(run).invited:
-            from trainingkit.launch.invitations import saved_path
+            from trainingkit.launch.hosts.invitations import saved_path
 
             details["invitation"] = f"cat {shlex.quote(str(saved_path(run.root)))}"
         details["process"] = str(status.pid or "unknown")

@@ -36,13 +36,13 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import parse_bytes
 from trainingkit.launch import console
-from trainingkit.launch.program import MODULE_OPTION, default_hash_seed, is_program, restart_with_hash_seed
+from trainingkit.launch.workers.program import MODULE_OPTION, default_hash_seed, is_program, restart_with_hash_seed
 
 if TYPE_CHECKING:
     from trainingkit.core.outcome import Verdict
     from trainingkit.core.runfolder import RunFolder
-    from trainingkit.launch.host_record import HostOptions
-    from trainingkit.launch.supervisor import Conclude
+    from trainingkit.launch.hosts.host_record import HostOptions
+    from trainingkit.launch.workers.supervisor import Conclude
 
 Detach = Annotated[
     bool,
@@ -224,9 +224,9 @@ def train(
     if not command:
         return _train_recipe(str(recipe), inputs | run_options, multi_host, resume=resume, dry_run=dry_run)
     announce_loading()
-    from trainingkit.launch.host_record import ScriptRecord
-    from trainingkit.launch.same_program import choose_variables
+    from trainingkit.launch.hosts.host_record import ScriptRecord
     from trainingkit.launch.script import start_script
+    from trainingkit.launch.sharing.same_program import choose_variables
 
     variables = choose_variables(env or [])
     record = ScriptRecord(command, str(Path.cwd()), share or [], run_overrides(**run_options), variables=variables)
@@ -253,7 +253,7 @@ def _train_recipe(
     """Start, resume or preview a recipe's run. `options` are the arguments of `recipe_overrides`."""
     with contextlib.ExitStack() as stack:
         if multi_host and multi_host.invite and not (multi_host.is_open or dry_run or resume):
-            from trainingkit.launch.invitations import invite_early
+            from trainingkit.launch.hosts.invitations import invite_early
 
             printed = stack.enter_context(invite_early(multi_host.invite, multi_host.count))
             multi_host = replace(multi_host, invite=printed)
@@ -349,10 +349,10 @@ def join(
     console.outlive_terminal("join", detach=detach)
     print_line("Loading PyTorch, which takes a few seconds, and then connecting to the run.")
     from trainingkit.cli.progress import display_progress
-    from trainingkit.launch.continuation import hosted_run
-    from trainingkit.launch.hosts import join_run
-    from trainingkit.launch.invitations import InviteOptions
-    from trainingkit.launch.shared_data import Download
+    from trainingkit.launch.hosts.continuation import hosted_run
+    from trainingkit.launch.hosts.invitations import InviteOptions
+    from trainingkit.launch.hosts.roles import join_run
+    from trainingkit.launch.sharing.shared_data import Download
     from trainingkit.launch.start import resume_run
 
     paths = path_overrides({"model.path": model, "data.path": data, "data.validation_path": validation_data})
@@ -413,7 +413,7 @@ def resume(
         Change a setting, as section.key=value; the report lists the change. May be repeated. Settings that the snapshot
         or the data order depend on, such as the model, the type of optimizer and the seed, cannot change.
     """
-    from trainingkit.launch.host_record import ScriptRecord
+    from trainingkit.launch.hosts.host_record import ScriptRecord
 
     folder = run_folder(run)
     if record := ScriptRecord.read(folder):
@@ -466,7 +466,7 @@ def _refuse_recipe_options(**options: object) -> None:
 def run_launcher(launcher: Callable[[Conclude], int]) -> int:
     """Call `launcher` with the callback that prints how the run has ended, and return the exit code."""
     from trainingkit.cli.train_output import conclude, conclude_interrupted
-    from trainingkit.launch.supervisor import RunInterrupted
+    from trainingkit.launch.workers.supervisor import RunInterrupted
 
     def report_and_conclude(run: RunFolder, verdict: Verdict) -> int:
         console.report_result(folder=str(run.root), message=verdict.message, advised=verdict.advised)

@@ -27,11 +27,11 @@ from trainingkit.core.outcome import SAVED_ELSEWHERE, Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_bytes, format_count, format_plural
 from trainingkit.launch.checks import show_warnings
-from trainingkit.launch.ending import DEPARTED
 from trainingkit.launch.extension import extension_command
-from trainingkit.launch.host_record import HostRecord, ScriptRecord
-from trainingkit.launch.layout import check_with_layout
-from trainingkit.launch.supervisor import RunInterrupted, ignore_stop_signals
+from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
+from trainingkit.launch.hosts.layout import check_with_layout
+from trainingkit.launch.workers.ending import DEPARTED
+from trainingkit.launch.workers.supervisor import RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
 from trainingkit.trainer.worker_memory import PROCESS_BYTES

@@ -58,7 +58,7 @@ def tune(
     set_
         Override a setting of the recipe, as section.key=value. May be repeated.
     """
-    from trainingkit.launch.worker_count import load_for_devices
+    from trainingkit.launch.workers.worker_count import load_for_devices
     from trainingkit.report.tables import tuning_table
 
     loaded = load_for_devices(recipe, recipe_overrides(recipe, model=model, data=data, workers=workers, settings=set_))
@@ -110,7 +110,7 @@ def _run_tuning_workers(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
     from trainingkit.advise.run import failure_line
     from trainingkit.cluster.machine import threads_per_worker
     from trainingkit.config.recipe import save_recipe
-    from trainingkit.launch.pool import launch
+    from trainingkit.launch.workers.pool import launch
 
     run.create()
     save_recipe(run, recipe)

@@ -27,7 +27,7 @@ from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
-from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.diskspace import check_download
 from trainingkit.recovery.in_memory import has_snapshot_in_memory

@@ -26,7 +26,7 @@ from trainingkit.core.units import format_count
 from trainingkit.data.text.token_cache import store_tokenizer, stored_tokenizer
 from trainingkit.data.text.tokenizer import load_tokenizer
 from trainingkit.launch.checks import check_resumed_data
-from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.recovery.journal.rollback import roll_back
 from trainingkit.recovery.layout import find, published_paths, step_of
 from trainingkit.trainer.setup.open_data import PREPROCESSING_FOLDER, saved_data_info

@@ -32,30 +32,30 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.launch import console
-from trainingkit.launch.access import Access, AlreadyTraining, InvitedAccess, first_host, joining_host
 from trainingkit.launch.checks import announce_folder, folder_taken, has_snapshots
-from trainingkit.launch.continuation import RUNS, begin_command, joining_folder, started_run
-from trainingkit.launch.elastic import ElasticJob, accepting_joins
-from trainingkit.launch.ending import REJOINING
-from trainingkit.launch.host_group import HostGroup
-from trainingkit.launch.host_record import HostOptions, HostRecord, ScriptRecord
-from trainingkit.launch.hosts import Host, JobMember, Meeting, OpenHost, join_open_run, run_host
-from trainingkit.launch.invitations import InviteOptions, read_saved, saved_path
-from trainingkit.launch.job import Job, JobStopped, open_workers
-from trainingkit.launch.job_reports import JobOptions, read_report
-from trainingkit.launch.lobby import LAUNCH, JoinServer
-from trainingkit.launch.lost_stage import StageWait
-from trainingkit.launch.offer import Offer
-from trainingkit.launch.old_checkpoints import OldCheckpoints
-from trainingkit.launch.policy import Launch
-from trainingkit.launch.pool import WorkerPool
-from trainingkit.launch.program import MODULE_OPTION
-from trainingkit.launch.retry import JoinRetry
-from trainingkit.launch.script_worker import TRAIN_ADVICE
+from trainingkit.launch.hosts.access import Access, AlreadyTraining, InvitedAccess, first_host, joining_host
+from trainingkit.launch.hosts.continuation import RUNS, begin_command, joining_folder, started_run
+from trainingkit.launch.hosts.host_group import HostGroup
+from trainingkit.launch.hosts.host_record import HostOptions, HostRecord, ScriptRecord
+from trainingkit.launch.hosts.invitations import InviteOptions, read_saved, saved_path
+from trainingkit.launch.hosts.lobby import LAUNCH, JoinServer
+from trainingkit.launch.hosts.lost_stage import StageWait
+from trainingkit.launch.hosts.offer import Offer
+from trainingkit.launch.hosts.retry import JoinRetry
+from trainingkit.launch.hosts.roles import Host, JobMember, Meeting, OpenHost, join_open_run, run_host
 from trainingkit.launch.script_workload import GRACE_S, TRAIN_WORKER, ScriptWorkload
-from trainingkit.launch.sent_files import SentFiles, require_shared_paths
-from trainingkit.launch.shared_folder.exchange import FileExchange
-from trainingkit.launch.supervisor import Conclude, Supervisor, interruptible
+from trainingkit.launch.sharing.exchange import FileExchange
+from trainingkit.launch.sharing.old_checkpoints import OldCheckpoints
+from trainingkit.launch.sharing.sent_files import SentFiles, require_shared_paths
+from trainingkit.launch.workers.elastic import ElasticJob, accepting_joins
+from trainingkit.launch.workers.ending import REJOINING
+from trainingkit.launch.workers.job import Job, JobStopped, open_workers
+from trainingkit.launch.workers.job_reports import JobOptions, read_report
+from trainingkit.launch.workers.policy import Launch
+from trainingkit.launch.workers.pool import WorkerPool
+from trainingkit.launch.workers.program import MODULE_OPTION
+from trainingkit.launch.workers.script_worker import TRAIN_ADVICE
+from trainingkit.launch.workers.supervisor import Conclude, Supervisor, interruptible
 
 
 def start_script(record: ScriptRecord, hosts: HostOptions | None, conclude: Conclude, *, resume: bool = False) -> int:

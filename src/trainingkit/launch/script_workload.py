@@ -32,22 +32,22 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.units import format_plural
 from trainingkit.device import find_cuda
-from trainingkit.launch import same_program, script_files
-from trainingkit.launch.fork_server import stop_fork_server, without_cuda_driver
-from trainingkit.launch.host_record import ScriptRecord
-from trainingkit.launch.invitations import InviteOptions
-from trainingkit.launch.lobby import LAUNCH
-from trainingkit.launch.offer import Offer, ScriptOffer
-from trainingkit.launch.program import HASH_SEED_VARIABLE, MODULE_OPTION, find_program
-from trainingkit.launch.sent_files import SentFiles, surplus_modules
-from trainingkit.launch.shared_data import Download, SharedData
-from trainingkit.launch.work_folder import WorkFolder
+from trainingkit.launch.hosts.host_record import ScriptRecord
+from trainingkit.launch.hosts.invitations import InviteOptions
+from trainingkit.launch.hosts.lobby import LAUNCH
+from trainingkit.launch.hosts.offer import Offer, ScriptOffer
+from trainingkit.launch.sharing import same_program, script_files
+from trainingkit.launch.sharing.sent_files import SentFiles, surplus_modules
+from trainingkit.launch.sharing.shared_data import Download, SharedData
+from trainingkit.launch.sharing.work_folder import WorkFolder
+from trainingkit.launch.workers.fork_server import stop_fork_server, without_cuda_driver
+from trainingkit.launch.workers.program import HASH_SEED_VARIABLE, MODULE_OPTION, find_program
 from trainingkit.launch.workload import WorkerCommand, Workload
 from trainingkit.recovery.layout import published_paths
 from trainingkit.trainer.session.agreement import settings_fingerprint
 
 TRAIN_WORKER = "trainingkit.integrations.unchanged.worker"
-LAUNCH_WORKER = "trainingkit.launch.script_worker"
+LAUNCH_WORKER = "trainingkit.launch.workers.script_worker"
 GRACE_S = 600.0
 """Time that a script gets to end after a signal, or after the other ranks have ended."""
 _NEVER_SHARED = ("workers", "trackers", "run.folder", "extends")

@@ -48,16 +48,16 @@ from trainingkit.launch.checks import (
     report_changes,
     show_warnings,
 )
-from trainingkit.launch.continuation import RUNS, describe_origin, started_run
 from trainingkit.launch.extension import repeated_overrides, restore_tokenizer, rewind_if_extended
-from trainingkit.launch.fork_server import preload_workers, stop_fork_server
-from trainingkit.launch.host_group import HostGroup
-from trainingkit.launch.host_record import HostOptions, HostRecord
-from trainingkit.launch.hosts import coordinate_run
-from trainingkit.launch.layout import check_with_layout, chosen_settings
-from trainingkit.launch.policy import GroupPolicy
-from trainingkit.launch.supervisor import Conclude, Supervisor, ignore_stop_signals, interruptible
-from trainingkit.launch.worker_count import (
+from trainingkit.launch.hosts.continuation import RUNS, describe_origin, started_run
+from trainingkit.launch.hosts.host_group import HostGroup
+from trainingkit.launch.hosts.host_record import HostOptions, HostRecord
+from trainingkit.launch.hosts.layout import check_with_layout, chosen_settings
+from trainingkit.launch.hosts.roles import coordinate_run
+from trainingkit.launch.workers.fork_server import preload_workers, stop_fork_server
+from trainingkit.launch.workers.policy import GroupPolicy
+from trainingkit.launch.workers.supervisor import Conclude, Supervisor, ignore_stop_signals, interruptible
+from trainingkit.launch.workers.worker_count import (
     file_sets_workers,
     fit_workers_to_devices,
     load_for_devices,

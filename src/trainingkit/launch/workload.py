@@ -14,9 +14,8 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.checks import announce_checks, check_host, show_warnings
-from trainingkit.launch.fork_server import WORKER_MODULE
-from trainingkit.launch.invitations import InviteOptions
-from trainingkit.launch.offer import (
+from trainingkit.launch.hosts.invitations import InviteOptions
+from trainingkit.launch.hosts.offer import (
     Offer,
     downloaded_inputs,
     host_fingerprint,
@@ -24,7 +23,8 @@ from trainingkit.launch.offer import (
     serve_inputs,
     shared_table,
 )
-from trainingkit.launch.shared_data import SharedData
+from trainingkit.launch.sharing.shared_data import SharedData
+from trainingkit.launch.workers.fork_server import WORKER_MODULE
 
 
 class WorkerCommand(NamedTuple):

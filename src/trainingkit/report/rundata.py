@@ -29,7 +29,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.timeline import Timeline
 
 if TYPE_CHECKING:
-    from trainingkit.launch.job_reports import JobStatus
+    from trainingkit.launch.workers.job_reports import JobStatus
 
 _RANK_FILE = re.compile(r"rank-(\d+)\.jsonl")
 
@@ -137,7 +137,7 @@ def read_run(run: RunFolder) -> RunData:
 def _read_job(run: RunFolder) -> JobStatus | None:
     if not run.job.is_file():
         return None
-    from trainingkit.launch.job_reports import JobStatus
+    from trainingkit.launch.workers.job_reports import JobStatus
 
     return replace(JobStatus.read(run) or JobStatus("starting"), updated_s=None)
 

@@ -127,7 +127,7 @@ def read_status(run: RunFolder) -> RunStatus:
 
 def _read_job_status(run: RunFolder, pid: int | None, *, is_active: bool) -> RunStatus:
     """Read the status of a job of `launch --hosts N`, whose loss and length only the script knows."""
-    from trainingkit.launch.job_reports import JobStatus
+    from trainingkit.launch.workers.job_reports import JobStatus
 
     job = JobStatus.read(run) or JobStatus("starting")
     status = RunStatus(

@@ -1,6 +1,6 @@
 """The worker that `trainingkit train` launches: `python -m trainingkit.trainer.worker RUN_FOLDER [RECIPE]`.
 
-Usually it is a fork that calls `main` directly (`launch/fork_server.py`).
+Usually it is a fork that calls `main` directly (`launch/workers/fork_server.py`).
 
 It exits with 0 even after a failure, which it reports in its outcome file. Any other code makes the elastic agent kill
 the remaining workers, which is wanted only before the rendezvous, when they would wait for this one. It uses `os._exit`

@@ -23,7 +23,7 @@ from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.status import ShowStatus
-from trainingkit.launch.pool import launch
+from trainingkit.launch.workers.pool import launch
 from trainingkit.verify.compare import compare
 from trainingkit.verify.preflight import check_model_fits, check_reference
 from trainingkit.verify.reference import Reference, without_functional_dropout

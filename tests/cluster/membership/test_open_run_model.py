@@ -38,7 +38,7 @@ from trainingkit.cluster.membership.states import (
 )
 from trainingkit.cluster.network import Address
 from trainingkit.core.outcome import Outcome
-from trainingkit.launch.ending import Role, WorkersEnd, decide_ending
+from trainingkit.launch.workers.ending import Role, WorkersEnd, decide_ending
 from trainingkit.recovery.branches import Branch, extend_lineage, last_common_step
 
 STEPS, SNAPSHOT_EVERY, CONNECT_TURNS = 30, 4, 12

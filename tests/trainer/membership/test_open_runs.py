@@ -19,8 +19,8 @@ from support.open_runs import INVITATION, STEPS, TWO_STEPS
 from trainingkit.cluster.membership.states import Action, HostStatus, State, choose_action, resolve_tie
 from trainingkit.cluster.network import Address
 from trainingkit.config.recipe import load_recipe
-from trainingkit.launch.host_record import HostOptions
-from trainingkit.launch.open_run import with_majority_rule
+from trainingkit.launch.hosts.host_record import HostOptions
+from trainingkit.launch.hosts.open_run import with_majority_rule
 
 RELAY = 9
 

@@ -11,7 +11,7 @@ from ranks.cli import run_cli
 from support.open_runs import INVITATION
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.tunnel import Tunnel
-from trainingkit.launch.access import FINISHED_LAUNCH
+from trainingkit.launch.hosts.access import FINISHED_LAUNCH
 
 STEPS = 400
 LOOP = """

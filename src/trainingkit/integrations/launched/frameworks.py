@@ -20,7 +20,7 @@ from trainingkit.cluster.rank import Place
 from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.patching import after_import, wrapped
-from trainingkit.launch.program import is_readable
+from trainingkit.launch.workers.program import is_readable
 from trainingkit.recovery.file_copies import send_files
 
 LIGHTNING_CLASSES = {

@@ -8,7 +8,7 @@ from typing import NoReturn
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
-from trainingkit.launch.job_reports import WorkerSettings, write_report
+from trainingkit.launch.workers.job_reports import WorkerSettings, write_report
 
 
 @functools.cache

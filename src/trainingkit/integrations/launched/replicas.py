@@ -35,7 +35,7 @@ from trainingkit.integrations.launched.comparison import CHECKPOINT_ADVICE, Star
 from trainingkit.integrations.launched.messages import notify, report_difference
 from trainingkit.integrations.launched.mode_switch import ModeSwitch
 from trainingkit.integrations.patching import wrapped
-from trainingkit.launch.job_reports import UNCOMPRESSED, RankReport
+from trainingkit.launch.workers.job_reports import UNCOMPRESSED, RankReport
 from trainingkit.sync.alignment import align_model
 from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.levels import LevelChange

@@ -1,4 +1,4 @@
-"""Let files cross a script's barriers and broadcasts. The launchers send them (see `launch.shared_folder`)."""
+"""Let files cross a script's barriers and broadcasts. The launchers send them (see `launch.sharing`)."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from trainingkit.cluster.groups import OWN_GROUP_PREFIX
 from trainingkit.compat.distributed import object_converters
 from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.patching import after_import, wrapped
-from trainingkit.launch.shared_folder.connection import Connection
-from trainingkit.launch.shared_folder.opening import EXCHANGE_VARIABLE, FileOpener, read_offers
+from trainingkit.launch.sharing.connection import Connection
+from trainingkit.launch.sharing.opening import EXCHANGE_VARIABLE, FileOpener, read_offers
 
 MAX_TRANSLATED_DEPTH = 4
 

@@ -40,10 +40,10 @@ from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.launched.process_groups import TunneledGroups
 from trainingkit.integrations.launched.replicas import OWN_REDUCTION, Replicas
 from trainingkit.integrations.launched.step_records import StepRecorder
-from trainingkit.launch import script_worker
-from trainingkit.launch.job_reports import UNCOMPRESSED, RankReport, WorkerSettings, write_report
-from trainingkit.launch.last_lines import lines_to_send
-from trainingkit.launch.program import find_program
+from trainingkit.launch.hosts.last_lines import lines_to_send
+from trainingkit.launch.workers import script_worker
+from trainingkit.launch.workers.job_reports import UNCOMPRESSED, RankReport, WorkerSettings, write_report
+from trainingkit.launch.workers.program import find_program
 
 REPORT_S = 1.0
 

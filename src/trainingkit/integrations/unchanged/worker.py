@@ -37,8 +37,8 @@ from trainingkit.integrations.unchanged.outputs import Outputs, disable_saving
 from trainingkit.integrations.unchanged.repetition import will_train_again
 from trainingkit.integrations.unchanged.settings import check_arguments, check_trainer, kit_config, open_kit, refusal
 from trainingkit.integrations.unchanged.uploads import Uploads
-from trainingkit.launch import script_worker
-from trainingkit.launch.program import find_program
+from trainingkit.launch.workers import script_worker
+from trainingkit.launch.workers.program import find_program
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", ELASTIC_VARIABLE)

@@ -1,7 +1,7 @@
 """Implement `parallel = "auto"`: measure the cluster, run the planner on rank 0, and use its best layout.
 
 The layout is saved in the run's recipe, so a resumed run keeps it. If the model does not fit whole and the links are
-slow, TrainingKit's own launchers have chosen already (`launch/layout.py`).
+slow, TrainingKit's own launchers have chosen already (`launch/hosts/layout.py`).
 
 The links between consecutive hosts are measured over TCP, which underestimates InfiniBand. They show the slowest link,
 and islands of hosts. With GPUs, each host is described by its slowest GPU and its smallest memory, and links within a

@@ -194,7 +194,7 @@ def require_trl() -> None:
 
 def launch_contender(case: Case, name: str, machine: Machine, context: Context, position: str) -> Launch:
     """Run the contender `name` to completion, or raise ClusterError. `position` is progress text such as "2 of 8"."""
-    from trainingkit.launch.pool import describe_exit, reap_children
+    from trainingkit.launch.workers.pool import describe_exit, reap_children
 
     with tempfile.TemporaryDirectory() as temporary, reap_children():
         run, log = RunFolder(Path(temporary, "run")), Path(temporary, "output.log")

@@ -98,7 +98,7 @@ def _count_gpus() -> int:
 
 def _launch_check(name: str, gpus: int, quick: bool, limit_s: float) -> CheckResult:
     """Run a check as a separate job, because a CUDA error or a hang leaves a process unusable."""
-    from trainingkit.launch.pool import launch
+    from trainingkit.launch.workers.pool import launch
 
     spec, began_s = CHECKS[name], time.monotonic()
     if gpus < spec.min_gpus:

@@ -25,7 +25,7 @@ from trainingkit.bench.suite.scale.runs import Machines, ObservedRun, read_cpu_t
 from trainingkit.core import toml
 from trainingkit.core.records import StartRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.job_reports import JobStatus
+from trainingkit.launch.workers.job_reports import JobStatus
 from trainingkit.netlab import Lab
 from trainingkit.netlab.network import ETHERNET_FRAME_BYTES, HOST_FRAMES, burst_bytes
 from trainingkit.netlab.spec import DEVICE

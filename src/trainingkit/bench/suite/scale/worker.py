@@ -14,7 +14,7 @@ from torch import nn
 
 from trainingkit.codec import Codec
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.launch.fork_server import TRANSFORMERS_MODULES, WORKER_MODULE, import_without_cuda
+from trainingkit.launch.workers.fork_server import TRANSFORMERS_MODULES, WORKER_MODULE, import_without_cuda
 from trainingkit.models.kinds.python import PythonSection
 from trainingkit.models.registry import MODELS, ModelSection
 
@@ -75,7 +75,7 @@ def preload(*codecs: str) -> None:
     MODELS.register("pretrained-python")(PretrainedPythonSection)
     import_without_cuda([*TRANSFORMERS_MODULES, "peft", WORKER_MODULE])
     torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports the compiler
-    for module in ("cli.train", "launch.start", "launch.hosts", "launch.open_run", "trainer.trainer"):
+    for module in ("cli.train", "launch.start", "launch.hosts.roles", "launch.hosts.open_run", "trainer.trainer"):
         importlib.import_module(f"trainingkit.{module}")
     for codec in codecs:
         Codec(codec).warm()

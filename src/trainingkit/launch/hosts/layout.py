@@ -1,0 +1,208 @@
+"""Choose the parallel layout of a new run if some worker lacks the memory for a full replica.
+
+The launchers decide before they start any worker, so replicas stay elastic, and the stored recipe names the layout. A
+host whose check finds too little memory postpones the rest of the check and its download until the hosts have met.
+Nothing is measured unless a host has done so.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from trainingkit.cluster.channel import parse_body, printable
+from trainingkit.cluster.machine import threads_per_worker
+from trainingkit.cluster.probe.tcp import measure_download
+from trainingkit.config.recipe import Recipe
+from trainingkit.core import decisions, toml
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import print_line
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.launch.checks import check_host, check_start, has_snapshots
+from trainingkit.launch.hosts.host_group import HostGroup, open_endpoints
+from trainingkit.trainer.memory.check import LayoutNeeded, host_memory
+from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.worker_memory import SHARDING_RATE, Device, Link
+
+if TYPE_CHECKING:
+    from trainingkit.trainer.memory.layouts import Candidate
+
+LAYOUT_CHOICE = "layout"
+"""Key in `decisions.jsonl` of the chosen `[parallel]` settings."""
+LINK_WARMUP_S = 0.5
+LINK_TRIAL_S = 0.7
+CHOICE_WAIT_S = 600.0
+DOWNLOAD_WAIT_S = 7 * 86400.0
+
+
+@dataclass(frozen=True)
+class LayoutChoice:
+    """The outcome of comparing the layouts.
+
+    Args:
+        settings: The `[parallel]` settings, or None if the recipe stays as it is.
+        speeds: The FLOP/s of each rank.
+    """
+
+    settings: dict[str, Any] | None = None
+    reason: str = ""
+    speeds: list[float] = field(default_factory=list)
+
+    def apply(self, recipe: Recipe) -> Recipe:
+        """Return the recipe with this layout."""
+        return recipe if self.settings is None else recipe.with_layout(self.settings)
+
+    def record(self, run: RunFolder) -> None:
+        """Write the choice to rank 0's decision log, with the rank speeds used to partition a pipeline."""
+        if self.settings is None:
+            return
+        from trainingkit.trainer.balance.stages import UNEQUAL_SPEED_RATIO, record_speeds
+
+        run.create()
+        with run.written():
+            decisions.record(run.decisions, step=0, choice=LAYOUT_CHOICE, value=self.settings, reason=self.reason)
+        if "pipeline" in self.settings and max(self.speeds) > UNEQUAL_SPEED_RATIO * min(self.speeds):
+            record_speeds(run, self.speeds, step=0, reason="measured at the start, with a matmul")
+
+
+@dataclass(frozen=True)
+class _HostMeasurement:
+    devices: list[Device]
+    link: Link
+    on_gpu: bool
+
+
+def check_with_layout(
+    recipe: Recipe, run: RunFolder, *, resuming: bool, hosts: int = 1, is_range: bool = False, prefix: str = ""
+) -> tuple[LayoutChoice, DataInfo]:
+    """Choose a layout for this host's GPUs if one is needed, and run `check_start` with it.
+
+    Args:
+        hosts: The number of hosts in a dry run. They are assumed to equal this one, and to have fast links.
+        is_range: Whether that number may change, which requires replicas.
+        prefix: Precedes the line that names the choice.
+    """
+    has_gpus = recipe.workers > 1 and recipe.run.min_workers is None and bool(host_memory(recipe).gpus)
+    may_split = (hosts > 1 or has_gpus) and not (is_range or recipe.parallel.auto or has_snapshots(run))
+    with contextlib.suppress(LayoutNeeded):
+        return LayoutChoice(), check_start(recipe, run, hosts=hosts, resuming=resuming, may_split=may_split)
+    choice = _choose(recipe, [_measure_host(recipe, Link())] * hosts)
+    heading = "Layout on equal hosts with fast links" if hosts > 1 else "Layout"
+    print_line(f"{prefix}{heading}: {choice.reason}")
+    return choice, check_start(choice.apply(recipe), run, hosts=hosts, resuming=resuming)
+
+
+def check_or_postpone(recipe: Recipe, run: RunFolder, *, resuming: bool, may_split: bool) -> tuple[DataInfo, bool]:
+    """Check this host's inputs. Return the data's description, and whether the model needs a parallel layout first."""
+    try:
+        return check_host(recipe, run, resuming=resuming, may_split=may_split and not has_snapshots(run)), False
+    except LayoutNeeded as needed:
+        print_line("The model does not fit whole on this host. The hosts will choose a layout when all have joined.")
+        return needed.info, True
+
+
+def agree_layout(
+    recipe: Recipe, run: RunFolder, group: HostGroup, order: Sequence[int], *, is_new: bool, is_postponed: bool
+) -> Recipe:
+    """Return the recipe with the layout that the first host chooses, and finish the checks. All hosts must call this.
+
+    Args:
+        order: The hosts in rank order.
+        is_new: Whether no host has a snapshot. Otherwise the run keeps its layout.
+        is_postponed: Whether this host has postponed its check.
+    """
+    choice = LayoutChoice()
+    if is_new:
+        own = _measure_host(recipe, _measure_link(group, order))
+        hosts = parse_body(list[_HostMeasurement], group.gather_from_all(asdict(own)))
+        if group.index == 0:
+            choice = _choose(recipe, [hosts[index] for index in order])
+        choices = group.gather_from_all(asdict(choice), timeout_s=CHOICE_WAIT_S)
+        choice = parse_body(LayoutChoice, choices[0])
+        print_line(printable(f"Layout: {choice.reason}"))
+    recipe = choice.apply(recipe)
+    error = None
+    try:
+        if is_postponed:
+            check_host(recipe, run, resuming=True, shows_data=False)
+    except ConfigError as refusal:
+        error = refusal
+    own = [error.problem, error.next_step] if error else []
+    refusals = parse_body(list[list[str]], group.gather_from_all(own, timeout_s=DOWNLOAD_WAIT_S))
+    for name, texts in zip(group.names, refusals, strict=True):
+        if texts:
+            raise error or ConfigError(printable(f"{name}: {texts[0]}"), next_step=printable(texts[-1]))
+    if group.index == order[0]:
+        choice.record(run)
+    return recipe
+
+
+def chosen_settings(recipe: Recipe, run: RunFolder) -> dict[str, Any]:
+    """Return the stored `[parallel]` settings that were chosen for a run, if `recipe` itself names no layout."""
+    if not recipe.leaves_layout_open or not run.recipe.is_file():
+        return {}
+    keys = [key for row in decisions.read(run.decisions) if row.get("choice") == LAYOUT_CHOICE for key in row["value"]]
+    return {key: value for key, value in toml.load(run.recipe).get("parallel", {}).items() if key in keys}
+
+
+def _measure_link(group: HostGroup, order: Sequence[int]) -> Link:
+    """Measure the link from the previous host of a ring. All hosts must call this."""
+    link = Link()
+    with open_endpoints(group) as endpoints:
+        source = endpoints[order[order.index(group.index) - 1]]
+        with contextlib.suppress(OSError):  # The other hosts' measurements remain.
+            if source.address is not None:
+                bits, round_trips_s = measure_download(source.address, source.token, LINK_WARMUP_S, LINK_TRIAL_S)
+                link = Link(bits / 8, min(round_trips_s) / 2)
+        group.gather_from_all(True)  # This host's server must stay open until the next host has measured.
+    return link
+
+
+def _measure_host(recipe: Recipe, link: Link) -> _HostMeasurement:
+    import torch
+
+    from trainingkit.cluster.probe.devices import matmul_flops, measure_gpus
+    from trainingkit.precision.compute import DTYPES
+    from trainingkit.trainer.memory.layouts import host_devices
+    from trainingkit.trainer.setup.prepare_model import predicted_compute
+
+    host = host_memory(recipe)
+    speeds = None
+    if not host.gpus:
+        threads = torch.get_num_threads()
+        dtype = DTYPES[predicted_compute(recipe, on_gpu=False)]
+        torch.set_num_threads(threads_per_worker(recipe.workers, wanted=recipe.run.threads or 0))
+        speeds = [matmul_flops(torch.device("cpu"), dtype, host.ram)] * recipe.workers
+        torch.set_num_threads(threads)
+    elif measured := measure_gpus(recipe.workers):
+        host = host._replace(gpus=tuple(free for free, _ in measured))
+        speeds = [flops for _, flops in measured]
+    return _HostMeasurement(host_devices(recipe, host, speeds), link, bool(host.gpus))
+
+
+def _choose(recipe: Recipe, hosts: Sequence[_HostMeasurement]) -> LayoutChoice:
+    from trainingkit.trainer.memory.layouts import LayoutComparison
+
+    link = Link(min(each.link.rate for each in hosts), max(each.link.latency_s for each in hosts))
+    if recipe.parallel.auto and link.rate > SHARDING_RATE:
+        return LayoutChoice(reason="the links are fast, so the planner compares all meshes.")
+    comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=hosts[0].on_gpu)
+    ranked = comparison.rank([each.devices for each in hosts], link)
+    devices = [device for each in hosts for device in each.devices]
+    reason = _describe(ranked) + " Usable memory: "
+    reason += " + ".join(format_bytes(each.capacity) for each in devices)
+    reason += f"; slowest link: {8e-6 * link.rate:,.1f} Mbit/s." if link != Link() else "."
+    return LayoutChoice(ranked[0].settings if ranked else {}, reason, [each.flops for each in devices])
+
+
+def _describe(ranked: Sequence[Candidate]) -> str:
+    times = [f"{each.name}, about {format_seconds(each.step_s)} per step." for each in ranked]
+    if not times:
+        return "none is expected to fit."
+    best, *others = times
+    runner_up = others[0] if others else "none, since no other layout fits."
+    return f"{best} Runner-up: {runner_up}"

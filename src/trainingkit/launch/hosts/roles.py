@@ -1,0 +1,619 @@
+"""Start a multi-host run, as its first host (`--hosts`) or as a joining one (`join`).
+
+Every host runs the loop of `run_host`: meet the others, train a `Workload` under a `MembershipPolicy`, judge the
+result, and meet again if that can help.
+
+Each host checks its inputs and locks its run folder. Once the `lobby` has admitted it, it continues in `group_start`.
+
+With an invitation, `--hosts N` starts with N hosts and continues with any number, because machines on the internet come
+and go. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
+Elastic hosts also meet again if they have no majority and a host returns, or if the run has restarted without them.
+
+An open run waits in no lobby. Its first host closes the lobby, and a joiner's `LobbyClient` fetches the offer from
+`open_peers.Peers`. Each host checks its inputs here, and then continues in `open_run`.
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import math
+import os
+import socket
+import uuid
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from trainingkit.cluster.channel import parse_body, printable
+from trainingkit.cluster.network import Address, parse_address
+from trainingkit.config.changed_settings import SettingChange
+from trainingkit.config.compatibility import check_compatibility, continues_in_process
+from trainingkit.config.recipe import KitConfig, Recipe, load_run_recipe
+from trainingkit.core import exitcodes
+from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
+from trainingkit.core.files import short_path
+from trainingkit.core.folderlock import RELEASE_WAIT_S
+from trainingkit.core.logging import print_line
+from trainingkit.core.outcome import Verdict
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_seconds
+from trainingkit.launch import console
+from trainingkit.launch.checks import announce_checks, report_changes, show_warnings
+from trainingkit.launch.hosts.access import Access, InvitedAccess, first_host, joining_host
+from trainingkit.launch.hosts.continuation import joined_run, joining_folder
+from trainingkit.launch.hosts.group_start import gather_and_train, join_late, train_with_group
+from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord, ScriptRecord
+from trainingkit.launch.hosts.invitations import InviteOptions, saved_path
+from trainingkit.launch.hosts.last_lines import read_tail
+from trainingkit.launch.hosts.layout import check_or_postpone, chosen_settings
+from trainingkit.launch.hosts.lobby import LAUNCH, LobbyClient, LobbyClosed
+from trainingkit.launch.hosts.lost_stage import StageWait, check_own_shards, check_worker_count, with_requirements
+from trainingkit.launch.hosts.offer import (
+    Offer,
+    downloaded_inputs,
+    host_fingerprint,
+    inputs_to_share,
+    local_recipe,
+    local_run_folder,
+    named_code,
+    serve_inputs,
+    shared_table,
+    summarize_recipe,
+)
+from trainingkit.launch.hosts.open_run import SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
+from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown, JoinRetry, is_network_failure
+from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script, require_consent
+from trainingkit.launch.sharing.shared_data import Download
+from trainingkit.launch.sharing.work_folder import join_exchange
+from trainingkit.launch.workers.ending import REJOINING
+from trainingkit.launch.workers.fork_server import preload_workers
+from trainingkit.launch.workers.job import Job, check_job_settings
+from trainingkit.launch.workers.script_worker import TRAIN_ADVICE
+from trainingkit.launch.workers.supervisor import DISCONNECTED, LOST_STAGE, Conclude, interruptible
+from trainingkit.launch.workers.worker_count import with_host_workers
+from trainingkit.launch.workload import RecipeWorkload, Workload
+from trainingkit.recovery.branches import read_lineage
+from trainingkit.trainer.session.agreement import compare_fingerprints
+
+
+class Meeting(NamedTuple):
+    """The result of one iteration of `run_host`, in which a host connects to the others and trains.
+
+    `is_reported` says that the verdict has been printed already.
+    """
+
+    run: RunFolder
+    access: Access
+    config: KitConfig
+    verdict: Verdict
+    is_reported: bool = False
+
+
+class Host(abc.ABC):
+    """A host's role, which determines how it connects to the others."""
+
+    @abc.abstractmethod
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        """Connect, check the inputs and train. The connections and the folder's lock last until `stack` closes."""
+
+    def prepare_return(self, meeting: Meeting) -> Host:
+        """Return the role in which this host reconnects."""
+        return self
+
+    def explain_failure(self, meeting: Meeting) -> None:  # noqa: B027
+        """Tell the first host why this one has failed, if it has."""
+
+    def wait_or_raise(self, error: TrainingKitError) -> None:
+        """Wait until another attempt is due, or raise the error if none can help."""
+        raise error
+
+    def lifetime(self) -> contextlib.AbstractContextManager[object]:
+        """Return the context that holds what must last from one meeting to the next."""
+        return contextlib.nullcontext()
+
+
+class JobMember(Host):
+    """A joining host, which retries after network failures and may take part in a job of `launch --hosts N`."""
+
+    def __init__(self, retry: JoinRetry) -> None:
+        self._retry = retry
+        self._job: Job | None = None
+        self._lifetime = contextlib.ExitStack()
+
+    def open_job(self, offer: Offer, folder: Path | None) -> Job:
+        """Return this host's part of the offered job. Raise `ConfigError` if the job admits no host."""
+        if offer.refusal:
+            raise ConfigError(printable(offer.refusal), next_step=TRAIN_ADVICE)
+        if self._job is None:
+            self._job = self._lifetime.enter_context(Job(local_run_folder(offer, folder).root))
+        return self._job
+
+    def prepare_return(self, meeting: Meeting) -> Host:
+        """Start the retries afresh."""
+        self._retry = JoinRetry(meeting.config.membership.wait_s)
+        return self
+
+    def explain_failure(self, meeting: Meeting) -> None:
+        """Send the first host the last lines of a failed run. A job of `launch` has sent them with its reports."""
+        verdict = meeting.verdict
+        if verdict.status == "failed" and not meeting.is_reported and isinstance(meeting.access, InvitedAccess):
+            meeting.access.report_failure(read_tail(meeting.run.output) + verdict.message)
+
+    def wait_or_raise(self, error: TrainingKitError) -> None:
+        """Wait after a network failure, and raise any other error."""
+        self._retry.wait_or_raise(error)
+
+    def lifetime(self) -> contextlib.AbstractContextManager[object]:
+        """Return the context that holds the job's run folder."""
+        return self._lifetime
+
+
+def run_host(host: Host, conclude: Conclude) -> int:
+    """Take part in a run until it is over for this host, and return the exit code."""
+    with StageWait(conclude) as wait, host.lifetime():
+        while True:
+            try:
+                with contextlib.ExitStack() as stack:
+                    meeting = host.meet_and_train(stack, wait)
+                    if meeting.verdict.status not in (REJOINING, LOST_STAGE):
+                        host.explain_failure(meeting)
+                        code = conclude_meeting(meeting, conclude)  # `stack` still holds the folder's lock.
+                        if not _awaits_hub(meeting):
+                            return code
+                host = host.prepare_return(meeting)
+            except TrainingKitError as error:
+                host.wait_or_raise(error)
+    return wait.exit_code  # `StageWait` has suppressed the error that ended its wait, and has concluded the run.
+
+
+def coordinate_run(
+    recipe: Recipe,
+    run: RunFolder,
+    options: HostOptions,
+    conclude: Conclude,
+    *,
+    resuming: bool,
+    changes: Sequence[SettingChange],
+) -> int:
+    """Wait for the other hosts, train with them, and return the exit code.
+
+    Args:
+        changes: The settings that this resume changes.
+    """
+    invite = options.invite
+    if invite is not None and invite.share_data and recipe.data_section().per_host:
+        raise ConfigError(
+            "`--share-data` cannot be combined with `data.per_host`, with which each host trains on its own data.",
+            field="--share-data",
+            next_step="Remove one of them.",
+        )
+    is_open = options.is_open  # It is read first, because `with_majority_rule` changes the number of hosts.
+    if is_open:
+        if continues_in_process(recipe) and not recipe.data_section().per_host:
+            check_compatibility(recipe, world_size=recipe.workers)
+            return run_host(OpenHost(RecipeWorkload(recipe), run, options, resuming, changes), conclude)
+        options = with_majority_rule(options, recipe)
+    hosts_may_change = options.min_hosts or (invite is not None and continues_in_process(recipe))
+    max_hosts = options.count if hosts_may_change else 0
+    return run_host(_FirstHost(recipe, run, options, resuming, changes, max_hosts, is_open), conclude)
+
+
+def join_run(
+    target: Address | InviteOptions,
+    overrides: Sequence[str],
+    conclude: Conclude,
+    *,
+    folder: Path | None,
+    allow_code: bool,
+    download: Download | None = None,
+) -> int:
+    """Receive the recipe at an address or with an invitation, train with the other hosts, and return the exit code.
+
+    Args:
+        download: Fetches the data that the run shares with invited hosts.
+    """
+    preload_workers()
+    return run_host(_JoiningHost(target, overrides, folder, allow_code=allow_code, download=download), conclude)
+
+
+@dataclass
+class _FirstHost(Host):
+    """Waits in a lobby for the hosts of `--hosts`. `is_open` marks an open run that needs the majority rule."""
+
+    recipe: Recipe
+    run: RunFolder
+    options: HostOptions
+    resuming: bool
+    changes: Sequence[SettingChange]
+    max_hosts: int
+    is_open: bool
+    timeout_s: float = math.inf
+
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        recipe = self.recipe
+        run = self.run
+        resuming = self.resuming
+        options = self.options
+        earlier = None
+        if resuming:
+            options, earlier = _with_earlier_invitation(options, run)
+        access = stack.enter_context(first_host(options, earlier=earlier, timeout_s=self.timeout_s))
+        announce_checks()
+        may_split = options.count > 1 and not options.min_hosts
+        info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
+        show_warnings(info)
+        offer = Offer(
+            shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, self.max_hosts
+        )
+        shared = serve_inputs(recipe, inputs_to_share(recipe, options.invite), access.lobby.address.host, stack)
+        offer = replace(offer, data=shared)
+        if resuming and access.invited and recipe.parallel.spreads:
+            offer = with_requirements(offer, run, options.count, is_waiting=wait.is_active)
+            offer = replace(offer, fingerprint=host_fingerprint(recipe, info))
+        stack.enter_context(_lock_folder(run, offer, access, is_open=self.is_open, wait=wait))
+        verdict = gather_and_train(recipe, run, access, options.count, offer, info, self.changes, is_postponed, wait)
+        return Meeting(run, access, recipe, verdict)
+
+    def prepare_return(self, meeting: Meeting) -> Host:
+        invite = self.options.invite
+        access = meeting.access
+        status = meeting.verdict.status
+        if status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
+            target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or run
+            return _JoiningHost(target, (), self.run.root, allow_code=bool(named_code(shared_table(self.recipe))))
+        if settings := chosen_settings(self.recipe, self.run):
+            self.recipe = self.recipe.with_layout(settings)
+            self.max_hosts = 0
+        if status == LOST_STAGE:
+            self.recipe = load_run_recipe(self.run)  # the workers may have chosen the layout
+        options = replace(self.options, invite=invite and replace(invite, early_port=None))
+        return replace(self, options=options, resuming=True, changes=(), timeout_s=self.recipe.membership.wait_s)
+
+
+@dataclass
+class OpenHost(Host):
+    """Starts or resumes an open run."""
+
+    workload: Workload
+    run: RunFolder
+    options: HostOptions
+    resuming: bool
+    changes: Sequence[SettingChange] = ()
+
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        """Print the invitation, and train at once."""
+        workload = self.workload
+        run = self.run
+        resuming = self.resuming
+        options = self.options
+        earlier = None
+        if resuming:
+            options, earlier = _with_earlier_invitation(options, run)
+        assert options.invite is not None
+        options = replace(options, invite=replace(options.invite, needs_hub=False))
+        access = stack.enter_context(first_host(options, workload.command, workload.join_arguments, earlier=earlier))
+        assert isinstance(access, InvitedAccess)
+        access.lobby.close()
+        fingerprint = workload.check(run, resuming=resuming)
+        if access.has_relay and not resuming and access.finds_run(0.0):
+            raise ConfigError(
+                "A run with this invitation is still training on other hosts.",
+                next_step="To join it, run `trainingkit join INVITE` here. To start another, stop it first.",
+            )
+        shared = workload.serve(options.invite, access.ip, stack)
+        offer = replace(open_offer(run, resuming=resuming), fingerprint=fingerprint, data=shared)
+        owns_folder = stack.enter_context(_lock_folder(run, offer, access))
+        report_changes(run, self.changes, record=owns_folder)
+        access.show_invitation(OPEN_RUN_HOSTS)
+        search_s = SEARCH_S if earlier else 0.0
+        verdict = train_open(workload, run, access, offer, stack, owns_folder=owns_folder, search_s=search_s)
+        return Meeting(run, access, workload.config, verdict)
+
+
+class _JoiningHost(JobMember):
+    """Receives the workload from another host, and retries after network failures. See `join_run`."""
+
+    def __init__(
+        self,
+        target: Address | InviteOptions,
+        overrides: Sequence[str],
+        folder: Path | None,
+        *,
+        allow_code: bool,
+        download: Download | None = None,
+    ) -> None:
+        if isinstance(target, InviteOptions):
+            join_options = []
+            if folder:
+                join_options += ["--folder", str(folder)]
+            if allow_code:
+                join_options.append("--allow-code")
+            target = replace(target, join_options=tuple(join_options))
+        self._target = target
+        self._overrides = overrides
+        self._folder = folder
+        self._allow_code = allow_code
+        self._invite = target if isinstance(target, InviteOptions) else None
+        self._download = download if self._invite else None
+        self._folders: dict[str, Path] = {}
+        super().__init__(JoinRetry.from_overrides(overrides))
+        limit = format_seconds(self._retry.limit_s)
+        print_line(f"If the network fails, this host retries for {limit}.")
+        self._has_connected = False
+
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        """Fetch the offer, and join what it describes: a job of `launch`, an open run, or a run with `--hosts`."""
+        earlier = _run_to_continue(self._invite, self._folder)
+        route = replace(self._invite, needs_hub=False) if self._invite and earlier else self._target
+        no_contact_s = self._retry.no_contact_s
+        is_first_contact = not (earlier or self._has_connected)
+        if isinstance(route, InviteOptions) and is_first_contact:
+            route = replace(route, on_wait=Countdown(no_contact_s).tick)
+        access = stack.enter_context(joining_host(route, timeout_s=self._retry.remaining_s))
+        self._has_connected = True
+        if earlier and isinstance(access, InvitedAccess) and not access.finds_run(2 * SEARCH_S):
+            print_line(
+                printable(f"No other host answers. Continuing the unfinished run {short_path(earlier.root)} alone.")
+            )
+            return join_open_run(self._stored_workload(earlier), earlier, access, None, stack)
+        if isinstance(access, InvitedAccess) and not earlier:  # This runs before the tunnel closes for a retry.
+            stack.push(lambda _, error, __: access.raise_if_run_has_ended() if is_network_failure(error) else None)
+        lobby = self._connect(access, can_continue_alone=earlier is not None, is_first_contact=is_first_contact)
+        stack.enter_context(contextlib.closing(lobby))
+        offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
+        print_line(f"Connected to {lobby.peer}.")
+        if offer.command == LAUNCH:
+            return self._join_job(access, lobby, offer)
+        with _reporting_failure(lobby):
+            if offer.run_name not in self._folders:
+                self._folders[offer.run_name] = joining_folder(offer, self._invite, self._folder).root
+            run = local_run_folder(offer, self._folders[offer.run_name])
+            if offer.script is not None and isinstance(access, InvitedAccess):
+                script = receive_script(
+                    offer, run, self._overrides, allow_code=self._allow_code, download=self._download
+                )
+                return join_open_run(script, run, access, offer, stack, no_contact_s)
+            print_line("Looking for the model and the data on this host.")
+            check_own_shards(offer, run)
+            recipe = self._local_recipe(offer, run)
+        print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n{summarize_recipe(recipe, run)}"))
+        if offer.is_open and isinstance(access, InvitedAccess):
+            return join_open_run(RecipeWorkload(recipe), run, access, offer, stack, no_contact_s)
+        return Meeting(run, access, recipe, _prepare_and_train(recipe, run, access, lobby, offer, stack, wait))
+
+    def _connect(self, access: Access, *, can_continue_alone: bool, is_first_contact: bool) -> LobbyClient:
+        """Connect to a host that accepts joins. A relay outlasts its run, so do not wait there alone for long."""
+        if not (isinstance(access, InvitedAccess) and access.has_relay):
+            return access.connect()
+        countdown = Countdown(self._retry.no_contact_s)
+        has_folder = self._folder is not None and self._folder.exists()
+
+        def check_for_hosts() -> None:
+            if access.reachable_hosts():
+                countdown.restart()
+            elif can_continue_alone:  # The next attempt continues from this host's run folder.
+                raise LobbyClosed("The other hosts have left the run.", next_step="Join again.")
+            elif is_first_contact and not has_folder:
+                countdown.tick()
+
+        return access.connect(on_wait=check_for_hosts)
+
+    def _join_job(self, access: Access, lobby: LobbyClient, offer: Offer) -> Meeting:
+        assert offer.script is not None
+        with _reporting_failure(lobby):
+            if not self._allow_code:
+                require_consent(offer.script, allow_code=False)
+            check_job_settings(self._overrides)
+            job = self.open_job(offer, self._folder or joining_folder(offer, self._invite, None).root)
+            script = receive_script(offer, job.run, self._overrides, allow_code=True, download=self._download)
+            exchange = join_exchange(job.run, offer, lobby.local_ip, self._download)
+        script.announce_open_run()
+        with contextlib.closing(exchange) if exchange else contextlib.nullcontext():
+            verdict = job.train(script, lobby.wait_for_start(), offer, exchange)
+        return Meeting(job.run, access, script.config, verdict, is_reported=True)
+
+    def _local_recipe(self, offer: Offer, run: RunFolder) -> Recipe:
+        recipe = local_recipe(offer, run, self._overrides, allow_code=self._allow_code, download=self._download)
+        return with_host_workers(recipe, self._overrides, keep="workers" in recipe.model_fields_set)
+
+    def _stored_workload(self, run: RunFolder) -> Workload:
+        record = ScriptRecord.read(run)
+        if record is None:
+            offer = replace(open_offer(run, resuming=True), recipe=shared_table(load_run_recipe(run)))
+            return RecipeWorkload(self._local_recipe(offer, run))
+        folder = run.work / record.received.subfolder if record.received else None
+        script = ScriptWorkload(record.with_overrides(link_local_inputs(run, self._overrides, folder)))
+        script.require_consent(allow_code=self._allow_code)
+        return script
+
+
+def join_open_run(
+    workload: Workload,
+    run: RunFolder,
+    access: InvitedAccess,
+    offer: Offer | None,
+    stack: contextlib.ExitStack,
+    no_contact_s: float = NO_CONTACT_S,
+) -> Meeting:
+    """Train the open run that another host offers, or without an offer, the one that this host has joined earlier."""
+    fingerprint = workload.check(run, resuming=True)
+    if offer is None:
+        search_s = 0.0  # The caller has already searched, and no host has answered.
+        is_sharing = True
+        offer = replace(open_offer(run, resuming=True), fingerprint=fingerprint)
+    else:
+        search_s = SEARCH_S
+        is_sharing = offer.data is not None
+    check_open_run(run, offer, fingerprint)
+    owns_folder = stack.enter_context(_lock_folder(run, offer, access))
+    if is_sharing:
+        shared = workload.serve(None, access.ip, stack)  # the sharing host may leave
+        offered_keys = offer.data.keys if offer.data else ()
+        if shared and set(shared.keys) >= set(offered_keys):
+            offer = replace(offer, data=shared)
+    with interruptible(run, "join again"):
+        verdict = train_open(
+            workload,
+            run,
+            access,
+            offer,
+            stack,
+            owns_folder=owns_folder,
+            search_s=search_s,
+            is_joiner=True,
+            no_contact_s=no_contact_s,
+        )
+    return Meeting(run, access, workload.config, verdict)
+
+
+def _run_to_continue(invite: InviteOptions | None, folder: Path | None) -> RunFolder | None:
+    """Return the open run that a repeated `join` can continue even if no host answers."""
+    if not (invite and invite.invitation) or invite.new:
+        return None
+    run = joined_run(invite.invitation, folder)
+    if run is None:
+        return None
+    has_workload = run.recipe.is_file() or run.script.is_file()
+    return run if has_workload and read_lineage(run) else None
+
+
+def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[HostOptions, Path | None]:
+    """Return the options of a resumed run, and the file of its invitation if this host still has it.
+
+    A hub keeps its addresses unless another port is given, so that the other hosts find it again.
+    """
+    invite = options.invite
+    record = HostRecord.read(run)
+    saved = saved_path(run.root.resolve())
+    if invite is None or not record.invited or not os.access(saved, os.R_OK):
+        return options, None
+    if not record.listen or (invite.invitation is not None and invite.invitation.is_relay):
+        return options, saved
+    listen = parse_address(record.listen, field="--listen", listening=True)
+    if invite.listen is not None and invite.listen.port not in (0, listen.port):
+        return options, saved
+    if invite.listen:
+        listen = listen._replace(host=invite.listen.host)
+    public = invite.public
+    if public is None and record.public:
+        public = parse_address(record.public, field="--public")
+    return replace(options, invite=replace(invite, listen=listen, public=public)), saved
+
+
+def _prepare_and_train(
+    recipe: Recipe,
+    run: RunFolder,
+    access: Access,
+    lobby: LobbyClient,
+    offer: Offer,
+    stack: contextlib.ExitStack,
+    wait: StageWait,
+) -> Verdict:
+    """Check and load the inputs of a joining host, and train. The run folder stays locked until `stack` closes."""
+    if not access.invited:
+        print_line(
+            "Warning: This run has no --invite. Anyone who can reach its port can join, and nothing is encrypted."
+        )
+        if offer.seen_as not in ("", lobby.local_ip):
+            print_line(
+                f"Warning: This host is behind NAT: its connections arrive from {printable(offer.seen_as)}. It is "
+                "admitted only if the other hosts can connect to it. Otherwise resume the run with --invite."
+            )
+    with _reporting_failure(lobby):
+        check_worker_count(offer, recipe)
+        announce_checks()
+        may_split = not (offer.min_hosts or offer.members)
+        info, is_postponed = check_or_postpone(recipe, run, resuming=offer.resuming, may_split=may_split)
+        if offer.fingerprint:
+            compare_fingerprints([lobby.peer, "the joining host"], [offer.fingerprint, host_fingerprint(recipe, info)])
+        owns_folder = stack.enter_context(_lock_folder(run, offer, access, wait=wait))
+    show_warnings(info)
+    if access.invited and offer.data and offer.max_hosts:  # the sharing host may leave
+        inputs = downloaded_inputs(recipe)
+        if inputs.keys() >= set(offer.data.keys):
+            offer = replace(offer, data=serve_inputs(recipe, inputs, lobby.local_ip, stack))
+    if offer.members:
+        with interruptible(run, "join again"):
+            return join_late(access, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)
+    group = lobby.wait_for_start()
+    with interruptible(run, "join again"):
+        return train_with_group(
+            recipe, run, access, group, offer, info, wait, owns_folder=owns_folder, is_postponed=is_postponed
+        )
+
+
+@contextlib.contextmanager
+def _reporting_failure(lobby: LobbyClient) -> Iterator[None]:
+    try:
+        yield
+    except TrainingKitError as error:
+        lobby.report_failure(error.problem)
+        raise
+
+
+def conclude_meeting(meeting: Meeting, conclude: Conclude) -> int:
+    """Report the end of a launch. The invitation of a finished run is deleted, so that it is never used again."""
+    run = meeting.run
+    verdict = meeting.verdict
+    if meeting.is_reported:
+        return verdict.exit_code
+    if verdict.exit_code == exitcodes.DONE:
+        _forget_invitation(run)
+    with interruptible(run):
+        return conclude(run, verdict)
+
+
+def _forget_invitation(run: RunFolder) -> None:
+    with contextlib.suppress(OSError):
+        saved_path(run.root.resolve()).unlink()
+
+
+def _awaits_hub(meeting: Meeting) -> bool:
+    """Return whether the launch ended only because the hub was lost, and if so, print what happens next."""
+    access = meeting.access
+    if meeting.verdict.status != DISCONNECTED or not access.has_lost_hub():
+        return False
+    how = "`trainingkit relay` is started again" if access.has_relay else "the inviting host resumes it with --invite"
+    print_line(
+        f"The run continues by itself if {how} within {format_seconds(meeting.config.membership.wait_s)}. "
+        "To continue it from this host's newest snapshot instead, press Ctrl-C and use the command above."
+    )
+    return True
+
+
+@contextlib.contextmanager
+def _lock_folder(
+    run: RunFolder, offer: Offer, access: Access, *, is_open: bool = False, wait: StageWait | None = None
+) -> Iterator[bool]:
+    """Lock the run folder. Yield False if another host of this launch has locked it first, on a shared disk."""
+    is_new = not run.root.exists()
+    launch_id = offer.launch_id
+    run.create()
+    with contextlib.ExitStack() as stack:
+        owns_folder = False
+        wait_s = 0.0 if HostRecord.read(run).launch_id == launch_id and not offer.is_open else RELEASE_WAIT_S
+        if wait is not None:
+            wait.release_folder()
+        try:
+            stack.enter_context(run.locked(wait_s=wait_s, shared=True))
+            owns_folder = True
+            if wait is not None:
+                stack.callback(wait.hold_folder)
+        except RunFolderError:
+            if HostRecord.read(run).launch_id != launch_id:
+                raise
+            stack.enter_context(run.locked(joins=True))
+        if owns_folder:
+            record = access.remember(HostRecord.read(run), saved_path(run.root.resolve()))
+            record = replace(record, is_open=is_open or offer.is_open)
+            replace(record, launch_id=launch_id, run_name=offer.run_name, machine=socket.gethostname()).write(run)
+        console.record(run, owns_folder=owns_folder)
+        try:
+            yield owns_folder
+        except TrainingKitError:
+            if is_new and owns_folder and not run.recipe.exists():
+                run.remove_unused()
+                _forget_invitation(run)
+            raise

@@ -1,0 +1,273 @@
+"""Bring the folder in which a joining host runs a script up to date, file by file.
+
+The shared paths may hold the script's checkpoints, which appear, change and disappear between two starts. A joining
+host must see the same checkpoints as the first one, and still keep the files that only its own ranks have added to
+them, such as their random states. A file is deleted only if it was received and has not changed since. Anything else
+that is in the way moves to a new folder in RUN/aside.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import shutil
+from collections import Counter
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import resolve_all, short_path
+from trainingkit.core.gate import TRAINER_ARGUMENTS, Gate
+from trainingkit.core.logging import print_line
+from trainingkit.core.received_files import is_plain_file, make_folder, new_aside, receiving, require_inside, set_aside
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.status import ProgressEstimator, ignore_status
+from trainingkit.launch.hosts.offer import Offer
+from trainingkit.launch.sharing.exchange import FileExchange
+from trainingkit.launch.sharing.old_checkpoints import CHECKPOINT_SUFFIXES
+from trainingkit.launch.sharing.placeholders import is_placeholder_link
+from trainingkit.launch.sharing.same_program import positions_file, read_positions
+from trainingkit.launch.sharing.script_files import combine_digests, digest_file, list_files
+from trainingkit.launch.sharing.sent_files import PROJECT
+from trainingkit.launch.sharing.shared_data import Download, FileEntry, cached_file, file_cache
+from trainingkit.launch.sharing.versions import read_versions
+from trainingkit.launch.workers.job_reports import read_report, write_report
+from trainingkit.recovery.journal.rollback import ASIDE
+
+MIN_LINKED_BYTES = 1 << 20
+"""Runs share the disk space of files of at least this size. Scripts may rewrite smaller ones, and checkpoints."""
+_PER_RANK_NAME = re.compile(r"rank|rng|random", re.IGNORECASE)
+
+
+class WorkFolder:
+    """One update of `run.work` to the files of an offer."""
+
+    def __init__(self, run: RunFolder, offer: Offer) -> None:
+        assert offer.script is not None
+        self._run = run
+        self._root = run.work
+        self._cache = file_cache()
+        self._offer = offer
+        self._script = offer.script
+        self._aside = new_aside(run.root / ASIDE)
+        self._record = run.root / "received.json"
+        self._received_ns = read_report(dict[str, int], self._record) or {}
+        self._files: dict[str, FileEntry] = {}
+        self._local_copies: dict[str, Path] = {}
+        self._project_files: list[str] = []
+        self._positions = read_positions(self._root)
+        self._outputs = read_versions(run)
+
+    def update(self, download: Download | None) -> list[str]:
+        """Fetch the files that this host lacks, put them in place, and return the names of those under `PROJECT`.
+
+        Raises:
+            ConfigError: If the files are not those that the offer has announced. Nothing has changed then.
+        """
+        layout = self._script.layout
+        folders = {layout.subfolder, *layout.folders, *layout.import_roots.values()} - {"."}
+        require_inside([*self._script.digests, *self._offer.shared, *folders])
+        with self._run.written():
+            self._recover_held_files()
+            remote = [part for part in self._script.digests if not self._find_locally(part) or self._needs_order(part)]
+        if layout.project_files:
+            remote = [*self._script.digests, PROJECT]
+        if remote:
+            if download is None or self._offer.data is None:
+                raise _wrong_digest(remote[0])
+            download.fetch_files(self._offer.data.address, remote, self._choose_downloads)
+        display = download.display() if download else contextlib.nullcontext(ignore_status)
+        with display as show, self._run.written():
+            self._install(ProgressEstimator(show))
+        if self._aside.exists():
+            print_line(f"Note: This host's own files in the shared paths were moved to {short_path(self._aside)}.")
+        return self._project_files
+
+    def _recover_held_files(self) -> None:
+        """Move back this host's own files, which version 0.5.0 left in another folder if its download failed."""
+        for file in list_files(self._run.root / "held"):
+            if not os.path.lexists(self._root / file.name):
+                with receiving(self._root, file.name, aside=self._aside) as partial:
+                    shutil.copy2(file.path, partial)
+                file.path.unlink()
+
+    def _find_locally(self, part: str) -> bool:
+        """Return whether the run or the current folder has an equal copy of a shared path, and note its files."""
+        for path in (self._root / part, Path(os.path.relpath(part, self._script.layout.subfolder))):
+            files = [file for file in list_files(path) if file.path.name != TRAINER_ARGUMENTS]
+            sources = {"" if file.path == path else file.name: file.path for file in files}
+            entries = [FileEntry.of(name, source, digest_file(source)) for name, source in sources.items()]
+            if self._has_announced_digest(part, entries):
+                names = [_join(part, name) for name in sources]
+                self._files.update(zip(names, entries, strict=True))
+                self._local_copies.update(zip(names, resolve_all(sources.values()), strict=True))
+                return True
+        return False
+
+    def _needs_order(self, part: str) -> bool:
+        """Return whether a folder's listing is needed although its files are here."""
+        return part not in self._files and (part in self._offer.shared or part not in self._positions)
+
+    def _has_announced_digest(self, part: str, entries: Collection[FileEntry]) -> bool:
+        return combine_digests({entry.name: entry.sha256 for entry in entries}) == self._script.digests[part]
+
+    def _choose_downloads(self, listing: Mapping[str, list[FileEntry]]) -> set[str]:
+        for part, entries in listing.items():
+            if part == PROJECT:
+                self._project_files = [entry.name for entry in entries]
+                require_inside(self._project_files)
+            elif not self._has_announced_digest(part, entries):
+                raise _wrong_digest(part)
+            self._files |= {_join(part, entry.name): entry for entry in entries}
+        return {
+            self._files[name].sha256
+            for name in self._files
+            if name not in self._local_copies and self._is_outdated(name)
+        }
+
+    def _is_outdated(self, name: str) -> bool:
+        if not is_plain_file(self._root, name):
+            return True
+        return digest_file(f"{self._root}/{name}") != self._files[name].sha256 and not self._has_newer_version(name)
+
+    def _has_newer_version(self, name: str) -> bool:
+        """Return whether the offered file came from this host, which has rewritten it since."""
+        output = self._outputs.get(name)
+        return output is not None and output.is_own and self._files[name].modified_ns in output.sent_ns
+
+    def _install(self, progress: ProgressEstimator) -> None:
+        self._root.mkdir(parents=True, exist_ok=True)
+        for name, output in self._outputs.items():
+            if not output.is_own and (name in self._files or self._is_shared(name)):
+                self._received_ns[name] = output.stamp.modified_ns
+        outdated = list(filter(self._is_outdated, self._files))
+        withdrawn = [name for name in self._received_ns if name not in self._files and self._is_as_received(name)]
+        replaced = filter(self._is_as_received, outdated)
+        superseded = {digest_file(self._root / name) for name in (*withdrawn, *replaced) if self._is_shared(name)}
+        for name in withdrawn:
+            (self._root / name).unlink()
+            _remove_empty_parents(self._root, name)
+        self._clear_own_files()
+        uses = Counter(entry.sha256 for entry in self._files.values())
+        for index, name in enumerate(outdated):
+            progress("Putting the files in place", index / len(outdated))
+            self._place(name, is_unique=uses[self._files[name].sha256] == 1)
+        layout = self._script.layout
+        for name in (layout.subfolder, *layout.folders, *filter(self._offer.shared.get, self._offer.shared)):
+            make_folder(self._root, name, aside=self._aside)
+        received = {*outdated, *filter(self._is_as_received, self._files)}
+        write_report(self._record, {name: self._read_modified_ns(name) for name in received})
+        self._store_positions()
+        for digest in superseded - uses.keys():  # Otherwise the cache would keep every checkpoint.
+            cached_file(digest).unlink(missing_ok=True)
+
+    def _store_positions(self) -> None:
+        positions = {name: entry.position for name, entry in self._files.items()} | self._script.layout.folders
+        for name, position in positions.items():
+            folder = name
+            for index in position[: name.count("/") + 1]:
+                folder, _, entry = folder.rpartition("/")
+                self._positions.setdefault(folder, {})[entry] = index
+        write_report(positions_file(self._root), self._positions)
+
+    def _is_as_received(self, name: str) -> bool:
+        is_present = name in self._received_ns and is_plain_file(self._root, name)
+        return is_present and self._read_modified_ns(name) == self._received_ns[name]
+
+    def _read_modified_ns(self, name: str) -> int:
+        return os.lstat(f"{self._root}/{name}").st_mtime_ns
+
+    def _is_shared(self, name: str) -> bool:
+        return any(map(Path(name).is_relative_to, self._offer.shared))
+
+    def _clear_own_files(self) -> None:
+        """Set aside what only this host has in the shared paths, unless it completes an offered checkpoint."""
+        innermost = map(Path, {name.rpartition("/")[0] for name in self._files})
+        folders = {str(parent) for folder in innermost for parent in (folder, *folder.parents)}
+        folders.update(self._script.layout.folders)
+        for part in {*self._script.digests, *self._offer.shared}:
+            for file in list_files(self._root / part):
+                name = "/".join(file.path.parts[len(self._root.parts) :])
+                is_own = name not in self._files and is_plain_file(self._root, name)
+                if is_own and not self._completes_checkpoint(name, folders):
+                    set_aside(self._root, name, self._aside)
+            _remove_empty_folders(self._root.resolve() / part)
+
+    def _completes_checkpoint(self, name: str, folders: Collection[str]) -> bool:
+        """Return whether a file is in a received folder. Directly in a shared one, it may be a newer checkpoint."""
+        parent, _, file_name = name.rpartition("/")
+        if parent not in folders or not self._is_shared(parent):
+            return False
+        return parent not in self._offer.shared or _PER_RANK_NAME.search(file_name) is not None
+
+    def _place(self, name: str, *, is_unique: bool) -> None:
+        entry = self._files[name]
+        source = self._local_copies.get(name) or self._cache / entry.sha256
+        is_large_input = entry.n_bytes >= MIN_LINKED_BYTES and not name.endswith(CHECKPOINT_SUFFIXES)
+        may_link = source.stat().st_nlink == 1 or (is_unique and is_large_input)
+        may_link &= name not in self._local_copies
+        if may_link and self._link_new_file(name, source):
+            return
+        is_replaceable = self._is_as_received(name) or is_placeholder_link(self._root / name)
+        with receiving(self._root, name, aside=None if is_replaceable else self._aside) as partial:
+            if may_link:
+                with contextlib.suppress(OSError):
+                    partial.hardlink_to(source)
+            if not partial.exists():
+                shutil.copyfile(source, partial)
+            _set_attributes(partial, entry)
+
+    def _link_new_file(self, name: str, source: Path) -> bool:
+        """Try to link a cached file to an unused name. That is atomic, so it needs no temporary name."""
+        require_inside([name])
+        make_folder(self._root, name.rpartition("/")[0], aside=self._aside)
+        with contextlib.suppress(OSError):
+            _set_attributes(source, self._files[name])
+            os.link(source, f"{self._root}/{name}")
+            return True
+        return False
+
+
+def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | None) -> FileExchange | None:
+    """Start watching the shared paths in an updated working folder, if the job has any."""
+    if offer.exchange is None:
+        return None
+    require_inside(offer.exchange.roots.keys() - {PROJECT})
+    roots = {name: run.work.resolve() / name for name in offer.exchange.roots}
+    max_bytes = download.max_bytes if download else math.inf
+    return FileExchange(run, ip, roots, Gate(), first=offer.exchange, max_bytes=max_bytes)
+
+
+def _set_attributes(path: Path, entry: FileEntry) -> None:
+    if entry.is_executable:
+        path.chmod(path.stat().st_mode | 0o100)
+    os.utime(path, ns=(entry.modified_ns, entry.modified_ns))  # Scripts resume from the newest file.
+
+
+def _join(part: str, name: str) -> str:
+    if not name:
+        return part
+    return name if part == PROJECT else f"{part}/{name}"
+
+
+def _wrong_digest(part: str) -> ConfigError:
+    return ConfigError(
+        f"The other host has not sent {part!r} with the digest that it has announced.",
+        next_step="Start its command again, and join again.",
+    )
+
+
+def _remove_empty_parents(root: Path, name: str) -> None:
+    with contextlib.suppress(OSError):
+        for parent in Path(name).parents[:-1]:
+            (root / parent).rmdir()
+
+
+def _remove_empty_folders(root: Path) -> None:
+    if root.resolve() != root:
+        return
+    for folder, _, _ in os.walk(root, topdown=False):
+        with contextlib.suppress(OSError):
+            Path(folder).rmdir()

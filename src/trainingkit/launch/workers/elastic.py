@@ -1,0 +1,281 @@
+"""The launcher's side of an elastic or open run, in which training continues when some workers die.
+
+The workers agree on the members themselves. The launcher only starts them, replaces dead ones within `run.restarts`,
+and tells joining hosts where they are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, NamedTuple
+
+from trainingkit.cluster.channel import parse_body
+from trainingkit.cluster.membership.membership import BLOCKED, EXCLUDED, LEAVES, LEFT, STATUS, Elastic
+from trainingkit.cluster.membership.roster import Member
+from trainingkit.cluster.membership.states import HostStatus
+from trainingkit.cluster.network import Address
+from trainingkit.core.errors import RunFolderError
+from trainingkit.core.logging import print_line
+from trainingkit.core.outcome import Outcome
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.hosts.access import Access
+from trainingkit.launch.hosts.host_record import HostRecord
+from trainingkit.launch.hosts.offer import Offer
+from trainingkit.launch.workers.pool import Worker, WorkerPool, describe_exit
+from trainingkit.launch.workers.script_worker import FIXED_HOSTS
+
+POLL_S = 0.1
+HUB_POLL_S = 1.0
+SHARED_MEMORY = "/dev/shm"
+LEAVE_NOTICE = (
+    "This host leaves the run after this step or the next. A second signal exits immediately. "
+    "To stop all hosts instead, use `trainingkit stop RUN`."
+)
+
+
+@dataclass
+class WorkerResults:
+    """The outcomes and crashes of a set of workers, by initial rank. Among hosts, a crash has the latest rank."""
+
+    outcomes: dict[int, Outcome] = field(default_factory=dict)
+    crashed: dict[int, str] = field(default_factory=dict)
+
+
+class Interruption(NamedTuple):
+    """A request to stop this host's workers so that it can rejoin the run: the reason, and the signal to send."""
+
+    reason: str
+    signal: signal.Signals
+
+
+ReadStatuses = Callable[[], list[HostStatus]]
+"""Returns the latest status of each running worker that has reported one."""
+
+
+class ElasticJob:
+    """Runs this host's workers until all of them have ended.
+
+    Args:
+        elastic: The limits of the run. With `join`, the workers join running members.
+        max_replacements: How many dead workers may be started again.
+        access: How this host reaches the others, if there are any.
+        compare: In an open run, it replaces `access`, and is called regularly to compare this branch with the others.
+
+    Attributes:
+        members: The run's members as this host's workers last reported them. Empty until they have met.
+        joins_late: Whether the workers join running members.
+        refusal: Why the script that the workers run cannot admit hosts, or "".
+        rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
+        departure: A sentence that says when this host left a run that continues, or "".
+        exclusion: A sentence that says why this host was excluded as faulty, or "".
+    """
+
+    def __init__(
+        self,
+        elastic: Elastic,
+        max_replacements: int,
+        access: Access | None = None,
+        *,
+        compare: Callable[[ReadStatuses], Interruption | None] | None = None,
+    ) -> None:
+        self.joins_late = elastic.is_joiner
+        self._compare = compare
+        self.rejoin_reason = ""
+        self.departure = ""
+        self.exclusion = ""
+        self.refusal = ""
+        self._access = access
+        self._next_hub_poll = 0.0
+        self.members: list[Member] = []
+        self.host_id = uuid.uuid4().hex[:12]
+        self._elastic = replace(elastic, host_id=self.host_id)
+        self._max_replacements = max_replacements
+        self._replacements = 0
+
+    @property
+    def addresses(self) -> list[Address]:
+        """Where a new worker can reach the members."""
+        return [Address(member.ip, member.port) for member in self.members]
+
+    @property
+    def other_ip(self) -> str:
+        """The address of a member on another host, or "" if there is none."""
+        return next((member.ip for member in self.members if member.host_id != self.host_id), "")
+
+    def tell_workers(self, kind: str, value: Any) -> bool:
+        """Replace the last report of this `kind` for the running workers, and return whether it could be written."""
+        return self._elastic.report(kind, value, is_launcher=True)
+
+    def run(
+        self,
+        pool: WorkerPool,
+        should_kill: Callable[[], bool],
+        on_change: Callable[[], None],
+        *,
+        needs_first: bool = False,
+    ) -> WorkerResults:
+        """Start the workers, wait for them, and return how they ended.
+
+        The result omits workers that dropped out while the run continued.
+
+        Args:
+            should_kill: Polled until the workers have met. It returns whether another host has failed to start.
+            on_change: Called after `members` has changed.
+            needs_first: Whether the first worker writes the outputs after training, so that only its result counts.
+        """
+        results = WorkerResults()
+        # `fatal` is set when this launcher stops all its workers. It hides the exits that this causes.
+        fatal: WorkerResults | None = None
+        first: WorkerResults | None = None
+        with tempfile.TemporaryDirectory() as reports, contextlib.ExitStack() as stack:
+            self._elastic = replace(self._elastic, reports=reports)
+            with contextlib.suppress(OSError):
+                in_memory = stack.enter_context(tempfile.TemporaryDirectory(prefix="tk-reports-", dir=SHARED_MEMORY))
+                self._elastic = replace(self._elastic, memory_reports=in_memory)
+            pool.is_loading = True
+            for local_rank in range(pool.size):
+                pool.start(local_rank, self._elastic.environment())
+            while pool.running:
+                time.sleep(POLL_S)
+                if self._read_members(pool.running):
+                    on_change()
+                    self._next_hub_poll = 0.0
+                self.refusal = self.refusal or self._elastic.read_report(pool.running[0].process.pid, FIXED_HOSTS) or ""
+                pool.is_loading = not (self.members or self.refusal)
+                leaves = self.other_ip and self._elastic.read_report(pool.running[0].process.pid, LEAVES)
+                pool.leave_notice = LEAVE_NOTICE if leaves else ""
+                if fatal is None and self._stop_to_rejoin(pool):
+                    fatal = WorkerResults()
+                if not self.members and should_kill():
+                    pool.stop(signal.SIGKILL)
+                    fatal = fatal or WorkerResults()
+                for worker in pool.poll():
+                    self.departure = self._elastic.read_report(worker.process.pid, LEFT) or self.departure
+                    self.exclusion = self._elastic.read_report(worker.process.pid, EXCLUDED) or self.exclusion
+                    result = self._read_result(worker, pool.first_rank + worker.local_rank)
+                    if fatal is None and not self._continues_without(worker, result, pool):
+                        fatal = result
+                        pool.stop(signal.SIGTERM if self.members else signal.SIGKILL)
+                    if needs_first and worker.local_rank == 0:
+                        first = result
+                    is_first_busy = needs_first and any(each.local_rank == 0 for each in pool.running)
+                    if not is_first_busy and any(each.status != "failed" for each in result.outcomes.values()):
+                        pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
+                    results.outcomes |= result.outcomes
+                    results.crashed |= result.crashed
+        finished = {rank: each for rank, each in results.outcomes.items() if each.status != "failed"}
+        if finished:
+            results = WorkerResults(finished)
+        return fatal or first or results
+
+    def _stop_to_rejoin(self, pool: WorkerPool) -> bool:
+        """Stop the workers if this host must rejoin the run with new ones, and return whether they were stopped."""
+        if pool.signal is not None or time.monotonic() < self._next_hub_poll:
+            return False
+        if self._compare:
+            interruption = self._compare(lambda: self._read_statuses(pool))
+        else:
+            interruption = self._follow_run(pool)
+        self._next_hub_poll = time.monotonic() + HUB_POLL_S
+        if interruption is not None:
+            self.rejoin_reason = interruption.reason
+            print_line(interruption.reason)
+            pool.stop(interruption.signal)
+        return interruption is not None
+
+    def _follow_run(self, pool: WorkerPool) -> Interruption | None:
+        if self._access is None:
+            return None
+        if self.refusal and not self.members:
+            self._access.announce_joins()
+            return None
+        is_blocked = all(self._elastic.read_report(worker.process.pid, BLOCKED) for worker in pool.running)
+        reason = self._access.follow_run([member.ip for member in self.members], is_blocked=is_blocked)
+        number = signal.SIGKILL if is_blocked else signal.SIGTERM  # blocked workers have saved already
+        return Interruption(reason, number) if reason else None
+
+    def _read_statuses(self, pool: WorkerPool) -> list[HostStatus]:
+        reports = (self._elastic.read_report(worker.process.pid, STATUS) for worker in pool.running)
+        return parse_body(list[HostStatus], list(filter(None, reports)))
+
+    def _read_members(self, workers: Sequence[Worker]) -> bool:
+        """Update `members` from the workers' newest report, and return whether they have changed."""
+        reports = filter(None, (self._elastic.read_report(worker.process.pid, "members") for worker in workers))
+        _, newest, _ = max(reports, key=lambda report: report[0], default=(0, None, 0))
+        before = self.members
+        if newest:
+            self.members = parse_body(list[Member], newest)
+        return self.members != before
+
+    def _read_result(self, worker: Worker, rank: int) -> WorkerResults:
+        if report := self._elastic.read_report(worker.process.pid, "outcome"):
+            return WorkerResults({rank: Outcome(**report)})
+        if self._elastic.max_hosts != 1:
+            report = self._elastic.read_report(worker.process.pid, "members")
+            if report:
+                _, _, rank = report
+        return WorkerResults(crashed={rank: describe_exit(worker.process.poll())})
+
+    def _continues_without(self, worker: Worker, result: WorkerResults, pool: WorkerPool) -> bool:
+        """Handle a worker's exit, and return False if this host's other workers must stop too."""
+        failure = next((each for each in result.outcomes.values() if each.status == "failed"), None)
+        if pool.signal is not None or self.departure or not (failure or result.crashed):
+            return True
+        is_only_host = self._elastic.max_hosts == 1
+        would_recur = self.exclusion or (is_only_host and failure and not failure.secondary)
+        if not self.members or would_recur:
+            return False
+        if failure is not None:
+            if pool.running and not failure.secondary:
+                print_line(f"A worker on this host has failed: {failure.message}")
+            return True
+        is_needed = not is_only_host or len(pool.running) < self._elastic.min_workers
+        text = f"Worker {worker.local_rank} of this host died: {describe_exit(worker.process.poll())}."
+        if is_needed and self._replacements < self._max_replacements and (pool.running or not is_only_host):
+            self._replacements += 1
+            print_line(f"{text} Starting replacement {self._replacements} of at most {self._max_replacements}.")
+            pool.start(worker.local_rank, replace(self._elastic, join=tuple(self.addresses)).environment())
+            return True
+        if pool.running:
+            print_line(text)
+        return not (is_only_host and is_needed)
+
+
+@contextlib.contextmanager
+def accepting_joins(
+    job: ElasticJob, access: Access, ip: str, offer: Offer, owned_folder: RunFolder | None
+) -> Iterator[Callable[[], None]]:
+    """Send the recipe and the members to hosts that run `join`. Yield the `on_change` callback for `job.run`.
+
+    Args:
+        ip: This host's address.
+        owned_folder: Where to record this host's position, unless another host maintains the run folder.
+    """
+    announced: set[str] = set()
+
+    def current_offer(peer_ip: str) -> dict[str, Any] | None:
+        if job.refusal and not job.members:
+            return asdict(replace(offer, refusal=job.refusal))
+        return asdict(replace(offer, members=job.addresses, seen_as=peer_ip)) if job.members else None
+
+    def announce_joiner(peer_ip: str) -> None:
+        if job.members and peer_ip not in announced:  # a joiner asks twice
+            announced.add(peer_ip)
+            print_line(f"A host at {peer_ip} is preparing to join. Training continues meanwhile.")
+
+    def on_change() -> None:
+        announced.clear()
+        hosts = list(dict.fromkeys(member.host_id for member in job.members))
+        if owned_folder is not None and job.host_id in hosts:
+            record = replace(HostRecord.read(owned_folder), min_hosts=offer.min_hosts, hosts=offer.max_hosts)
+            with contextlib.suppress(RunFolderError):  # a full disk must not stop training
+                replace(record, position=hosts.index(job.host_id)).write(owned_folder)
+
+    with access.serving_joins(ip, offer.launch_id, current_offer, announce_joiner):
+        yield on_change

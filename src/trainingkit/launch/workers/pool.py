@@ -1,0 +1,368 @@
+"""Start this host's worker processes, forward signals to them, and make sure that all of them exit.
+
+A `WorkerPool` runs its workers in one of two ways. `run_together` hands them to torchrun's elastic agent, which sets
+them up as ranks and ends all of them when one dies. In a multi-host run, each host has an independent agent
+(docs/design/hosts.md). The workers of an elastic run must outlive each other, so they are started one
+by one with `start`, through the agent's subprocess handler.
+
+Either way, the pool adds OMP_NUM_THREADS, sockets bound to one address, the fork server, an immediate exit on a second
+signal, and the cleanup of leftover processes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import psutil
+
+from trainingkit.cluster.interface import LOOPBACK, interface_variables
+from trainingkit.cluster.machine import DEFAULT_THREADS
+from trainingkit.cluster.network import serve_store
+from trainingkit.cluster.rank import HOST_SLOT, OWN_LAUNCH, HostSlot
+from trainingkit.compat.distributed import launch_config
+from trainingkit.core.errors import ClusterError
+from trainingkit.core.failpoints import failpoint
+from trainingkit.core.logging import print_line
+from trainingkit.launch import console
+from trainingkit.launch.workers.fork_server import forked_workers
+
+POLL_S = 0.25
+REAP_S = 5.0
+REPEAT_S = 0.5
+"""A SIGTERM within this time of the first signal is a duplicate, as `timeout` sends, and not a second request."""
+BAR_LINES = 3
+"""The height of a worker's progress bar, whose second line wraps in a terminal of 80 columns."""
+AGENT_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
+"""The signals that are forwarded, besides SIGINT. While torchrun's agent runs, it handles them."""
+
+
+@dataclass(frozen=True)
+class LaunchResult:
+    """Describes how a launch ended.
+
+    Args:
+        crashed: The first rank that exited abnormally, and how, such as "killed by SIGKILL" or "exit code 3".
+        signal: The signal that stopped the launch, if any.
+    """
+
+    crashed: dict[int, str] = field(default_factory=dict)
+    signal: signal.Signals | None = None
+
+
+@dataclass(frozen=True)
+class Worker:
+    """A process that `WorkerPool.start` has started. Its local rank selects its GPU."""
+
+    local_rank: int
+    process: Any
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal, unless the process has ended."""
+        with contextlib.suppress(ProcessLookupError):
+            self.process.send_signal(number)
+
+
+class WorkerPool:
+    """This host's workers, which run `python ARGUMENTS`. Use it as a context manager.
+
+    Inside the context, signals are forwarded to the workers. A second Ctrl-C kills them and raises KeyboardInterrupt.
+    While `leave_notice` is set, so does a second SIGTERM.
+
+    Args:
+        arguments: The interpreter's arguments, such as ("-m", "package.module", "argument").
+        size: The number of workers.
+        threads: Each worker's OMP_NUM_THREADS, unless the environment already sets it.
+        grace_s: Seconds between forwarding a signal and SIGKILL.
+        slot: This host's part in a multi-host or elastic run. Workers must call `apply_host_slot`. Without a slot,
+            they listen on loopback only.
+        variables, folder: Further environment variables, and the working folder, of the workers from `start`.
+        on_interrupt: Called when the first Ctrl-C is forwarded.
+        needs_time: While it returns True, the grace period of the workers from `start` is renewed.
+
+    Attributes:
+        running: The workers from `start` that `poll` has not returned yet.
+        signal: The first signal that was forwarded to them, if any.
+        leave_notice: What to print instead of calling `on_interrupt`, if SIGTERM and Ctrl-C make this host leave.
+        is_loading: Whether the workers have nothing to save yet. They then get SIGTERM for Ctrl-C, because a
+            KeyboardInterrupt inside an import prints a traceback, or is swallowed.
+    """
+
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        size: int,
+        *,
+        threads: int,
+        grace_s: float,
+        slot: HostSlot | None = None,
+        variables: Mapping[str, str] | None = None,
+        folder: Path | None = None,
+        on_interrupt: Callable[[], None] = lambda: None,
+        needs_time: Callable[[], bool] = bool,
+    ) -> None:
+        self.size = size
+        self.first_rank = slot.first_rank if slot else 0
+        self.running: list[Worker] = []
+        self.signal: signal.Signals | None = None
+        self.leave_notice = ""
+        self.is_loading = False
+        self._leaving_since: float | None = None
+        self._arguments = tuple(arguments)
+        self._environment = _worker_environment(threads, slot)
+        self._variables = variables or {}
+        self._folder = folder
+        self._grace_s = grace_s
+        self._on_interrupt = on_interrupt
+        self._needs_time = needs_time
+        self._kill_at = float("inf")
+        self._must_hold: Callable[[Worker, signal.Signals], bool] | None = None
+        self._held: list[tuple[Worker, signal.Signals]] = []
+        self._agent_is_running = False
+        ignores_hangup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN  # set by `console` or by nohup
+        self._signals = [number for number in AGENT_SIGNALS if number != signal.SIGHUP or not ignores_hangup]
+        self._cleanup = contextlib.ExitStack()
+
+    def __enter__(self) -> WorkerPool:
+        console.detach()
+        with contextlib.ExitStack() as stack:
+            for context in (self._environment, reap_children(), forked_workers()):
+                stack.enter_context(context)
+            if threading.current_thread() is threading.main_thread():
+                for number in (signal.SIGINT, *self._signals):  # this also removes the handlers that the agent leaves
+                    stack.callback(signal.signal, number, signal.signal(number, self._forward_signal))
+            self._cleanup = stack.pop_all()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._cleanup.close()
+
+    def run_together(self, should_kill: Callable[[], bool]) -> LaunchResult:
+        """Run all workers under torchrun's agent, until they have ended or one of them has crashed.
+
+        Args:
+            should_kill: Polled from another thread. Once it is true, the workers are killed, and no crash is reported.
+
+        Raises:
+            ClusterError: If the agent cannot start.
+        """
+        from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException
+        from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+        from torch.distributed.launcher.api import elastic_launch
+
+        for name in list(logging.root.manager.loggerDict):  # the agent's warnings duplicate ours
+            if name.startswith("torch.distributed.elastic"):  # each of its modules sets its own level
+                logging.getLogger(name).setLevel(logging.CRITICAL)
+        store = serve_store(LOOPBACK)  # the agent reuses it instead of listening on all addresses
+        config = launch_config(
+            min_nodes=1,
+            max_nodes=1,
+            nproc_per_node=self.size,
+            run_id=uuid.uuid4().hex,
+            rdzv_backend="static",
+            rdzv_endpoint=f"{LOOPBACK}:{store.port}",
+            rdzv_configs={"rank": 0},
+            local_addr=LOOPBACK,
+            max_restarts=0,
+            monitor_interval=0.1,
+            logs_specs=DefaultLogsSpecs(),
+            shutdown_timeout=max(1, round(self._grace_s)),
+            signals_to_handle=",".join(number.name for number in self._signals),
+        )
+        with _kill_when(should_kill) as killed:
+            try:
+                self._agent_is_running = True
+                if self.signal is None:
+                    elastic_launch(config, sys.executable)(*self._arguments)
+            except ChildFailedError as error:
+                rank, failure = error.get_first_failure()
+                crashed = {self.first_rank + rank: describe_exit(failure.exitcode)}
+                return LaunchResult({} if killed.is_set() else crashed)
+            except SignalException as error:
+                return LaunchResult(signal=error.sigval)
+            except (RuntimeError, OSError, ValueError) as error:
+                raise ClusterError(
+                    f"The workers could not be started: {error}",
+                    field="workers",
+                    found=str(self.size),
+                    next_step="Try --workers 1, which needs no launcher.",
+                ) from error
+            finally:
+                self._agent_is_running = False
+        return LaunchResult(signal=self.signal)
+
+    def start(self, local_rank: int, environment: Mapping[str, str]) -> None:
+        """Start one worker, in a session of its own."""
+        from torch.distributed.elastic.multiprocessing.subprocess_handler import get_subprocess_handler
+
+        variables = {
+            "LOCAL_RANK": str(local_rank),
+            "LOCAL_WORLD_SIZE": str(self.size),
+            "TORCHELASTIC_USE_AGENT_STORE": "True",
+            **self._variables,
+            **environment,
+        }
+        failpoint("worker.spawn")
+        with contextlib.chdir(self._folder) if self._folder else contextlib.nullcontext():
+            handler = get_subprocess_handler(sys.executable, ("-u", *self._arguments), variables, "", "", local_rank)
+        self.running.append(Worker(local_rank, handler.proc))
+        if self.signal is not None:  # It arrived before this worker existed, which has nothing to save.
+            handler.proc.send_signal(signal.SIGKILL)
+
+    def hold_signals(self, must_hold: Callable[[Worker, signal.Signals], bool]) -> None:
+        """From now on, let `poll` deliver each signal once `must_hold` is false. The grace period still applies."""
+        self._must_hold = must_hold
+
+    def poll(self) -> list[Worker]:
+        """Return the workers that have exited since the last call. Kill any whose grace period has expired."""
+        if self._kill_at < float("inf") and self._needs_time():
+            self._kill_at = time.monotonic() + self._grace_s
+        elif time.monotonic() > self._kill_at:
+            for worker in self.running:
+                worker.send_signal(signal.SIGKILL)
+        for worker, number in list(self._held):
+            if not (worker in self.running and self._must_hold and self._must_hold(worker, number)):
+                self._held.remove((worker, number))
+                worker.send_signal(number)
+        ended = [worker for worker in self.running if worker.process.poll() is not None]
+        self.running = [worker for worker in self.running if worker not in ended]
+        return ended
+
+    def kill_after_grace(self) -> None:
+        """Kill the workers that have not ended after the grace period."""
+        self._kill_at = min(self._kill_at, time.monotonic() + self._grace_s)
+
+    def stop(self, number: signal.Signals) -> None:
+        """Send a signal to all workers, and kill them if they have not ended after the grace period."""
+        self.kill_after_grace()
+        for worker in self.running:
+            if self._must_hold is None:
+                worker.send_signal(number)
+            else:
+                self._held.append((worker, number))
+
+    def _forward_signal(self, number: int, _frame: FrameType | None) -> None:
+        received = signal.Signals(number)
+        if self._leaving_since is not None and received in (signal.SIGINT, signal.SIGTERM):
+            if received == signal.SIGINT or time.monotonic() - self._leaving_since > REPEAT_S:
+                _on_second_interrupt(number, None)
+            return
+        if self.leave_notice and received in (signal.SIGINT, signal.SIGTERM):
+            self._leaving_since = time.monotonic()
+            with contextlib.suppress(OSError, RuntimeError):  # the terminal may be gone, or a write be in progress
+                print_notice(self.leave_notice)
+        elif received == signal.SIGINT:
+            signal.signal(signal.SIGINT, _on_second_interrupt)
+            if not self.is_loading:
+                self._on_interrupt()
+        if self._agent_is_running:
+            from torch.distributed.elastic.multiprocessing import SignalException
+
+            raise SignalException("interrupted", sigval=received)  # the agent then signals its workers
+        self.signal = self.signal or received
+        self.stop(signal.SIGTERM if self.is_loading and received == signal.SIGINT else received)
+
+
+def print_notice(text: str) -> None:
+    """Print a line while workers run. On a terminal, leave room for their progress bar, which redraws upward."""
+    if sys.stdout.isatty():
+        text = "\n" + text + "\n" * (BAR_LINES - 1)
+    print_line(text)
+
+
+def launch(
+    arguments: Sequence[str], *, workers: int, threads: int, grace_s: float, should_kill: Callable[[], bool] = bool
+) -> LaunchResult:
+    """Run `python ARGUMENTS` as `workers` ranks on this host, and wait for them. See `WorkerPool` for the arguments."""
+    with WorkerPool(arguments, workers, threads=threads, grace_s=grace_s) as pool:
+        return pool.run_together(should_kill)
+
+
+def describe_exit(exit_code: int) -> str:
+    """Describe how a process ended, as in "killed by SIGKILL" or "exit code 3"."""
+    if exit_code >= 0:
+        return f"exit code {exit_code}"
+    try:
+        name = signal.Signals(-exit_code).name
+    except ValueError:
+        name = f"signal {-exit_code}"
+    return f"killed by {name}"
+
+
+@contextlib.contextmanager
+def reap_children() -> Iterator[None]:
+    """Kill all descendants started in this context when it exits."""
+    before = {child.pid for child in psutil.Process().children(recursive=True)}
+    try:
+        yield
+    finally:
+        psutil.wait_procs(_kill_children(except_pids=before), timeout=REAP_S)
+
+
+@contextlib.contextmanager
+def _worker_environment(threads: int, slot: HostSlot | None) -> Iterator[None]:
+    """Set the environment variables that workers inherit, until the context exits."""
+    before = dict(os.environ)
+    if slot is None:
+        os.environ.update(interface_variables(LOOPBACK))
+    else:
+        os.environ.update(interface_variables(slot.local_addr) | before)
+        os.environ[HOST_SLOT] = json.dumps(asdict(slot))
+    os.environ[OWN_LAUNCH] = str(os.getpid())
+    if "OMP_NUM_THREADS" not in os.environ:
+        os.environ["OMP_NUM_THREADS"] = str(threads)
+        os.environ[DEFAULT_THREADS] = str(threads)
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(before)
+
+
+@contextlib.contextmanager
+def _kill_when(condition: Callable[[], bool]) -> Iterator[threading.Event]:
+    """Poll `condition` in a thread and kill the workers once it holds. The yielded event records that it did."""
+    killed = threading.Event()
+    finished = threading.Event()
+    before = {child.pid for child in psutil.Process().children(recursive=True)}
+
+    def poll() -> None:
+        while not finished.wait(POLL_S):
+            if condition():
+                killed.set()
+                _kill_children(except_pids=before)
+
+    thread = threading.Thread(target=poll, name="trainingkit-launch", daemon=True)
+    thread.start()
+    try:
+        yield killed
+    finally:
+        finished.set()
+        thread.join()
+
+
+def _kill_children(*, except_pids: Container[int] = ()) -> list[psutil.Process]:
+    killed = [child for child in psutil.Process().children(recursive=True) if child.pid not in except_pids]
+    for child in killed:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            child.kill()
+    return killed
+
+
+def _on_second_interrupt(number: int, _frame: FrameType | None) -> None:
+    _kill_children(except_pids=console.tee_pids())
+    if number == signal.SIGINT:
+        raise KeyboardInterrupt
+    raise KeyboardInterrupt("a second SIGTERM")
