@@ -146,12 +146,19 @@ CASES_05F5421A = {
     "auto-local": Case(None, "text.txt", AUTO, "2", signal_step=13, level={"every": 4, "tau": 1}, resumed_steps=6),
     "fragments": Case(None, "text.txt", FRAGMENTS, "2", signal_step=8, resumed_steps=6),
 }
+STREAM = ("run.steps=1000", "sync.codec=stream(4)", 'optimizer={ kind = "adamw", lr = 0.002 }')
+STREAM_LEVEL = {"every": 4, "tau": 1, "streams": True}
+CASES_0984CDF8 = {
+    "stream": Case(None, "text.txt", STREAM, "2", signal_step=8, resumed_steps=6),
+    "auto-stream": Case(None, "text.txt", AUTO, "2", signal_step=13, level=STREAM_LEVEL, resumed_steps=6),
+}
 RELEASES = {
     "2ec2c02": CASES_2EC2C02,
     "7e1015a": CASES_7E1015A,
     "83e14c14": CASES_83E14C14,
     "615a225c": CASES_615A225C,
     "05f5421a": CASES_05F5421A,
+    "0984cdf8": CASES_0984CDF8,
 }
 CASES = {name: case for cases in RELEASES.values() for name, case in cases.items()}
 

@@ -31,6 +31,7 @@ TOLERANCES = {
     "open": 5e-3,
     "owners": 5e-3,
     **dict.fromkeys(RELEASES["05f5421a"], 5e-3),
+    **dict.fromkeys(RELEASES["0984cdf8"], 5e-3),
 }
 """Another CPU may compute in bf16 by default, and may round a 4-bit value the other way."""
 
@@ -56,8 +57,9 @@ def test_a_run_evaluates_exports_and_resumes_as_in_its_release(tmp_path: Path, n
 
 
 @pytest.mark.long
-def test_a_stopped_script_of_615a225c_resumes_to_the_plain_result(tmp_path: Path) -> None:
-    folder = shutil.copytree(Path(__file__).with_name("saved-615a225c") / "script", tmp_path / "copy")
+@pytest.mark.parametrize(("release", "result"), [("615a225c", "plain.json"), ("0984cdf8", "resumed.json")])
+def test_a_stopped_script_resumes_to_its_recorded_result(tmp_path: Path, release: str, result: str) -> None:
+    folder = shutil.copytree(Path(__file__).with_name(f"saved-{release}") / "script", tmp_path / "copy")
     record = folder / "run/script.json"
     record.write_text(json.dumps(json.loads(record.read_text()) | {"folder": str(folder)}))
 
@@ -65,20 +67,21 @@ def test_a_stopped_script_of_615a225c_resumes_to_the_plain_result(tmp_path: Path
 
     assert ended.code == 0, ended.stdout + ended.stderr
     assert "STEP 2\n" not in ended.stdout and "STEP 10\n" in ended.stdout
-    expected = json.loads((folder / "plain.json").read_text())
+    expected = json.loads((folder / result).read_text())
     assert json.loads((folder / "result.json").read_text()) == pytest.approx(expected, abs=1e-5)
 
 
 @pytest.mark.long
-def test_a_stopped_launch_job_of_05f5421a_continues_with_its_invitation_and_each_hosts_files(tmp_path: Path) -> None:
-    root = stored_job.restore(Path(__file__).with_name("saved-05f5421a") / "job", tmp_path / "copy")
-    (saved,) = root.glob("host-0/cache/trainingkit/invitations/*")
+@pytest.mark.parametrize("release", stored_job.JOBS)
+def test_a_stopped_launch_job_continues_with_its_invitation_and_each_hosts_files(tmp_path: Path, release: str) -> None:
+    root = stored_job.restore(Path(__file__).with_name(f"saved-{release}") / "job", tmp_path / "copy")
+    (saved,) = root.glob("host-0/*cache/trainingkit/invitations/*")
     earlier = Invitation.parse(saved.read_text().strip())
     for host in ("host-0", "host-1"):
         (run,) = (root / host / "runs").iterdir()
         assert "stopped" in run_cli(["status", str(run)], cwd=root / host).stdout
 
-    with stored_job.launched(root) as (invitation, commands):
+    with stored_job.launched(root, stored_job.JOBS[release]) as (invitation, commands):
         hosts = [command.wait(DEADLINE_S) for command in commands]
 
     assert Invitation.parse(invitation).secret == earlier.secret
