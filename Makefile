@@ -15,9 +15,11 @@ JOBS ?= $(CORES)
 # Each target stores the result and the duration of every test.
 DURATIONS := build/durations
 REPORT = --junitxml=$(DURATIONS)/$@.xml
-PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile $(REPORT)
+PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --source-digest=$(DIGEST) $(REPORT)
 # With SAMPLE=N, as in CI, test-long, test-cover and test-gpu run every Nth case, and acceptance its main scenario.
 SAMPLE ?= 1
+# A digest of src/ chooses those cases. DIGEST replaces it, to repeat the sample of another commit.
+DIGEST ?=
 # A test runs in the target of its first marker, in the order hub, slow, gpu, cover, long.
 UNMARKED := not (slow or gpu or cover or long)
 

@@ -2,7 +2,7 @@
 
 `make test` assigns whole files to workers, slowest first, so that they finish together. A test marked `alone` runs
 while no other does. With `--for-seconds`, tests that have not started by then are skipped. With `--sample`, as in CI,
-only some cases of each test run.
+only some cases of each test run, and each change of the source chooses others.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ import fcntl
 import functools
 import gc
 import math
+import random
 import re
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from ranks.processes import PRELOAD, shared_zygote
+from source_digest import source_digest
 
 DEAREST = (
     "lifecycle/test_life_cycle.py",
@@ -58,7 +60,8 @@ TARGET_MARKERS = frozenset({"long", "cover", "gpu"})
 """A target that selects one of these markers imports only the test files that mention it."""
 SAMPLED_FOLDERS = ("tests/bench/",)
 """For `--sample`, all tests in such a folder count as the cases of one test."""
-_HAS_QUICK_CASE = pytest.StashKey[set[str]]()
+UNSAMPLED_FOLDERS = ("tests/released/",)
+_HAS_EXEMPT_CASE = pytest.StashKey[set[str]]()
 _FIRST_CASES = pytest.StashKey[dict[str, str]]()
 _BEGAN_S = time.monotonic()
 _TESTS = Path(__file__).parent
@@ -69,6 +72,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options for the time limit of `make check` and the sample of CI."""
     parser.addoption("--for-seconds", type=float, default=math.inf, help="begin no test after so many seconds")
     parser.addoption("--sample", type=int, default=1, metavar="N", help="run only every Nth case of each test")
+    parser.addoption("--source-digest", metavar="DIGEST", help="choose cases as for the source with this digest")
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Say how to repeat the sample. A header would be hidden by `-q`."""
+    options = session.config.option
+    if options.sample > 1 and not hasattr(session.config, "workerinput"):
+        print(f"To repeat this sample: SAMPLE={options.sample} DIGEST={options.source_digest}", flush=True)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -79,6 +90,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Stop xdist from reordering files by their number of tests, and start each worker's fork server early."""
+    config.addinivalue_line("markers", "always: its target never leaves this case out to save time")
+    config.option.source_digest = config.option.source_digest or source_digest()
     if hasattr(config.option, "loadscopereorder"):
         config.option.loadscopereorder = False
     if hasattr(config, "workerinput") and config.option.markexpr != "hub":
@@ -114,8 +127,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         first_cases = item.config.stash.setdefault(_FIRST_CASES, {})
         if first_cases.setdefault(_function_id(item), item.nodeid) != item.nodeid:
             item.add_marker("long")
-    if _is_quick(item):
-        item.config.stash.setdefault(_HAS_QUICK_CASE, set()).add(_function_id(item))
+    if _is_exempt(item):
+        item.config.stash.setdefault(_HAS_EXEMPT_CASE, set()).add(_function_id(item))
 
 
 def _function_id(item: pytest.Item) -> str:
@@ -127,19 +140,28 @@ def _is_quick(item: pytest.Item) -> bool:
     return not any(map(item.get_closest_marker, ("slow", *TARGET_MARKERS)))
 
 
+def _is_exempt(item: pytest.Item) -> bool:
+    """Return whether every sample has this case."""
+    return _is_quick(item) or item.nodeid.startswith(UNSAMPLED_FOLDERS) or bool(item.get_closest_marker("always"))
+
+
 def _sample(config: pytest.Config, items: list[pytest.Item], stride: int) -> list[pytest.Item]:
-    """Keep the first case of each test and every `stride`th after it. The cases of `make test` count as the first."""
-    seen = Counter(config.stash.get(_HAS_QUICK_CASE, set()))
-    kept = []
+    """Keep every `stride`th case of each test, from an offset that the source's digest determines.
+
+    Each test keeps at least one case, which may be an exempt one of any target.
+    """
+    kept = set(filter(_is_exempt, items))
+    groups: defaultdict[str, list[pytest.Item]] = defaultdict(list)
     for item in items:
-        if _is_quick(item):
-            kept.append(item)
-            continue
-        group = next(filter(item.nodeid.startswith, SAMPLED_FOLDERS), _function_id(item))
-        if seen[group] % stride == 0:
-            kept.append(item)
-        seen[group] += 1
-    return kept
+        if item not in kept:
+            group = next(filter(item.nodeid.startswith, SAMPLED_FOLDERS), _function_id(item))
+            groups[group].append(item)
+    has_exempt_case = config.stash.get(_HAS_EXEMPT_CASE, set())
+    for group, cases in groups.items():
+        offsets = stride if group in has_exempt_case else min(stride, len(cases))
+        offset = random.Random(f"{config.option.source_digest} {group}").randrange(offsets)
+        kept.update(cases[offset::stride])
+    return [item for item in items if item in kept]
 
 
 @pytest.hookimpl(trylast=True)  # after the selection by markers

@@ -4,11 +4,13 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from ranks.cli import run_cli
+from source_digest import source_digest
 
 ROOT = Path(__file__).parents[2]
 FAKE_MAKE = '#!/bin/sh\necho "made $1"\n[ "$1" != "$FAILING" ]\n'
@@ -46,16 +48,50 @@ def test_grid(case): pass
 @pytest.mark.long_variants
 @pytest.mark.parametrize("case", range(5))
 def test_variants(case): pass
+@pytest.mark.long
+@pytest.mark.always
+@pytest.mark.parametrize("case", range(2))
+def test_chosen(case): pass
 """
 
 
-def test_sample_keeps_a_case_of_every_test_and_some_benchmark_tests(tmp_path):
-    (tmp_path / "tests/bench").mkdir(parents=True)
-    (tmp_path / "tests/test_feature.py").write_text(SAMPLED_TESTS)
-    (tmp_path / "tests/bench/test_harness.py").write_text(SAMPLED_TESTS)
-    listed = collect(tmp_path, "long and not slow", "--sample", "3").stdout
-    assert re.findall(r"feature.py::test_(\S+)", listed) == ["single", "grid[1]", "grid[4]", "variants[3]"]
-    assert re.findall(r"harness.py::test_(\S+)", listed) == ["single", "grid[3]", "variants[1]", "variants[4]"]
+def list_cases(output, file):
+    return set(re.findall(rf"{file}.py::test_(\S+)", output))
+
+
+def test_samples_rotate_through_all_cases_and_keep_the_exempt_ones(tmp_path):
+    for name in ("test_feature.py", "bench/test_harness.py", "released/test_stored.py"):
+        path = tmp_path / "tests" / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(SAMPLED_TESTS)
+    everything = list_cases(collect(tmp_path, "long and not slow").stdout, "feature")
+    drawn = set()
+    for digest in "abcdef":
+        listed = collect(tmp_path, "long and not slow", "--sample=2", f"--source-digest={digest}").stdout
+        sample = list_cases(listed, "feature")
+        counts = Counter(case.partition("[")[0] for case in sample)
+        assert counts.pop("grid") in (2, 3)
+        assert counts == {"single": 1, "variants": 2, "chosen": 2}
+        assert len(list_cases(listed, "harness") - {"chosen[0]", "chosen[1]"}) == 5
+        assert list_cases(listed, "stored") == everything
+        drawn |= sample
+    assert drawn == everything
+
+
+def test_printed_digest_repeats_the_sample(tmp_path):
+    (tmp_path / "test_feature.py").write_text(SAMPLED_TESTS.replace("range(5)", "range(100)"))
+    first = collect(tmp_path, "long", "--sample=50").stdout
+    assert f"SAMPLE=50 DIGEST={source_digest()}" in first
+    second = collect(tmp_path, "long", "--sample=50", f"--source-digest={source_digest()}").stdout
+    assert list_cases(first, "feature") == list_cases(second, "feature") != set()
+
+
+def test_digest_depends_on_the_source_but_not_on_its_place_or_bytecode(tmp_path):
+    for clone, text in (("first", "x = 1"), ("second", "x = 1"), ("edited", "x = 2")):
+        (tmp_path / clone / "__pycache__").mkdir(parents=True)
+        (tmp_path / clone / "__pycache__/module.pyc").write_text(clone)
+        (tmp_path / clone / "module.py").write_text(text)
+    assert source_digest(tmp_path / "first") == source_digest(tmp_path / "second") != source_digest(tmp_path / "edited")
 
 
 @pytest.mark.parametrize("failing", ["", "test", "acceptance", "docs", "test-pretrained"])
