@@ -5,6 +5,7 @@ import gc
 import io
 import re
 import threading
+import warnings
 import weakref
 from unittest import mock
 
@@ -17,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 
 from ranks import until
+from support.generated_loops import launched
 from support.slow_link import pretend_link
 from trainingkit.integrations.launched import replicas
 from trainingkit.integrations.launched.loop_watch import compares_gradients
@@ -27,16 +29,6 @@ STREAM, HIDDEN = "stream(3)", "hidden"
 AUTO = "auto"
 STARTED = {STREAM: "now take local steps", AUTO: "now take local steps", HIDDEN: "during the next step"}
 STEPS = 40
-
-
-@contextlib.contextmanager
-def launched(codec):
-    """Patch DDP as a worker of `launch` does, and yield the list of its notices."""
-    notices = []
-    with contextlib.ExitStack() as undo, mock.patch.object(replicas, "notify", notices.append):
-        models = replicas.Replicas(codec, None, undo, sends_only_differences=True)
-        yield notices
-        models.release()
 
 
 def flat(model):
@@ -131,6 +123,13 @@ class Script:
         self.model.train()
         return loss
 
+    @torch.no_grad()
+    def read_evaluated_weights(self):
+        seen = []
+        with self.module[3].register_forward_hook(lambda *_: seen.append(flat(self.module).tolist())):
+            compute_loss(self.model.eval(), 1)
+        return seen[0]
+
     def train(self):
         for step in range(STEPS):
             self.step(step)
@@ -146,7 +145,7 @@ class Script:
                 self.change_midway()
             if step % 5 == 4:
                 self.plateau.step(self.evaluate())
-            self.agreed.append((self.scaler.get_scale(), self.plateau.best, self.average.sum().item()))
+            self.agreed.append((self.scaler.get_scale(), self.plateau.best))
 
 
 def run_script(context, codec, habits, rate=2e3):
@@ -158,10 +157,23 @@ def run_script(context, codec, habits, rate=2e3):
             "notices": " ".join(notices),
             "agreed": script.agreed,
             "weights": flat(script.module).tolist(),
+            "average": script.average.tolist(),
+            "evaluated": script.read_evaluated_weights(),
             "loss": script.evaluate(),
             "scale": script.scaler.get_scale(),
             "lr": script.optimizers[0].param_groups[0]["lr"],
         }
+
+
+def assert_agreement(first, second, codec):
+    """Under local steps, only the weights outside evaluations may differ, by little against what training moved."""
+    own = () if codec == HIDDEN else ("weights", "average")
+    assert {**first, **dict.fromkeys(own)} == {**second, **dict.fromkeys(own)}
+    torch.manual_seed(0)
+    initial = nn.Linear(64, 64).weight.detach().flatten()
+    for key in own:
+        one, other = (torch.tensor(result[key][: len(initial)]) for result in (first, second))
+        assert one.dist(other) < 0.5 * one.dist(initial)
 
 
 @pytest.mark.parametrize(
@@ -181,10 +193,10 @@ def run_script(context, codec, habits, rate=2e3):
         (HIDDEN, "spikes rewrapping"),
     ],
 )
-def test_ranks_agree_on_averages_scales_and_schedules(pool, codec, habits):
+def test_ranks_agree_on_evaluations_scales_and_schedules(pool, codec, habits):
     first, second = pool.run(run_script, 2, codec, habits)
     plain, _ = pool.run(run_script, 2, "none", habits.replace("unfreezing", "unfreezing rewrapping"))
-    assert first == second
+    assert_agreement(first, second, codec)
     assert STARTED[codec] in first["notices"] and "waits" not in first["notices"]
     assert first["scale"] == plain["scale"]
     assert first["loss"] < plain["loss"] + 0.05 < 0.2  # The untrained model has about 1.
@@ -260,10 +272,10 @@ def run_with_a_low_limit_on_drift(context):
 
 def test_auto_shortens_the_period_when_the_replicas_drift_apart(pool):
     first, second = pool.run(run_with_a_low_limit_on_drift, 2)
-    assert first == second
+    assert_agreement(first, second, AUTO)
     assert re.search(r"stream\(1[26]\).*stream\(8\)\S+ from step \d+: quality needs a milder level", first["notices"])
     assert first["loss"] < 0.2
-    best_losses = [best for _, best, _ in first["agreed"]]
+    best_losses = [best for _, best in first["agreed"]]
     assert first["loss"] < best_losses[-11], "the shared weights still improve after the change"
 
 
@@ -276,7 +288,7 @@ def test_ranks_that_disagree_on_a_skip_return_to_one_model(pool, codec):
 
 def test_weights_that_the_script_writes_during_streaming_are_kept(pool):
     first, second = pool.run(run_script, 2, STREAM, "late_write")
-    assert first == second
+    assert_agreement(first, second, STREAM)
     assert all(6.5 < bias < 7.0 for bias in first["weights"][-4:])
 
 
@@ -305,8 +317,8 @@ def train_folds(context, codec):
             script = Script(context.rank, ())
             for step in range(5):
                 script.step(step)
-            if script.model.launched_replica.target.switch:
-                script.model.launched_replica.target.switch.wait()
+            if script.model.launched_replica.target.driver:
+                script.model.launched_replica.target.driver.wait()
             folds.append(weakref.ref(script.module))
             threads.append(
                 (
@@ -343,3 +355,119 @@ def count_plain_bytes(context, codec, habit):
 @pytest.mark.parametrize(("habit", "exchanges"), [("accumulation", 16), ("no_sync", 8)])
 def test_plain_bytes_count_each_pass_that_ddp_would_synchronize(pool, codec, habit, exchanges):
     assert pool.run(count_plain_bytes, 2, codec, habit) == [exchanges] * 2
+
+
+def count_stale_rollouts(context):
+    """Return the largest difference between a rollout in eval mode and the training pass on the same inputs."""
+    with launched("stream(6)") as notices:
+        script = Script(context.rank, ())
+        differences = []
+        for step in range(24):
+            if step % 4 == 0:
+                old = torch.no_grad()(compute_loss)(script.module.eval(), step + context.rank)
+                differences.append(abs(compute_loss(script.module.train(), step + context.rank) - old).item())
+            script.step(step)
+        return max(differences), " ".join(notices)
+
+
+def test_rollouts_use_the_weights_of_training(pool):
+    for difference, notices in pool.run(count_stale_rollouts, 2):
+        assert difference == 0
+        assert STARTED[STREAM] in notices and "waits" not in notices
+
+
+class MasterWeightSGD(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self):
+        for weight in self.param_groups[0]["params"]:
+            master = self.state[weight].setdefault("master", weight.clone())
+            weight.copy_(master.sub_(weight.grad, alpha=0.1))
+
+
+def change_the_loop_late(context, change):
+    with launched(STREAM, checks_drift=True) as notices:
+        script = Script(context.rank, ())
+        if change == "master_weights":
+            script.optimizers = [MasterWeightSGD(script.module.parameters())]
+        for step in range(8):
+            script.step(step)
+        if change == "rate":
+            script.optimizers[0].param_groups[0]["lr"] *= 1 + context.rank
+        if change == "spikes":
+            script.habits = ["spikes"]
+        if change == "resize":
+            script.model = None
+            script.module[3].bias.data = torch.zeros(1)
+            script.habits = ["rewrapping", "new_optimizer", "spikes"]
+            script.change_midway()
+        for step in range(8, 20):
+            if change != "own_reduction":
+                script.step(step)
+                continue
+            script.module.zero_grad()
+            compute_loss(script.module, 10 * step + context.rank).backward()
+            for weight in script.module.parameters():
+                dist.all_reduce(weight.grad)
+            script.optimizers[0].step()
+        return flat(script.module).tolist(), " ".join(notices)
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ("rate", "learning rate"),
+        ("spikes", "compares its gradients"),
+        ("resize", "compares its gradients"),
+        ("own_reduction", "because the loop takes steps without"),
+        ("master_weights", "own copy of the weights"),
+    ],
+)
+def test_a_late_obstacle_leaves_equal_replicas_and_is_named_once(pool, change, reason):
+    (weights, notices), (other_weights, _) = pool.run(change_the_loop_late, 2, change)
+    assert weights == other_weights
+    assert notices.count(reason) == 1 and "drifted" not in notices
+
+
+def train_in_a_subgroup(context):
+    group = dist.new_group([0, 1])
+    if context.rank == 2:
+        return ""
+    with launched(STREAM) as notices:
+        model = DistributedDataParallel(nn.Linear(64, 4), process_group=group)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        for step in range(5):
+            compute_loss(model, step).backward()
+            optimizer.step()
+        return " ".join(notices)
+
+
+def test_a_model_on_some_of_the_ranks_stays_synchronous(pool):
+    notices, _, _ = pool.run(train_in_a_subgroup, 3)
+    assert "does not include all ranks" in notices and STARTED[STREAM] not in notices
+
+
+def evaluate_compiled(context, kind):
+    with launched(STREAM) as notices, warnings.catch_warnings(action="ignore"):
+        script = Script(context.rank, ())
+        if kind == "wrapper":
+            script.model = torch.compile(script.model, backend="eager")
+        elif kind == "module":
+            script.model = DistributedDataParallel(torch.compile(script.module, backend="eager", fullgraph=True))
+        else:
+            script.module.compile(backend="eager")
+        addresses = [weight.data_ptr() for weight in script.module.parameters()]
+        for step in range(10):
+            script.step(step)
+        own = flat(script.module)
+        loss = torch.no_grad()(compute_loss)(script.model.eval(), 1).item()
+        assert torch.equal(own, flat(script.module))
+        assert addresses == [weight.data_ptr() for weight in script.module.parameters()]
+        assert STARTED[STREAM] in notices[-1]
+        return loss
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["wrapper", "module", "in_place"])
+def test_compiled_models_agree_on_an_evaluation_and_keep_their_own_weights(pool, kind):
+    first, second = pool.run(evaluate_compiled, 2, kind)
+    assert first == second

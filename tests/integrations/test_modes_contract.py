@@ -100,7 +100,7 @@ def save_and_resume(job, entry, codec):
     for steps in (STEPS // 2, STEPS):
         job.begin(0, "launch", "--standalone", "--nproc-per-node=2", *options, "--", SCRIPT, entry, codec, str(steps))
         job.finish(0, 0)
-        is_told = "The final weights lack the progress of up to 3 local steps" in job.commands[0].stdout()
+        is_told = "final weights lack up to 3 local steps" in job.commands[0].stdout()
         assert is_told == (entry == "launch" and codec == MODES["local"])
     return job.script_weights()
 
@@ -108,7 +108,9 @@ def save_and_resume(job, entry, codec):
 @pytest.mark.parametrize(
     ("entry", "mode"),
     [
-        pytest.param(entry, mode, marks=pytest.mark.long if (entry, mode) in IN_CI else pytest.mark.slow)
+        pytest.param(
+            entry, mode, marks=[pytest.mark.long, pytest.mark.always] if (entry, mode) in IN_CI else pytest.mark.slow
+        )
         for entry in ENTRIES
         for mode in MODES
     ],
@@ -121,11 +123,20 @@ def test_all_ranks_end_with_one_model_that_has_every_update(tmp_path, entry, mod
         weights, *others = run(job, entry, MODES[mode])
 
     assert others
+    keeps_own_weights = (entry, mode) == ("launch", "local")
     for other in others:
-        torch.testing.assert_close(other, weights, rtol=0, atol=0)
+        if keeps_own_weights:
+            assert_has_every_update(other, entry, mode)
+        else:
+            torch.testing.assert_close(other, weights, rtol=0, atol=0)
+    assert_has_every_update(weights, entry, mode)
+
+
+def assert_has_every_update(weights, entry, mode):
     max_behind = 2 * MAX_STEPS_BEHIND[mode] if entry == "launch" else 0
     behind = STEPS + weights["clock"].mean().item() / LR
-    assert min(1, max_behind) - 0.1 < behind < max_behind + 0.1
+    clock_behind = 0 if mode == "local" else max_behind  # A rank's own steps advance the clock as the mean would.
+    assert min(1, clock_behind) - 0.1 < behind < clock_behind + 0.1
     uses = -weights["seen"] * BATCH / LR
     assert (uses - STEPS * BATCH / SAMPLES).abs().max() < 0.5 + min(2, max_behind)
     model = modes_job.Net()

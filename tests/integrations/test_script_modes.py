@@ -1,7 +1,9 @@
 """A Trainer script with synchronous, hidden and streamed steps: its results, its callbacks and its waits."""
 
 import contextlib
+import itertools
 import json
+import random
 import shutil
 import sys
 from pathlib import Path
@@ -81,6 +83,30 @@ def test_workers_do_not_wait_for_each_other_and_save_what_a_callback_has_pruned(
 
     assert_plain_result(tmp_path, run_plain(tmp_path, **options))
     assert "sees each worker's own gradient" in output and "Warning" not in output
+
+
+WRITES = itertools.product(
+    ("on_step_end", "on_optimizer_step", "on_step_begin"), ("load", "reset_row", "decay", "prune_by_gradient")
+)
+
+
+@pytest.mark.parametrize(("event", "kind"), [pytest.param(*write, marks=long) for write in WRITES])
+def test_what_a_callback_writes_wins_on_all_workers(tmp_path, event, kind):
+    first_step = random.Random(event + kind).randrange(1, 14)
+    write = [kind, event, first_step]
+    output = train(tmp_path, STREAM, write=write)
+
+    first, second = (select(trace, "step_end", "weights") for trace in read_traces(tmp_path))
+    weights, _ = read_result(tmp_path)
+    plain, _ = read_result(run_plain(tmp_path, write=write))
+    if kind == "prune_by_gradient":  # The first worker's own gradients choose the columns.
+        torch.testing.assert_close(weights["second.weight"], plain["second.weight"])
+        assert (weights["first.weight"].abs() < 1e-3).all(dim=0).sum() >= 3
+        return
+    assert first == second
+    assert output.count("because a callback changes the weights") == 1
+    # The first decay starts from the shared weights, which lack up to three steps of about 0.015 each.
+    torch.testing.assert_close(weights, plain, rtol=0, atol=0.045 if kind == "decay" else 1e-5)
 
 
 @long

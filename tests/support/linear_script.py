@@ -23,6 +23,7 @@ DEFAULTS = {
     "requests": [],  # Each has a step, a rank or None for all, and a field of `TrainerControl`.
     "ahead": [],  # Each has a step, and the rank that must complete it before the other may begin it.
     "prunes": False,
+    "write": None,  # The kind of a callback's write, its event, and its first step.
     "nan_step": None,  # The second worker's gradient is NaN in this step,
     "other_batch_step": None,  # or it reads another batch.
     "counts_trips": False,
@@ -99,6 +100,28 @@ class Trace(hf.TrainerCallback):
             kill_host()
 
 
+class Writer(hf.TrainerCallback):
+    def __init__(self, kind, event, first_step):
+        self.kind = kind
+        self.first_step = first_step
+        self.importance = torch.zeros(8, 8)
+        setattr(self, event, self.write)
+
+    def on_pre_optimizer_step(self, args, state, control, model, **_):
+        self.importance += model.first.weight.grad.square()
+
+    def write(self, args, state, control, model, **_):
+        weight = model.first.weight.data
+        if state.global_step == self.first_step and self.kind == "load":
+            model.load_state_dict({name: torch.eye(8) + 1 for name in model.state_dict()})
+        if state.global_step == self.first_step and self.kind == "reset_row":
+            weight[1] = 0.5
+        if state.global_step >= self.first_step and self.kind == "decay":
+            weight.mul_(0.9)
+        if state.global_step >= self.first_step and self.kind == "prune_by_gradient":
+            weight[:, self.importance[0].argsort()[:3]] = 0
+
+
 class Trainer(hf.Trainer):
     def get_batch_samples(self, *arguments):
         batches, items = super().get_batch_samples(*arguments)
@@ -149,6 +172,8 @@ def main():
     settings |= {"eval_strategy": "steps", "eval_steps": 15, "save_steps": 15} | OPTIONS["arguments"]
     args = hf.TrainingArguments("out", use_cpu=True, disable_tqdm=True, report_to="none", **settings)
     trainer = Trainer(Model(), args, train_dataset=rows, eval_dataset=rows[:4], callbacks=[Trace()])
+    if OPTIONS["write"]:
+        trainer.add_callback(Writer(*OPTIONS["write"]))
     trainer.train()
     torch.save({"weights": trainer.model.state_dict(), "log": trainer.state.log_history}, CONTROL / "result.pt")
 

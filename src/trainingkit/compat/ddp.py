@@ -82,6 +82,11 @@ def is_under_join(ddp: DistributedDataParallel) -> bool:
     return ddp._join_config.enable
 
 
+def is_in_forward(ddp: DistributedDataParallel) -> bool:
+    """Return whether this wrapper is calling its module."""
+    return DistributedDataParallel._active_ddp_module is ddp
+
+
 def has_python_comm_hook(ddp: DistributedDataParallel) -> bool:
     """Return whether `register_comm_hook` has been called. DDP has no getter for its hook."""
     return bool(ddp._comm_hooks)

@@ -180,3 +180,38 @@ def step_without_hooks(optimizer: Optimizer) -> Callable[[], Any]:
     """Return the optimizer's `step` without the wrapper that calls its hooks."""
     step: Any = type(optimizer).step
     return (step.__wrapped__ if getattr(step, "hooked", False) else step).__get__(optimizer)
+
+
+class CallInterceptor:
+    """Routes the calls of a module through `around(module, call, args, kwargs)`.
+
+    It uses the attribute that `Module.compile` sets. Unlike a forward hook, that is left out of copies and pickles,
+    works on TorchScript modules, and does not keep a module from being scripted.
+    """
+
+    def __init__(self, module: nn.Module, around: Callable[..., Any]) -> None:
+        self._module = module
+        self._around = around
+        self._compiled: Callable[..., Any] | None = None
+        self.install()
+
+    def install(self) -> None:
+        """Intercept the calls, also after `Module.compile` has replaced this object."""
+        current = vars(self._module).get("_compiled_call_impl")
+        if not isinstance(current, CallInterceptor):
+            self._compiled = current
+            vars(self._module)["_compiled_call_impl"] = self
+
+    def remove(self) -> None:
+        """Stop intercepting the calls."""
+        if vars(self._module).get("_compiled_call_impl") is self:
+            vars(self._module)["_compiled_call_impl"] = self._compiled
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the module."""
+        call = self._module._call_impl if self._compiled is None else self._compiled
+        return self._around(self._module, call, args, kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as None, also in a module with its own `__getstate__`."""
+        return type(None), ()

@@ -33,6 +33,11 @@ def version(tensor: Tensor) -> int:
     return tensor._version
 
 
+def preserved_versions(tensors: Sequence[Tensor]) -> AbstractContextManager[None]:
+    """Return a context whose in-place writes do not invalidate the autograd graphs that have saved these tensors."""
+    return torch.autograd.grad_mode._unsafe_preserve_version_counter(tuple(tensors))
+
+
 def tensor_without_storage(kind: type[Tensor], shape: Sequence[int], **options: Any) -> Any:
     """Create an instance of a tensor subclass that has no memory but, unlike a meta tensor, reports a real device."""
     return Tensor._make_wrapper_subclass(kind, shape, **options)
@@ -75,19 +80,29 @@ def current_backward() -> int:
     return torch._C._current_graph_task_id()
 
 
+def is_jit_tracing() -> bool:
+    """Return whether `torch.jit.trace` is recording operators."""
+    return torch._C._is_tracing()
+
+
 def softmax_backward(gradient: Tensor, output: Tensor) -> Tensor:
     """Return the gradient of the input of a softmax over the last dimension, in one pass."""
     return torch._softmax_backward_data(gradient, output, -1, output.dtype)  # pyright: ignore[reportPrivateImportUsage]
 
 
 def norms(tensors: list[torch.Tensor], dtype: torch.dtype | None = None) -> list[float]:
-    """Return the norms of one or more tensors on the same device, using a foreach kernel if available."""
+    """Return the norms of one or more tensors on the same device."""
+    return stacked_norms(tensors, dtype).tolist()
+
+
+def stacked_norms(tensors: list[torch.Tensor], dtype: torch.dtype | None = None) -> Tensor:
+    """Return `norms` as one tensor without waiting for the device, using a foreach kernel if available."""
     foreach = getattr(torch, "_foreach_norm", None)
     if foreach is None:
         values = [torch.linalg.vector_norm(tensor, dtype=dtype) for tensor in tensors]
     else:
         values = foreach(tensors, dtype=dtype)
-    return torch.stack(tuple(values)).tolist()
+    return torch.stack(tuple(values))
 
 
 def multiply(tensors: list[torch.Tensor], factors: Sequence[float]) -> None:

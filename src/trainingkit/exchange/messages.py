@@ -23,7 +23,7 @@ from collections.abc import Hashable, Iterator, Sequence
 import torch
 
 from trainingkit.codec.codec import Decoding
-from trainingkit.device import HostCopy, host_buffer, is_gpu
+from trainingkit.device import HostCopy, host_buffer, is_gpu, to_device
 from trainingkit.exchange.parts import Part, Piece, device_of
 from trainingkit.kernels import new_flag
 
@@ -107,7 +107,7 @@ def mean(
     """
     scale = 1.0 / (summed_ranks * len(factors))
     host_codes = dict(_split_by_part(parts, received))
-    codes = dict(_split_by_part(parts, received.to(device_of(parts))))
+    codes = dict(_split_by_part(parts, to_device(received, device_of(parts))))
     pieces = dict(zip(parts, out, strict=True))
     with _damage_check(parts) as damaged:
         for batch in _split_into_batches(parts):
@@ -150,7 +150,7 @@ def decode(parts: Sequence[Part], replies: torch.Tensor) -> bool:
         Whether every owner found all values finite.
     """
     with _damage_check(parts) as damaged:
-        for part, code in _split_by_part(parts, replies.to(device_of(parts))):
+        for part, code in _split_by_part(parts, to_device(replies, device_of(parts))):
             part.decode(code.contiguous().view(-1), damaged[part])
     return all(read_header(reply)[0] for reply in replies.unbind())
 

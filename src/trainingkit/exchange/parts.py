@@ -59,9 +59,12 @@ class Residuals:
             reply_next=new_state(layout.shard, device, offload=offload) if replies else None,
         )
 
-    def allocate_pending(self) -> None:
+    def allocate_pending(self, codec_device: torch.device | None = None) -> None:
         """Allocate the buffer for the next residual again after `release_pending`. It starts uninitialized."""
-        self.own_next = torch.empty_like(self.own)
+        if codec_device is None or codec_device == self.own.device:
+            self.own_next = torch.empty_like(self.own)
+        else:
+            self.own_next = new_state(self.own.numel(), codec_device, offload=True)
 
     def release_pending(self) -> None:
         """Free the buffer for this rank's next residual. Without that buffer, encoding computes no residual."""

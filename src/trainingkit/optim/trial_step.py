@@ -69,11 +69,6 @@ class TrialWeights:
             self._take_generic_step({parameter: gradients[parameter] for _, parameter in groups})
         self.weights = {parameter: self._buffers[parameter] for _, parameter in groups}
 
-    def copy_from(self, parameters: Sequence[Tensor]) -> None:
-        """Start from a copy of these parameters instead of a trial step. The caller may train it while it is loaded."""
-        self.discard()
-        self.weights = {parameter: self.buffer(parameter).copy_(parameter.detach()) for parameter in parameters}
-
     @property
     def is_loaded(self) -> bool:
         """Whether the parameters hold the trial weights."""

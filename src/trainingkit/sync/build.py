@@ -377,7 +377,8 @@ class _CompressionBuilder:
         low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
         reorders_buckets = bool(ddp.static_graph) or not ddp.find_unused_parameters  # after the first backward pass
         always_compresses = low_rank or policy.slow_link or self.auto.always_compresses
-        is_lossless = self.always_hides and FP32_CODEC in self._codecs
+        is_named_local = self.auto.watches_loop and self.auto.always_compresses
+        is_lossless = (self.always_hides or is_named_local) and FP32_CODEC in self._codecs
         exempt = self._codecs[FP32_CODEC] if is_lossless else self._exempt_codec
         resumes_buckets = self.auto.for_script and not self.always_hides
         try:

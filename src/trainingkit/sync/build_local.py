@@ -111,7 +111,7 @@ def build_local_steps(
         wire = _build_transport(
             spec, inner, group, timeout_s=timeout_s, set_up=set_up, tuner=tuner, residuals=residuals
         )
-        correction = build_correction(spec, [optimizer], group, timeout_s)
+        correction = build_correction(spec, [optimizer], named.values(), group, timeout_s)
     bucket_bytes = round(1e6 * bucket_size_mb(trainable_elements(inner), bucket_mb))
     return assemble_sync(
         model,
@@ -192,10 +192,19 @@ def _build_transport(
     queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
     placement = StatePlacement(model, residuals, exchange, communicators)
-    device = placement.choose(local_steps=True)
-    notices = placement.take_notices()
+    device, offload = placement.choose_for_rounds()
     return RoundTransport(
-        matrices, exempt, exchange, communicators, compressed, network, StageClock(), queue, device, notices
+        matrices,
+        exempt,
+        exchange,
+        communicators,
+        compressed,
+        network,
+        StageClock(),
+        queue,
+        device=device,
+        notices=placement.take_notices(),
+        offload=offload,
     )
 
 

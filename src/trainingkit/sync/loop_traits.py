@@ -1,6 +1,13 @@
 """The table of what a training loop permits: which of its traits rule out hidden or local steps.
 
 "auto" and `launch` collect a loop's traits, and `find_obstacle` gives them the reason to stay synchronous.
+
+Local steps are valid under four conditions, and each trait that rules them out violates one:
+
+1. All ranks hold replicas of the same weights, and take the same steps with the same settings.
+2. Gradients come from DDP's backward passes, and reach only their own model's optimizers.
+3. Only `optimizer.step()` changes the weights, and it starts from the values that it finds.
+4. Passes outside training are occasional.
 """
 
 from __future__ import annotations
@@ -14,7 +21,7 @@ from torch.optim import Optimizer
 
 from trainingkit.compat.ddp import is_under_join
 from trainingkit.optim.trial_step import wraps_another_optimizer
-from trainingkit.sync.parameters import trainable_parameters
+from trainingkit.sync.parameters import trainable_by_name
 
 
 class Steps(enum.Flag):
@@ -40,9 +47,13 @@ class Trait(enum.Enum):
     WRITES_WEIGHTS = Steps.BOTH, "the loop changes the weights outside optimizer.step()"
     STATEFUL_BUFFERS = Steps.BOTH, "training changes buffers other than BatchNorm's statistics"
     COMPARES_GRADIENTS = Steps.LOCAL, "the loop compares its gradients with a limit, so the ranks could disagree"
-    TRAINS_ON_OWN_OUTPUTS = Steps.LOCAL, "the loop calls the model under no_grad without model.eval()"
-    LACKS_MEMORY = Steps.LOCAL, "a second copy of the trainable weights would not fit into memory"
+    TRAINS_ON_OWN_OUTPUTS = Steps.LOCAL, "the loop calls the model under no_grad or in eval mode as part of training"
     UNEQUAL_STEPS = Steps.LOCAL, "the ranks have disagreed on skipping a step"
+    UNEQUAL_SETTINGS = Steps.LOCAL, "the ranks have disagreed on the learning rate"
+    SUBGROUP = Steps.LOCAL, "the model's process group does not include all ranks"
+    SHARED_WEIGHTS = Steps.LOCAL, "two parameters or two DDP modules share their weights"
+    JOINT_GRADIENTS = Steps.LOCAL, "the loop clips or scales the gradients of several DDP modules together"
+    OPAQUE_STATE = Steps.LOCAL, "the optimizer keeps its own copy of the weights, or state that cannot be averaged"
 
     def __init__(self, rules_out: Steps, clause: str) -> None:
         self.rules_out = rules_out
@@ -60,7 +71,7 @@ def read_traits(ddp: DistributedDataParallel, optimizers: Sequence[Optimizer]) -
     optimized = {parameter for group in groups for parameter in group["params"]}
     applies = {
         Trait.USES_JOIN: is_under_join(ddp),
-        Trait.MISSING_PARAMETERS: not optimized.issuperset(trainable_parameters(ddp.module)),
+        Trait.MISSING_PARAMETERS: not optimized.issuperset(trainable_by_name(ddp.module).values()),
         Trait.LINE_SEARCH: any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in optimizers),
         Trait.NESTED_OPTIMIZER: any(map(wraps_another_optimizer, optimizers)),
         Trait.SEVERAL_OPTIMIZERS: len(optimizers) > 1,

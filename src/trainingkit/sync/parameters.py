@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.compat.ddp import list_exchanged_parameters, used_parameter_map
+from trainingkit.compat.ddp import ignored_names, list_exchanged_parameters, used_parameter_map
 from trainingkit.compat.tensors import norms
 from trainingkit.device import HostCopy
 from trainingkit.models.parameters import EMBEDDINGS, embeddings, head, parameter_ids
@@ -66,8 +66,19 @@ def trainable_elements(model: nn.Module) -> int:
 
 
 def trainable_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the currently trainable parameters by name. Sync rounds cover only these."""
-    return {name: parameter for parameter, name in parameter_names(model).items() if parameter.requires_grad}
+    """Return the currently trainable parameters by name, except those that DDP was told to ignore."""
+    ignored = ignored_parameters(model)
+    names = parameter_names(model)
+    return {
+        name: parameter for parameter, name in names.items() if parameter.requires_grad and parameter not in ignored
+    }
+
+
+def ignored_parameters(model: nn.Module) -> set[nn.Parameter]:
+    """Return the parameters that DDP was told to ignore. Each rank keeps its own values of them."""
+    module = model.module if isinstance(model, DistributedDataParallel) else model
+    names = ignored_names(module)
+    return {parameter for name, parameter in module.named_parameters() if name in names} if names else set()
 
 
 def read_norms(tensors: Iterable[torch.Tensor]) -> list[float]:

@@ -7,7 +7,7 @@ Starting local steps sends nothing, because the replicas are equal. Ending them 
 optimizer states and applies the residuals. The hidden and the local mode borrow the communicators and threads of the
 synchronous mode. `sync.build_local` builds a synchronizer with only the local mode, which then has its own.
 
-`launch` starts and ends modes by itself (`integrations.launched.mode_switch`). Only a new period replaces `local` here.
+Only `switch_mode` decides when local steps start, change and end. Each driver calls it where its ranks are in step.
 """
 
 from __future__ import annotations
@@ -85,12 +85,14 @@ class Synchronizer(Sync):
         self._round_timer: RoundTimer | None = None
         self._drift_meter = ErrorMeter()  # A change of the period must not restart its measurement.
         self._in_hidden_step = False
+        self._is_launched = False
+        self._named_spec: EverySpec | None = None
         levels = () if self.policy is None else self.policy.levels
         self._has_local_levels = any(level.local_steps for level in levels)
         self.may_switch = bool(optimizers) and self._has_local_levels
         if self.may_switch:
             self.gradients.policy.set_local_steps_check(self._refusal_reason)
-            self._follow_policy()
+            self.switch_mode()
 
     # Modes and drivers
 
@@ -111,11 +113,19 @@ class Synchronizer(Sync):
         """Whether the next step is a local step."""
         return self.local is not None and not self.local.detached
 
-    def bind_optimizers(self, optimizers: Sequence[Optimizer], correction_group: dist.ProcessGroup | None) -> None:
-        """Set the optimizers of a model that was wrapped before they existed, and note what they train now."""
+    def bind_loop(
+        self, optimizers: Sequence[Optimizer], correction_group: dist.ProcessGroup | None, spec: EverySpec | None
+    ) -> None:
+        """Attach the loop of a launched script, whose driver calls `switch_mode` and bypasses DDP's exchange.
+
+        Args:
+            optimizers: A list that the driver keeps current, because DDP wraps a model before its optimizers exist.
+            spec: The local steps that the codec names, if any.
+        """
         self._optimizers = optimizers
         self._correction_group = correction_group
-        self._named = trainable_by_name(self.gradients.ddp.module)
+        self._named_spec = spec
+        self._is_launched = True
 
     def allow_hiding(self, group: dist.ProcessGroup, prefix: Hidden | None) -> None:
         """Add the hidden mode. See `HiddenMode` for the arguments."""
@@ -199,10 +209,10 @@ class Synchronizer(Sync):
 
     def begin(self) -> None:
         """Choose the step's mode, and start the step."""
-        if self._script is None:
-            if self.may_switch and self.find_unfrozen():
-                self.end_local_steps()  # The policy starts them again, with those parameters.
-            self._follow_policy()  # A journal replay may have advanced the policy.
+        if self._script is None and self.may_switch:
+            if self._find_unfrozen():
+                self.switch_mode(permits_local_steps=False)  # They start again, with those parameters.
+            self.switch_mode()  # A journal replay may have advanced the policy.
         if self._hidden is not None and self._active_mode is self._hidden:
             self._in_hidden_step = self._hidden.hides
             if not self._in_hidden_step:
@@ -254,7 +264,8 @@ class Synchronizer(Sync):
         if self.local is not None:
             self._report_local_step(self.local, time.perf_counter() - began_s, taken=taken)
         began_s = time.perf_counter()
-        self._follow_policy()
+        if self.may_switch:
+            self.switch_mode()
         return replace(stats, waited_s=stats.waited_s + time.perf_counter() - began_s)
 
     def _report_local_step(self, local: LocalMode, spent_s: float, *, taken: bool) -> None:
@@ -307,30 +318,62 @@ class Synchronizer(Sync):
 
     # Switching
 
-    def start_local_steps(self, spec: EverySpec) -> LocalMode:
+    def requested_local_steps(self) -> EverySpec | None:
+        """Return the local steps that the codec or the policy asks for in the next step. All ranks must call this."""
+        if not self._has_local_levels:
+            return self._named_spec
+        level = self.gradients.policy.at(self.gradients.steps)
+        return parse_every(str(level)) if level.local_steps else None
+
+    def switch_mode(self, *, permits_local_steps: bool = True, merges: bool = True) -> None:
+        """Start, change or end local steps, as the next step requires. All ranks must call this.
+
+        Args:
+            permits_local_steps: Whether the loop can take local steps at the moment.
+            merges: Whether ending them merges the replicas. If not, the caller must make them equal.
+        """
+        if self.gradients.detached:
+            return
+        spec = self.requested_local_steps() if permits_local_steps else None
+        if spec is None:
+            if self.local is not None:
+                self._end_local_steps(merges=merges)
+            return
+        if self.local is None and self._is_launched:
+            self._cover({self.gradients.names[parameter] for parameter in self.gradients.unfreeze_watcher.exchanged})
+        elif self.local is None:
+            if not self.gradients.policy.needs_measurements:  # A replay does not call `_refusal_reason`.
+                self._check_mergeable()
+            self._cover({*self._named, *trainable_by_name(self.gradients.ddp.module)})
+        if self.local is None or str(spec) != str(self.local.spec):
+            self._start_local_steps(spec)
+
+    def _start_local_steps(self, spec: EverySpec) -> None:
         """Take local steps from the next step on, or change their settings. All ranks must call this."""
         local = self._build_local(spec) if self.local is None else self._change_local_steps(self.local, spec)
         self._activate_local(local)
-        return local
 
-    def find_unfrozen(self) -> list[nn.Parameter]:
+    def _find_unfrozen(self) -> list[nn.Parameter]:
         """Return the parameters that have become trainable since local steps began."""
         trainable = {} if self.local is None else trainable_by_name(self.gradients.ddp.module)
         return [parameter for name, parameter in trainable.items() if name not in self._named]
 
-    def end_local_steps(self) -> None:
+    def _end_local_steps(self, *, merges: bool = True) -> None:
         """Exchange gradients from the next step on. All ranks must call this.
 
         Raises:
             StepError: If the optimizers cannot be merged. The local steps then continue.
         """
         assert self.local is not None
-        with ExitStack() as undo:
-            for parameter in self.find_unfrozen():  # No local step has trained it, so the final round may omit it.
-                parameter.requires_grad_(False)
-                undo.callback(parameter.requires_grad_, True)
-            self._active_mode.settle()
-        self.local.merge_replicas()
+        if merges:
+            with ExitStack() as undo:
+                for parameter in self._find_unfrozen():  # No local step has trained it, so the final round omits it.
+                    parameter.requires_grad_(False)
+                    undo.callback(parameter.requires_grad_, True)
+                self._active_mode.settle()
+            self.local.merge_replicas()
+        else:
+            self.local.rest()
         if not self._policy_sees_steps:
             self.gradients.steps += self.local.steps
         self._drop_local()
@@ -345,26 +388,6 @@ class Synchronizer(Sync):
         self._hidden = None
         self.gradients.rejoin()
 
-    def _follow_policy(self) -> None:
-        """Start, change or end local steps if the next step's level requires it."""
-        if not self._has_local_levels or self.gradients.detached:
-            return
-        policy = self.gradients.policy
-        level = policy.at(self.gradients.steps)
-        if not self.may_switch and (self.local is None or not level.local_steps):
-            return  # `launch` starts and ends local steps itself.
-        if not level.local_steps:
-            if self.local is not None:
-                self.end_local_steps()
-            return
-        spec = parse_every(str(level))
-        if self.local is None and not policy.needs_measurements:  # A replay does not call `_refusal_reason`.
-            self._check_mergeable()
-        if self.local is None:
-            self._cover({*self._named, *trainable_by_name(self.gradients.ddp.module)})
-        if self.local is None or str(spec) != str(self.local.spec):
-            self.start_local_steps(spec)
-
     def _cover(self, names: Container[str]) -> None:
         """Set the parameters that the next local steps synchronize."""
         named = parameter_names(self.gradients.ddp.module)
@@ -376,7 +399,7 @@ class Synchronizer(Sync):
         # Under `join`, a rank without batches runs no forward pass, and commits in its communication hook instead.
         if self.local is None and not is_under_join(self.gradients.ddp):
             self.gradients.commit_open_step()
-            self._follow_policy()
+            self.switch_mode()
 
     def _refusal_reason(self) -> str:
         """Return the reason why local steps are not possible, or "". All ranks must call this."""
@@ -407,8 +430,17 @@ class Synchronizer(Sync):
             correction = None
         elif correction is None:
             assert self._correction_group is not None
-            correction = LrCorrection(self._optimizers, self._correction_group)
-        local = LocalMode(ddp, self._optimizers, spec, fragments, wire, ranks=self.ranks, correction=correction)
+            correction = LrCorrection(self._optimizers, self._named.values(), self._correction_group)
+        local = LocalMode(
+            ddp,
+            self._optimizers,
+            spec,
+            fragments,
+            wire,
+            ranks=self.ranks,
+            correction=correction,
+            is_bypassed=self._is_launched,
+        )
         local.adopt()
         return local
 
@@ -562,9 +594,9 @@ class Synchronizer(Sync):
         else:
             self._gradient_mode.restore(state_dict.get(GRADIENTS_KEY, {}))
             self._cover(state_dict["agreed"]["parameters"])
-            self.start_local_steps(parse_every(state_dict["spec"]))
+            self._start_local_steps(parse_every(state_dict["spec"]))
             self._active_mode.restore({name: value for name, value in state_dict.items() if name != GRADIENTS_KEY})
-        self._follow_policy()
+        self.switch_mode()
 
     def salvage(self) -> dict[str, Any]:
         """Close all modes after a rank was lost, and recover their state. See `LoopHooks.salvage`."""
@@ -577,7 +609,7 @@ class Synchronizer(Sync):
     def detach(self) -> None:
         """Switch permanently to plain DDP. All ranks must call this."""
         if self.local is not None and self._synchronous is not None:
-            self.end_local_steps()
+            self._end_local_steps()
         self._active_mode.detach()
 
     def close(self) -> None:

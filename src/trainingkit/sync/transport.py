@@ -107,8 +107,9 @@ class RoundTransport:
         exempt: The codec for all other parameters.
         exchange: The registered name of the exchange algorithm.
         network: Details of the network for the report.
-        device: Where the global weights and the residuals are kept and the codec runs.
+        device: Where the codec runs.
         notices: Messages about that choice, which the first step reports.
+        offload: Whether the global weights and the residuals are kept on the host instead of on `device`.
     """
 
     matrices: Codec
@@ -121,6 +122,7 @@ class RoundTransport:
     queue: OrderedQueue
     device: torch.device = HOST
     notices: tuple[str, ...] = ()
+    offload: bool = False
 
     @property
     def names(self) -> tuple[str, str, str]:
@@ -365,9 +367,11 @@ class StatePlacement:
         notices, self._notices = self._notices, ()
         return notices
 
-    def choose(self, *, normalise: bool = False, local_steps: bool = False) -> torch.device:
-        """Choose one device for the codec and its state. All ranks must call this, between two exchanges."""
-        return self._place(normalise=normalise, local_steps=local_steps, may_offload=False).device
+    def choose_for_rounds(self) -> Placement:
+        """Return the placement for sync rounds. All ranks must call this, between two exchanges."""
+        device = model_device(self._model)
+        has_room = is_gpu(device) and unreserved_bytes(device) >= self._working_bytes(offload=True)
+        return self._place(normalise=False, local_steps=True, may_offload=has_room and self._island is None)
 
     def before_exchange(self, *, normalise: bool) -> Placement:
         """Return the placement for the next exchange of gradients. All ranks must call this.

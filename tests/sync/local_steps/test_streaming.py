@@ -165,15 +165,15 @@ def convert_and_write(context):
         with sync.shared_weights():
             for parameter in model.parameters():
                 parameter.data.add_(1.0)
+            written = flat(model)
         sync.settle()
-    written = flat(model)
+    assert torch.equal(flat(model), written)
     with local_steps(context, model, optimizer, "stream(5)|none") as sync:
         sync.load_state_dict(state)
         sync.settle()
-    return state, written, {name: weight.detach().flatten() for name, weight in model.named_parameters()}
+    return state, {name: weight.detach().flatten() for name, weight in model.named_parameters()}
 
 
-def test_other_fragments_and_writes_to_the_shared_weights_lose_no_progress(pool):
-    (first, written, settled), (second, *_) = pool.run(convert_and_write, 2)
+def test_other_fragments_lose_no_progress_and_written_weights_win(pool):
+    (first, settled), (second, *_) = pool.run(convert_and_write, 2)
     torch.testing.assert_close(final_model([first, second]), settled)
-    torch.testing.assert_close(written - 1.0, torch.cat(list(settled.values())))

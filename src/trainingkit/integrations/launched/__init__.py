@@ -5,6 +5,10 @@ messages        tells the user and the launcher what the worker does or refuses
 process_groups  routes the script's groups through the tunnel, and refuses those that cannot work
 frameworks      gives Lightning and Accelerate the layout, and refuses sharding across hosts
 replicas        compresses each DDP model, and measures its traffic and waiting time
-mode_switch     starts hidden or local steps (`lockstep`) once `loop_watch` has seen that the loop permits them
+loop_driver     gives one model hidden or local steps for as long as its loop permits them
+loop_watch      finds out in every step what the loop does
+rank_status     lets the ranks agree on that, and on overflows, without waiting
+evaluations     lends the shared weights to the evaluations on which ranks must agree
+realignment     makes replicas equal again when a script brings back state from local steps
 comparison      checks that the ranks start from the same weights, optimizer state and data
 """

@@ -12,7 +12,7 @@ import json
 import os
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import torch
@@ -28,6 +28,7 @@ from trainingkit.sync.script.drift import exceeds_weight_tolerance, sample_eleme
 
 TIMEOUT = datetime.timedelta(seconds=60)
 MAX_COMPARED_PARAMETERS = 64
+AT_STEP = "an optimizer at step"
 CHECKPOINT_ADVICE = "If the script resumes, every host needs its checkpoint: add --share with the checkpoint's folder."
 DATA_ADVICE = "Give every host the same data, for example with --share."
 
@@ -67,12 +68,19 @@ class StartComparison:
         undo.enter_context(after_import("accelerate.data_loader", patch_accelerate))
 
     def compare(
-        self, parameters: Sequence[torch.Tensor], optimizer: Optimizer, ranks: list[int], *, are_replicas: bool
+        self,
+        parameters: Sequence[torch.Tensor],
+        optimizer: Optimizer,
+        ranks: list[int],
+        *,
+        are_replicas: bool,
+        align: Callable[[], None] | None = None,
     ) -> None:
         """Report how the ranks differ. All of them must call this.
 
         Args:
             are_replicas: Whether the parameters are certainly meant to be equal.
+            align: Makes the weights equal, if each rank may have resumed from its own checkpoint of local steps.
         """
         dense = [each for each in parameters if type(each.data) is torch.Tensor and each.numel() and not each.is_sparse]
         chosen = dense[:: 1 + len(dense) // MAX_COMPARED_PARAMETERS]
@@ -93,6 +101,15 @@ class StartComparison:
             return
         first, *others = (_RankSetup(**json.loads(each)) for each in store.multi_get(keys))
         first_name, *other_names = [f"rank {rank} on {self._host_of_rank[rank]}" for rank in ranks]
+        if (
+            align is not None
+            and first.optimizer.startswith(AT_STEP)
+            and all(other.optimizer == first.optimizer for other in others)
+        ):
+            if any(_weights_differ(first.weights, other.weights) for other in others):
+                notify("Note: The ranks have loaded different weights of the same step. All continue with rank 0's.")
+                align()
+            others = [replace(other, weights=first.weights) for other in others]
         for other, other_name in zip(others, other_names, strict=True):
             _compare_models(first, other, first_name, other_name, is_certain=are_replicas)
             _compare_data(first, other, first_name, other_name)
@@ -122,7 +139,7 @@ def _add_length(lengths: list[int], dataset: Any) -> None:
 def _describe_state(optimizer: Optimizer) -> str:
     states = [each for each in optimizer.state.values() if isinstance(each, dict) and each]
     if steps := [int(each["step"]) for each in states if "step" in each]:
-        return f"an optimizer at step {max(steps)}"
+        return f"{AT_STEP} {max(steps)}"
     return "a resumed optimizer" if states else "a new optimizer"
 
 

@@ -1,129 +1,243 @@
-"""Watch the first, synchronous steps of a launched script, to find its optimizers and its `sync.loop_traits`."""
+"""Watch every step of a launched script, to find its optimizers and its `sync.loop_traits`."""
 
 from __future__ import annotations
 
 import ast
 import contextlib
 import inspect
+import itertools
+import math
 import re
 import sys
 import textwrap
 import traceback
-from collections.abc import Iterable
+import weakref
+from collections.abc import Callable, Iterable
+from types import CodeType
 
 import torch
 import torch.distributed as dist
+from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.cluster.transfer import tensor_digest
 from trainingkit.compat.distributed import count_collectives
+from trainingkit.compat.modules import buffer_table
 from trainingkit.sync.alignment import persistent_buffers
-from trainingkit.sync.hooks import ModuleHook
+from trainingkit.sync.local_steps.merge_optimizers import can_merge_state, optimizer_parameters
 from trainingkit.sync.loop_traits import Trait, read_traits
 from trainingkit.sync.modes.hidden import BATCH_NORMS
 from trainingkit.sync.modes.synchronous import SynchronousMode
-from trainingkit.sync.parameters import SUPPORTED_DTYPES, read_norms
+from trainingkit.sync.script.drift import sample_elements
+from trainingkit.sync.script.writes import WriteDetector
 
 WATCHED_STEPS = 3
+"""The number of synchronous steps before the first local or hidden one."""
+MIN_WRITE_INTERVAL = 100
+"""Writes to the weights that are fewer steps apart are part of training. Each may cost an uncompressed exchange."""
+COPY_DISTANCE = 0.2
+"""An optimizer's tensor is a copy of a parameter if it differs by less than this fraction of the norm."""
+INITIAL_WEIGHTS_KEY = "p0"
+"""Prodigy stores the initial weights under this key, only to measure its distance from them."""
 GRADIENT_FUNCTION = re.compile(r"grad\w*_norm|total_norm|clip_grad")
 """Matches the names of functions that return the size of a gradient."""
 ORDERINGS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 
 
 class LoopWatch:
-    """Collects what a loop does with one model. The caller reports its forward passes and optimizer steps.
+    """Collects what a loop does with one model on this rank. It never communicates.
+
+    Args:
+        optimizers: The model's optimizers, in the order in which they first stepped. The watch updates this list.
+        on_write: Called with the names of the parameters that the script has written.
 
     Attributes:
-        optimizers: The model's optimizers, in the order in which they first stepped.
-        exchanges_per_step: For each step, its number of backward passes that DDP has synchronized.
+        parameters: The parameters of DDP's reducer, by name.
+        traits: The traits so far.
+        written: The names of the parameters that the script has written. The caller may clear it.
+        steps: The number of steps that have followed a synchronized backward pass.
+        passes_per_step: The number of such passes in a step, as the first steps have shown.
     """
 
-    def __init__(self, exchange: SynchronousMode) -> None:
-        self.optimizers: list[Optimizer] = []
-        self.exchanges_per_step: list[int] = []
+    def __init__(
+        self, exchange: SynchronousMode, optimizers: list[Optimizer], on_write: Callable[[set[str]], None]
+    ) -> None:
+        self.parameters = {exchange.names[parameter]: parameter for parameter in exchange.unfreeze_watcher.exchanged}
+        self.traits: set[Trait] = set()
+        self.written: set[str] = set()
+        self.steps = 0
+        self.passes_per_step = 1
         self._exchange = exchange
-        self._model = exchange.ddp.module
-        self._exchanges = exchange.stats()["steps"]
-        self._traits: set[Trait] = set()
-        self._weights: list[str] | None = None
-        self._buffers: dict[str, str] = {}
+        self._optimizers = optimizers
+        self._on_write = on_write
+        self._buffers = _list_constant_buffers(exchange.ddp.module)
+        self._detector = WriteDetector()
+        self._passes = exchange.passes
         self._stepped: list[Optimizer] = []
+        self._replaced: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._inspected: set[CodeType] = set()
+        self._written_step = -math.inf
         self._collectives = self._count_collectives()
-        self._forward_hook = self._model.register_forward_pre_hook(ModuleHook(self._on_forward))
+        self._own_reductions = 0
+        self._is_unsynchronized = False
+        if exchange.ranks != dist.get_world_size():
+            self.traits.add(Trait.SUBGROUP)
 
     @property
     def is_complete(self) -> bool:
         """Whether enough steps have been seen, and all optimizers have finished the latest one."""
-        steps = len(self.exchanges_per_step)
+        if self._passes != self._exchange.passes:
+            return False
         # Optimizers that take turns never all step together.
-        return steps > WATCHED_STEPS or (steps == WATCHED_STEPS and len(self._stepped) == len(self.optimizers))
+        has_finished = len(self._stepped) == len(self._optimizers)
+        return self.steps > WATCHED_STEPS or (self.steps == WATCHED_STEPS and has_finished)
 
-    def check_weights(self) -> None:
-        """Note whether the script has changed the weights since the last optimizer step."""
-        if self._weights not in (None, fingerprint(self._model.parameters())):
-            self._traits.add(Trait.WRITES_WEIGHTS)
+    @property
+    def is_unsynchronized(self) -> bool:
+        """Whether the latest step had no backward pass through DDP. This rank may be training alone."""
+        return self._is_unsynchronized
 
-    def before_update(self) -> None:
-        """Note that an optimizer is about to change the weights."""
-        self.check_weights()
-        self._collectives = self._count_collectives()
+    @property
+    def reduces_own_gradients(self) -> bool:
+        """Whether the latest steps had collectives of the script instead of DDP's, so that all ranks took them."""
+        return self._own_reductions >= WATCHED_STEPS
 
-    def record_step(self, optimizer: Optimizer) -> None:
-        """Count an optimizer step. Call this from its hook, while the script's loop is on the stack."""
-        if self._collectives != self._count_collectives():
-            self._traits.add(Trait.OPTIMIZER_COMMUNICATES)
-        if not self.optimizers:  # The first forward pass may have initialized buffers.
-            self._buffers = self._digest_buffers()
-        if optimizer not in self.optimizers:
-            self.optimizers.append(optimizer)
-            if _callers_compare_gradients():
-                self._traits.add(Trait.COMPARES_GRADIENTS)
-        exchanges = self._exchange.stats()["steps"]
-        if exchanges > self._exchanges or optimizer in self._stepped:
-            self.exchanges_per_step.append(exchanges - self._exchanges)
-            self._exchanges = exchanges
-            self._stepped = []
-        self._stepped.append(optimizer)
-        self.record_weights()
+    def find_written(self) -> set[str]:
+        """Return the names of the tensors that the script has changed since `record_weights`."""
+        return self._detector.find_written(self._read_tensors())
 
     def record_weights(self) -> None:
         """Take the current weights as those that the script has not changed."""
-        self._weights = fingerprint(self._model.parameters())
+        self._detector.record(self._read_tensors())
 
-    def traits(self) -> set[Trait]:
-        """Return the traits that this rank has seen."""
-        traits = self._traits | read_traits(self._exchange.ddp, self.optimizers)
-        exchanges = min(self.exchanges_per_step)  # A skipped step adds its passes to the next one.
-        if exchanges != 1:
-            traits.add(Trait.SEVERAL_EXCHANGES if exchanges else Trait.OWN_REDUCTION)
-        if self._buffers != self._digest_buffers():
-            traits.add(Trait.STATEFUL_BUFFERS)
-        return traits
+    def check_weights(self) -> None:
+        """Note and report what the script has written since `record_weights`."""
+        changed = self.find_written()
+        if not changed:
+            return
+        self.record_weights()
+        if changed - self.parameters.keys():
+            self.traits.add(Trait.STATEFUL_BUFFERS)
+        if names := changed & self.parameters.keys():
+            if 0 < self.steps - self._written_step < MIN_WRITE_INTERVAL or _overlap(self.parameters.values()):
+                self.traits.add(Trait.WRITES_WEIGHTS)
+            self._written_step = self.steps
+            self.written |= names
+            self._on_write(names)
 
-    def close(self) -> None:
-        """Remove the hook."""
-        self._forward_hook.remove()
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Count an optimizer step that is about to change the weights. The script's loop must be on the stack."""
+        self.check_weights()
+        if self._callers_compare_gradients():
+            self.traits.add(Trait.COMPARES_GRADIENTS)
+        passes = self._exchange.passes - self._passes
+        self._passes = self._exchange.passes
+        collectives = self._count_collectives()
+        if passes:
+            self._count_step(passes)
+        elif optimizer in self._stepped:
+            self.traits.add(Trait.OWN_REDUCTION)
+            self._is_unsynchronized = True
+            if optimizer is self._stepped[-1]:
+                self._own_reductions = self._own_reductions + 1 if collectives != self._collectives else 0
+        if optimizer not in self._stepped:
+            self._stepped.append(optimizer)
+        self._collectives = collectives
 
-    def _on_forward(self, module: torch.nn.Module, _inputs: object) -> None:
-        # Such a pass would use the shared weights, so PPO's old and new probabilities would come from two models.
-        if module.training and not torch.is_grad_enabled():
-            self._traits.add(Trait.TRAINS_ON_OWN_OUTPUTS)
+    def after_update(self, optimizer: Optimizer) -> None:
+        """Note what an optimizer has done in its step."""
+        if self._collectives != self._count_collectives():
+            self.traits.add(Trait.OPTIMIZER_COMMUNICATES)
+        if optimizer not in self._optimizers or self.steps <= WATCHED_STEPS:
+            self._add_optimizer(optimizer)
+
+    def review(self) -> None:
+        """Add the traits that need a complete step. Call this before local or hidden steps start."""
+        self.traits |= read_traits(self._exchange.ddp, self._optimizers)
+        if self.passes_per_step > 1:
+            self.traits.add(Trait.SEVERAL_EXCHANGES)
+        if _overlap(self.parameters.values()):
+            self.traits.add(Trait.SHARED_WEIGHTS)
+
+    def _count_step(self, passes: int) -> None:
+        if self.steps < WATCHED_STEPS:  # A skipped step adds its passes to the next one.
+            self.passes_per_step = min(self.passes_per_step, passes) if self.steps else passes
+        self.steps += 1
+        self._stepped = []
+        self._own_reductions = 0
+        self._is_unsynchronized = False
+
+    def _add_optimizer(self, new: Optimizer) -> None:
+        """Inspect an optimizer that has stepped, and forget the ones that it has replaced."""
+        self.traits |= read_traits(self._exchange.ddp, [new]) - {Trait.MISSING_PARAMETERS}
+        if not can_merge_state(new) or _copies_weights(new):
+            self.traits.add(Trait.OPAQUE_STATE)
+        if new in self._optimizers:
+            return
+        parameters = set(optimizer_parameters(new))
+        replaced = [old for old in self._optimizers if parameters.issuperset(optimizer_parameters(old))]
+        # Optimizers that take turns on the same parameters come back after they seemed to be replaced.
+        if new not in self._replaced:
+            self._replaced.update(replaced)
+            self._optimizers[:] = [old for old in self._optimizers if old not in replaced]
+        self._optimizers.append(new)
+
+    def _read_tensors(self) -> dict[str, torch.Tensor]:
+        buffers = {name: buffer_table(module).get(key) for name, (module, key) in self._buffers.items()}
+        return {**self.parameters, **{name: buffer for name, buffer in buffers.items() if buffer is not None}}
 
     def _count_collectives(self) -> int:
+        if not dist.is_initialized():
+            return 0
         return count_collectives(dist.group.WORLD) + count_collectives(self._exchange.ddp.process_group)
 
-    def _digest_buffers(self) -> dict[str, str]:
-        return {
-            name: tensor_digest(buffer)
-            for name, buffer in persistent_buffers(self._model).items()
-            if not isinstance(self._model.get_submodule(name.rpartition(".")[0]), BATCH_NORMS)
-        }
+    def _callers_compare_gradients(self) -> bool:
+        """Apply `compares_gradients` to new functions on the stack, apart from those of PyTorch and TrainingKit."""
+        for frame, _ in traceback.walk_stack(inspect.currentframe()):
+            package = str(frame.f_globals.get("__package__") or frame.f_globals.get("__name__")).partition(".")[0]
+            if (
+                package in ("torch", "trainingkit")
+                or package in sys.stdlib_module_names
+                or frame.f_code in self._inspected
+            ):
+                continue
+            self._inspected.add(frame.f_code)
+            with contextlib.suppress(OSError, SyntaxError, TypeError):  # The source is not available.
+                if compares_gradients(inspect.getsource(frame)):
+                    return True
+        return False
 
 
-def fingerprint(parameters: Iterable[torch.Tensor]) -> list[str]:
-    """Return a cheap summary that changes with the weights. Version counters would miss writes through `.data`."""
-    plain = [weight for weight in parameters if type(weight.data) is torch.Tensor and not weight.is_meta]
-    return [norm.hex() for norm in read_norms(weight for weight in plain if weight.dtype in SUPPORTED_DTYPES)]
+def _list_constant_buffers(model: nn.Module) -> dict[str, tuple[nn.Module, str]]:
+    """Return the module and the key of each buffer that training must not change. A module may replace its tensor."""
+    places = {}
+    for name in persistent_buffers(model):
+        prefix, _, key = name.rpartition(".")
+        module = model.get_submodule(prefix)
+        if not isinstance(module, BATCH_NORMS):
+            places[name] = module, key
+    return places
+
+
+def _overlap(parameters: Iterable[torch.Tensor]) -> bool:
+    """Return whether two parameters share memory, as after tying them through `.data`."""
+    spans = sorted((weight.data_ptr(), weight.nbytes) for weight in parameters if weight.data_ptr())
+    return any(start + size > following for (start, size), (following, _) in itertools.pairwise(spans))
+
+
+def _copies_weights(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer keeps weights in its state, as schedule-free ones do. Sync rounds would miss them."""
+    if callable(getattr(optimizer, "eval", None)):
+        return True
+    stateful = [weight for weight in optimizer_parameters(optimizer) if optimizer.state.get(weight)]
+    if not stateful or type(optimizer).__module__.startswith("torch.optim."):
+        return False
+    largest = max(stateful, key=torch.Tensor.numel)
+    weights = sample_elements(largest).float().cpu()
+    values = [value for key, value in optimizer.state[largest].items() if key != INITIAL_WEIGHTS_KEY]
+    tensors = [value for value in values if type(value) is torch.Tensor and value.shape == largest.shape]
+    return any(
+        weights.dist(sample_elements(tensor).float().cpu()) < COPY_DISTANCE * weights.norm() for tensor in tensors
+    )
 
 
 def compares_gradients(source: str) -> bool:
@@ -150,15 +264,3 @@ def compares_gradients(source: str) -> bool:
             derived.update(map(ast.unparse, node.targets if isinstance(node, ast.Assign) else [node.target]))
     comparisons = [node for node in nodes if isinstance(node, ast.Compare) and isinstance(node.ops[0], ORDERINGS)]
     return any(is_gradient(node) for comparison in comparisons for node in ast.walk(comparison))
-
-
-def _callers_compare_gradients() -> bool:
-    """Apply `compares_gradients` to the functions on the stack, apart from those of PyTorch and TrainingKit."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        package = str(frame.f_globals.get("__package__") or frame.f_globals.get("__name__")).partition(".")[0]
-        if package in ("torch", "trainingkit", *sys.stdlib_module_names):
-            continue
-        with contextlib.suppress(OSError, SyntaxError, TypeError):  # The source is not available.
-            if compares_gradients(inspect.getsource(frame)):
-                return True
-    return False

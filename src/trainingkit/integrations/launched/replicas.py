@@ -11,8 +11,9 @@ import gc
 import inspect
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -28,12 +29,12 @@ from trainingkit.cluster.speed import UNKNOWN
 from trainingkit.codec.spec import split_flags
 from trainingkit.compat import ddp as ddp_internals
 from trainingkit.compat.distributed import group_timeout_s
-from trainingkit.compat.tensors import current_backward
+from trainingkit.compat.tensors import current_backward, version
 from trainingkit.core.errors import StepError
 from trainingkit.core.ring import ring_bytes
 from trainingkit.integrations.launched.comparison import CHECKPOINT_ADVICE, StartComparison
+from trainingkit.integrations.launched.loop_driver import LoopDriver
 from trainingkit.integrations.launched.messages import notify, report_difference
-from trainingkit.integrations.launched.mode_switch import ModeSwitch
 from trainingkit.integrations.patching import wrapped
 from trainingkit.launch.workers.job_reports import UNCOMPRESSED, RankReport
 from trainingkit.sync.alignment import align_model
@@ -45,6 +46,7 @@ from trainingkit.sync.build import NOTHING_COMPRESSED, build_sync, unused_codec_
 from trainingkit.sync.driver.speed import LoopTimer
 from trainingkit.sync.every import parse_every, split_hidden, streams, takes_local_steps
 from trainingkit.sync.hooks import call_uncompiled, keep_with_model
+from trainingkit.sync.loop_traits import Trait
 from trainingkit.sync.parameters import sparse_names, unsupported_names
 from trainingkit.sync.script.drift import DriftCheck
 from trainingkit.sync.script.loop_checks import ExchangeCheck
@@ -94,7 +96,7 @@ class Replicas:
     def before_step(self, optimizer: Optimizer) -> None:
         """Count a step of the models that the optimizer updates, and compare their replicas if that is due."""
         for replica in list(self._replicas.values()):
-            if replica.is_updated_by(optimizer):
+            if replica.is_updated_by(optimizer) and not replica.is_superseded:
                 replica.before_step(optimizer, self._comparison)
                 self._unreported.add(replica)
 
@@ -119,7 +121,11 @@ class Replicas:
 
     def _construct(self, original: Callable[..., None], ddp: Any, *arguments: Any, **keywords: Any) -> None:
         call = inspect.signature(original).bind(ddp, *arguments, **keywords)
-        self._retire_earlier_replicas(call.arguments["module"])
+        module = call.arguments["module"]
+        has_diverged = any(
+            replica.has_diverged and replica.shares_weights(module.parameters()) for replica in self._replicas.values()
+        )
+        self._retire_earlier_replicas(module, call.arguments.get("process_group"))
         aligns = self._sends_only_differences and call.arguments.get("init_sync", True)
         if aligns:
             call.arguments["init_sync"] = False
@@ -132,7 +138,7 @@ class Replicas:
                 return
             cleanup = contextlib.ExitStack()
             with destroying_groups_with(cleanup):
-                replica = _Replica(ddp, self._codec)
+                replica = _Replica(ddp, self._codec, self._find_coupling, has_diverged=has_diverged)
         if not self._wraps_backward:
             self._wraps_backward = True
             self._undo.enter_context(wrapped(torch.Tensor, "backward", self._backward))
@@ -143,15 +149,33 @@ class Replicas:
         self._replicas[id(ddp.module)] = replica  # It replaces an earlier wrapper of the same module.
         self._totals.append(replica.totals)
 
-    def _retire_earlier_replicas(self, module: torch.nn.Module) -> None:
+    def _retire_earlier_replicas(self, module: torch.nn.Module, group: dist.ProcessGroup | None) -> None:
         """Free the threads and groups of models that the script has dropped, before it wraps `module`."""
         self._update_totals()
-        if id(module) in self._replicas:
-            self._replicas[id(module)].return_to_synchronous()
         if self._cleanups:
             gc.collect()  # A model and its hooks refer to each other.
+        if self._end_modes_of(module, group):
+            gc.collect()
         for reference in [reference for reference in self._cleanups if reference() is None]:
             self._cleanups.pop(reference).close()
+
+    def _end_modes_of(self, module: torch.nn.Module, group: dist.ProcessGroup | None) -> bool:
+        """End the hidden or local steps of models that share weights with `module`, and return whether any do."""
+        replicas = [replica for replica in self._replicas.values() if replica.shares_weights(module.parameters())]
+        for replica in replicas:
+            if group is None or group.size() > 1:  # A rank may wrap the model for itself, without the others.
+                replica.supersede()
+        return bool(replicas)
+
+    def _find_coupling(self, replica: _Replica) -> set[Trait]:
+        """Return the ways in which a model's local steps would make the replicas of another model differ."""
+        others = [other for other in self._replicas.values() if other is not replica and not other.is_superseded]
+        traits = set()
+        if any(replica.shares_weights(other.parameters) for other in others):
+            traits.add(Trait.SHARED_WEIGHTS)
+        if replica.has_changed_gradients and any(other.has_changed_gradients for other in others):
+            traits.add(Trait.JOINT_GRADIENTS)
+        return traits
 
     def _update_totals(self) -> None:
         while self._unreported:
@@ -167,8 +191,8 @@ class Replicas:
         if error is not None and not (isinstance(error, SystemExit) and not error.code):
             return
         for replica in list(self._replicas.values()):
-            if replica.switch is not None:
-                replica.switch.wait()
+            if replica.driver is not None:
+                replica.driver.wait()
         for reference, cleanup in self._cleanups.items():
             if reference() is None:
                 cleanup.close()
@@ -192,8 +216,8 @@ class Replicas:
         is_outermost = current_backward() < 0
         with contextlib.ExitStack() as stack:
             for replica in list(self._replicas.values()):
-                if is_outermost and replica.switch is not None:
-                    stack.enter_context(replica.switch.backward())
+                if is_outermost and replica.driver is not None:
+                    stack.enter_context(replica.driver.backward())
             original(*arguments, **keywords)
         if is_outermost:
             for replica in list(self._replicas.values()):
@@ -216,17 +240,29 @@ class _Totals:
 class _Replica:
     """This rank's replica of one DDP model. All ranks of its group must construct it."""
 
-    def __init__(self, ddp: DistributedDataParallel, codec: str) -> None:
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        codec: str,
+        find_coupling: Callable[[_Replica], set[Trait]],
+        *,
+        has_diverged: bool,
+    ) -> None:
         self.ddp = ddp
         self.sync = _compress(ddp, codec)
-        self.switch = None if self.sync is None else _build_switch(self.sync, codec)
+        self.driver = (
+            None
+            if self.sync is None
+            else _build_driver(self.sync, codec, partial(find_coupling, self), has_diverged=has_diverged)
+        )
         self.totals = _Totals()
+        self.is_superseded = False
         exchanged = ddp_internals.list_exchanged_parameters(ddp)
-        self._parameters = dict.fromkeys(exchanged)
+        self.parameters = dict.fromkeys(exchanged)
         self._ranks = dist.get_process_group_ranks(ddp.process_group)
         self._exchange_bytes = round(ring_bytes(sum(each.nbytes for each in exchanged), len(self._ranks)))
         self._timer = LoopTimer(exchanged, len(self._ranks))
-        self._drift: DriftCheck | None = DriftCheck(ddp, max_lead=0 if self.switch is None else 1)
+        self._drift: DriftCheck | None = DriftCheck(ddp, max_lead=0 if self.driver is None else 1)
         self._exchange_times = ddp_internals.last_exchange_times(ddp)
         self._optimizers_of_step: set[int] = set()
         self._steps = 0
@@ -234,19 +270,43 @@ class _Replica:
         self._times_after_backward = self._exchange_times
         self._synchronized_passes = 0
         self._extra_local_passes = 0
+        self._gradient: tuple[weakref.ref[torch.Tensor], int] | None = None  # One gradient, and its version.
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the script has seen weights that differ between the ranks."""
+        return self.driver is not None and self.driver.has_diverged
+
+    @property
+    def has_changed_gradients(self) -> bool:
+        """Whether the script has modified in place the gradients that the latest backward pass has synchronized."""
+        if self._gradient is None:
+            return False
+        reference, written_version = self._gradient
+        gradient = reference()
+        return gradient is not None and version(gradient) != written_version
+
+    def shares_weights(self, parameters: Iterable[torch.Tensor]) -> bool:
+        """Return whether DDP exchanges the gradient of any of these parameters."""
+        return not self.parameters.keys().isdisjoint(parameters)
 
     def is_updated_by(self, optimizer: Optimizer) -> bool:
         """Return whether the optimizer has a gradient for this model."""
         parameters = (each for group in optimizer.param_groups for each in group["params"])
-        return any(each in self._parameters and each.grad is not None for each in parameters)
+        return any(each in self.parameters and each.grad is not None for each in parameters)
 
     def after_backward(self) -> None:
-        """Count an uncompressed exchange. A step has several if it accumulates gradients without `no_sync`."""
-        if self.sync is None:
-            times = ddp_internals.last_exchange_times(self.ddp)
-            if times != self._times_after_backward:
-                self._synchronized_passes += 1
-            self._times_after_backward = times
+        """Count a synchronized pass. A step has several if it accumulates gradients without `no_sync`."""
+        times = ddp_internals.last_exchange_times(self.ddp)
+        self._gradient = None
+        if times == self._times_after_backward:
+            return
+        self._times_after_backward = times
+        self._synchronized_passes += 1
+        self.is_superseded = False
+        gradient = next((parameter.grad for parameter in self.parameters if parameter.grad is not None), None)
+        if gradient is not None:
+            self._gradient = weakref.ref(gradient), version(gradient)
 
     def before_step(self, optimizer: Optimizer, comparison: StartComparison) -> None:
         """Count a step, in which several optimizers may update parts of the model."""
@@ -261,11 +321,13 @@ class _Replica:
             notify(OWN_REDUCTION)
         self._optimizers_of_step = {id(optimizer)}
         if self._steps == 0:
-            comparison.compare(list(self._parameters), optimizer, self._ranks, are_replicas=True)
-        if self.switch is not None and self.sync is not None and self.sync.local is not None:
-            self._extra_local_passes += self.switch.passes_per_step - 1
+            align = None if self.driver is None else self.driver.align_weights
+            comparison.compare(list(self.parameters), optimizer, self._ranks, are_replicas=True, align=align)
+        if self.driver is not None and self.sync is not None and self.sync.local is not None:
+            self._extra_local_passes += self.driver.passes_per_step - 1
         self._timer.step(self.sync)
-        self._check_drift()
+        if self.driver is None or self.driver.has_equal_replicas:
+            self._check_drift()
         self._steps += 1
 
     def update_totals(self) -> None:
@@ -290,11 +352,17 @@ class _Replica:
             totals.plain_bytes = max(self._synchronized_passes, self._exchanges) * self._exchange_bytes
             totals.sent_bytes = totals.plain_bytes
 
+    def supersede(self) -> None:
+        """Leave the steps to a new wrapper of the same weights, until this one is used again. All ranks call this."""
+        self.return_to_synchronous()
+        self.is_superseded = True
+        self._drift = None  # The new wrapper may take local steps, and has its own check.
+
     def return_to_synchronous(self) -> None:
         """End hidden or local steps for good. All ranks must call this."""
-        if self.switch is not None:
-            self.switch.close()
-            self.switch = None
+        if self.driver is not None:
+            self.driver.close()
+            self.driver = None
 
     def remove_compression(self) -> None:
         """Give the model a reducer without a communication hook."""
@@ -361,8 +429,10 @@ def _compress(ddp: DistributedDataParallel, setting: str) -> Synchronizer | None
     return sync
 
 
-def _build_switch(sync: Synchronizer, setting: str) -> ModeSwitch | None:
-    """Return the switch if `--codec` asks for hidden or local steps, or if "auto" may need the latter."""
+def _build_driver(
+    sync: Synchronizer, setting: str, find_coupling: Callable[[], set[Trait]], *, has_diverged: bool
+) -> LoopDriver | None:
+    """Return the driver if `--codec` asks for hidden or local steps, or if "auto" may need the latter."""
     codec, _ = split_flags(setting)
     policy = sync.gradients.policy
     if not (takes_local_steps(codec) or split_hidden(codec)[1] or policy.slow_link):
@@ -370,7 +440,9 @@ def _build_switch(sync: Synchronizer, setting: str) -> ModeSwitch | None:
             policy.review_loop(0, NO_LOCAL_STEPS + "an uncompressed exchange was short when the job started")
         return None
     spec = parse_every(codec) if takes_local_steps(codec) else None
-    return ModeSwitch(sync, spec, _read_timeout_s(sync.gradients.ddp), notify)
+    return LoopDriver(
+        sync, spec, _read_timeout_s(sync.gradients.ddp), notify, find_coupling=find_coupling, has_diverged=has_diverged
+    )
 
 
 def _read_timeout_s(ddp: DistributedDataParallel) -> float:

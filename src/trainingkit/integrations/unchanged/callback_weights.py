@@ -2,26 +2,34 @@
 
 Between two merges, the shared weights lack the latest steps. The workers therefore merge before the callbacks of a step
 that is scheduled to evaluate or save, so that what a callback writes there is exactly what is evaluated or saved.
+
+What a callback writes always wins. Such a write ends the local steps of "auto". Local steps that the codec names are
+merged after every step instead, unless all workers only prune the same weights.
 """
 
 from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
 from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.compat.trainer import replaced
 from trainingkit.core.errors import PeerLost
 from trainingkit.integrations.unchanged.user_code import is_library_code, package_of
 from trainingkit.integrations.unchanged.user_state import WEIGHT_NAMES, find_used_names
 from trainingkit.integrations.unchanged.worker_group import WorkerGroup
-from trainingkit.sync.parameters import trainable_parameters
+from trainingkit.sync.alignment import align_tensors
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.modes.local import LocalMode, Write
+from trainingkit.sync.parameters import trainable_by_name, trainable_parameters
+from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
 
 BEFORE_UPDATE = "on_pre_optimizer_step"
 AFTER_UPDATE = "on_optimizer_step"
@@ -31,22 +39,49 @@ PASS_EVENTS = ("on_substep_end", "on_prediction_step")
 
 OWN_GRADIENTS = (
     f"Note: with this sync.codec, `{BEFORE_UPDATE}` sees each worker's own gradient, and not the mean. "
-    "A callback that needs the mean requires a synchronous codec, such as 'auto'."
+    "A callback that needs the mean requires a synchronous codec, such as 'all|int4'."
 )
 LAGGING_WEIGHTS = (
     "Note: the script's callbacks see the weights that all workers share. With this sync.codec, those lack the latest "
     "steps, except when the Trainer evaluates, saves or ends."
 )
+WRITES_WEIGHTS = "a callback changes the weights"
+MERGES_EVERY_STEP = f"Note: every step now waits for its exchange, because {WRITES_WEIGHTS}."
+
+
+class WriteReport(NamedTuple):
+    """What one worker's callbacks have written since its previous report, and what it has concluded from earlier ones.
+
+    Attributes:
+        write: The largest `Write`.
+        digest: A digest of the written weights, or "".
+        may_differ: Whether its writes have differed from the others', or may depend on its own gradients.
+    """
+
+    write: int
+    digest: str
+    merges_every_step: bool
+    may_differ: bool
 
 
 class CallbackWeights:
-    """Wraps the events of one Trainer's callbacks."""
+    """Wraps the events of one Trainer's callbacks.
+
+    Attributes:
+        merges_every_step: Whether callbacks have written weights in a way that local steps cannot follow.
+        follows_first_worker: Whether those writes may differ between workers, which have seen their own gradients.
+    """
 
     def __init__(self, trainer: Any, group: WorkerGroup) -> None:
         self._trainer = trainer
         self._group = group
         self._kit = group.kit
         self._is_in_event = False
+        self._write = Write.NONE
+        self._digest = ""
+        self._has_merged_every_step = False
+        self.merges_every_step = False
+        self.follows_first_worker = False
 
     @contextlib.contextmanager
     def wrapping_events(self) -> Iterator[None]:
@@ -98,6 +133,63 @@ class CallbackWeights:
                 steps.append(state.global_step)
         return steps
 
+    def restart(self) -> None:
+        """Suspend what only the previous workers have agreed on, until a report has told the new ones."""
+        self.merges_every_step = False
+        self.follows_first_worker = False
+
+    def take_report(self) -> WriteReport:
+        """Return this worker's part of a step's message."""
+        sees_gradients = bool(self.listeners(BEFORE_UPDATE) or self.listeners(AFTER_UPDATE))
+        may_differ = self.follows_first_worker or sees_gradients
+        report = WriteReport(int(self._write), self._digest, self._has_merged_every_step, may_differ)
+        self._write = Write.NONE
+        self._digest = ""
+        return report
+
+    def ends_local_steps(self, report: WriteReport) -> bool:
+        """Return whether a report alone shows that the next step must wait for its exchange."""
+        is_named = self._kit.loop.runtime.sync.policy is None
+        return report.merges_every_step or report.write > (Write.ZEROS if is_named else Write.NONE)
+
+    def review(self, reports: Sequence[WriteReport]) -> None:
+        """Act on the reports of all workers. All of them call this, and nothing is sent."""
+        have_differed = len({report.digest for report in reports}) > 1
+        if not (have_differed or any(map(self.ends_local_steps, reports))):
+            return
+        self.merges_every_step = True
+        self._has_merged_every_step = True
+        self.follows_first_worker |= have_differed or any(report.may_differ for report in reports)
+        sync = self._kit.loop.runtime.sync
+        if sync.policy is None:
+            self._group.notify_once(MERGES_EVERY_STEP)
+        elif sync.local_steps:
+            sync.policy.rule_out_local_steps(NO_LOCAL_STEPS + WRITES_WEIGHTS)
+
+    @cpu_default_device()
+    def copy_first_worker(self) -> None:
+        """Give all workers the weights that the first one's callbacks have left. All workers call it."""
+        group = self._kit.session.control_group
+        if group is None or self._group.is_alone:
+            return
+        self._kit.loop.runtime.settle(is_final=False)
+        with detect_lost_peers():
+            differing = align_tensors(trainable_by_name(self._kit.local_model), group)
+        if differing and self._local is not None:
+            self._local.schedule.copy_local_to_global()
+
+    @property
+    def _local(self) -> LocalMode | None:
+        sync = self._kit.loop.runtime.sync
+        return sync.local if isinstance(sync, Synchronizer) else None
+
+    @cpu_default_device()
+    def _record_write(self, local: LocalMode) -> None:
+        if local.last_write is Write.NONE:
+            return
+        self._write = max(self._write, local.last_write)
+        self._digest = combined_digest(tensor_digest(bucket.global_weights) for bucket in local.schedule.buckets)
+
     def _finish_hidden_update(self, event: str) -> None:
         """Apply the pending update if callbacks use the weights, and another worker may have applied it early.
 
@@ -122,6 +214,8 @@ class CallbackWeights:
         runtime = self._kit.loop.runtime
         self._group.notify_once(LAGGING_WEIGHTS)
         with contextlib.ExitStack() as stack:
+            if self._local is not None:
+                stack.callback(self._record_write, self._local)
             if runtime.sync.local_steps:  # Between the passes of hidden steps, the model holds them already.
                 stack.enter_context(runtime.shared_weights())
             if event in STEP_EVENTS and self._kit.leader_progress is not None:

@@ -20,7 +20,12 @@ from trainingkit.compat import trainer as private
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.integrations.unchanged.batches import MicroBatch, Position, StepReader
-from trainingkit.integrations.unchanged.callback_weights import AFTER_UPDATE, BEFORE_UPDATE, CallbackWeights
+from trainingkit.integrations.unchanged.callback_weights import (
+    AFTER_UPDATE,
+    BEFORE_UPDATE,
+    CallbackWeights,
+    WriteReport,
+)
 from trainingkit.integrations.unchanged.evaluation import SharedEvaluation
 from trainingkit.integrations.unchanged.outputs import Outputs
 from trainingkit.integrations.unchanged.parameters import ScriptParameters
@@ -44,6 +49,7 @@ class _StepMessage(NamedTuple):
         norm: The norm of the gradient that it has clipped.
         seconds, pace: Its `WorkerGroup.own_seconds` and its `Pace.report`.
         merges: Its `CallbackWeights.list_merges`.
+        writes: Its `WriteReport`.
         has_best: Whether it has the best checkpoint.
         listens_to_log: Whether logging runs user code, which may make further requests.
     """
@@ -54,6 +60,7 @@ class _StepMessage(NamedTuple):
     seconds: Sequence[float]
     pace: Sequence[float]
     merges: list[int]
+    writes: list[Any]
     has_best: bool
     listens_to_log: bool
 
@@ -159,6 +166,7 @@ class TrainerLoop(Callback):
     def on_world_change(self, kit: Any) -> None:
         """Forget what only the previous workers have agreed on."""
         self._group.restart()
+        self._callback_weights.restart()
         self._merges = []
 
     def _save_progress(self) -> None:
@@ -282,7 +290,8 @@ class TrainerLoop(Callback):
             if is_synchronous:
                 hooks.enter_context(optimizer.register_step_pre_hook(partial(fire_unless_replayed, BEFORE_UPDATE)))
                 hooks.enter_context(optimizer.register_step_post_hook(partial(fire_unless_replayed, AFTER_UPDATE)))
-            kit.step_with(self._source, settles=kit.step_number + 1 in self._merges)
+            merges = kit.step_number + 1 in self._merges or self._callback_weights.merges_every_step
+            kit.step_with(self._source, settles=merges)
         if self._must_restore:
             raise StateReplaced
         if kit.step_number == self._trainer.state.global_step:
@@ -316,6 +325,8 @@ class TrainerLoop(Callback):
         messages = self._exchange_messages(step)
         if messages is None:
             return
+        if self._callback_weights.follows_first_worker:
+            group.between_steps(self._callback_weights.copy_first_worker)
         has_best = [message.has_best for message in messages]
         if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
             group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
@@ -332,6 +343,7 @@ class TrainerLoop(Callback):
         source = self._source
         group = self._group
         batches_left = self._reader.epoch_length - self._reader.position.batches
+        writes = self._callback_weights.take_report()
         own = _StepMessage(
             results=list(map(list, source.results)),
             late_report=source.late_report,
@@ -341,12 +353,14 @@ class TrainerLoop(Callback):
             merges=self._callback_weights.list_merges(
                 math.ceil(batches_left / trainer.args.gradient_accumulation_steps)
             ),
+            writes=list(writes),
             has_best=self._outputs.locate_best_checkpoint(trainer),
             listens_to_log=bool(self._callback_weights.listeners("on_log")) or not is_library_code(trainer.log),
         )
         # If "auto" has just started local steps, the previous message has not announced the next step's merge.
         is_synchronous = group.is_synchronous or self._began_synchronous
         must_wait = is_synchronous or source.rollouts is not None or batches_left <= 0 or self._kit.is_pausing
+        must_wait |= self._callback_weights.ends_local_steps(writes)
         rows = self._messages.end_step(
             list(own), partial(self._receive, step), must_wait=must_wait, is_behind=self._is_behind(step.number)
         )
@@ -384,6 +398,7 @@ class TrainerLoop(Callback):
         self._group.record_shares([message.share for message in messages], [message.seconds for message in messages])
         source.adopt_paces([message.pace for message in messages])
         self._merges = messages[0].merges
+        self._callback_weights.review([WriteReport(*message.writes) for message in messages])
         if messages[0].late_report is not None:
             source.review_late([message.late_report for message in messages], step.number)
 

@@ -121,6 +121,7 @@ class AutoPolicy(Policy):
         self._embeddings = embeddings
         self._refusal: Callable[[], str] = lambda: ""
         self._unprepared: Level | None = None
+        self._pending_refusal = ""
         self._awaits_review = settings.watches_loop
         self._restart()
         self.changes = [self.first_change(0)]
@@ -182,6 +183,10 @@ class AutoPolicy(Policy):
         if self._history.steps:
             self._decide(step, "", checks_loop=True)
 
+    def rule_out_local_steps(self, reason: str) -> None:
+        """Exchange gradients from the end of the next step on. All ranks must call this."""
+        self._pending_refusal = reason
+
     def at(self, step: int) -> Level:
         """Return the level of the zero-based `step`. After a change, all ranks compile the new level here."""
         if self._unprepared is not None:
@@ -205,6 +210,9 @@ class AutoPolicy(Policy):
         rows = self._rows_exchange.finish()
         if rows is not None:
             self._observe(step, [Measurement(*row) for row in rows])
+        if self._pending_refusal and self._history.steps:
+            self.review_loop(step, self._pending_refusal)
+            self._pending_refusal = ""
         if not waits:
             self._rows_exchange.start(measurement.row())
 

@@ -95,6 +95,9 @@ class Policy:
     def set_local_steps_check(self, refusal: Callable[[], str]) -> None:
         """Set a check that all ranks run before switching to local steps. It returns a reason to refuse, or ""."""
 
+    def rule_out_local_steps(self, reason: str) -> None:
+        """Ask for gradient exchange from the end of the next step on. All ranks must call this."""
+
     def settled(self, step: int) -> bool:
         """Return whether warm-up or the initial choice of a compression level has finished after `step` steps."""
         raise NotImplementedError

@@ -32,9 +32,8 @@ from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.script.steps import ScriptModel, StepCounter
 from trainingkit.sync.script.waits import counts_as_wait
+from trainingkit.sync.script.writes import same_bits, sample_view
 
-SAMPLE_ELEMENTS = 64
-"""Number of evenly spaced elements compared per parameter."""
 REPLACED_FACTOR = 10.0
 """A parameter counts as replaced if it moved this many times further than in its largest optimizer step."""
 
@@ -182,7 +181,7 @@ class LocalHooks(Mode):
             self._mode.end_step(taken=False)
         self._rounds.rest()  # the shards of a replica wait together, even if only some have replaced weights
         if status.replaced:
-            self._rounds.align()
+            self._rounds.align(self._status_exchange.group)
 
     def _align_buffers(self) -> None:
         """Give all replicas the buffers of the first one, as DDP does before a forward pass. All must call this."""
@@ -291,7 +290,7 @@ class ReplacementDetector:
         self._named = named
         self._optimizer = optimizer
         self._index = {id(parameter): index for index, parameter in enumerate(named.values())}
-        counts = [_sample(parameter).numel() for parameter in named.values()]
+        counts = [sample_view(parameter).numel() for parameter in named.values()]
         self._reference = self._samples()
         device = self._reference.device
         self._counts = torch.tensor(counts, device=device)
@@ -313,7 +312,7 @@ class ReplacementDetector:
     def detect_replaced(self) -> set[str]:
         """Return the names of replaced parameters, and take the current weights as the reference."""
         now = self._samples()
-        if _same_bits(now, self._reference):
+        if same_bits(now, self._reference):
             return set()
         far = self._measure_changes(now) > REPLACED_FACTOR * self._largest_step
         self._reference = now
@@ -328,25 +327,13 @@ class ReplacementDetector:
         """Return whether the script has changed a parameter at all since the last step."""
         index = self._index[id(parameter)]
         reference = self._reference[self._owner == index]
-        return not _same_bits(_sample(parameter).float(), reference)
+        return not same_bits(sample_view(parameter).float(), reference)
 
     def _samples(self) -> torch.Tensor:
-        """Return up to `SAMPLE_ELEMENTS` evenly spaced elements of each parameter, concatenated in fp32."""
-        return torch.cat([_sample(parameter).float() for parameter in self._named.values()])
+        """Return the `sample_view` of each parameter, concatenated in fp32."""
+        return torch.cat([sample_view(parameter).float() for parameter in self._named.values()])
 
     def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:
         """Return each parameter's mean absolute change since its weights were last recorded."""
         total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._reference).abs())
         return total / self._counts
-
-
-def _sample(parameter: nn.Parameter) -> torch.Tensor:
-    """Return a view of evenly spaced elements in storage order."""
-    elements = parameter.numel()
-    count = min(SAMPLE_ELEMENTS, elements)
-    return parameter.detach().as_strided((count,), (max(1, elements // SAMPLE_ELEMENTS),))
-
-
-def _same_bits(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """Compare two fp32 tensors bitwise, so that NaN equals NaN."""
-    return torch.equal(one.view(torch.int32), other.view(torch.int32))

@@ -5,16 +5,19 @@ both with error feedback. Elements are in row-major order.
 
 A round takes effect only if all of its buckets are finite, so their means and new residuals must wait for the last
 one. A bucket either stores them meanwhile, or keeps only its messages and computes them again.
+
+If the state is on the host and the model on a GPU, a bucket crosses the bus in one copy, however many slices it has.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 
 import torch
 
+from trainingkit.device import HostCopy, to_device
 from trainingkit.exchange.parts import HOST, Part
 from trainingkit.exchange.queue import first_stage
 from trainingkit.exchange.registry import EXCHANGES, Replayable, Round
@@ -70,7 +73,7 @@ class ModelBucket:
         for key, size in self.sizes.items():
             self.spans[key] = slice(elements, elements + size)
             elements += size
-        device = wire.device if wire is not None else HOST
+        device = HOST if wire is None or wire.offload else wire.device
         self.global_weights = torch.empty(elements, dtype=torch.float32, device=device)
         self.delta: torch.Tensor | None = None
         self.launched: torch.Tensor | None = None
@@ -78,6 +81,7 @@ class ModelBucket:
         self._decayed = torch.zeros((), dtype=torch.float64, device=device)
         self._mean_is_finite = True
         self._sends_zeros = False
+        self._overwritten: torch.Tensor | None = None  # Masks the elements that the round in flight must not change.
         self.parts: list[BucketPart] = []
         self._round: Round | None = None
         self._future: Future[None] | None = None
@@ -106,39 +110,43 @@ class ModelBucket:
 
     def read(self, flat: torch.Tensor) -> None:
         """Copy the local weights into a flat tensor."""
-        with torch.no_grad():
-            for parameter, view in self.views(flat):
-                view.copy_(parameter)
+        device = self._model_device
+        staged = flat if flat.device == device else torch.empty_like(flat, device=device)
+        for parameter, view in self.views(staged):
+            view.copy_(parameter)
+        if staged is not flat:
+            flat.copy_(HostCopy(staged).wait())
 
     def write(self, flat: torch.Tensor) -> None:
         """Overwrite the local weights from a flat tensor."""
-        with torch.no_grad():
-            for parameter, view in self.views(flat):
-                parameter.copy_(view)
+        for parameter, view in self.views(to_device(flat, self._model_device)):
+            parameter.copy_(view)
 
     def compute_update(self) -> torch.Tensor:
         """Compute the update, global minus local weights. Return its minimum and maximum, to check for NaN and Inf."""
         self._sends_zeros = False
-        delta = self._global_minus_local()
+        local = self._copy_local()
+        if self._every.lag:
+            self.launched = local.clone()
+        delta = self._subtract_from_global(local)
         self.delta = None if self._recomputes else delta
         return torch.stack(delta.aminmax()) if delta.numel() else delta
 
     def discard_update(self) -> None:
         """Send zeros instead of the update."""
         self._sends_zeros = True
+        if self.launched is not None:
+            self.read(self.launched)
         if self.delta is not None:
             self.delta.zero_()
 
     def launch(self) -> None:
         """Start averaging the update in the background."""
-        if self._every.lag:
-            self.launched = torch.empty_like(self.global_weights)
-            self.read(self.launched)
         if self._wire is None or self._round is None:
             return
         if not self._recomputes:
             for residuals in self._freeable_residuals:
-                residuals.allocate_pending()
+                residuals.allocate_pending(self._wire.device)
         future = self._future = Future[None]()
 
         def finish(error: BaseException | None) -> None:
@@ -177,7 +185,8 @@ class ModelBucket:
 
     def mean(self) -> torch.Tensor:
         """Return the mean difference of the sync round that has been received."""
-        return self.delta if self.delta is not None else self._decode_mean(self.messages)
+        mean = self.delta if self.delta is not None else self._decode_mean(self.messages)
+        return mean if self._overwritten is None else mean.masked_fill_(self._overwritten, 0.0)
 
     def allocate_round(self) -> None:
         """Allocate `delta` and `launched` for a received sync round that is loaded from a snapshot."""
@@ -188,6 +197,7 @@ class ModelBucket:
         """Free the buffers of a sync round that has been applied or dropped."""
         self.delta = None
         self.launched = None
+        self._overwritten = None
         for residuals in self._freeable_residuals:
             residuals.release_pending()
         if self._round is not None:
@@ -246,25 +256,28 @@ class ModelBucket:
             drift_meter.add(drift, self.global_weights)
         self.add_to_local(drift)
 
-    def adopt_written(self) -> torch.Tensor:
-        """Copy what user code has changed in a model that held the global weights into them. Return the change."""
-        change = self._subtract_local().neg_()
-        written = torch.empty_like(change)
-        self.read(written)
-        torch.where(change != 0.0, written, self.global_weights, out=self.global_weights)
+    def find_written(self) -> torch.Tensor:
+        """Return a flat mask of the elements that user code has changed, in a model that held the global weights."""
+        return self._subtract_from_global(self._copy_local()) != 0.0
+
+    def adopt_written(self, mask: torch.Tensor, own: Sequence[torch.Tensor]) -> None:
+        """Copy the masked local weights into the global model, and into `own`, a copy of each slice."""
+        written = self._copy_local()
+        torch.where(mask, written, self.global_weights, out=self.global_weights)
         if self.launched is not None:
-            self.launched.add_(change)
-        return change
+            torch.where(mask, written, self.launched, out=self.launched)
+            self._overwritten = mask if self._overwritten is None else self._overwritten | mask
+        for copy, span in zip(own, self.spans.values(), strict=True):
+            copy.copy_(torch.where(mask[span].view(copy.shape), written[span].view(copy.shape), copy))
 
     def add_to_local(self, change: torch.Tensor) -> None:
         """Add a flat tensor to the local weights."""
-        with torch.no_grad():
-            for parameter, view in self.views(change):
-                moved = view.to(parameter.device)
-                if parameter.dtype == torch.float32:
-                    parameter.add_(moved)
-                else:
-                    parameter.copy_(parameter.float() + moved)
+        for parameter, view in self.views(to_device(change, self._model_device)):
+            moved = view.to(parameter.device)
+            if parameter.dtype == torch.float32:
+                parameter.add_(moved)
+            else:
+                parameter.copy_(parameter.float() + moved)
 
     @property
     def is_replayable(self) -> bool:
@@ -296,20 +309,32 @@ class ModelBucket:
         if self.launched is not None:
             self.launched.copy_(self.global_weights)
 
-    def _global_minus_local(self) -> torch.Tensor:
-        return torch.zeros_like(self.global_weights) if self._sends_zeros else self._subtract_local()
+    @property
+    def _model_device(self) -> torch.device:
+        return next(iter(self.slices.values())).parameter.device
 
-    def _subtract_local(self) -> torch.Tensor:
-        delta = torch.empty_like(self.global_weights)
-        for (parameter, view), (_, agreed) in zip(self.views(delta), self.views(self.global_weights), strict=True):
-            base = agreed if parameter.dtype == torch.float32 else view.copy_(agreed.to(parameter.dtype))
-            torch.sub(base, parameter.detach().to(view.device), out=view)
-        return delta
+    def _copy_local(self) -> torch.Tensor:
+        local = torch.empty_like(self.global_weights)
+        self.read(local)
+        return local
+
+    def _global_minus_local(self) -> torch.Tensor:
+        if self._sends_zeros:
+            return torch.zeros_like(self.global_weights)
+        return self._subtract_from_global(self._copy_local())
+
+    def _subtract_from_global(self, local: torch.Tensor) -> torch.Tensor:
+        """Overwrite flat weights with their difference from the global ones, as rounded to each parameter's dtype."""
+        for key, span in self.spans.items():
+            rounded = self.global_weights[span].to(self.slices[key].parameter.dtype)
+            torch.sub(rounded, local[span], out=local[span])
+        return local
 
     def _stage_update(self) -> None:
         assert self._wire is not None
         with self._wire.clock.stage("encode"):
             delta = self.delta if self.delta is not None else self._global_minus_local()
+            delta = to_device(delta, self._wire.device)
             for part in self.parts:
                 part.take(delta, 1.0)
 
@@ -329,12 +354,15 @@ class ModelBucket:
     def _decode(self, last_stage: Callable[[], None]) -> None:
         assert self._wire is not None
         mean = self.delta if self.delta is not None else torch.empty_like(self.global_weights)
+        decoded = torch.empty_like(mean, device=self._wire.device) if self._wire.offload else mean
         for part in self.parts:
-            part.stage(mean, 1.0)
+            part.stage(decoded, 1.0)
         last_stage()
         with self._wire.clock.stage("decode"):
             for part in self.parts:
-                part.put(mean, 1.0)
+                part.put(decoded, 1.0)
+            if decoded is not mean:
+                mean.copy_(HostCopy(decoded).wait())
             self._mean_is_finite = all_finite([mean])  # this also waits for the side stream
 
     def _decode_mean(self, rows: torch.Tensor) -> torch.Tensor:
@@ -369,7 +397,12 @@ class ModelBucket:
             if any(each.elements for each in members):
                 owners_reply = role.owned is not None
                 part = BucketPart(
-                    members, owners=role.shards, granule=codec.granule, owners_reply=owners_reply, device=wire.device
+                    members,
+                    owners=role.shards,
+                    granule=codec.granule,
+                    owners_reply=owners_reply,
+                    device=wire.device,
+                    offload=wire.offload,
                 )
                 self.parts.append(part)
                 coded.append(part.with_codec(codec))

@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, ClassVar
 
 import torch.distributed as dist
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -52,11 +54,18 @@ class LrCorrection:
 
     The ranks' weights are summed in the background and read one step later, so no step waits for them.
 
+    An optimizer that trains several models is corrected once. A parameter group is corrected only if sync rounds
+    cover all its trainable parameters, because the gradients of the others do not come from a smaller batch.
+
     Args:
+        parameters: The parameters that this model's sync rounds cover.
         group: A dedicated Gloo group of the synchronized ranks.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], group: dist.ProcessGroup) -> None:
+    _installed: ClassVar[weakref.WeakSet[LrCorrection]] = weakref.WeakSet()
+
+    def __init__(self, optimizers: Sequence[Optimizer], parameters: Iterable[Tensor], group: dist.ProcessGroup) -> None:
+        self._parameters = set(parameters)
         self._optimizers = optimizers
         self._ranks = group.size()
         self._total = ControlSum(group, width=1)
@@ -72,6 +81,7 @@ class LrCorrection:
 
     def install(self) -> None:
         """Hook the optimizers. Calling this again moves the correction behind step pre-hooks that were added since."""
+        self._installed.add(self)
         for handle in self._pre_hooks:
             handle.remove()
         hook = before_update_hook(lambda optimizer: call_uncompiled(lambda: self.apply(optimizer)))
@@ -83,6 +93,7 @@ class LrCorrection:
 
     def remove(self) -> None:
         """Remove the hooks."""
+        self._installed.discard(self)
         self._restore_settings()
         for handle in (*self._pre_hooks, *self._post_hooks.values()):
             handle.remove()
@@ -90,9 +101,12 @@ class LrCorrection:
 
     def apply(self, optimizer: Optimizer) -> None:
         """Raise an optimizer's rates until its step ends, unless that has been done. Weights decay as before."""
-        if self._own_settings:
+        corrections = {other for other in self._installed if optimizer in other._optimizers}
+        # Local steps can end inside the closure of a step whose hook has already run.
+        if self not in corrections or any(correction._own_settings for correction in corrections):
             return
-        groups = _normalizing_groups(optimizer)
+        covered = {parameter for correction in corrections for parameter in correction._parameters}
+        groups = [group for group in _normalizing_groups(optimizer) if covered.issuperset(_trained_weights(group))]
         max_lr = MAX_RELATIVE_LR * _weight_rms(optimizer) if groups else 0.0
         for group in groups:
             factor = correction_factor(self._share)
@@ -151,12 +165,16 @@ def corrects_lr(spec: EverySpec) -> bool:
 
 
 def build_correction(
-    spec: EverySpec, optimizers: Sequence[Optimizer], group: dist.ProcessGroup, timeout_s: float
+    spec: EverySpec,
+    optimizers: Sequence[Optimizer],
+    parameters: Iterable[Tensor],
+    group: dist.ProcessGroup,
+    timeout_s: float,
 ) -> LrCorrection | None:
     """Return the correction, if the codec asks for one. All ranks of `group` must call this."""
     if not corrects_lr(spec):
         return None
-    return LrCorrection(optimizers, new_group(dist.get_process_group_ranks(group), timeout_s))
+    return LrCorrection(optimizers, parameters, new_group(dist.get_process_group_ranks(group), timeout_s))
 
 
 def _normalizing_groups(optimizer: Optimizer) -> list[Group]:
@@ -169,7 +187,11 @@ def _is_muon(optimizer: Optimizer, group: Group) -> bool:
     return "muon" in type(optimizer).__name__.lower() and "betas" not in group
 
 
+def _trained_weights(group: Group) -> list[Tensor]:
+    return [weight for weight in group["params"] if weight.requires_grad]
+
+
 def _weight_rms(optimizer: Optimizer) -> float:
-    trained = [weight for group in optimizer.param_groups for weight in group["params"] if weight.requires_grad]
+    trained = [weight for group in optimizer.param_groups for weight in _trained_weights(group)]
     elements = sum(weight.numel() for weight in trained)
     return math.hypot(*read_norms(trained)) / math.sqrt(max(1, elements))

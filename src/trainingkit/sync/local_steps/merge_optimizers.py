@@ -14,7 +14,7 @@ second moments, which fp16 or block quantization would lose.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -23,9 +23,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.cluster.transfer import send_tensors
+from trainingkit.cluster.transfer import combined_digest, send_tensors, tensor_digest
 from trainingkit.core.errors import StepError
 from trainingkit.core.logging import LOG
+from trainingkit.sync.alignment import same_on_all_ranks
 from trainingkit.sync.every import Every
 from trainingkit.sync.gradients.residuals import on_host, residual_views
 from trainingkit.sync.local_steps.bucket import ModelBucket
@@ -36,22 +37,25 @@ SCALAR_TYPES = (bool, int, float, str)
 Shape = tuple[int, ...]
 
 
-def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, device: torch.device) -> None:
+def merge_optimizer_states(
+    optimizer: Optimizer, group: dist.ProcessGroup, device: torch.device, only: Container[Tensor] | None = None
+) -> None:
     """Give all ranks the same optimizer state. All ranks must call this.
 
     Args:
         device: The device for the group's collectives.
+        only: The parameters whose state is merged. By default, all are.
 
     Raises:
         StepError: On every rank, if the optimizers hold different parameters or incompatible state.
         RuntimeError: If another rank has failed.
     """
-    summaries = gather_summaries(optimizer, group)
+    summaries = gather_summaries(optimizer, group, only)
     entries = merged_entries(summaries)
     _copy_group_options(optimizer, summaries[0].groups)
     means: list[Tensor] = []
     copies: dict[int, list[Tensor]] = {}
-    for parameter, sources in zip(optimizer_parameters(optimizer), entries, strict=True):
+    for parameter, sources in zip(optimizer_parameters(optimizer, only), entries, strict=True):
         if not sources:
             continue
         state = optimizer.state[parameter]
@@ -64,7 +68,14 @@ def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, devic
             copies.setdefault(source.rank, []).append(state[name])
     for rank, states in copies.items():
         send_tensors(states, group, source=rank, label="Copying optimizer state")
-    average(means, group, device)
+    if not same_on_all_ranks(combined_digest(map(tensor_digest, means)), group):
+        average(means, group, device)
+
+
+def can_merge_state(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer's state consists of tensors and numbers."""
+    states = [optimizer.state.get(parameter) or {} for parameter in optimizer_parameters(optimizer)]
+    return all(isinstance(value, Tensor | int | float | None) for state in states for value in state.values())
 
 
 def average(tensors: Sequence[Tensor], group: dist.ProcessGroup, device: torch.device) -> None:
@@ -165,14 +176,17 @@ class OptimizerSummary(NamedTuple):
     entries: list[dict[str, StateEntry]]
 
 
-def optimizer_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
-    """Return an optimizer's parameters in group order."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+def optimizer_parameters(optimizer: Optimizer, only: Container[Tensor] | None = None) -> list[nn.Parameter]:
+    """Return an optimizer's parameters in group order, or those of them that are in `only`."""
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return parameters if only is None else [parameter for parameter in parameters if parameter in only]
 
 
-def gather_summaries(optimizer: Optimizer, group: dist.ProcessGroup) -> list[OptimizerSummary]:
+def gather_summaries(
+    optimizer: Optimizer, group: dist.ProcessGroup, only: Container[Tensor] | None = None
+) -> list[OptimizerSummary]:
     """Return the optimizer summaries of all ranks, in rank order. All ranks must call this."""
-    parameters = optimizer_parameters(optimizer)
+    parameters = optimizer_parameters(optimizer, only)
     states = [optimizer.state.get(parameter, {}) for parameter in parameters]
     mine = OptimizerSummary(
         [_options(each) for each in optimizer.param_groups],

@@ -33,6 +33,7 @@ from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.bucket_parts import BucketPart
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.parameters import ignored_parameters
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
 
@@ -110,6 +111,7 @@ class Rounds:
     """Starts and applies the sync rounds of all fragments, on the training thread.
 
     Args:
+        module: The model, which is checked for parameters that no fragment covers. With None, the caller checks.
         costs: Collects waiting times and messages for the user.
 
     Attributes:
@@ -121,7 +123,7 @@ class Rounds:
     """
 
     def __init__(
-        self, fragments: Sequence[Fragment], module: nn.Module, optimizers: Sequence[Optimizer], costs: StepCosts
+        self, fragments: Sequence[Fragment], module: nn.Module | None, optimizers: Sequence[Optimizer], costs: StepCosts
     ) -> None:
         self.fragments = tuple(fragments)
         self.started = 0
@@ -167,14 +169,14 @@ class Rounds:
         for fragment in self.fragments:
             fragment.adopt_replaced(names)
 
-    def align(self) -> None:
+    def align(self, group: dist.ProcessGroup) -> None:
         """Send weights that the script overwrote on any rank to all ranks. All ranks must call this.
 
         A round in flight is applied first. Otherwise only the sender would apply its mean to these weights.
         """
         for fragment in self.fragments:
             self._wait_and_apply(fragment)
-            self._align_replaced_weights(fragment)
+            self._align_replaced_weights(fragment, group)
 
     def rest(self) -> None:
         """Wait for sync rounds in flight. They are still applied at their scheduled step."""
@@ -246,9 +248,10 @@ class Rounds:
             )
 
     def _launch_round(self, fragment: Fragment) -> None:
-        covered = [parameter for other in self.fragments for parameter in other.parameters()]
-        for optimizer in self._optimizers:
-            check_all_synchronized(optimizer, self._module, covered)
+        if self._module is not None:
+            covered = [parameter for other in self.fragments for parameter in other.parameters()]
+            for optimizer in self._optimizers:
+                check_all_synchronized(optimizer, self._module, covered)
         since = fragment.since
         if self.status_exchange is not None:
             early = self.next_status
@@ -272,12 +275,14 @@ class Rounds:
         fragment.apply(self.drift_meter)
         status = self._statuses.pop(fragment, None)
         if status is not None and status().replaced:
-            self._align_replaced_weights(fragment)
+            assert self.status_exchange is not None
+            self._align_replaced_weights(fragment, self.status_exchange.group)
 
-    def _align_replaced_weights(self, fragment: Fragment) -> None:
-        assert self.status_exchange is not None
+    def _align_replaced_weights(self, fragment: Fragment, group: dist.ProcessGroup) -> None:
         with self._costs.time_network_wait(), detect_lost_peers():
-            self.status_exchange.sent_bytes += align_replaced(fragment, self.status_exchange.group)
+            sent_bytes = align_replaced(fragment, group)
+        if self.status_exchange is not None:
+            self.status_exchange.sent_bytes += sent_bytes
 
     def _wait_for_round(self, fragment: Fragment) -> None:
         if not fragment.in_flight:
@@ -431,7 +436,7 @@ def zero_non_finite_residuals(parts: Iterable[BucketPart]) -> None:
 
 def check_all_synchronized(optimizer: Optimizer, module: nn.Module, covered: Iterable[torch.Tensor]) -> None:
     """Raise StepError if the optimizer trains a parameter of the module that sync rounds do not cover."""
-    known = {id(parameter) for parameter in covered}
+    known = {id(parameter) for parameter in (*covered, *ignored_parameters(module))}
     stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     names = [
         name

@@ -7,7 +7,7 @@
 | `local`       | Weight changes, in sync rounds     | Each rank           | The rank's own gradient     |
 
 A mode is told when steps begin and end. The trainer's `StepEngine` makes these calls. After `compress`, the hooks
-in `sync.driver` make them. `launch` has stricter hooks for local steps, in `integrations.launched.lockstep`.
+in `sync.driver` make them. Under `launch`, `integrations.launched.loop_driver` does.
 
 The table describes the trainer. In a script's hidden steps, and in local steps under `launch`, all ranks skip together.
 """

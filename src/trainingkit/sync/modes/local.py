@@ -15,10 +15,11 @@ The algorithm is DiLoCo (arXiv:2311.08105) with the error feedback of SparseLoCo
 from __future__ import annotations
 
 import contextlib
+import enum
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -29,14 +30,14 @@ from trainingkit.compat.ddp import (
     forget_used_parameters,
     set_first_exchange_done,
 )
-from trainingkit.core.errors import StepError
+from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.contract import SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec
 from trainingkit.sync.local_steps.bucket import sample_crc32
-from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.local_steps.fragment import Fragment, named_parameters
 from trainingkit.sync.local_steps.lr_correction import LrCorrection
 from trainingkit.sync.local_steps.merge_optimizers import add_residuals, merge_optimizer_states
 from trainingkit.sync.local_steps.rounds import Rounds, StepCosts
@@ -49,6 +50,17 @@ from trainingkit.sync.transport import RoundTransport
 
 EXCHANGE_OFF = "_trainingkit_exchange_off"
 """The attribute set on DDP during local steps. It holds the hook's handle and the result of `first_exchange_done`."""
+MIN_REPLACED_ELEMENTS = 16
+"""Only slices of at least this size show whether a write has replaced the model. A clamp may change all of a scalar."""
+
+
+class Write(enum.IntEnum):
+    """What user code has done to the global weights, from the mildest change to the largest."""
+
+    NONE = 0
+    ZEROS = 1
+    ELEMENTS = 2
+    TENSORS = 3
 
 
 class LocalMode(Mode):
@@ -62,8 +74,10 @@ class LocalMode(Mode):
         fragments: The trainable parameters, split in the same way on all ranks.
         wire: The transport, or None for a single rank.
         correction: Corrects the learning rate under `stream`.
+        is_bypassed: Whether the caller bypasses DDP's exchange instead, and watches for unfrozen parameters.
 
     Attributes:
+        last_write: What the latest context of `global_weights` has kept.
         steps: Number of steps so far, including skipped ones.
         schedule: Starts and applies the sync rounds.
         detached: Whether `detach` has switched to plain DDP.
@@ -79,7 +93,10 @@ class LocalMode(Mode):
         *,
         ranks: int,
         correction: LrCorrection | None = None,
+        is_bypassed: bool = False,
     ) -> None:
+        self._is_bypassed = is_bypassed
+        self.last_write = Write.NONE
         self.module = module
         self.ranks = ranks
         self.steps = 0
@@ -88,10 +105,11 @@ class LocalMode(Mode):
         self.optimizers = optimizers
         self._wire = wire
         self._costs = StepCosts(wire)
-        self.schedule = Rounds(fragments, module, optimizers, self._costs)
+        self.schedule = Rounds(fragments, None if is_bypassed else module, optimizers, self._costs)
         self.detached = False
         self.last_stats = SyncStats()
-        disable_gradient_sync(module)
+        if not is_bypassed:
+            disable_gradient_sync(module)
 
     @property
     def fragments(self) -> tuple[Fragment, ...]:
@@ -157,9 +175,10 @@ class LocalMode(Mode):
         assert isinstance(self.module, DistributedDataParallel)
         group = ddp_process_group(self.module)
         device = next(self.module.parameters()).device
+        covered = set(named_parameters(self.fragments).values())
         with detect_lost_peers():
             for optimizer in self.optimizers:
-                merge_optimizer_states(optimizer, group, device)
+                merge_optimizer_states(optimizer, group, device, covered)
             add_residuals(self.schedule.buckets, self.spec.every, self.owner, group, device)
 
     def sync_period(self) -> tuple[int, int]:
@@ -173,7 +192,8 @@ class LocalMode(Mode):
         """Temporarily replace this rank's weights with the global model's, for example to evaluate it.
 
         Args:
-            keeps_writes: Add changes that are made in the context to both the global and the local weights.
+            keeps_writes: Give both the global and the local weights the values that are written in the context. A write
+                to most of a tensor, as from loading a checkpoint, also discards all steps that have not been merged.
         """
         buckets = [] if self.detached else self.schedule.buckets
         for fragment in self.fragments:
@@ -187,12 +207,33 @@ class LocalMode(Mode):
         try:
             yield
         finally:
-            for bucket, copies in zip(buckets, own, strict=True):
-                change = bucket.adopt_written() if keeps_writes else None
-                for piece, copy in zip(bucket.slices.values(), copies, strict=True):
-                    piece.values.copy_(copy)
-                if change is not None:
-                    bucket.add_to_local(change)
+            self.last_write = self._adopt_writes(own) if keeps_writes and buckets else Write.NONE
+            if self.last_write is not Write.TENSORS:
+                for bucket, copies in zip(buckets, own, strict=True):
+                    for piece, copy in zip(bucket.slices.values(), copies, strict=True):
+                        piece.values.copy_(copy)
+
+    def _adopt_writes(self, own: Sequence[Sequence[Tensor]]) -> Write:
+        """Keep what user code has written over the global weights. `own` has the local weights of each bucket."""
+        write = Write.NONE
+        for bucket, copies in zip(self.schedule.buckets, own, strict=True):
+            mask = bucket.find_written()
+            if not mask.any():
+                continue
+            bucket.adopt_written(mask, copies)
+            masks = [mask[span] for span in bucket.spans.values()]
+            if not bucket.global_weights[mask].any():
+                write = max(write, Write.ZEROS)
+            elif any(len(part) >= MIN_REPLACED_ELEMENTS and 2 * part.sum() > len(part) for part in masks):
+                write = Write.TENSORS
+            else:
+                write = max(write, Write.ELEMENTS)
+        if write is Write.TENSORS:
+            with contextlib.suppress(PeerLost):  # The next step reports it, and recovers.
+                self.rest()
+            for fragment in self.fragments:
+                fragment.adopt_replaced(named_parameters([fragment]))
+        return write
 
     def adopt(self) -> None:
         """Copy the local weights into the global model. They must be equal on all ranks, with no sync round pending."""
@@ -219,7 +260,8 @@ class LocalMode(Mode):
 
     def remove_hooks(self) -> None:
         """Let DDP exchange gradients again, and the optimizers use their own learning rates."""
-        enable_gradient_sync(self.module)
+        if not self._is_bypassed:
+            enable_gradient_sync(self.module)
         if self.correction is not None:
             self.correction.remove()
 
@@ -354,7 +396,7 @@ class LocalMode(Mode):
             self.correction.install()
         if self.detached:
             self.remove_hooks()
-        else:
+        elif not self._is_bypassed:
             disable_gradient_sync(self.module)
 
     def close(self) -> None:

@@ -81,6 +81,7 @@ class SynchronousMode(Mode):
             weight, and is held back if that is zero.
         scaler: A GradScaler. Gradients are unscaled before the residual is added, and rescaled afterwards.
         steps: Number of finished steps.
+        passes: Number of backward passes that DDP has synchronized, or would have without `bypass`.
         level: The compression level of the latest exchange, which is the same on all ranks.
         detached: Whether `detach` has switched compression off.
         step_tracker: Reports the loop's forward passes and optimizer steps.
@@ -112,6 +113,7 @@ class SynchronousMode(Mode):
         self._after_bypass: Callable[[], None] | None = None
         self.ddp = ddp
         self.steps = 0
+        self.passes = 0
         self.policy = policy
         self.formats = formats
         self._codecs = codecs
@@ -129,7 +131,7 @@ class SynchronousMode(Mode):
         self._unused: Callable[[], list[torch.nn.Parameter]] = list
         self._needs_unused = False
         self.exchange_check = ExchangeCheck(ddp, self.step_tracker, max_lead)
-        self._unfreeze_watcher = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
+        self.unfreeze_watcher = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
         self._clock = StageClock()
         self.timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)))
         self._placement = StatePlacement(ddp, residuals, codecs.exchange, communicators)
@@ -366,7 +368,7 @@ class SynchronousMode(Mode):
         exempt = self._codecs.exempt
         exchange = self._codecs.exchange
         self._buckets.release()
-        device = self._placement.choose(local_steps=True)
+        placement = self._placement.choose_for_rounds()
         return RoundTransport(
             matrices,
             exempt,
@@ -376,8 +378,9 @@ class SynchronousMode(Mode):
             self._network,
             self._clock,
             self._queue,
-            device,
-            self._placement.take_notices(),
+            device=placement.device,
+            notices=self._placement.take_notices(),
+            offload=placement.offload,
         )
 
     wire = lend_transport  # the released name
@@ -431,6 +434,8 @@ class SynchronousMode(Mode):
         self._plain_left = plain_steps
 
     def _on_bucket(self, bucket: GradBucket) -> Future[torch.Tensor]:
+        if bucket.index() == 0:
+            self.passes += 1
         if self._after_bypass is not None and not self.detached:
             return _leave_unchanged(bucket, self._after_bypass)
         if bucket.index() == 0:

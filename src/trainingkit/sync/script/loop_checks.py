@@ -120,6 +120,9 @@ class UnfreezeWatcher(StepListener):
 
     Args:
         on_rebuild: Called after each rebuild.
+
+    Attributes:
+        exchanged: The parameters of the reducer, including those that the script has frozen since it was built.
     """
 
     def __init__(
@@ -127,25 +130,31 @@ class UnfreezeWatcher(StepListener):
     ) -> None:
         self._ddp = ddp
         self._on_rebuild = on_rebuild
+        self.exchanged = list_exchanged_parameters(ddp)
         self._not_exchanged: list[nn.Parameter] = []
         if not getattr(ddp, "EXCHANGES_ALL", False):  # StepDDP rebuilds its own reducer
-            known, in_reducer = list_exchanged_parameters(ddp), len(last_exchange_times(ddp))
-            self._not_exchanged = self._find_other_parameters(known if len(known) == in_reducer else [])
+            is_current = len(self.exchanged) == len(last_exchange_times(ddp))
+            self._not_exchanged = self._find_other_parameters(self.exchanged if is_current else [])
             steps.add(self, ddp)
 
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         """Rebuild DDP's reducer if a parameter has become trainable since the reducer was built."""
         if torch.compiler.is_compiling():
             return
-        unfrozen = [parameter for parameter in self._not_exchanged if parameter.requires_grad]
+        unfrozen = self.find_unfrozen()
         if not unfrozen:
             return
         names = parameter_names(self._ddp.module)
         listed = format_names([names[parameter] for parameter in unfrozen], 3)
         LOG.info("now exchanging the gradients of unfrozen parameters: %s", listed)
         rebuild_reducer(self._ddp, ())
-        self._not_exchanged = self._find_other_parameters(list_exchanged_parameters(self._ddp))
+        self.exchanged = list_exchanged_parameters(self._ddp)
+        self._not_exchanged = self._find_other_parameters(self.exchanged)
         self._on_rebuild()
+
+    def find_unfrozen(self) -> list[nn.Parameter]:
+        """Return the parameters that have become trainable since the reducer was built."""
+        return [parameter for parameter in self._not_exchanged if parameter.requires_grad]
 
     def _find_other_parameters(self, known: list[nn.Parameter]) -> list[nn.Parameter]:
         """Return the parameters that are neither in `known` nor ignored by DDP."""
