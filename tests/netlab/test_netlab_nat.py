@@ -90,11 +90,11 @@ def test_disconnected_link_behind_nat_drops_packets_until_restored(lab: Lab):
 
 
 def test_the_upload_rate_limits_only_outgoing_traffic(lab: Lab):
-    assert "rate 20Mbit" in run_on_host(lab, 1, "tc", "qdisc")
+    assert "rate 20Mbit" not in run_on_host(lab, 1, "tc", "qdisc"), "the queue is in the router"
     assert "tbf" not in run_on_host(lab, 2, "tc", "qdisc")
     lab.set_rate(0, "100mbit", upload="100kbit")
-    assert "rate 100Kbit" in run_on_host(lab, 0, "tc", "qdisc")
     assert send(lab, 2, lab.address(0), 40123, 1_000_000) == f"{lab.address(2)} 1000000"  # 80 s at the upload rate
+    assert send(lab, 0, lab.address(2), 7000, 300_000, timeout_s=0.5) == "TimeoutError"
     lab.set_rate(0, "100mbit", upload="50mbit")
 
 

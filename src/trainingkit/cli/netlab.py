@@ -139,7 +139,7 @@ def _measure_network(lab: Lab) -> int:
     console = Console(highlight=False)
     console.print(_pair_table(lab, matrix, "Mbit/s of TCP payload", lambda pair: f"{pair.payload_bps / 1e6:.1f}"))
     console.print(_pair_table(lab, matrix, "Round trip, ms", lambda pair: f"{pair.round_trip_s * 1e3:.2f}"))
-    console.print("One stream at a time. Headers use 4.4 % of a shaped link's rate.", markup=False)
+    console.print("One stream at a time, with CUBIC. Headers use 4.4 % of a shaped link's rate.", markup=False)
     return DONE
 
 

@@ -13,13 +13,14 @@ besides the rate:
 
 The bucket counts Ethernet frames (1514 bytes for 1448 of payload), so TCP reaches 0.956 of the stated rate.
 
-A NAT router is one more network namespace, which holds its nftables rules. The shaped link lies between the host and
-its router, so that rates, delay and queues are the same with and without NAT.
+A NAT router is one more network namespace, which holds its nftables rules. It also holds the upload's queue, as a
+home's router does, so the host's TCP sees delay and loss there instead of back-pressure.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import mmap
 import os
 import random
@@ -35,6 +36,7 @@ from trainingkit.netlab import linux
 from trainingkit.netlab.disks import HostDisk, mount_lab_memory
 from trainingkit.netlab.relay import FRAME_BYTES, MEMORY_BYTES, SEGMENT_BYTES, TUN_DEVICE, Relay, open_tap
 from trainingkit.netlab.spec import (
+    CONGESTION_CONTROL,
     DEVICE,
     PREFIX_LENGTH,
     PRIVATE_ADDRESS,
@@ -53,6 +55,8 @@ MIN_BURST_BYTES = 70_000
 QUEUE_S = 0.050
 SWITCH_FRAMES = 100
 HOST_FRAMES = 1000
+HOME_NETWORK_BPS = 250_000_000
+"""The rate from a host to its router, or twice the upload's if that is more."""
 NETEM_FRAMES = 100_000
 """The length of netem's queue, large enough that it never overflows."""
 NETEM_PARENT = "parent 1:1"
@@ -139,6 +143,14 @@ def shape_link(
     near = impair_commands(link.near, delay_s=link.delay_s, loss=link.loss) if netem and first else []
     parent = NETEM_PARENT if netem else "root"
     trip_s = network.round_trip_s()
+    router = None if link.host is None else network.routers.get(link.host)
+    if router is not None and upload_bps is not None:
+        queue_s = network.spec.queue_s
+        upload = shape_commands(PUBLIC_DEVICE, upload_bps, round_trip_s=trip_s, frames=SWITCH_FRAMES, queue_s=queue_s)
+        _run_batch("tc", upload, router)
+        upload_bps = max(HOME_NETWORK_BPS, 2 * upload_bps)
+    elif router is not None and not first:
+        _run_batch("tc", unshape_commands(PUBLIC_DEVICE), router)
     if upload_bps is not None:
         frames = SWITCH_FRAMES if link.host is None else HOST_FRAMES
         near += shape_commands(link.near, upload_bps, round_trip_s=trip_s, frames=frames, parent=parent)
@@ -149,7 +161,7 @@ def shape_link(
     else:
         far = [] if first else unshape_commands(link.far)
     _run_batch("tc", near, namespaces)
-    _run_batch("tc", far, None if link.host is None else network.routers.get(link.host))
+    _run_batch("tc", far, router)
 
 
 def connect_link(link: Link, *, connected: bool) -> None:
@@ -213,12 +225,15 @@ def _host_commands(link: Link, router: HostNamespaces | None, *, has_tap: bool) 
     if link.loss and not has_tap:
         veth.append(f"link set {DEVICE} gso_max_segs 1")
     address = host_address(link.host) if router is None else PRIVATE_ADDRESS
+    subnet = ipaddress.ip_network((address, PREFIX_LENGTH), strict=False)
+    tcp = f"congctl {CONGESTION_CONTROL}"  # A namespace's sysctl accepts only what the machine allows to all users.
     return [
         "link set lo up",
         *veth,
         *_link_up_commands(DEVICE),
         f"address add {address}/{PREFIX_LENGTH} dev {DEVICE}",
-        *([] if router is None else [f"route add default via {ROUTER_ADDRESS}"]),
+        f"route replace {subnet} dev {DEVICE} proto kernel scope link src {address} {tcp}",
+        *([] if router is None else [f"route add default via {ROUTER_ADDRESS} {tcp}"]),
     ]
 
 
@@ -289,14 +304,17 @@ def limit_bytes(rate_bps: int, round_trip_s: float, frames: int) -> int:
     return max(frames * ETHERNET_FRAME_BYTES, round(rate_bps * (QUEUE_S + round_trip_s) / 8)) + burst_bytes(rate_bps)
 
 
-def shape_commands(device: str, rate_bps: int, *, round_trip_s: float, frames: int, parent: str = "root") -> list[str]:
-    """Return the commands that set or change a device's rate.
+def shape_commands(
+    device: str, rate_bps: int, *, round_trip_s: float, frames: int, parent: str = "root", queue_s: float = 0.0
+) -> list[str]:
+    """Return the commands that set or change a device's rate. `queue_s` replaces the usual size of its queue.
 
     The bucket's handle is its burst in kB. With an unchanged burst, the bucket is updated and keeps its queue.
     Otherwise it is replaced, because a queued segment larger than the new burst would block the queue forever.
     """
     burst = burst_bytes(rate_bps)
-    limits = f"burst {burst} limit {limit_bytes(rate_bps, round_trip_s, frames)}"
+    limit = max(burst, round(rate_bps * queue_s / 8)) if queue_s else limit_bytes(rate_bps, round_trip_s, frames)
+    limits = f"burst {burst} limit {limit}"
     return [f"qdisc replace dev {device} {parent} handle {burst // 1000:x}: tbf rate {rate_bps}bit {limits}"]
 
 

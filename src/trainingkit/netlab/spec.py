@@ -7,8 +7,8 @@ Each host has one device, `eth0`. Its peer (`h0`, `h1`, ...) is in the parent na
 host's island (`sw0`, `sw1`, ...). Each island has an uplink (`up0` to `core0`) to the bridge `core`, so traffic between
 islands crosses two uplinks.
 
-For a host behind NAT, the peer is in a router's namespace instead. The router has the host's public address, and an
-unshaped link of its own to the bridge.
+For a host behind NAT, the peer is in a router's namespace instead. The router has the host's public address, and a
+link of its own to the bridge, which limits the upload.
 """
 
 from __future__ import annotations
@@ -28,6 +28,9 @@ MIN_RATE_BPS = 10_000
 
 MAX_HOSTS = 64
 MAX_DELAY_S = 10.0
+
+CONGESTION_CONTROL = "cubic"
+"""The default of most Linux systems. A lab does not inherit its machine's, because BBR hides the cost of loss."""
 
 DEVICE = "eth0"
 CORE = "core"
@@ -65,6 +68,7 @@ class LabSpec:
         uploads: One rate per host for its outgoing traffic. `link` or `links` then limits only the incoming traffic.
         nat: The hosts that are each behind their own NAT router. They can open connections, but accept none.
         ports: The ports at which hosts behind NAT do accept connections.
+        queue_s: How long a packet can wait for the upload of a NAT router. By default, as long as in a switch.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -83,6 +87,7 @@ class LabSpec:
     uploads: tuple[str, ...] = ()
     nat: tuple[int, ...] = ()
     ports: tuple[PortMapping, ...] = ()
+    queue_s: float = 0.0
 
     def __post_init__(self) -> None:
         _check_range("hosts", self.hosts, 1, MAX_HOSTS)
@@ -139,6 +144,9 @@ class LabSpec:
         _ = self.link_bps, self.upload_bps
 
     def _check_nat(self) -> None:
+        _check_range("queue_s", self.queue_s, 0, MAX_DELAY_S)
+        if self.queue_s and not self.nat:
+            raise ConfigError("`queue_s` needs a router.", field="queue_s", next_step="Add a host to `nat`.")
         for host in self.nat:
             _check_range("nat", host, 0, self.hosts - 1)
         public_ports = [(host, public) for host, public, _ in self.ports]
