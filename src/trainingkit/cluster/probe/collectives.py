@@ -35,6 +35,9 @@ MAX_LATENCY_SHARE = 0.2
 """Latency up to this fraction of a transfer counts toward it, because a token bucket refills meanwhile."""
 GROWTH_ENOUGH_S = 0.35
 """A transfer this long is not dominated by TCP's slow start or a token bucket's burst."""
+DISTANT_S = 0.02
+DISTANT_ENOUGH_BYTES, DISTANT_ENOUGH_S = 512 << 10, 1.0
+"""Above that latency, slow start or one lost packet can take as long. A transfer then needs this size or this time."""
 MAX_GROWTH = 8.0
 
 ISLAND_SWEEPS = 3
@@ -147,9 +150,11 @@ def measure_growing_all_reduces(
     while True:
         total_s = min_over_ranks(time_s(size))
         seconds = max(total_s - latency_s, total_s / 4)
-        if seconds >= GROWTH_ENOUGH_S or size >= max_bytes:
+        is_doubtful = latency_s > DISTANT_S and size < DISTANT_ENOUGH_BYTES and seconds >= GROWTH_ENOUGH_S
+        enough_s = DISTANT_ENOUGH_S if is_doubtful else GROWTH_ENOUGH_S
+        if seconds >= enough_s or size >= max_bytes:
             return size, min(total_s, (1.0 + MAX_LATENCY_SHARE) * seconds), latency_s
-        size = min(max_bytes, round(size * min(MAX_GROWTH, 1.5 * GROWTH_ENOUGH_S / seconds)))
+        size = min(max_bytes, round(size * min(MAX_GROWTH, 1.5 * enough_s / seconds)))
 
 
 def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEffort) -> list[PairLink]:
