@@ -57,6 +57,7 @@ Public = Annotated[
     str | None,
     Parameter(
         help="The HOST:PORT at which invited machines reach this one, if a router or a provider maps it to --listen. "
+        "With `auto`, ask the home's router for a port, by UPnP or NAT-PMP, until the command ends. "
         "Default: from the variables of RunPod or vast.ai, else this machine's own address."
     ),
 ]
@@ -189,9 +190,18 @@ def parse_invite_options(
 
 
 def parse_join_target(
-    text: str | None, listen: str | None = None, public: str | None = None, *, new: bool = False
+    text: str | None,
+    listen: str | None = None,
+    public: str | None = None,
+    *,
+    new: bool = False,
+    may_invite: bool = False,
 ) -> Address | InviteOptions:
-    """Interpret the argument of `join`: an invitation, a file that holds one, or an address."""
+    """Interpret the argument of `join`: an invitation, a file that holds one, or an address.
+
+    Args:
+        may_invite: Whether `--public` may replace the argument. The result then has no invitation.
+    """
     from trainingkit.cluster.network import parse_address
     from trainingkit.cluster.tunnel.invitation import Invitation, is_invitation
     from trainingkit.launch.hosts.invitations import InviteOptions, read_invitation
@@ -208,12 +218,14 @@ def parse_join_target(
         )
     else:
         return parse_address(text, field="ADDRESS")
-    if invitation is None:
+    invites = may_invite and text is None and public is not None
+    if invitation is None and not invites:
         raise ConfigError(
             "No invitation or address was given.",
             field=PLACEHOLDER,
             expected=f"an invitation, a file that holds one, an address, or the variable {VARIABLE}",
-            next_step="Copy the command that the first machine has printed.",
+            next_step="Copy the command that the first machine has printed. If only this machine can have a port, run "
+            "`trainingkit join --public auto`.",
         )
     return InviteOptions(invitation, None, *_parse_port_options(listen, public), new=new)
 
@@ -265,7 +277,7 @@ def _holds_invitation(path: Path) -> bool:
 def _parse_port_options(listen: str | None, public: str | None) -> tuple[Address | None, Address | None]:
     """Parse `--listen` and `--public`. A public host without a port has the port of `--listen`."""
     from trainingkit.cluster.network import parse_address
-    from trainingkit.launch.hosts.invitations import NO_PORT
+    from trainingkit.launch.hosts.invitations import AUTO, NO_PORT
 
     if listen is not None and listen.strip().lower() == NO_PORT.host:
         inner = NO_PORT
@@ -274,6 +286,11 @@ def _parse_port_options(listen: str | None, public: str | None) -> tuple[Address
     if public is None:
         return inner, None
     outer = parse_address(public, field="--public")
+    if outer.host.lower() == AUTO.host and inner != NO_PORT:
+        if ":" in public:
+            advice = "Write --public auto, and choose the port with --listen :PORT."
+            raise ConfigError("`--public auto` takes no port.", field="--public", found=public, next_step=advice)
+        return inner, AUTO
     if inner is not None and inner.port == 0:
         raise ConfigError(
             "`--public` needs a fixed port in `--listen`.",

@@ -13,6 +13,7 @@ import contextlib
 import ipaddress
 import os
 import socket
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -151,6 +152,12 @@ def private_subnet_address(host: str) -> str | None:
     return None
 
 
+def default_gateway() -> str | None:
+    """Return the IPv4 address of this host's router, or None if it has none."""
+    gateways = (int(route[2], 16) for route in _default_routes())
+    return next((socket.inet_ntoa(gateway.to_bytes(4, sys.byteorder)) for gateway in gateways if gateway), None)
+
+
 def _nccl_file_names_interface() -> bool:
     """Return whether one of NCCL's configuration files, which the environment would override, sets the interface."""
     for path in (os.environ.get("NCCL_CONF_FILE") or "~/.nccl.conf", "/etc/nccl.conf"):
@@ -183,6 +190,10 @@ def _unstable_ipv6_addresses() -> set[str]:
 
 
 def _default_route(interfaces: dict[str, list[str]]) -> str | None:
+    return next((route[0] for route in _default_routes() if route[0] in interfaces), None)
+
+
+def _default_routes() -> list[list[str]]:
     lines = ROUTES.read_text(encoding="ascii").splitlines()[1:] if ROUTES.exists() else []
     routes = [line.split() for line in lines]
-    return next((route[0] for route in routes if route[1] == "00000000" and route[0] in interfaces), None)
+    return [route for route in routes if route[1] == "00000000"]

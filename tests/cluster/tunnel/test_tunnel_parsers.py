@@ -55,6 +55,19 @@ def test_further_addresses_need_no_quotes_and_are_validated() -> None:
     assert "more than 6 addresses" in format_parse_error(text.replace(",", ",::1" * 5 + ","))
 
 
+@given(st.lists(st.builds(Address, st.ip_addresses().map(str), PORTS), max_size=5, unique=True))
+def test_each_candidate_keeps_its_own_port(others: list[Address]) -> None:
+    candidates = (Address("gpu.example.org", 443), *others)
+    text = EXAMPLE.with_candidates(candidates).reveal()
+    assert Invitation.parse(text).candidates == candidates
+    assert shlex.quote(text) == text
+
+
+def test_further_addresses_without_a_port_have_the_first_one() -> None:
+    text = f"tk1://192.168.1.2:7,2001:db8::1:80,100.64.0.1/{EXAMPLE.reveal()[-CODE_CHARS:]}"
+    assert Invitation.parse(text).candidates == (("192.168.1.2", 7), ("2001:db8::1:80", 7), ("100.64.0.1", 7))
+
+
 def test_truncated_invitation_error_does_not_quote_the_secret() -> None:
     text = EXAMPLE.reveal()
     for length in range(1, len(text)):

@@ -30,10 +30,22 @@ import ssl
 import time
 from typing import Any, NamedTuple
 
-from trainingkit.cluster.tunnel import protocol
-from trainingkit.cluster.tunnel.channels import ACCEPT, RESET, RESULTS, Channel, Endpoint, Trunk
+from trainingkit.cluster.interface import LOOPBACK, private_subnet_address
+from trainingkit.cluster.network import Address, bound_address, listen
+from trainingkit.cluster.tunnel import protocol, router
+from trainingkit.cluster.tunnel.channels import ACCEPT, BULK_BYTES, RESET, RESULTS, Channel, Endpoint, Trunk
 from trainingkit.cluster.tunnel.fan_out import FanOutServer
-from trainingkit.cluster.tunnel.links import PING_S, SILENCE_S, Downlink, Link, Rejected, Uplink
+from trainingkit.cluster.tunnel.links import (
+    MEMBER_PROTOCOL,
+    MTU_ADVICE,
+    PING_S,
+    SILENCE_S,
+    Downlink,
+    Link,
+    Rejected,
+    Uplink,
+    accept_extra_lane,
+)
 from trainingkit.cluster.tunnel.protocol import (
     EXHAUSTED,
     MAX_HOSTS,
@@ -61,6 +73,7 @@ KILLED_S, KILLED_ROUND_TRIPS = 0.25, 4
 No wait is needed for safety. A host notices a silent hub (`GAP_S`) before its shortest `membership.grace_s` has passed.
 """
 GOODBYE_S = 1.0
+RELEASE_S = 10.0
 HUB_RETRY_S, DIRECT_RETRY_S = 0.5, 10.0
 DIRECT_HEAD_START_S = 0.5
 """If two hosts both have a port, the older one waits this long for the newer one's link before it dials too."""
@@ -76,12 +89,16 @@ MIRROR_S = 300.0
 DRAIN_S, MAX_DRAIN_S = 3.0, 10.0
 """How long an agent that is ending waits for forwarded connections, and how long while its own data still flows."""
 _FULL = f"it has reached its limit of {MAX_HOSTS} connected hosts"
+_STALLED = (
+    "Pings reach another host, but data does not, so the path may have begun to drop large packets. "
+    f"Start the joining command again, which then chooses smaller ones. Or: {MTU_ADVICE}"
+)
 _FILES_ADVICE = "Raise the hard limit on open files (`ulimit -Hn`) on that machine, and start its command again."
 _OTHER_RUN_ADVICE = "Another run has started there. Resume this run there, or join the new one with its invitation."
 _UNREACHABLE_ADVICE = (
     "The run may be over, or its command may not have started yet. "
-    "If its command is running, check its firewall and port mapping, and that --public there names the outer address. "
-    "If it cannot have a mapped port, use `trainingkit relay` on a machine that can."
+    "If it is running, check its firewall, and that it has --public auto, or --public with a mapped outer address. "
+    "If it cannot have a port, let this machine invite it: `trainingkit join --public auto`, without an invitation."
 )
 
 
@@ -91,19 +108,22 @@ class Settings(NamedTuple):
     Args:
         secret: In hexadecimal.
         listener: The file descriptor of this host's TLS port, or 0.
-        hub_hosts, hub_port: Where the hub listens. The port is 0 on the hub itself.
+        candidates: The hosts and ports at which the hub may listen. The hub itself has none.
         direct_host, direct_port: Where other hosts reach `listener`, unless this is the hub.
         needs_hub: Whether the agent is ready only once the hub has answered.
+        listens_nearby: Whether to open a port if the hub answers from within a private subnet of this host.
+        lease: The fields of the `router.Lease` for `listener`.
     """
 
     secret: str
     is_relay: bool
     listener: int
-    hub_hosts: list[str]
-    hub_port: int
+    candidates: list[tuple[str, int]]
     direct_host: str
     direct_port: int
     needs_hub: bool = True
+    listens_nearby: bool = False
+    lease: list[Any] | None = None
 
 
 class Agent:
@@ -142,11 +162,16 @@ class Agent:
         loop, settings = asyncio.get_running_loop(), self._settings
         loop.set_exception_handler(self._on_loop_error)
         await loop.create_unix_server(lambda: Stream(self._serve_process), sock=self._local_listener, backlog=1024)
-        if settings.hub_port:
+        if settings.candidates:
             if not settings.needs_hub:
                 self._report_ready()
-            addresses = [(host, settings.hub_port) for host in settings.hub_hosts]
-            self._hub = self._make_uplink(addresses, HUB_RETRY_S, self._on_hub_message, self._on_hub_failure)
+            context = tls_context(bytes.fromhex(settings.secret), is_server=False)
+            context.set_alpn_protocols([MEMBER_PROTOCOL])
+            self._hub = self._make_uplink(
+                settings.candidates, context, HUB_RETRY_S, self._on_hub_message, self._on_hub_failure
+            )
+            if settings.is_relay and self._hub.route.host == LOOPBACK:
+                Trunk.max_frame_bytes = BULK_BYTES  # The slow link lies beyond the relay, which cannot split frames.
             spawn(self._hub.run())
         else:
             fan_out = FanOutServer()
@@ -155,8 +180,10 @@ class Agent:
             spawn(self._watch_for_silence())
             self._report_ready()
         if settings.listener:
-            context = tls_context(bytes.fromhex(settings.secret), is_server=True)
-            spawn(accept_tls(socket.socket(fileno=settings.listener), context, self._serve_agent, self._result_of))
+            self._accept_agents(socket.socket(fileno=settings.listener))
+        spawn(self._watch_for_stalls())
+        has_ended = asyncio.Event()
+        leasing = spawn(self._keep_lease(router.Lease(*settings.lease), has_ended)) if settings.lease else None
         was_owner_killed = False
         try:
             await self._owner.receive("close")
@@ -167,13 +194,62 @@ class Agent:
         # After a kill, the survivors would regroup through a hub that is about to end, and then regroup again.
         await _drain(only_own=was_owner_killed)
         await self._say_goodbye()
+        has_ended.set()
+        if leasing is not None:
+            await asyncio.wait([leasing], timeout=RELEASE_S)
+
+    async def _keep_lease(self, lease: router.Lease, has_ended: asyncio.Event) -> None:
+        """Renew the router's mapping until the agent ends, and then remove it."""
+        invited_at = Address(lease.outer_ip, lease.outer_port)
+        reported = ""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(has_ended.wait(), lease.renew_s)
+                break
+            problem = ""
+            try:
+                lease = await asyncio.to_thread(router.renew, lease)
+                if (outer := Address(lease.outer_ip, lease.outer_port)) != invited_at:
+                    problem = f"The public address is now {outer}. Put it in place of {invited_at} in the invitation."
+            except router.RouterError as error:
+                problem = f"The forwarded port could not be renewed, so hosts may fail to join. {_ascii(str(error))}"
+            if problem not in ("", reported):
+                self._report("limit", problem)
+            reported = problem
+        await asyncio.to_thread(router.release, lease)
+
+    def _listen_if_near(self, hub: Uplink) -> None:
+        """Accept direct links in the hub's subnet. Only its answer proves that, because homes use the same numbers."""
+        if not self._settings.listens_nearby or self._own.direct_port or hub.route.proxy or hub.control is None:
+            return
+        with contextlib.suppress(OSError):
+            if own_ip := private_subnet_address(hub.control.extra_info("peername")[0]):
+                listener = listen(Address(own_ip, 0), backlog=socket.SOMAXCONN)
+                address = bound_address(listener)
+                self._own = self._own._replace(direct_host=address.host, direct_port=address.port)
+                self._accept_agents(listener)
+                self._report("listening", str(address))
+
+    def _accept_agents(self, listener: socket.socket) -> None:
+        context = tls_context(bytes.fromhex(self._settings.secret), is_server=True)
+        if self._hub is not None:
+            context.set_alpn_protocols([MEMBER_PROTOCOL])
+        spawn(accept_tls(listener, context, self._serve_agent, self._result_of))
+
+    def _links(self) -> list[Link]:
+        return list(filter(None, (self._hub, *self._uplinks.values(), *self._downlinks.values())))
+
+    async def _watch_for_stalls(self) -> None:
+        while True:
+            await asyncio.sleep(SILENCE_S)
+            if any(link.is_stalled for link in self._links()):
+                self._report_limit(_STALLED)
 
     async def _say_goodbye(self) -> None:
         self._is_ending = True
         for uplink in filter(None, (self._hub, *self._uplinks.values())):
             uplink.stop()
-        links = filter(None, (self._hub, *self._uplinks.values(), *self._downlinks.values()))
-        controls = [link.control for link in links if link.control]
+        controls = [link.control for link in self._links() if link.control]
         for control in controls:
             control.send("goodbye")
         await _wait_until_closed(controls, GOODBYE_S)
@@ -258,9 +334,14 @@ class Agent:
 
     async def _serve_agent(self, stream: Stream) -> None:
         """Serve a connection to this host's TLS port, after its handshake."""
-        kind, *fields = await stream.receive("register", "lane", timeout_s=OPEN_S)
+        kind, *fields = await stream.receive("register", "probe", "lane", "extra_lane", timeout_s=OPEN_S)
+        if kind == "probe":
+            stream.send(kind, *fields)
+            kind, *fields = await stream.receive("lane", timeout_s=OPEN_S)
         if kind == "register":
             await self._serve_downlink(stream, *fields)
+        elif kind == "extra_lane":
+            await accept_extra_lane(stream, *fields)
         elif link := self._downlinks.get(fields[0]):
             link.add_lane(stream, *fields[1:])
         else:
@@ -277,7 +358,7 @@ class Agent:
             return
         if previous := self._downlinks.get(ip):
             previous.close()
-        link = self._downlinks[ip] = Downlink(control, self._serve_channel, previous)
+        link = self._downlinks[ip] = Downlink(control, self._serve_channel, previous, ip)
         control.send("welcome", self._ip, self._fan_out_port, ip in self._ended)
         if self._hub is None:
             self._ended.discard(ip)
@@ -348,16 +429,22 @@ class Agent:
                 self._update_host(self._own)
 
     def _make_uplink(
-        self, addresses: list[tuple[str, int]], retry_s: float, on_message: Any, on_failure: Any
+        self,
+        addresses: list[tuple[str, int]],
+        context: ssl.SSLContext,
+        retry_s: float,
+        on_message: Any,
+        on_failure: Any,
     ) -> Uplink:
         return Uplink(
             self._ip,
             addresses,
-            self._client_context,
+            context,
             retry_s=retry_s,
             on_open=self._serve_channel,
             on_message=on_message,
             on_failure=on_failure,
+            on_note=self._report_limit,
         )
 
     def _on_hub_message(self, message: list[Any]) -> None:
@@ -373,6 +460,7 @@ class Agent:
             if self._is_ready and self._warned_at > -math.inf:
                 self._report("hub_back", f"The connection to {self._hub_name()} is back.")
             self._warned_at, self._has_wrong_secret = -math.inf, False
+            self._listen_if_near(hub)
             hub.send("offer", *self._own[2:])
         elif message[0] == "goodbye":
             self._ended.add(hub.peer_ip)
@@ -389,6 +477,7 @@ class Agent:
                 elif host.direct_port and host.ip not in self._uplinks:
                     self._uplinks[host.ip] = self._make_uplink(
                         [(host.direct_host, host.direct_port)],
+                        self._client_context,
                         DIRECT_RETRY_S,
                         functools.partial(self._on_direct_message, host),
                         functools.partial(self._on_direct_failure, host),
@@ -434,12 +523,12 @@ class Agent:
             self._report("waiting", f"Waiting for {self._hub_name()} ({reason}). {_UNREACHABLE_ADVICE}")
 
     def _hub_host(self) -> str:
-        return self._hub.address[0] if self._hub else ""
+        return self._hub.route.host if self._hub else ""
 
     def _hub_name(self) -> str:
         role = "the relay" if self._settings.is_relay else "the inviting host"
-        hosts = [self._hub_host()] if self._hub and self._hub.peer_ip else self._settings.hub_hosts
-        addresses = [f"{f'[{host}]' if ':' in host else host}:{self._settings.hub_port}" for host in hosts]
+        candidates = [self._hub.route[:2]] if self._hub and self._hub.peer_ip else self._settings.candidates
+        addresses = [str(Address(*candidate)) for candidate in candidates]
         return f"{role} at {' or '.join(addresses)}"
 
     def _on_direct_message(self, host: Host, message: list[Any]) -> None:
@@ -491,7 +580,7 @@ class Agent:
         hub, hosts, launches = self._hub, list(self._hosts.values()), (self._launch, self._own.launch)
         if hub is None:
             return self._ip, self._fan_out_port, 1 << 40, 0, self._heard_hosts(), list(self._downlinks), [], *launches
-        hosts = [each._replace(real_address=each.real_address or _ascii(hub.address[0])) for each in hosts]
+        hosts = [each._replace(real_address=each.real_address or _ascii(hub.route.host)) for each in hosts]
         direct = [each.ip for each in hosts if each.ip == hub.peer_ip or self._direct_link(each.ip)]
         steady_ms, ended = math.ceil(1000 * hub.steady_s), self._replaced_hubs[-MAX_HOSTS:]
         return hub.peer_ip, self._fan_out_port, steady_ms, self._times_reported_ended, hosts, direct, ended, *launches

@@ -1,7 +1,8 @@
-"""Carry any number of forwarded connections, called channels, over the two TLS connections of a trunk.
+"""Carry any number of forwarded connections, called channels, over the TLS connections of a trunk.
 
-One connection, the express lane, carries small messages such as heartbeats. The bulk lane carries everything else.
-Each lane shares its rate fairly among channels, and leaves little in the kernel's queue, where order is fixed.
+One connection, the express lane, carries small messages such as heartbeats. Bulk lanes carry everything else.
+A trunk starts with one, and gets more if packet loss limits it (see `lane_count`).
+The lanes share their rate fairly among channels, and leave little in the kernel's queue, where order is fixed.
 
 A channel runs between two `Endpoint`s, which number their data frames, restore their order, and grant each other
 credit. A reader that stalls therefore stops only its own sender. The hub joins two `Channel`s and copies frames.
@@ -9,10 +10,15 @@ credit. A reader that stalls therefore stops only its own sender. The hub joins 
     Frame         Number                   Meaning
     OPEN                                   The payload is an `open` message.
     ACCEPT                                 The target has connected to its listener.
-    DATA, BULK    its position             Bytes of the connection, on the express or the bulk lane.
+    DATA, BULK    its position             Bytes of the connection, on the express or a bulk lane.
     CREDIT        bytes                    The receiver has passed these bytes on.
     CLOSE         data frames before it    The sender's connection has ended. The receiver answers with RESET.
     RESET         an index of `RESULTS`    All agents forget the channel, and drop its queued frames.
+    LANES         bulk lanes               The sender wants at least this many.
+    CLOCK         microseconds             The sender's clock. The receiver answers with DELAY.
+    DELAY         microseconds             How far the receiver's clock was ahead of that, plus `DELAY_OFFSET`.
+
+The last three belong to no channel.
 """
 
 from __future__ import annotations
@@ -26,6 +32,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, ClassVar
 
+from trainingkit.cluster.tunnel.lane_count import MAX_LANES, REVIEW_S, LaneCount, lane_limit
 from trainingkit.cluster.tunnel.protocol import (
     EXHAUSTED,
     OK,
@@ -38,7 +45,8 @@ from trainingkit.cluster.tunnel.protocol import (
 )
 from trainingkit.cluster.tunnel.streams import FLUSH_S, Stream, spawn
 
-OPEN, ACCEPT, DATA, BULK, CREDIT, CLOSE, RESET = range(7)
+OPEN, ACCEPT, DATA, BULK, CREDIT, CLOSE, RESET, LANES, CLOCK, DELAY = range(10)
+DELAY_OFFSET = 1 << 63
 RESULTS = (UNREACHABLE, REFUSED, EXHAUSTED)
 BULK_BYTES = 16 << 10
 """A read of this size is part of a tensor or a file, and not a heartbeat."""
@@ -49,6 +57,8 @@ MAX_TRUNK_WINDOW, HUB_WINDOW = 32 << 20, 128 << 20
 """The further credit that a trunk's channels share, and its sum over all hosts, which the hub may have to buffer."""
 CREDIT_DELAY_S, CREDITS_PER_WINDOW = 0.02, 16
 """A receiver collects credit for this time, or up to this part of the window. Each grant wakes up three agents."""
+ROOM_POLL_S = 0.01
+STALLED_TIMEOUTS = 5
 _HEADER = struct.Struct("!BQQI")
 """A frame's kind, channel, number and payload size."""
 
@@ -56,37 +66,88 @@ OnOpen = Callable[["Channel", str, str, int], Coroutine[Any, Any, None]]
 
 
 class Trunk:
-    """The two lanes between two agents, and the table of their channels. It ends when either lane does.
+    """The lanes between two agents, and the table of their channels. It ends when any lane does.
 
     Args:
+        key: The address of the agent that has dialed, and its number for the trunk.
         is_dialer: Tells the two sides apart, so that they never choose the same ID for a channel.
         on_open: Serves an OPEN from the other side, given its channel, source, target and port.
 
     Attributes:
         borrowed: The bytes that this side's endpoints have in flight beyond `MIN_WINDOW`.
+        wanted_lanes: The most bulk lanes that either side has asked for.
+        changed: Set when that number grows, or the trunk closes.
     """
 
     ALL: ClassVar[set[Trunk]] = set()
     """The open trunks of this process."""
     window: ClassVar[int] = MAX_TRUNK_WINDOW
+    max_lanes: ClassVar[int] = MAX_LANES
+    max_frame_bytes: ClassVar[int] = FRAME_BYTES
 
-    def __init__(self, express: Stream, bulk: Stream, *, is_dialer: bool, on_open: OnOpen) -> None:
+    def __init__(
+        self, express: Stream, bulk: Stream, key: tuple[str, int], *, is_dialer: bool, on_open: OnOpen
+    ) -> None:
+        self.key = key
+        self.wanted_lanes = 1
+        self.changed = asyncio.Event()
         self.channels: dict[int, Channel] = {}
         self.borrowed = 0
         self.closed = asyncio.Event()
-        self.lanes = _Lane(self, express), _Lane(self, bulk)
+        self.express = _Sender(self, express)
+        self.bulk = _BulkSender(self, bulk)
         self._ids = itertools.count(int(is_dialer), 2)
         self._on_open = on_open
         self._is_retired = False
         Trunk.ALL.add(self)
-        for lane in self.lanes:
-            lane.stream.outlast_outages()
-            lane.stream.attach(lane)
+        self._attach(express, self.express)
+        self._attach(bulk, self.bulk)
 
     @classmethod
     def share_window(cls, hosts: int) -> None:
-        """Limit the credit of this process's trunks to their share of the hub's memory."""
+        """Limit the credit and the lanes of this process's trunks to their share of the hub."""
         cls.window = min(MAX_TRUNK_WINDOW, HUB_WINDOW // max(hosts, 1))
+        cls.max_lanes = lane_limit(hosts)
+
+    def add_lane(self, stream: Stream) -> None:
+        """Take another bulk lane, which both sides have confirmed."""
+        if self.closed.is_set():
+            stream.close()
+        else:
+            self.bulk.lanes.append(stream)
+            self._attach(stream, self.bulk)
+
+    def request_lanes(self, count: int) -> None:
+        """Have the dialing side, whichever that is, open bulk lanes until there are `count`."""
+        if count > self.wanted_lanes:
+            self.wanted_lanes = count
+            self.changed.set()
+            self._signal(LANES, count)
+
+    def measure_delay(self) -> None:
+        """Ask for the one-way delay to the other agent. The answer goes to the bulk sender's `LaneCount`."""
+        self._signal(CLOCK, time.monotonic_ns() // 1000)
+
+    def _signal(self, kind: int, number: int) -> None:
+        self.express.lanes[0].write(_HEADER.pack(kind, 0, number % (1 << 64), 0))
+
+    def keep_alive(self) -> None:
+        """Send a frame without an effect on each lane."""
+        for lane in self._lanes():
+            lane.write(_HEADER.pack(LANES, 0, 0, 0))
+
+    def is_stalled(self, steady_s: float) -> bool:
+        """Return whether a lane has stopped delivering, although pings have been passing for `steady_s` seconds."""
+        states = (lane.send_state() for lane in self._lanes())
+        # TCP doubles its timeout from 0.2 s, so a lane may still be waiting after an outage that has ended.
+        return any(state.timeouts >= STALLED_TIMEOUTS and 0.2 * 2**state.timeouts < steady_s / 2 for state in states)
+
+    def _lanes(self) -> list[Stream]:
+        return self.express.lanes + self.bulk.lanes
+
+    def _attach(self, stream: Stream, sender: _Sender) -> None:
+        stream.outlast_outages()
+        stream.attach(_Receiver(self, sender))
 
     def open(self, source: str, target: str, port: int) -> Channel:
         """Ask the other agent for a connection. The answer goes to the `sink` that the caller gives the channel."""
@@ -105,13 +166,14 @@ class Trunk:
             self.close()
 
     def close(self) -> None:
-        """Close both lanes. The far end of each channel still receives the frames that have arrived here."""
+        """Close all lanes. The far end of each channel still receives the frames that have arrived here."""
         if self.closed.is_set():
             return
         self.closed.set()
         Trunk.ALL.discard(self)
-        for lane in self.lanes:
-            lane.stream.close()
+        self.changed.set()
+        for lane in self._lanes():
+            lane.close()
         while self.channels:
             _, channel = self.channels.popitem()
             if channel.sink is not None:
@@ -119,7 +181,13 @@ class Trunk:
 
     def dispatch(self, kind: int, channel_id: int, number: int, payload: bytes) -> None:
         """Handle a frame from the other agent. One for an unknown channel has crossed that channel's RESET."""
-        if (channel := self.channels.get(channel_id)) is None:
+        if kind == LANES:
+            self.request_lanes(min(number, MAX_LANES))
+        elif kind == CLOCK:
+            self._signal(DELAY, time.monotonic_ns() // 1000 - number + DELAY_OFFSET)
+        elif kind == DELAY:
+            self.bulk.count.record_delay(time.monotonic(), (number - DELAY_OFFSET) / 1e6)
+        elif (channel := self.channels.get(channel_id)) is None:
             if kind == OPEN:
                 spawn(self._on_open(Channel(self, channel_id), *decode(payload, "open")[1:]))
         elif channel.sink is None:  # the other side has given up before the channel was connected
@@ -138,7 +206,7 @@ class Channel:
     Attributes:
         sink: Receives the frames that arrive. On the hub it can be a channel of another trunk.
         data_frames: The number of data frames that have arrived.
-        turns: For each lane, the position in its fair queue at which this channel's next frame may start.
+        turns: For express and bulk, the position in the fair queue at which this channel's next frame may start.
     """
 
     __slots__ = ("data_frames", "id", "sink", "trunk", "turns")
@@ -158,7 +226,8 @@ class Channel:
     def put(self, kind: int, number: int = 0, payload: bytes = b"") -> None:
         """Send a frame to the other agent, unless the channel has ended."""
         if self.is_open:
-            self.trunk.lanes[kind == BULK].enqueue(self, kind, number, payload)
+            sender = self.trunk.bulk if kind == BULK else self.trunk.express
+            sender.enqueue(self, kind, number, payload)
             if kind == RESET:
                 del self.trunk.channels[self.id]
 
@@ -203,8 +272,9 @@ class Endpoint:
         self._add_in_flight(-self._bytes_in_flight)
 
     def is_moving_bulk(self, within_s: float) -> bool:
-        """Return whether the channel carries bulk data, and its lane has moved in the last `within_s` seconds."""
-        return time.monotonic() - self._bulk_at < FLUSH_S and self._channel.trunk.lanes[1].stream.is_moving(within_s)
+        """Return whether the channel carries bulk data, and a lane has moved in the last `within_s` seconds."""
+        lanes = self._channel.trunk.bulk.lanes
+        return time.monotonic() - self._bulk_at < FLUSH_S and any(lane.is_moving(within_s) for lane in lanes)
 
     def is_delivering(self, within_s: float) -> bool:
         """Return whether the other end has taken data from this one in the last `within_s` seconds."""
@@ -237,7 +307,7 @@ class Endpoint:
         if len(data) >= BULK_BYTES:
             kind, self._bulk_at = BULK, time.monotonic()
         # The hub forwards only whole frames, so a slow link gets small ones.
-        size = min(max(self._channel.trunk.lanes[1].stream.backlog_bytes // 4, BULK_BYTES), FRAME_BYTES)
+        size = min(max(self._channel.trunk.bulk.lanes[0].backlog_bytes // 4, BULK_BYTES), Trunk.max_frame_bytes)
         for start in range(0, len(data), size):
             self._channel.put(kind, self._sent_frames, bytes(data[start : start + size]))
             self._sent_frames += 1
@@ -289,32 +359,122 @@ class Endpoint:
             self._bytes_to_credit = 0
 
 
-class _Lane:
-    """One TLS connection of a trunk. It sends by start-time fair queueing (Goyal, Vin and Cheng, 1996).
+class _Sender:
+    """Sends frames on one lane, by start-time fair queueing (Goyal, Vin and Cheng, 1996).
 
     A frame of a channel that has been idle therefore goes first, and busy channels take turns.
     """
 
     def __init__(self, trunk: Trunk, stream: Stream) -> None:
-        self.stream = stream
+        self.lanes = [stream]
         self._trunk = trunk
         self._queue: list[tuple[int, int, int, Channel | None, bytes, bytes]] = []
         self._order = itertools.count()
         self._turn = 0
         self._is_flush_due = False
-        self._partial = bytearray()
 
     def enqueue(self, channel: Channel, kind: int, number: int, payload: bytes) -> None:
         turn = max(self._turn, channel.turns[kind == BULK])
         channel.turns[kind == BULK] = turn + _HEADER.size + len(payload)
         header, owner = _HEADER.pack(kind, channel.id, number, len(payload)), None if kind == RESET else channel
         heapq.heappush(self._queue, (turn, len(payload), next(self._order), owner, header, payload))
-        self.on_writable()
+        self.wake()
 
-    def on_writable(self) -> None:
-        if not self._is_flush_due and self.stream.is_writable:  # frames of one loop iteration share a TLS record
+    def wake(self) -> None:
+        if not self._is_flush_due:  # frames of one loop iteration share a TLS record
             self._is_flush_due = True
             asyncio.get_running_loop().call_soon(self._flush)
+
+    def discard(self) -> None:
+        self._queue.clear()
+
+    def _flush(self) -> None:
+        self._is_flush_due = False
+        if self._queue and self._send():
+            self.wake()
+        if not self._queue:
+            self._trunk.close_if_unused()
+
+    def _send(self) -> bool:
+        """Write some frames, and return whether more can follow at once."""
+        lane = self.lanes[0]
+        if lane.is_writable:
+            self._write_batch(lane, lane.limit_backlog())
+        return bool(self._queue) and lane.is_writable
+
+    def _write_batch(self, lane: Stream, room_bytes: int) -> None:
+        parts: list[bytes] = []
+        size = 0
+        while self._queue and size < min(room_bytes, 4 * FRAME_BYTES):
+            self._turn, _, _, owner, header, payload = heapq.heappop(self._queue)
+            if owner is None or owner.is_open:
+                parts += header, payload
+                size += len(header) + len(payload)
+        lane.write(b"".join(parts))
+
+
+class _BulkSender(_Sender):
+    """Deals frames to as many lanes as `LaneCount` allows."""
+
+    def __init__(self, trunk: Trunk, stream: Stream) -> None:
+        super().__init__(trunk, stream)
+        self.count = LaneCount()
+        self._reviewed_at = -math.inf
+        self._timer: asyncio.TimerHandle | None = None
+
+    def _send(self) -> bool:
+        self._review()
+        active = self.lanes[: self.count.value]
+        has_room = self._deal(active) if len(active) > 1 else super()._send()
+        if self._queue and not has_room and self._timer is None:
+            delay_s = ROOM_POLL_S if self.count.value > 1 else REVIEW_S
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+        return has_room
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.wake()
+
+    def _deal(self, lanes: list[Stream]) -> bool:
+        """Feed the lanes that are about to run dry, and return whether one has room left.
+
+        A message ends with its slowest lane. The event loop would buffer another 64 kB for each, so ask the kernel.
+        """
+        has_room = False
+        for lane in lanes:
+            room_bytes = (lane.backlog_bytes or lane.limit_backlog()) // 2 - lane.send_state().unsent_bytes
+            if self._queue and lane.is_writable and room_bytes > 0:
+                self._write_batch(lane, room_bytes)
+                has_room |= lane.send_state().unsent_bytes < lane.limit_backlog() // 2
+        return has_room
+
+    def _review(self) -> None:
+        now = time.monotonic()
+        if now < self._reviewed_at + REVIEW_S:
+            return
+        self._reviewed_at = now
+        self._trunk.measure_delay()
+        states = [lane.send_state() for lane in self.lanes]
+        self.count.update(
+            now,
+            retransmissions=sum(state.retransmissions for state in states),
+            round_trip_s=states[0].round_trip_us / 1e6,  # Only the first lane is never idle.
+            shortest_s=min(state.shortest_us for state in states) / 1e6,
+            limit=Trunk.max_lanes,
+        )
+        self._trunk.request_lanes(self.count.value)
+
+
+class _Receiver:
+    """Reads the frames of one lane, and passes its events on."""
+
+    def __init__(self, trunk: Trunk, sender: _Sender) -> None:
+        self._trunk = trunk
+        self._sender = sender
+        self._partial = bytearray()
+
+    def on_writable(self) -> None:
+        self._sender.wake()
 
     def read_limit(self) -> int:
         return MAX_TRUNK_WINDOW
@@ -327,7 +487,7 @@ class _Lane:
                 kind, channel_id, number, size = _HEADER.unpack_from(view, start)
                 end = start + _HEADER.size + size
                 try:
-                    if kind > RESET or size > FRAME_BYTES:
+                    if kind > DELAY or size > FRAME_BYTES:
                         raise ProtocolError("a frame is not valid")
                     if end > len(view):
                         break
@@ -339,19 +499,4 @@ class _Lane:
 
     def on_closed(self) -> None:
         self._trunk.close()
-        self._queue.clear()
-
-    def _flush(self) -> None:
-        self._is_flush_due = False
-        batch_bytes = min(self.stream.limit_backlog(), 4 * FRAME_BYTES)
-        parts, size = list[bytes](), 0
-        while self._queue and size < batch_bytes and self.stream.is_writable:
-            self._turn, _, _, owner, header, payload = heapq.heappop(self._queue)
-            if owner is None or owner.is_open:
-                parts += header, payload
-                size += len(header) + len(payload)
-        self.stream.write(b"".join(parts))
-        if self._queue:
-            self.on_writable()
-        else:
-            self._trunk.close_if_unused()
+        self._sender.discard()

@@ -1,8 +1,9 @@
 """The invitation to a run: where its hub listens, and the secret that authenticates every host.
 
-    tk1://HOST:PORT[,IP...]/CODE
+    tk1://HOST:PORT[,OTHER...]/CODE
 
-Each IP is another address of the hub, with the same port. It has no brackets, which a shell would need quoted.
+These are the candidates at which a joining host looks for the hub. OTHER is IPV4:PORT or IPV6.PORT, without brackets,
+which a shell would need quoted. Its port is omitted if it equals the first one.
 
 CODE is base32 of the secret, one byte that marks a relay, and a CRC-16. It comes last, so that any truncation damages
 it. The checksum does not cover the address, which a user may have to change. No error quotes any part of the text.
@@ -12,9 +13,11 @@ from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import ipaddress
 import re
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 
 from trainingkit.cluster.network import Address, parse_address
 from trainingkit.core.errors import ConfigError
@@ -37,7 +40,7 @@ class Invitation:
     Args:
         address: Where other hosts reach the hub.
         is_relay: Whether the hub has no workers, so that the run's first host also joins it.
-        other_ips: Further addresses at which the hub has the same port.
+        other_ips: Its further candidates, each in the form OTHER.
     """
 
     address: Address
@@ -54,7 +57,18 @@ class Invitation:
     @property
     def hosts(self) -> tuple[str, ...]:
         """All names and IP addresses of the hub, in the order in which they are tried."""
-        return (self.address.host, *self.other_ips)
+        return tuple(candidate.host for candidate in self.candidates)
+
+    @property
+    def candidates(self) -> tuple[Address, ...]:
+        """All addresses of the hub with their ports, in the order in which they are tried."""
+        return (self.address, *(_parse_other(text, self.address.port) for text in self.other_ips))
+
+    def with_candidates(self, candidates: Sequence[Address]) -> Invitation:
+        """Return the invitation with as many of these addresses as fit. Only the first may have a host name."""
+        first, *others = dict.fromkeys(candidates)
+        other_ips = tuple(_format_other(other, first.port) for other in others[:MAX_OTHER_IPS])
+        return replace(self, address=first, other_ips=other_ips)
 
     def reveal(self) -> str:
         """Return the text that `parse` reads, including the secret."""
@@ -90,7 +104,7 @@ class Invitation:
             raise _invalid("is damaged", f"more than {MAX_OTHER_IPS + 1} addresses", field)
         try:
             address = parse_address(first, field=field)
-            other_ips = tuple(str(ipaddress.ip_address(ip.partition("%")[0])) for ip in others)
+            other_ips = tuple(_format_other(_parse_other(other, address.port), address.port) for other in others)
         except (ConfigError, ValueError):
             raise _invalid("is damaged", "an address that is not valid", field) from None
         return Invitation(address, data[:SECRET_BYTES], bool(is_relay), other_ips)
@@ -107,6 +121,22 @@ def is_secret(code: str) -> bool:
         return False
     data = base64.b32decode(code.upper())
     return data[-2:] == _checksum(data[:-2])
+
+
+def _parse_other(text: str, first_port: int) -> Address:
+    with contextlib.suppress(ValueError):
+        return Address(str(ipaddress.ip_address(text.partition("%")[0])), first_port)
+    host, _, port = text.rpartition(":" if text.count(":") == 1 else ".")
+    if not 0 < int(port) < 1 << 16:
+        raise ValueError("the port is out of range")
+    return Address(str(ipaddress.ip_address(host.partition("%")[0])), int(port))
+
+
+def _format_other(address: Address, first_port: int) -> str:
+    if address.port == first_port:
+        return address.host
+    separator = "." if ":" in address.host else ":"
+    return f"{address.host}{separator}{address.port}"
 
 
 def _checksum(payload: bytes) -> bytes:

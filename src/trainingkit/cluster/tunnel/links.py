@@ -1,7 +1,7 @@
 """A link between two tunnel agents. Either can open connections over it, although only one needs an open port.
 
 The side that dials has an `Uplink`, and the side that listens has a `Downlink`. They share one control connection,
-which carries a ping every second. The dialing side then adds the two connections of a trunk, which carries all
+which carries a ping every second. The dialing side then adds the connections of a trunk, which carries all
 forwarded connections (see `channels`). A new control connection gets a new trunk, because the path of the old one may
 be dead. The old trunk stays for as long as it has channels, so that they survive a short outage.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import itertools
 import math
 import ssl
@@ -19,7 +20,8 @@ from typing import Any
 
 from trainingkit.cluster.tunnel.channels import OnOpen, Trunk
 from trainingkit.cluster.tunnel.protocol import UNREACHABLE, VERSION, connection_error
-from trainingkit.cluster.tunnel.streams import HANDSHAKE_S, NEXT_ADDRESS_S, Stream, connect_tls, spawn
+from trainingkit.cluster.tunnel.routes import ProxyFailure, Route, connect_tls, find_routes
+from trainingkit.cluster.tunnel.streams import HANDSHAKE_S, NEXT_ADDRESS_S, Stream, spawn
 
 PING_S = 1.0
 GAP_S = 3.0
@@ -28,6 +30,18 @@ SILENCE_S = 6.0
 """The pause after which a new control connection is opened, which escapes TCP's backoff and a stale NAT entry."""
 TRUNK_RETRY_S = 0.5
 OTHER_ADDRESS_RETRY_S = 3.0
+EXTRA_LANE_RETRY_S = 10.0
+PROXY_KEEPALIVE_S = 20.0
+"""Proxies close connections that carry no data, whatever TCP's own keepalive does."""
+SEGMENT_LIMITS = (0, 1200, 536)
+"""The TCP payloads to try if a path silently drops large packets: any, and what every IPv6 and IPv4 path carries."""
+PROBE_S, PROBE_HANDSHAKES = 3.0, 4
+"""A full packet must return within this time, plus this multiple of the time that the handshake took."""
+MIN_PROBE_BYTES, MAX_PROBE_BYTES = 1500, 9000
+MTU_ADVICE = "Lower the MTU on both machines, as in `ip link set DEVICE mtu 1280`, or leave the VPN."
+MEMBER_PROTOCOL = "member"
+"""Every agent but the hub selects this name in the TLS handshake (ALPN), if a host that seeks the hub offers it."""
+_TRUNK_NUMBERS = itertools.count()
 
 
 class Rejected(ConnectionError):
@@ -61,6 +75,11 @@ class Link:
     def has_trunk(self) -> bool:
         """Whether channels can be opened without waiting."""
         return self._trunk is not None and not self._trunk.closed.is_set()
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether pings pass, but data does not."""
+        return self._trunk is not None and self._trunk.is_stalled(self.steady_s)
 
     def send(self, kind: str, *fields: Any) -> None:
         """Send a message on the control connection, if there is one."""
@@ -100,9 +119,10 @@ class Uplink(Link):
         retry_s: The delay after a failed attempt to connect.
         on_message: Receives `welcome`, `hosts` and `goodbye`.
         on_failure: Receives the error of each failed attempt, and a TimeoutError when the other side falls silent.
+        on_note: Receives a sentence for the user about a path that drops large packets.
 
     Attributes:
-        address: The address that has last worked, or else the first one.
+        route: The route that has last worked, or else the first one.
         peer_ip: The other agent's address in the tunnel, as of its latest `welcome`.
         was_closed: Whether the last control connection was closed while it was steady, as when a process is killed.
     """
@@ -117,17 +137,18 @@ class Uplink(Link):
         on_open: OnOpen,
         on_message: Callable[[list[Any]], None],
         on_failure: Callable[[OSError], None],
+        on_note: Callable[[str], None],
     ) -> None:
         super().__init__(on_open)
-        self.address = addresses[0]
-        self._addresses = addresses
+        self._routes = find_routes(addresses)
+        self.route = self._routes[0]
         self.peer_ip = ""
         self.was_closed = False
         self._own_ip = own_ip
         self._context = context
         self._retry_s = retry_s
         self._on_message, self._on_failure = on_message, on_failure
-        self._trunk_numbers = itertools.count()
+        self._on_note = on_note
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -155,48 +176,56 @@ class Uplink(Link):
         self.replace_trunk(None)
 
     async def _connect_to_any(self) -> Stream:
-        """Dial all addresses until one proves that it knows the secret.
+        """Dial all routes until one proves that it knows the secret.
 
         Each is retried on its own, so that one which drops packets delays neither a connection nor the news of a
         refusal. A private address may belong to a stranger in this host's network, so its failure alone means nothing.
         """
         winner: asyncio.Future[Stream] = asyncio.get_running_loop().create_future()
-        errors: dict[tuple[str, int], OSError] = {}
-        addresses = dict.fromkeys([self.address, *self._addresses])
+        errors: dict[Route, OSError] = {}
+        routes = dict.fromkeys([self.route, *self._routes])
+        telling = [route for route in routes if route.host == self.route.host or not _is_private(route.host)]
 
-        async def dial(position: int, address: tuple[str, int]) -> None:
+        async def dial(position: int, route: Route) -> None:
             await asyncio.sleep(position * NEXT_ADDRESS_S)
             while not (winner.done() or self._is_stopped):
                 try:
-                    stream = await connect_tls(*address, self._context)
+                    stream = await self._connect_control(route)
                 except OSError as error:
-                    errors[address] = error
-                    if self.peer_ip and address == self.address:
+                    errors[route] = error
+                    if self.peer_ip and route == self.route:
                         self._on_failure(error)
-                    elif not self.peer_ip and len(errors) == len(addresses):
-                        self._on_failure(max(errors.values(), key=_handshake_progress))
+                    elif not self.peer_ip and len(errors) == len(routes):
+                        self._on_failure(max((errors[each] for each in telling), key=_handshake_progress))
                     await asyncio.sleep(OTHER_ADDRESS_RETRY_S if position else self._retry_s)
                     continue
                 if winner.done():
                     stream.close()
                 else:
-                    self.address = address
+                    self.route = route
                     winner.set_result(stream)
             if not winner.done():
                 winner.set_exception(connection_error(UNREACHABLE))
 
-        tasks = [spawn(dial(position, address)) for position, address in enumerate(addresses)]
+        tasks = [spawn(dial(position, route)) for position, route in enumerate(routes)]
         try:
             return await winner
         finally:
             for task in tasks:
                 task.cancel()
 
+    async def _connect_control(self, route: Route) -> Stream:
+        stream = await connect_tls(route, self._context, SEGMENT_LIMITS[-1])
+        if stream.extra_info("ssl_object").selected_alpn_protocol() == MEMBER_PROTOCOL:
+            stream.close()  # In another home, the hub's private address may belong to a member, or to this host.
+            raise OSError("a joining host answers there")
+        return stream
+
     async def _register(self) -> tuple[Stream, list[Any]]:
-        if len(self._addresses) > 1:
+        if len(self._routes) > 1:
             control = await self._connect_to_any()
         else:
-            control = await connect_tls(*self.address, self._context)
+            control = await self._connect_control(self.route)
         try:
             control.send("register", VERSION, self._own_ip)
             reply = await control.receive("welcome", "rejected", timeout_s=HANDSHAKE_S)
@@ -234,22 +263,82 @@ class Uplink(Link):
             await asyncio.sleep(TRUNK_RETRY_S)
 
     async def _dial_trunk(self) -> Trunk:
-        number, lanes = next(self._trunk_numbers), dict[bool, Stream]()
+        """Open a trunk with the largest packets that the path carries."""
+        route = self.route
+        problem = f"The path to {route.host} seems to drop large packets"
+        for segment_bytes in SEGMENT_LIMITS:
+            try:
+                express, bulk = await self._dial_first_lanes(route, segment_bytes)
+            except TimeoutError:
+                continue
+            if segment_bytes:
+                self._on_note(f"Note: {problem}, so the run sends at most {segment_bytes} bytes in each.")
+            key = (self._own_ip, next(_TRUNK_NUMBERS))
+            express.send("lane", *key, False)
+            bulk.send("lane", *key, True)
+            trunk = Trunk(express, bulk, key, is_dialer=True, on_open=self._on_open)
+            spawn(self._add_wanted_lanes(trunk, route, segment_bytes))
+            if route.proxy:
+                spawn(_keep_alive(trunk))
+            return trunk
+        self._on_note(f"{problem}: pings pass, but data does not. {MTU_ADVICE}")
+        raise connection_error(UNREACHABLE)
 
-        async def dial(is_bulk: bool) -> None:
-            with contextlib.suppress(OSError):
-                lanes[is_bulk] = await connect_tls(*self.address, self._context)
-                lanes[is_bulk].send("lane", self._own_ip, number, is_bulk)
+    async def _dial_first_lanes(self, route: Route, segment_bytes: int) -> list[Stream]:
+        """Open two connections. Raise TimeoutError unless a full packet passes in both directions."""
+        lanes: list[Stream] = []
+        began = time.monotonic()
+
+        async def dial() -> None:
+            lanes.append(await connect_tls(route, self._context, segment_bytes))
 
         try:
-            await asyncio.gather(dial(False), dial(True))
-            if len(lanes) < 2:
-                raise connection_error(UNREACHABLE)
+            for error in await asyncio.gather(dial(), dial(), return_exceptions=True):
+                if error is not None:
+                    raise error
+            size = min(max(lanes[0].send_state().segment_bytes, MIN_PROBE_BYTES), MAX_PROBE_BYTES)
+            lanes[0].send("probe", " " * size)
+            await lanes[0].receive("probe", timeout_s=PROBE_S + PROBE_HANDSHAKES * (time.monotonic() - began))
         except BaseException:
-            for lane in lanes.values():
+            for lane in lanes:
                 lane.close()
             raise
-        return Trunk(lanes[False], lanes[True], is_dialer=True, on_open=self._on_open)
+        return lanes
+
+    async def _add_wanted_lanes(self, trunk: Trunk, route: Route, segment_bytes: int) -> None:
+        started = 1
+        while not trunk.closed.is_set():
+            for _ in range(started, trunk.wanted_lanes):
+                spawn(self._add_lane(trunk, route, segment_bytes))
+            started = trunk.wanted_lanes
+            trunk.changed.clear()
+            await trunk.changed.wait()
+
+    async def _add_lane(self, trunk: Trunk, route: Route, segment_bytes: int) -> None:
+        """Dial one more bulk lane. Both sides confirm it first, because a lane that fails later ends its trunk."""
+        while not trunk.closed.is_set():
+            lane = Stream()
+            try:
+                lane = await connect_tls(route, self._context, segment_bytes)
+                lane.send("extra_lane", *trunk.key)
+                await lane.receive("ping", timeout_s=HANDSHAKE_S)
+            except OSError:
+                lane.close()
+                await asyncio.sleep(EXTRA_LANE_RETRY_S)
+            else:
+                lane.send("ping")
+                trunk.add_lane(lane)
+                return
+
+
+async def accept_extra_lane(lane: Stream, ip: str, trunk_number: int) -> None:
+    """Add a lane to its trunk, which may be older than the current link. Raise OSError if that has ended."""
+    trunk = next((trunk for trunk in Trunk.ALL if trunk.key == (ip, trunk_number)), None)
+    if trunk is None:
+        raise ConnectionAbortedError
+    lane.send("ping")
+    await lane.receive("ping")
+    trunk.add_lane(lane)
 
 
 class Downlink(Link):
@@ -257,6 +346,7 @@ class Downlink(Link):
 
     Args:
         previous: The link to the same agent that this one replaces.
+        peer_ip: That agent's address in the tunnel.
 
     Attributes:
         since: When the other agent registered, as a `time.monotonic` value.
@@ -264,8 +354,9 @@ class Downlink(Link):
         fastest_round_trip_s: The shortest round trip so far, which has waited in no queue.
     """
 
-    def __init__(self, control: Stream, on_open: OnOpen, previous: Downlink | None = None) -> None:
+    def __init__(self, control: Stream, on_open: OnOpen, previous: Downlink | None = None, peer_ip: str = "") -> None:
         super().__init__(on_open)
+        self._peer_ip = peer_ip
         self.control = control
         self.since = time.monotonic()
         self.round_trip_s = self.fastest_round_trip_s = 0.0
@@ -318,7 +409,8 @@ class Downlink(Link):
         self._lanes[is_bulk] = stream
         if len(self._lanes) == 2:
             express, bulk = self._lanes.pop(False), self._lanes.pop(True)
-            self.replace_trunk(Trunk(express, bulk, is_dialer=False, on_open=self._on_open))
+            key = (self._peer_ip, trunk_number)
+            self.replace_trunk(Trunk(express, bulk, key, is_dialer=False, on_open=self._on_open))
 
     def close(self) -> None:
         """Close the control connection. The trunk stays open."""
@@ -344,7 +436,7 @@ class Downlink(Link):
 
 def _handshake_progress(error: OSError) -> int:
     """Rank a failure by how far its connection got. The one that got furthest tells the user the most."""
-    stages = (OSError, TimeoutError, ConnectionError, ssl.SSLError, ssl.SSLCertVerificationError)
+    stages = (OSError, TimeoutError, ConnectionError, ProxyFailure, ssl.SSLError, ssl.SSLCertVerificationError)
     return max(stage for stage, kind in enumerate(stages) if isinstance(error, kind))
 
 
@@ -352,3 +444,15 @@ async def _ping(control: Stream) -> None:
     while True:
         control.send("ping")
         await asyncio.sleep(PING_S)
+
+
+async def _keep_alive(trunk: Trunk) -> None:
+    while not trunk.closed.is_set():
+        await asyncio.sleep(PROXY_KEEPALIVE_S)
+        trunk.keep_alive()
+
+
+def _is_private(host: str) -> bool:
+    with contextlib.suppress(ValueError):
+        return ipaddress.ip_address(host).is_private
+    return False

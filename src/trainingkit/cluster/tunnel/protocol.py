@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-VERSION = 2
+VERSION = 3
 """The version of these messages. `register` and `rejected` must keep their fields in all versions."""
 MAX_MESSAGE_BYTES = 1 << 16
 MAX_HOSTS = 128
@@ -115,11 +115,19 @@ def _text(value: Any) -> bool:
 
 _ip, _port, _count = is_tunnel_address, _integer(1 << 16), _integer(1 << 53)
 _hosts = _list_of(lambda value: _matches(value, (_ip, _name, _port, _name, _port, _name)))
+_addresses = _list_of(lambda value: _matches(value, (_text, _port)))
+
+
+def _lease(value: Any) -> bool:
+    return value is None or _matches(value, (_name, _port, _name, _port, _count))
+
 
 SCHEMAS: dict[str, tuple[_Check, ...]] = {
     # The first message of a TLS connection
     "register": (_count, _ip),  # version, sender. The connection becomes the sender's control connection.
     "lane": (_ip, _count, _flag),  # sender, its number for the trunk, whether this is the bulk lane
+    "extra_lane": (_ip, _count),  # sender, its number for the trunk. Each side then confirms with a ping.
+    "probe": (_text,),  # padding that fills a packet. It is sent back, and `lane` follows.
     # The payload of a channel's first frame
     "open": (_ip, _ip, _port),  # source, target, port
     # Control connections
@@ -155,7 +163,7 @@ SCHEMAS: dict[str, tuple[_Check, ...]] = {
         _count,
     ),  # see `local.AgentState`
     # Between an agent and the process that has started it
-    "start": (_name, _flag, _count, _list_of(_text), _port, _name, _port, _flag),  # see `agent.Settings`
+    "start": (_name, _flag, _count, _addresses, _name, _port, _flag, _flag, _lease),  # see `agent.Settings`
     "event": (_name, _text),
     "close": (),
 }

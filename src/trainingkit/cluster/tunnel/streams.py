@@ -15,7 +15,7 @@ import socket
 import ssl
 import struct
 from collections.abc import Callable, Coroutine
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -47,9 +47,26 @@ _TCP_ACTIVITY = struct.Struct("24xI24xII")
 """The unacknowledged segments in `tcp_info`, and the milliseconds since data and an acknowledgment have arrived."""
 _TCP_PACING = struct.Struct("104xQ")
 """The pacing rate in `tcp_info`, in bytes per second."""
+_TCP_SENDING = struct.Struct("2xB13xI48xI28xI40xII")
+"""The fields of `SendState` in `tcp_info`."""
 _TASKS: set[asyncio.Task[None]] = set()
 _READ_BUFFER = memoryview(bytearray(512 << 10))
 """All connections read into this buffer, one at a time."""
+
+
+class SendState(NamedTuple):
+    """The kernel's view of what a TCP connection sends.
+
+    Args:
+        timeouts: How often in a row the oldest packet has timed out.
+    """
+
+    timeouts: int = 0
+    segment_bytes: int = 0
+    round_trip_us: int = 0
+    retransmissions: int = 0
+    unsent_bytes: int = 0
+    shortest_us: int = 0
 
 
 class Consumer(Protocol):
@@ -123,6 +140,13 @@ class Stream(asyncio.BufferedProtocol):
             mean_us, variation_us, shortest_us = _TCP_INFO.unpack(info)
             return (mean_us + 4 * variation_us) / 1e6, min(mean_us, shortest_us) / 1e6
         return 0.0, 0.0
+
+    def send_state(self) -> SendState:
+        """Return the kernel's counters, or zeros if there are none."""
+        with contextlib.suppress(OSError, struct.error):
+            info = self.extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_SENDING.size)
+            return SendState(*_TCP_SENDING.unpack(info))
+        return SendState()
 
     def is_moving(self, within_s: float) -> bool:
         """Return whether the other side has sent or acknowledged data in the last `within_s` seconds."""
@@ -302,24 +326,6 @@ def tls_context(secret: bytes, *, is_server: bool) -> ssl.SSLContext:
         file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     return context
-
-
-async def connect_tls(host: str, port: int, context: ssl.SSLContext) -> Stream:
-    """Open an authenticated connection to another agent. Raise OSError if that fails."""
-    try:
-        async with asyncio.timeout(HANDSHAKE_S):
-            _, stream = await asyncio.get_running_loop().create_connection(
-                Stream,
-                host,
-                port,
-                ssl=context,
-                server_hostname="",
-                ssl_shutdown_timeout=FLUSH_S,
-                happy_eyeballs_delay=NEXT_ADDRESS_S,
-            )
-    except UnicodeError:
-        raise socket.gaierror(socket.EAI_NONAME, "The host name is not valid") from None
-    return stream
 
 
 async def accept_tls(

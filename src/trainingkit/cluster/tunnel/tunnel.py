@@ -14,15 +14,16 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, Self
 
 from trainingkit.cluster import network
 from trainingkit.cluster.interface import LOOPBACK, advertised_addresses
 from trainingkit.cluster.network import Address
-from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, MAX_OTHER_IPS, SECRET_BYTES, Invitation
+from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, SECRET_BYTES, Invitation
 from trainingkit.cluster.tunnel.local import TUNNEL_VARIABLE, AgentState, LocalAgent
 from trainingkit.cluster.tunnel.protocol import MAX_MESSAGE_BYTES, decode, encode
+from trainingkit.cluster.tunnel.router import Lease
 from trainingkit.core.errors import ClusterError, ConfigError, TrainingKitError
 
 AGENT_MODULE = "trainingkit.cluster.tunnel.agent"
@@ -50,8 +51,8 @@ class TunnelEvent(NamedTuple):
 
     Args:
         kind: "waiting", "hub_lost", "hub_back", "hub_ended", "direct", "limit" or "agent_ended". A hub also
-            reports "host_joined" and "host_left".
-        text: A sentence that describes it.
+            reports "host_joined" and "host_left", and another host "listening".
+        text: A sentence that describes it, or for "listening", the address.
     """
 
     kind: str
@@ -70,6 +71,7 @@ class HubPort(NamedTuple):
 
     listener: socket.socket
     invitation: Invitation
+    lease: Lease | None = None
 
     @staticmethod
     def open(
@@ -77,14 +79,16 @@ class HubPort(NamedTuple):
     ) -> HubPort:
         """Bind the port without starting a thread or a process. The arguments are those of `Tunnel.host`."""
         listener = _listen(listen, wait_s=PORT_WAIT_S if secret else 0.0, on_event=on_event)
-        address, *others = [public] if public else _reachable_addresses(listener)
-        other_ips = tuple(other.host for other in others[:MAX_OTHER_IPS])
-        return HubPort(listener, Invitation(address, secret or secrets.token_bytes(SECRET_BYTES), relay, other_ips))
+        candidates = _reachable_addresses(listener)
+        if public is not None:
+            candidates = [public, *(own for own in candidates if not ipaddress.ip_address(own.host).is_loopback)]
+        invitation = Invitation(candidates[0], secret or secrets.token_bytes(SECRET_BYTES), relay)
+        return HubPort(listener, invitation.with_candidates(candidates))
 
     def serve(self, on_event: OnEvent) -> Tunnel:
-        """Start the agent, and hand the socket over to it."""
+        """Start the agent, and hand the socket and the lease over to it."""
         with self.listener:
-            return Tunnel(self.invitation, self.listener, is_hub=True, on_event=on_event)
+            return Tunnel(self.invitation, self.listener, candidates=(), lease=self.lease, on_event=on_event)
 
 
 class Tunnel:
@@ -101,7 +105,9 @@ class Tunnel:
         invitation: Invitation,
         listener: socket.socket | None,
         *,
-        is_hub: bool,
+        candidates: Sequence[Address],
+        lease: Lease | None = None,
+        listens_nearby: bool = False,
         direct: Address | None = None,
         needs_hub: bool = True,
         timeout_s: float = math.inf,
@@ -122,11 +128,10 @@ class Tunnel:
         self._reader = threading.Thread(target=self._read_events, name="trainingkit-tunnel", daemon=True)
         self._reader.start()
         try:
-            hub = ([], 0) if is_hub else (invitation.hosts, invitation.address.port)
             descriptor = listener.fileno() if listener else 0
-            settings = (invitation.secret.hex(), invitation.is_relay, descriptor, *hub, *(direct or ("", 0)))
+            settings = (invitation.secret.hex(), invitation.is_relay, descriptor, candidates, *(direct or ("", 0)))
             with contextlib.suppress(OSError):  # the reader reports an agent that has ended
-                self._connection.sendall(encode("start", *settings, needs_hub))
+                self._connection.sendall(encode("start", *settings, needs_hub, listens_nearby, lease))
             self.ip = self._wait_until_ready(timeout_s, on_wait)
         except BaseException:
             self.close()
@@ -162,6 +167,9 @@ class Tunnel:
         listen: Address | None = None,
         public: Address | None = None,
         *,
+        via: Address | None = None,
+        forward: Callable[[Address], Lease | None] | None = None,
+        listens_nearby: bool = False,
         needs_hub: bool = True,
         timeout_s: float = math.inf,
         on_event: OnEvent = _ignore,
@@ -171,6 +179,9 @@ class Tunnel:
 
         Args:
             listen, public: As for `host`. With `listen`, the hosts that can reach this port bypass the hub.
+            via: The only address to dial, in place of the invitation's.
+            forward: Asks the router to forward the bound port. Its answer replaces `public`.
+            listens_nearby: Open a free port if the hub answers from within a private subnet of this host.
             needs_hub: If false, return at once, and keep dialing in the background.
             on_wait: Called regularly until the hub answers. It may raise an error to give up.
 
@@ -179,11 +190,16 @@ class Tunnel:
             ClusterError: If nothing answers within `timeout_s`.
         """
         with _listen(listen) if listen else contextlib.nullcontext() as listener:
+            lease = forward(network.bound_address(listener)) if forward and listener else None
+            if lease is not None:
+                public = Address(lease.outer_ip, lease.outer_port)
             direct = _as_ascii(public or _reachable_addresses(listener)[0]) if listener else None
             return Tunnel(
                 invitation,
                 listener,
-                is_hub=False,
+                candidates=[via] if via else invitation.candidates,
+                lease=lease,
+                listens_nearby=listens_nearby,
                 direct=direct,
                 needs_hub=needs_hub,
                 timeout_s=timeout_s,
@@ -287,6 +303,8 @@ class Tunnel:
                     event = TunnelEvent(*decode(file.readline(MAX_MESSAGE_BYTES), "event")[1:])
                 except OSError:
                     break
+                if event.kind == "listening":
+                    self.address = network.parse_address(event.text, field="--listen")
                 if event.kind == "ready" or event.kind in _FAILURES:
                     self._startup.put(event)
                 elif not self._is_closed:

@@ -1,7 +1,8 @@
 """Create invitations and save them, so that a restarted hub can reuse the same one.
 
-The hub is the machine whose port all others dial: the first host of a run, or a relay. Its public address comes from
-`--public`, from a provider's environment variables, or from its own interfaces. No service is ever asked for it.
+The hub is the machine whose port all others dial: the first host of a run, or a relay. An invitation lists its
+candidates: a public address from `--public`, a provider's variables or the router, and those of its own interfaces.
+No service on the internet is ever asked.
 
 Invitations are kept in the user's cache, readable only by that user, because run folders get copied and published.
 """
@@ -14,13 +15,15 @@ import ipaddress
 import os
 import shlex
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from trainingkit.cluster.interface import private_subnet_address
+from trainingkit.cluster.interface import advertised_addresses
 from trainingkit.cluster.machine import is_wsl
-from trainingkit.cluster.network import DEFAULT_PORT, Address, parse_address
+from trainingkit.cluster.network import DEFAULT_PORT, Address, bound_address, parse_address
+from trainingkit.cluster.tunnel import router
 from trainingkit.cluster.tunnel.invitation import MAX_INVITATION_CHARS, Invitation
 from trainingkit.cluster.tunnel.tunnel import HubPort, Tunnel, TunnelEvent
 from trainingkit.core.errors import ConfigError
@@ -33,6 +36,11 @@ FIRST_SYMMETRIC_PORT = 70000
 """Both providers answer a request for such a port with a real one that is the same inside and outside."""
 NO_PORT = Address("none", 0)
 """The value of `--listen none`, with which a joining host accepts no connections."""
+AUTO = Address("auto", DEFAULT_PORT)
+"""The value of `--public auto`, with which a host asks its router for a port."""
+NEARBY_ANSWER_S = 3.0
+"""A hub in the same network has usually answered by then."""
+OTHER_SIDE_ADVICE = "run `trainingkit join --public auto` there, without an invitation, and follow what it prints."
 
 
 @dataclass(frozen=True)
@@ -42,13 +50,14 @@ class InviteOptions:
     Args:
         invitation: The one that the user has given as an argument, in a variable or in `file`.
         file: Where the user keeps the invitation. A hub writes it there instead of printing it.
-        listen, public: None if the option was not given. `listen` may be `NO_PORT`.
+        listen, public: None if the option was not given. `listen` may be `NO_PORT`, and `public` `AUTO`.
         new: Whether to start afresh, although an unfinished open run could be continued.
         origin: Identifies the settings and inputs with which `train` starts an open run (see `continuation`).
         join_options: The options that a printed `join` command must repeat on this host.
         needs_hub: False if this host can train before the hub answers.
         early_port: The port whose invitation `invite_early` has printed.
         on_wait: See `Tunnel.join`.
+        own_relay: The local address of the relay that this joining host runs itself (see `own_relay`).
     """
 
     invitation: Invitation | None = None
@@ -63,6 +72,12 @@ class InviteOptions:
     needs_hub: bool = True
     early_port: HubPort | None = None
     on_wait: Callable[[], None] | None = None
+    own_relay: Address | None = None
+
+    @property
+    def public_text(self) -> str:
+        """The value of `--public` as a user would type it, or ""."""
+        return AUTO.host if self.public == AUTO else str(self.public or "")
 
 
 def saved_path(owner: str | Path) -> Path:
@@ -154,7 +169,11 @@ def invite_early(invite: InviteOptions, hosts: int) -> Iterator[InviteOptions]:
     os.register_at_fork(after_in_child=port.listener.close)  # The port must close when the agent ends.
     print_line(f"{join_heading(hosts)}\n{describe_joining('trainingkit join {}', port.invitation, invite)}")
     with port.listener:
-        yield replace(invite, early_port=port)
+        try:
+            yield replace(invite, early_port=port)
+        finally:
+            if port.lease is not None and port.listener.fileno() >= 0:  # No agent has taken them over.
+                router.release(port.lease)
 
 
 def open_hub(
@@ -175,17 +194,22 @@ def _open_port(
             next_step="Remove it." if relay else "Remove it, or pass the invitation of a `trainingkit relay`.",
         )
     listen = options.listen or Address("", DEFAULT_PORT)
-    public = options.public
+    public = None if options.public == AUTO else options.public
     note = ""
     if public is None:
         listen, public, note = find_mapped_port(options.listen, os.environ)
-    if public is None and options.invitation is not None and not listen.host and listen.port:
-        public = options.invitation.address  # it may be a mapped port, and the other hosts already have it
-        note = f"{note} The invitation names {public}. If this machine is not reached there, add --public.".lstrip()
     reused = options.invitation or earlier
     port = HubPort.open(listen, public, reused.secret if reused else None, relay=relay, on_event=on_event)
+    if options.public == AUTO and public is None:
+        if lease := _ask_router(bound_address(port.listener)):
+            public = Address(lease.outer_ip, lease.outer_port)
+            invitation = port.invitation.with_candidates([public, *port.invitation.candidates])
+            port = port._replace(invitation=invitation, lease=lease)
+    elif public is None and options.invitation is not None and not listen.host and listen.port:
+        public = options.invitation.address  # it may be a mapped port, and the other hosts already have it
+        note = f"{note} The invitation names {public}. If this machine is not reached there, add --public.".lstrip()
     if options.invitation is not None and public == options.invitation.address:
-        port = port._replace(invitation=replace(port.invitation, other_ips=options.invitation.other_ips))
+        port = port._replace(invitation=port.invitation.with_candidates(options.invitation.candidates))
     if note:
         print_line(note)
     if is_wsl():
@@ -194,11 +218,29 @@ def _open_port(
             "can join, set networkingMode=mirrored in .wslconfig, or forward the port with `netsh interface portproxy`."
         )
     if public is None:
-        _explain_reach(port.invitation)
+        _explain_reach(port.invitation, has_asked_router=options.public == AUTO)
     return port
 
 
-def _explain_reach(invitation: Invitation) -> None:
+def _ask_router(bound: Address) -> router.Lease | None:
+    """Have the router forward a port, unless this machine has a public address, and say what has happened."""
+    if ipaddress.ip_address(bound.host).is_loopback:
+        print_line(f"Warning: `--public auto` has not opened a port, because no router can reach --listen {bound}.")
+        return None
+    if own_ip := next((ip for ip in advertised_addresses() if ":" not in ip and not _is_private(ip)), None):
+        print_line(f"This machine has the public address {own_ip}, so no router needs to forward a port.")
+        return None
+    try:
+        lease = router.request_port(bound.port)
+    except router.RouterError as error:
+        print_line(f"Warning: `--public auto` has not opened a port. {error}")
+        return None
+    outer = Address(lease.outer_ip, lease.outer_port)
+    print_line(f"The router forwards {outer} to this machine until this command ends ({lease.method}).")
+    return lease
+
+
+def _explain_reach(invitation: Invitation, *, has_asked_router: bool) -> None:
     """Say who can reach an invitation's addresses, unless one is a public IPv4 address."""
     public_ips = [ip for ip in invitation.hosts if not _is_private(ip)]
     if any(":" not in ip for ip in public_ips):
@@ -209,8 +251,23 @@ def _explain_reach(invitation: Invitation) -> None:
     else:
         is_local = ipaddress.ip_address(invitation.address.host).is_loopback
         reach = f"Only {'this machine' if is_local else 'machines in this network'} can reach {invitation.address}."
-    alternative = "" if invitation.is_relay else ", or use `trainingkit relay`"
-    print_line(f"Note: {reach} For others, map a public TCP port to it and add --public HOST:PORT{alternative}.")
+    if has_asked_router:
+        advice = "If you can map a public TCP port to it by hand, use --public HOST:PORT."
+    else:
+        advice = "For others, add --public auto, which asks the router for a port, or map one: --public HOST:PORT."
+    if not invitation.is_relay:
+        advice += f" If only the other machine can have a port, {OTHER_SIDE_ADVICE}"
+    print_line(f"Note: {reach} {advice}")
+
+
+def explain_private(invitation: Invitation) -> str:
+    """Return what a joining host should know if all candidates are private addresses, and otherwise ""."""
+    if not all(map(_is_private, invitation.hosts)) or ipaddress.ip_address(invitation.address.host).is_loopback:
+        return ""
+    return (
+        f"The invitation has only private addresses, such as {invitation.address.host}, which work only inside that "
+        "network or VPN. From anywhere else, ask for a new invitation from a command with --public auto."
+    )
 
 
 def join_hub(
@@ -219,28 +276,46 @@ def join_hub(
     """Dial the hub. Also accept direct connections, with `--listen` or `--public`, or in the hub's private subnet."""
     listen = options.listen
     public = options.public
-    if listen == NO_PORT:
+    if listen == NO_PORT or options.own_relay:
         listen = None
-    elif public is not None:
+    elif public not in (None, AUTO):
         listen = listen or Address("", DEFAULT_PORT)
-    elif listen is not None:
+    elif listen or public:
         listen, public, note = find_mapped_port(listen, os.environ)
         if note:
             print_line(note)
-    elif lan_address := private_subnet_address(invitation.address.host):
-        listen = Address(lan_address, 0)
-        print_line(
-            f"This machine is in the same private network as {invitation.address.host}, so it accepts direct "
-            f"connections from invited machines on a free port of {lan_address}. To refuse them, add --listen none."
-        )
+
+    began_s = time.monotonic()
+    hint = "" if options.own_relay else explain_private(invitation)
+
+    def on_wait() -> None:
+        nonlocal hint
+        if hint and time.monotonic() - began_s > NEARBY_ANSWER_S:
+            print_line(f"Nobody has answered yet. {hint}")
+            hint = ""
+        if options.on_wait is not None:
+            options.on_wait()
+
+    def report(event: TunnelEvent) -> None:
+        if event.kind == "listening":
+            print_line(
+                "The run has answered from this machine's own network, so this machine accepts direct connections "
+                f"from invited machines at {event.text}. To refuse them, add --listen none."
+            )
+        else:
+            on_event(event)
+
     return Tunnel.join(
         invitation,
         listen,
         public,
+        via=options.own_relay,
+        forward=_ask_router if options.public == AUTO and public is None else None,
+        listens_nearby=options.listen is None and options.public is None,
         needs_hub=options.needs_hub,
         timeout_s=timeout_s,
-        on_event=on_event,
-        on_wait=options.on_wait,
+        on_event=report,
+        on_wait=on_wait,
     )
 
 

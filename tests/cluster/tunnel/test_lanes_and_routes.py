@@ -1,0 +1,64 @@
+"""How many lanes a sender chooses, and which addresses it also dials through a proxy. Nothing here sends a packet."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from trainingkit.cluster.tunnel.lane_count import HUB_LANES, MAX_LANES, REVIEW_S, LaneCount, lane_limit
+from trainingkit.cluster.tunnel.routes import find_routes
+
+
+def settle(lanes_to_fill: int, *, shortest_s=0.06, reverse_queue_s=0.0, is_lossy=True, drift=0.0) -> list[int]:
+    """Return the last counts of an hour on a link where each lane beyond `lanes_to_fill` adds 30 ms of queue."""
+    count = LaneCount()
+    values = []
+    for review in range(18_000):
+        now = review * REVIEW_S
+        queue_s = 0.03 * max(0, count.value - lanes_to_fill)
+        count.record_delay(now, queue_s - 12345 + drift * now)
+        trip_s = shortest_s + queue_s + reverse_queue_s
+        lost = review if is_lossy else 0
+        count.update(now, retransmissions=lost, round_trip_s=trip_s, shortest_s=shortest_s, limit=MAX_LANES)
+        values.append(count.value)
+    return values[-100:]
+
+
+@pytest.mark.parametrize("drift", [0.0, 5e-5, -5e-5])
+@pytest.mark.parametrize("reverse_queue_s", [0.0, 0.2])
+def test_lanes_fill_a_lossy_link_whatever_the_other_direction_and_the_clocks_do(reverse_queue_s, drift) -> None:
+    values = settle(8, reverse_queue_s=reverse_queue_s, drift=drift)
+    assert min(values) >= 6
+    assert max(values) <= 14
+
+
+@pytest.mark.parametrize("link", [{"is_lossy": False}, {"shortest_s": 0.0005}, {"reverse_queue_s": 2.0}])
+def test_one_lane_serves_a_clean_a_local_or_a_bloated_link(link) -> None:
+    assert set(settle(8, **link)) == {1}
+
+
+def test_hosts_share_the_hubs_lanes() -> None:
+    assert all(1 <= (hosts - 1) * lane_limit(hosts) <= HUB_LANES for hosts in range(2, 65))
+
+
+@pytest.mark.parametrize(
+    ("host", "no_proxy", "is_proxied"),
+    [
+        ("203.0.113.5", "", True),
+        ("127.0.0.2", "", False),
+        ("203.0.113.5", "*", False),
+        ("10.1.2.3", "example.org, 10.0.0.0/8", False),
+        ("110.1.2.3", "10.1.2.3", True),
+        ("2001:db8::1", "[2001:db8::1]", False),
+        ("GPU.example.org", ".example.org", False),
+        ("gpu.example.org", "example.org:29400", False),
+        ("gpu.example.org", "example.org:80,ample.org", True),
+    ],
+)
+def test_no_proxy_exempts_domains_and_subnets(monkeypatch, host, no_proxy, is_proxied) -> None:
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HTTPS_PROXY", "http://127.0.0.1:3128")
+    monkeypatch.setenv("no_proxy", no_proxy)
+    assert [route.proxy for route in find_routes([(host, 29400)])] == (["", "https"] if is_proxied else [""])
