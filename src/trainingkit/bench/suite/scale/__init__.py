@@ -65,8 +65,9 @@ class ScaleSettings(Settings):
     """fixed: speed with hidden int4. defaults: speed with "auto". loss: the final loss of eight hosts, one of which is
     killed. pace: typical GPU jobs at 20 Mbit/s and 60 ms, against one host."""
     rows: tuple[Annotated[str, one_of(ALL_ROWS)], ...] | None = Field(default=None, min_length=1)
-    """The rows of the part pace, as JOB-ENTRY-SETUP. Jobs: qlora8b, lora1b, bert, sdxl, resnet50, nanogpt. Entries:
-    recipe, trainer, launch. Setups: equal, unequal, four, relay, far, late. Default: the manual's table."""
+    """The rows of the part pace, as JOB-ENTRY-SETUP. Jobs: qlora8b, lora1b, bert, sdxl, resnet50, nanogpt, and
+    fullsize, which is qlora8b without scaling. Entries: recipe, trainer, launch. Setups: equal, unequal, four, relay,
+    far, late, lossy. Default: the manual's table."""
     parallel: int = Field(default=3, ge=1, le=16)
     """How many of those rows run at the same time."""
     networks: tuple[Annotated[str, one_of(NETWORKS)], ...] = Field(default=NETWORKS, min_length=1)

@@ -52,6 +52,7 @@ class GpuJob:
 
 JOBS = {
     "qlora8b": GpuJob("8B QLoRA", 21_000_000, 1.7, (48, 8, 6144), 0.8),
+    "fullsize": GpuJob("8B QLoRA at full size", 21_000_000, 1.7, (107, 32, 6144), 1.0),
     "lora1b": GpuJob("1B LoRA", 6_300_000, 0.67, (24, 8, 8192), 1.25),
     "bert": GpuJob("BERT-base", 108_000_000, 0.125, (4, 1088, 1088), 1.25, vectors=122_000),
     "sdxl": GpuJob("SDXL LoRA", 27_000_000, 1.2, (48, 8, 6144), 0.6),
@@ -68,6 +69,7 @@ class Setup:
         slowdowns: Each host's time per sample, relative to the job's GPU.
         round_trip_s: Between any two machines. A message through a relay takes two such hops.
         is_late: Whether the second host starts after the first one has taken some steps.
+        loss: The share of packets that are lost. Only a job at full size shows its cost, which does not scale.
     """
 
     title: str
@@ -76,6 +78,7 @@ class Setup:
     round_trip_s: float = ROUND_TRIP_S
     batch: int = BATCH
     is_late: bool = False
+    loss: float = 0.0
 
 
 SETUPS = {
@@ -84,6 +87,7 @@ SETUPS = {
     "four": Setup("four equal, 4 times the batch", (1, 1, 1, 1), DIRECT, batch=4 * BATCH),
     "relay": Setup("two equal, through a relay", route=RELAY),
     "far": Setup("two equal, 150 ms", round_trip_s=0.15),
+    "lossy": Setup("two equal, 0.3% loss", loss=0.003),
     "late": Setup("two equal, one joins late", is_late=True),
     "alone": Setup("one", (1,)),
     "alone4": Setup("one, 4 times the batch", (1,), batch=4 * BATCH),
@@ -140,4 +144,4 @@ class Row:
 
         delay_s = self.setup.round_trip_s * self.job.dilation / 2
         spec = lab_spec(self.setup.route, rates(HOME_DOWN_BPS), delay_s=delay_s)
-        return dataclasses.replace(spec, uploads=rates(HOME_UP_BPS))
+        return dataclasses.replace(spec, uploads=rates(HOME_UP_BPS), loss=self.setup.loss)

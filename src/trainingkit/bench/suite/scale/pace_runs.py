@@ -75,7 +75,8 @@ class PaceRun(ObservedRun):
     def measure(self) -> dict[str, Any]:
         """Return the measurements in the job's own seconds, or the reason for a failure."""
         try:
-            self._shrink_bursts()
+            if self._row.job.shrink > 1:
+                self._shrink_bursts()
             self._start_first_host()
             before_join = self._add_joiners()
             steady, cpu = self._time_steady_steps()
