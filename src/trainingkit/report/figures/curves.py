@@ -203,6 +203,7 @@ class Mark:
 def event_marks(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
     """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
     events = [e for e in events if e.event not in _UNMARKED]
+    events = [e for e in events if e.step > 0 or e.event != "resume"]  # These precede the restored step.
     shown = [e for e in events if e.step > 0 or str(e.event) in _STYLES]  # Notices of the setup are only listed.
     marks = [
         Mark(str(e.event), e.step, elapsed_after(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in shown
