@@ -39,8 +39,6 @@ from trainingkit.cli.bench import without_options
 from trainingkit.cli.output import print_table
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
-from trainingkit.sync.auto.quality_floor import ErrorMeter
-from trainingkit.sync.synchronizer import Synchronizer
 
 BENCH = "streaming"
 RANKS = 2
@@ -61,7 +59,7 @@ class Run(NamedTuple):
 
 
 def train(run: Run) -> Row:
-    """Return a run's metrics, how many times fewer bytes than fp32 it sent, and its drift. All ranks must call this."""
+    """Return a run's metrics, and how many times fewer bytes than fp32 it sent. All ranks must call this."""
     torch.default_generator.manual_seed(run.seed)
     task = TASKS[run.task]()
     row: Row = {**run._asdict(), "initial": _evaluate(task)}
@@ -83,19 +81,12 @@ def train(run: Run) -> Row:
 def _stream(task: Task, model: DistributedDataParallel, run: Run) -> Row:
     level = LEVELS[run.method]
     sync = trainingkit.compress(model, str(level), optimizer=task.optimizer)
-    assert isinstance(sync, Synchronizer) and sync.local is not None
-    meter = ErrorMeter()
-    sync.local.schedule.drift_meter = meter  # Only "auto" measures the drift by itself.
-    drifts: list[float] = []
-    task.optimizer.register_step_post_hook(lambda *_: drifts.append(meter.step_done(level.every)))
     _take_steps(task, model, run)
     sync.settle()
     sent_bytes = sync.stats()["sent_bytes"]
     sync.close()
-    drift = torch.tensor(max(drifts))
-    dist.all_reduce(drift, dist.ReduceOp.MAX)
     fp32_bytes = task.steps * sum(weight.nbytes for weight in model.parameters() if weight.requires_grad)
-    return {"times_fewer_bytes": fp32_bytes / sent_bytes, "largest_drift": drift.item()}
+    return {"times_fewer_bytes": fp32_bytes / sent_bytes}
 
 
 def _take_steps(task: Task, model: DistributedDataParallel, run: Run) -> None:

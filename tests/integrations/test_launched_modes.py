@@ -23,7 +23,6 @@ from support.slow_link import pretend_link
 from trainingkit.integrations.launched import replicas
 from trainingkit.integrations.launched.loop_watch import compares_gradients
 from trainingkit.launch.workers.job_reports import RankReport
-from trainingkit.sync.auto import quality_floor
 
 STREAM, HIDDEN = "stream(3)", "hidden"
 AUTO = "auto"
@@ -148,11 +147,12 @@ class Script:
             self.agreed.append((self.scaler.get_scale(), self.plateau.best))
 
 
-def run_script(context, codec, habits, rate=2e3):
+def run_script(context, codec, habits, rate=2e3, before_end=tuple):
     with pretend_link(context, rate), launched(codec) as notices:
         script = Script(context.rank, habits.split())
         with script.model.join() if "join" in habits else contextlib.nullcontext():
             script.train()
+        before_end()
         return {
             "notices": " ".join(notices),
             "agreed": script.agreed,
@@ -265,15 +265,16 @@ def test_resumed_optimizer_states_are_merged_unless_they_are_shards(pool, kind, 
     torch.testing.assert_close(other_momenta, momenta + difference)
 
 
-def run_with_a_low_limit_on_drift(context):
-    with mock.patch.object(quality_floor, "MAX_DRIFT", 1e-4):
-        return run_script(context, AUTO, "scaler", rate=500.0)
+def run_with_steps_that_become_longer(context):
+    with contextlib.ExitStack() as later, mock.patch.object(Script, "change_midway") as change:
+        change.side_effect = lambda: later.enter_context(pretend_link(context, 500.0, compute_s=1.5))
+        return run_script(context, AUTO, "scaler", rate=500.0, before_end=later.close)
 
 
-def test_auto_shortens_the_period_when_the_replicas_drift_apart(pool):
-    first, second = pool.run(run_with_a_low_limit_on_drift, 2)
+def test_auto_changes_the_period_of_a_launched_script(pool):
+    first, second = pool.run(run_with_steps_that_become_longer, 2)
     assert_agreement(first, second, AUTO)
-    assert re.search(r"stream\(1[26]\).*stream\(8\)\S+ from step \d+: quality needs a milder level", first["notices"])
+    assert re.search(r"stream\(1[26]\).*stream\([3468]\)\S+ from step \d+: the compute time", first["notices"])
     assert first["loss"] < 0.2
     best_losses = [best for _, best in first["agreed"]]
     assert first["loss"] < best_losses[-11], "the shared weights still improve after the change"

@@ -106,8 +106,9 @@ def hosts_run(folder, workers, *, step_s, later=(), **start):
         ([("vm", 0, 100), ("vm", 0, 100)], [], "vm", 2.1),
         ([("a", 0, 200), ("a", 1, 200), ("b", 0, 300)], [], "a", 700 / 400 + 0.1),
         ([("a", 0, 100), ("b", 0, 300)], [("a", 0, 100)], "b", (400 / 300 + 0.1) * 250 / 400),
+        ([("a", 0, 100)], [("a", 0, 100), ("b", 0, 300)], "b", 400 / 300 + 0.1),
     ],
-    ids=["unequal", "same name", "two workers on a host", "the fastest leaves"],
+    ids=["unequal", "same name", "two workers on a host", "the fastest leaves", "the fastest joins late"],
 )
 def test_the_speedup_compares_with_the_fastest_host(tmp_path, workers, later, host, alone_s):
     speedup = estimate_speedup(hosts_run(tmp_path, workers, later=later, step_s=1.25))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import dropwhile
 
 from trainingkit.core.records import StartRecord, StepRecord
 from trainingkit.report.host_lanes import group_by_host
@@ -37,7 +38,8 @@ def estimate_speedup(run: RunData) -> Speedup | None:
         return None
     alone_s, host_tokens = defaultdict[Host, float](float), Counter[Host]()
     run_s, run_tokens, run_steps, most_hosts = 0.0, 0, 0, 0
-    for hosts in _steps_by_host(run):
+    # Before the first join, the run could not use a faster host that came later.
+    for hosts in dropwhile(lambda hosts: len(hosts) < 2, _steps_by_host(run)):
         ranks = [steps for of_host in hosts.values() for steps in of_host]
         tokens = sum(step.tokens for steps in ranks for step in steps)
         run_s += max(sum(step.step_s for step in steps) for steps in ranks)

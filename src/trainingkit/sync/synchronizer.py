@@ -28,7 +28,6 @@ from trainingkit.core.errors import StepError
 from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange, is_released
 from trainingkit.sync.auto.measurement import Measurement, RoundTimer
 from trainingkit.sync.auto.policy import Policy
-from trainingkit.sync.auto.quality_floor import ErrorMeter
 from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.driver import ScriptDriver
@@ -83,7 +82,6 @@ class Synchronizer(Sync):
         self._named = {} if self._synchronous is None else trainable_by_name(self._synchronous.ddp.module)
         self._correction_group = correction_group
         self._round_timer: RoundTimer | None = None
-        self._drift_meter = ErrorMeter()  # A change of the period must not restart its measurement.
         self._in_hidden_step = False
         self._is_launched = False
         self._named_spec: EverySpec | None = None
@@ -278,8 +276,6 @@ class Synchronizer(Sync):
             ends_round = isinstance(every, Stream) or local.steps % every.steps == 0 or policy.is_starting
             known = policy.transfer_link
             measurement = self._round_timer.measurement(ends_round=ends_round, committed=taken, known=known)
-        if local.schedule.drift_meter is not None:
-            measurement = replace(measurement, error=local.schedule.drift_meter.step_done(every.steps))
         self.gradients.record_local_step(measurement, self._list_bucket_sizes)
 
     def _list_bucket_sizes(self) -> list[dict[str, int]]:
@@ -476,7 +472,6 @@ class Synchronizer(Sync):
         elif self.gradients.policy.needs_measurements:
             self._round_timer = self._round_timer or RoundTimer(self.gradients.ddp)
             self._round_timer.restart()
-            local.schedule.drift_meter = self._drift_meter
             self.gradients.take_transfers()
 
     def _drop_local(self) -> None:

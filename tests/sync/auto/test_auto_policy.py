@@ -147,9 +147,13 @@ def test_shorter_steps_lengthen_the_period() -> None:
     assert job.policy.changes[-1].reason.startswith("the compute time has changed")
 
 
-@pytest.mark.parametrize(("shapes", "mbit", "max_every"), [(SMOLLM2_LORA, 0.03, None), (DISTILGPT2, 0.5, 1)])
-def test_large_error_excludes_strong_levels_across_a_join_until_they_are_tried_again(shapes, mbit, max_every) -> None:
-    job = Job(mbit, shapes, error=0.01, settings=AutoSettings(max_every=max_every)).run(40)
+def test_long_periods_need_no_measured_error() -> None:
+    assert Job(0.03, SMOLLM2_LORA, error=5.0).run(80).used[-1] == Job(0.03, SMOLLM2_LORA).run(8).used[-1]
+    assert Job(0.03, SMOLLM2_LORA).run(8).used[-1].every > 8
+
+
+def test_large_error_excludes_low_ranks_across_a_join_until_they_are_tried_again() -> None:
+    job = Job(0.5, DISTILGPT2, error=0.01, settings=AutoSettings(max_every=1)).run(40)
     assert is_watched(job.used[-1])
     job.error = 5.0
     assert not is_watched(job.run(40).used[-1])

@@ -25,7 +25,7 @@ from trainingkit.sync.auto.forecast import ASSUMED_OVERLAP, ComputeWindow, Excha
 from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
     MAX_EVERY,
-    MAX_UNWATCHED_PERIOD,
+    MAX_FIXED_PERIOD,
     PLAIN,
     RELEASED_MAX_EVERY,
     RELEASED_MAX_RATIO,
@@ -224,7 +224,7 @@ class AutoPolicy(Policy):
         """Return the levels that the settings, the loop and the floor on quality allow now."""
         settings = self._settings
         limits = {} if self._limits_lifted else self._limits()
-        default = MAX_UNWATCHED_PERIOD if settings.switches_once else MAX_EVERY
+        default = MAX_FIXED_PERIOD if settings.switches_once else MAX_EVERY
         if self._from_first_release:
             default = 1 if settings.for_script else RELEASED_MAX_EVERY
         local_steps = local_steps and settings.may_take_local_steps and not self._no_local_steps
@@ -309,7 +309,7 @@ class AutoPolicy(Policy):
         self._from_first_release = saved.get("first_release", version == 1)
         self._may_grow_batch = saved.get("may_grow_batch", False)  # A run of an earlier release keeps its batch.
         self._stable_steps = saved.get("steady", 0)
-        self._floor = QualityFloor(**saved.get("floor", {}))
+        self._floor = QualityFloor.from_state(saved.get("floor", {}))
         self._limits_lifted, self._no_local_steps = saved.get("lifted", False), saved.get("together", False)
         self._unrecorded = saved.get("unrecorded", "")
         self._schedule.load(state.get("course", []), self._find_level(saved.get("rung", PLAIN)))
@@ -534,12 +534,13 @@ class AutoPolicy(Policy):
         elif note := quality_note(level):
             text += f". {note}"
         if self._gain is not None:
-            speedup = decision.gain if is_from_scratch else decision.speedup
-            text += f". Expect {speedup:.2f} times the speed of the fastest host alone"
+            text += f". Expect {decision.gain:.2f} times the speed of the fastest host alone"
+            if choice.extra_steps:
+                text += f" to the same loss ({decision.speedup:.2f} per step)"
             if self._gain < 1.0:
                 job = self._describe_job(self.allowed_levels())
                 remedy = find_remedy(job, self._hosts, link, ranks=self._network.ranks)
-                text += f". One host alone would be faster{' to the same loss' if speedup >= 1.0 else ''}. {remedy}"
+                text += f". One host alone would be faster. {remedy}"
         return f"{cause}; {text}" if cause else text
 
     def _limits(self) -> dict[str, float | None]:

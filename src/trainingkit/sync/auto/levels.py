@@ -28,8 +28,8 @@ START_CODEC = "all|int4(block=64)"
 SAMPLE_SIDE = 1024
 MAX_EVERY = 32
 """The default limit on local steps."""
-MAX_UNWATCHED_PERIOD = 8
-"""The longest period of streaming that "auto" takes without measuring its error (`quality_floor`)."""
+MAX_FIXED_PERIOD = 8
+"""The longest period of streaming that "auto" takes if it cannot change the period later."""
 MIN_ACCURATE_RANK = 48
 """The lowest rank that kept 99% of the loss improvement in docs/benchmarks/quality.md."""
 
@@ -447,4 +447,4 @@ def _parse_level(row: Sequence[Any]) -> Level:
 
 def is_watched(level: Level) -> bool:
     """Return whether "auto" may use a level only while its error stays below the limit."""
-    return 0 < level.rank < MIN_ACCURATE_RANK or (level.streams and level.every > MAX_UNWATCHED_PERIOD)
+    return 0 < level.rank < MIN_ACCURATE_RANK

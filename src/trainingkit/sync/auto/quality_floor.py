@@ -1,34 +1,28 @@
-"""The floor on quality: low ranks and long periods are allowed only while their measured error is small.
+"""The floor on quality: low ranks are allowed only while their measured error is small.
 
-    low rank    the norm of the factorized matrices' residuals, divided by the norm of their gradients
-    streaming   the distance from a rank's weights to the mean that replaces them, divided by the norm of the weights
-
-Each rank sums the squared norms over several steps, and the highest ratio among the ranks counts. The limits are
-fitted to small tasks (docs/benchmarks/quality.md). They detect large losses, and do not certify that there are none.
+The error is the norm of the factorized matrices' residuals, divided by the norm of their gradients.
+Each rank sums the squared norms over several steps, and the highest ratio among the ranks counts. The limit is
+fitted to small tasks (docs/benchmarks/quality.md). It detects large losses, and does not certify that there are none.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
 
 import torch
 
 from trainingkit.sync.auto.levels import (
-    LOCAL_STEP_LEVELS,
-    MAX_EVERY,
     Level,
     is_watched,
 )
 from trainingkit.sync.auto.measurement import UNKNOWN
 
 MAX_RESIDUAL_RATIO = 2.0
-MAX_DRIFT = 0.3
-FIRST_MAX_PERIOD = 16
-"""A longer period needs a measured drift that would stay below the limit if it grew in proportion."""
 RESIDUAL_STEPS = 8
-"""The number of steps over which the residual ratio is measured. Drift is measured over one period."""
+"""The number of steps over which the residual ratio is measured."""
 FIRST_RETRY_STEPS = 400
 """Errors are often largest early in a run, so an excluded level is tried again. The interval doubles each time."""
 
@@ -66,44 +60,34 @@ class QualityFloor:
     """The levels that the measured errors still allow. It is equal on all ranks, and survives joins and resumes.
 
     Args:
-        proven_period: The longest period that a measurement has supported.
         steps: The steps since the limits last changed.
     """
 
     min_rank: int = 0
-    max_period: int = MAX_EVERY
-    proven_period: int = FIRST_MAX_PERIOD
     steps: int = 0
     retry_steps: int = FIRST_RETRY_STEPS
 
+    @classmethod
+    def from_state(cls, state: Mapping[str, int]) -> QualityFloor:
+        """Restore a saved floor. Version 0.6 also stored limits on the period of streaming, which no longer apply."""
+        return cls(**{field.name: state[field.name] for field in fields(cls) if field.name in state})
+
     def allows(self, level: Level) -> bool:
-        """Return whether a level is within the limits."""
-        if not is_watched(level):
-            return True
-        return level.every <= min(self.max_period, self.proven_period) if level.streams else level.rank >= self.min_rank
+        """Return whether a level is within the limit."""
+        return not is_watched(level) or level.rank >= self.min_rank
 
     def observe(self, level: Level, error: float) -> str:
-        """Count a step at `level`, with its error or `UNKNOWN`. Return why the limits have changed, or ""."""
+        """Count a step at `level`, with its error or `UNKNOWN`. Return why the limit has changed, or ""."""
         self.steps += 1
-        is_limited = self.min_rank > 0 or self.max_period < MAX_EVERY
+        is_limited = self.min_rank > 0
         if is_limited and self.steps >= self.retry_steps:
             self.min_rank = 0
-            self.max_period = MAX_EVERY
             self.retry_steps *= 2
             return "stronger compression is tried again"
-        if level.streams and is_watched(level) and error != UNKNOWN:
-            periods = [other.every for other in LOCAL_STEP_LEVELS if error * other.every <= MAX_DRIFT * level.every]
-            if max(periods, default=0) > self.proven_period:
-                self.proven_period = max(periods)
-                return "the replicas stay close enough for a longer period"
         # The first measurement after a change still contains the error of the previous level.
-        is_stale = is_limited and self.steps <= max(level.every, RESIDUAL_STEPS) + 2
-        if is_stale or not is_watched(level) or error <= (MAX_DRIFT if level.streams else MAX_RESIDUAL_RATIO):
+        is_stale = is_limited and self.steps <= RESIDUAL_STEPS + 2
+        if is_stale or not is_watched(level) or error <= MAX_RESIDUAL_RATIO:
             return ""
         self.steps = 0
-        if level.streams:
-            ratio = MAX_DRIFT / error
-            self.max_period = int(level.every * ratio * ratio)  # Drift grows at least with the root of the period.
-            return f"quality needs a milder level, because the replicas drifted apart by {error:.0%} of their norm"
         self.min_rank = level.rank + 1
         return f"quality needs a milder level, because the residuals reached {error:.1f} times the gradient's norm"

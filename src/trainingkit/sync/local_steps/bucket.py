@@ -22,7 +22,6 @@ from trainingkit.exchange.parts import HOST, Part
 from trainingkit.exchange.queue import first_stage
 from trainingkit.exchange.registry import EXCHANGES, Replayable, Round
 from trainingkit.kernels import new_flag
-from trainingkit.sync.auto.quality_floor import ErrorMeter
 from trainingkit.sync.every import Every, Stream
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
@@ -242,7 +241,7 @@ class ModelBucket:
             assert self._wire is not None
             load_residuals(part, self._wire.owner, ResidualState(own={name: zeros}, answer={name: [(0, zeros)]}))
 
-    def apply(self, drift_meter: ErrorMeter | None = None) -> None:
+    def apply(self) -> None:
         """Take the outer step and update the local weights, keeping any steps taken since the sync round started."""
         mean = self.mean()
         launched = self.launched
@@ -251,10 +250,7 @@ class ModelBucket:
         if launched is None:
             self.write(self.global_weights)
             return
-        drift = torch.sub(self.global_weights, launched, out=mean)
-        if drift_meter is not None:
-            drift_meter.add(drift, self.global_weights)
-        self.add_to_local(drift)
+        self.add_to_local(torch.sub(self.global_weights, launched, out=mean))
 
     def find_written(self) -> torch.Tensor:
         """Return a flat mask of the elements that user code has changed, in a model that held the global weights."""

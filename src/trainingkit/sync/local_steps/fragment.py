@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.core.errors import ConfigError
 from trainingkit.models.parameters import is_tied
-from trainingkit.sync.auto.quality_floor import ErrorMeter
 from trainingkit.sync.every import Every, Stream
 from trainingkit.sync.footprint import recomputes_rounds
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
@@ -177,11 +176,11 @@ class Fragment:
             bucket.release()
         return launched
 
-    def apply(self, drift_meter: ErrorMeter | None = None) -> None:
+    def apply(self) -> None:
         """Apply the received sync round to the global and local weights."""
         assert self._received
         for bucket in self.buckets:
-            bucket.apply(drift_meter)
+            bucket.apply()
         self.in_flight = False
         self._received = False
         self.trim_heap()

@@ -27,7 +27,6 @@ from trainingkit.cluster.transfer import send_tensors, tensor_digest
 from trainingkit.core.errors import CheckpointError, PeerLost, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
-from trainingkit.sync.auto.quality_floor import ErrorMeter
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.bucket_parts import BucketPart
@@ -117,7 +116,6 @@ class Rounds:
     Attributes:
         started: Number of rounds started, summed over fragments.
         tap: Optional callback that records each round before it is applied (`sync.protocols.RoundMessages`).
-        drift_meter: Measures how far each delayed round moves this rank's weights, if the policy watches that.
         status_exchange: Exchanges the ranks' status with each round. Only scripts use it.
         next_status: A status that was already exchanged for the next round.
     """
@@ -128,7 +126,6 @@ class Rounds:
         self.fragments = tuple(fragments)
         self.started = 0
         self.tap: RoundTap | None = None
-        self.drift_meter: ErrorMeter | None = None
         self.status_exchange: StatusExchange | None = None
         self.next_status: Callable[[], GroupStatus] | None = None
         self._module = module
@@ -272,7 +269,7 @@ class Rounds:
             number = self.fragments.index(fragment)
             rows = tuple(bucket.messages for bucket in fragment.buckets)
             self.tap(FragmentMessages(number, rows, fragment.since if fragment.loaded else None))
-        fragment.apply(self.drift_meter)
+        fragment.apply()
         status = self._statuses.pop(fragment, None)
         if status is not None and status().replaced:
             assert self.status_exchange is not None
