@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import clip_grad_norm_, parameters_to_vector
+from torch.nn.utils import clip_grad_norm_, parameters_to_vector, prune
 
 from ranks import until
 from support.generated_loops import launched
@@ -427,6 +427,53 @@ def test_a_late_obstacle_leaves_equal_replicas_and_is_named_once(pool, change, r
     (weights, notices), (other_weights, _) = pool.run(change_the_loop_late, 2, change)
     assert weights == other_weights
     assert notices.count(reason) == 1 and "drifted" not in notices
+
+
+def prune_by_magnitude(context, pruned_step):
+    with launched(STREAM):
+        script = Script(context.rank, ())
+        for step in range(12):
+            script.step(step)
+            if step == pruned_step:
+                prune.l1_unstructured(script.module[0], "weight", 0.5)
+        return script.module[0].weight_mask.tolist(), script.read_evaluated_weights()
+
+
+@pytest.mark.parametrize("step", [0, 8])
+def test_ranks_share_the_mask_and_the_weights_of_a_pruned_layer(pool, step):
+    first, second = pool.run(prune_by_magnitude, 2, step)
+    assert first == second
+
+
+def evaluate_the_first_ranks_checkpoint(context):
+    with launched(STREAM):
+        script = Script(context.rank, ())
+        for step in range(8):
+            script.step(step)
+        checkpoint = [script.module.state_dict()]
+        dist.broadcast_object_list(checkpoint)
+        script.module.load_state_dict(checkpoint[0])
+        return script.read_evaluated_weights() == flat(script.module).tolist()
+
+
+def test_a_loaded_checkpoint_is_evaluated_even_on_the_rank_that_saved_it(pool):
+    assert all(pool.run(evaluate_the_first_ranks_checkpoint, 2))
+
+
+def stop_early_on_a_moving_average(context):
+    with launched(STREAM) as notices:
+        script = Script(context.rank, ())
+        ema = torch.optim.swa_utils.AveragedModel(script.module)
+        patience = 8
+        for step in range(patience):
+            script.step(step)
+            ema.update_parameters(script.module)
+        return compute_loss(ema, 1).item(), " ".join(notices)
+
+
+def test_early_stopping_on_a_moving_average_stays_synchronous(pool):
+    first, second = pool.run(stop_early_on_a_moving_average, 2)
+    assert first == second and "moving average" in first[1]
 
 
 def train_in_a_subgroup(context):

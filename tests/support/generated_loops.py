@@ -298,7 +298,8 @@ class Loop:
             return
         self.model.train(self.traits.evaluation == "training_mode")
         loss = self.evaluate()
-        if not self.begins("broadcast", delay=1):  # Rank 0 hears one step later of a write that only others notice.
+        # Writes are aligned at the next training pass, or one step later if only some ranks notice them.
+        if not (self.begins("broadcast", delay=1) or self.begins("perturb") or self.begins("perturb", delay=1)):
             self.decisions.append(loss)
         with torch.no_grad():
             if self.does("evaluate_average"):

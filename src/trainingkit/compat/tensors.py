@@ -80,9 +80,9 @@ def current_backward() -> int:
     return torch._C._current_graph_task_id()
 
 
-def is_jit_tracing() -> bool:
-    """Return whether `torch.jit.trace` is recording operators."""
-    return torch._C._is_tracing()
+def is_tracing() -> bool:
+    """Return whether `torch.jit.trace` or a transform of `torch.func` is recording operators."""
+    return torch._C._is_tracing() or torch._C._are_functorch_transforms_active()
 
 
 def softmax_backward(gradient: Tensor, output: Tensor) -> Tensor:

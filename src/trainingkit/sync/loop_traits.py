@@ -6,8 +6,8 @@ Local steps are valid under four conditions, and each trait that rules them out 
 
 1. All ranks hold replicas of the same weights, and take the same steps with the same settings.
 2. Gradients come from DDP's backward passes, and reach only their own model's optimizers.
-3. Only `optimizer.step()` changes the weights, and it starts from the values that it finds.
-4. Passes outside training are occasional.
+3. Only `optimizer.step()` changes the model, apart from BatchNorm, and it starts from the values that it finds.
+4. Passes outside training are occasional, and can borrow the shared weights if ranks must agree on them.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ class Trait(enum.Enum):
     STATEFUL_BUFFERS = Steps.BOTH, "training changes buffers other than BatchNorm's statistics"
     COMPARES_GRADIENTS = Steps.LOCAL, "the loop compares its gradients with a limit, so the ranks could disagree"
     TRAINS_ON_OWN_OUTPUTS = Steps.LOCAL, "the loop calls the model under no_grad or in eval mode as part of training"
+    PARTIAL_EVALUATION = Steps.LOCAL, "all ranks evaluate parts of the model without calling it, so they could disagree"
+    DECIDES_ON_AVERAGE = Steps.LOCAL, "the loop may stop or slow down by a moving average, so the ranks could disagree"
     UNEQUAL_STEPS = Steps.LOCAL, "the ranks have disagreed on skipping a step"
     UNEQUAL_SETTINGS = Steps.LOCAL, "the ranks have disagreed on the learning rate"
     SUBGROUP = Steps.LOCAL, "the model's process group does not include all ranks"

@@ -336,7 +336,7 @@ class Synchronizer(Sync):
                 self._end_local_steps(merges=merges)
             return
         if self.local is None and self._is_launched:
-            self._cover({self.gradients.names[parameter] for parameter in self.gradients.unfreeze_watcher.exchanged})
+            self._named = self.gradients.exchanged_by_name()
         elif self.local is None:
             if not self.gradients.policy.needs_measurements:  # A replay does not call `_refusal_reason`.
                 self._check_mergeable()
@@ -352,7 +352,8 @@ class Synchronizer(Sync):
     def _find_unfrozen(self) -> list[nn.Parameter]:
         """Return the parameters that have become trainable since local steps began."""
         trainable = {} if self.local is None else trainable_by_name(self.gradients.ddp.module)
-        return [parameter for name, parameter in trainable.items() if name not in self._named]
+        covered = set(self._named.values())
+        return [parameter for parameter in trainable.values() if parameter not in covered]
 
     def _end_local_steps(self, *, merges: bool = True) -> None:
         """Exchange gradients from the next step on. All ranks must call this.

@@ -23,7 +23,8 @@ def find_level_change_steps(job: Job) -> list[int]:
 
 
 def parse_predicted_speedup(job: Job) -> float:
-    return float(re.findall(r"Expect ([\d.]+) times", job.policy.changes[-1].reason)[0])
+    """Return the speedup per step, which follows the one to the same loss if they differ."""
+    return float(re.findall(r"([\d.]+) (?:times the speed|per step)", job.policy.changes[-1].reason)[-1])
 
 
 @pytest.mark.parametrize("mbit", [2.5, 10, 100])
@@ -134,9 +135,9 @@ def test_level_is_chosen_for_the_balanced_step_until_balancing_has_had_its_time(
     assert parse_predicted_speedup(job) < 2 / 3 + 0.02
 
 
-def test_longest_periods_are_taken_only_if_they_beat_one_host_and_drift_little() -> None:
+def test_longest_periods_are_taken_only_if_they_beat_one_host() -> None:
     assert Job(0.03, SMOLLM2_LORA).run(10).used[-1].every == 32
-    assert Job(0.05, SMOLLM2_LORA, error=0.25).run(10).used[-1].every == 16
+    assert Job(0.05, SMOLLM2_LORA, error=5.0).run(80).used[-1].every == 24
     assert Job(0.003, SMOLLM2_LORA).run(10).used[-1].every == 12
 
 
@@ -145,11 +146,6 @@ def test_shorter_steps_lengthen_the_period() -> None:
     job.compute_s /= 2
     assert job.run(20).used[-1].every > job.used[19].every
     assert job.policy.changes[-1].reason.startswith("the compute time has changed")
-
-
-def test_long_periods_need_no_measured_error() -> None:
-    assert Job(0.03, SMOLLM2_LORA, error=5.0).run(80).used[-1] == Job(0.03, SMOLLM2_LORA).run(8).used[-1]
-    assert Job(0.03, SMOLLM2_LORA).run(8).used[-1].every > 8
 
 
 def test_large_error_excludes_low_ranks_across_a_join_until_they_are_tried_again() -> None:

@@ -32,9 +32,13 @@ def test_a_home_link_admits_a_second_host_for_lora_but_not_for_bert():
     assert not may_join_untimed(BERT, HOME, 1.0)
 
 
-def test_a_second_host_that_needs_a_long_period_is_told_which_codec_to_name():
-    spare = judge_joiner(LORA, alone(0.4), HOME, pause_s=12)
-    assert spare and "stream(16)" in spare.reason
+def test_a_second_host_that_needs_a_long_period_is_admitted():
+    assert judge_joiner(LORA, alone(0.4), HOME, pause_s=12) is None
+
+
+def test_a_second_host_that_needs_more_than_the_longest_period_is_told_which_codec_to_name():
+    spare = judge_joiner(LORA, alone(0.15), HOME, pause_s=12)
+    assert spare and "stream(64)" in spare.reason
 
 
 def test_a_run_that_is_nearly_over_does_not_pause_for_a_joiner():

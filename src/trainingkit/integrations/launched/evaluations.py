@@ -27,10 +27,10 @@ from torch import Tensor, nn
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import is_in_forward
 from trainingkit.compat.modules import CallInterceptor
-from trainingkit.compat.tensors import current_backward, is_jit_tracing, preserved_versions, tree_leaves
+from trainingkit.compat.tensors import current_backward, is_tracing, preserved_versions, tree_leaves
 from trainingkit.device import host_buffer, to_device
 from trainingkit.integrations.launched.loop_watch import WATCHED_STEPS, LoopWatch
-from trainingkit.sync.hooks import call_uncompiled
+from trainingkit.sync.hooks import ModuleHook, call_uncompiled
 from trainingkit.sync.loop_traits import Trait
 from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.synchronizer import Synchronizer
@@ -62,7 +62,7 @@ class _Pass:
     undo: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
 
-class Evaluations:
+class EvaluationInterceptor:
     """Intercepts the calls of one model and its submodules, and tells evaluations from training passes.
 
     Args:
@@ -88,11 +88,16 @@ class Evaluations:
         modules = [module for module in self._model.modules() if not trained.isdisjoint(module.parameters())]
         self._owners = {module for module in modules if not trained.isdisjoint(module.parameters(recurse=False))}
         self._uncalled_owners = set(self._owners)
+        self._below_owners = {part for owner in self._owners for part in owner.modules() if part is not owner}
+        self._partial_sites: set[int] = set()  # Their callers may also read weights that cannot be lent.
+        self._is_loaded = False
+        self._load_hook = self._model.register_load_state_dict_post_hook(ModuleHook(self._on_load))
         self._interceptors = [CallInterceptor(module, self._call) for module in modules]
 
     def before_update(self) -> None:
         """Note the mode in which the model trains."""
         self._trains_in_eval_mode = not self._model.training
+        self._is_loaded = False
         for interceptor in self._interceptors:
             interceptor.install()
 
@@ -114,6 +119,8 @@ class Evaluations:
         for site, digests in self._reported.items():
             if any(abs(own - other) <= DIGEST_TOLERANCE for own in digests for other in others if other != NO_DIGEST):
                 self._differing_sites.discard(site)
+                if site in self._partial_sites:
+                    self._watch.traits.add(Trait.PARTIAL_EVALUATION)
             else:
                 self._differing_sites.add(site)
 
@@ -122,6 +129,11 @@ class Evaluations:
         for interceptor in self._interceptors:
             interceptor.remove()
         self._interceptors = []
+        self._load_hook.remove()
+
+    def _on_load(self, *_: object) -> None:
+        """Note a checkpoint, even if it equals this rank's weights. A second load usually undoes the first."""
+        self._is_loaded = not self._is_loaded
 
     def _call(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         if torch.compiler.is_compiling():
@@ -136,7 +148,7 @@ class Evaluations:
             output = call(*args, **kwargs)
             call_uncompiled(self._end_pass)
             return output
-        if threading.get_ident() != self._thread or current_backward() >= 0 or is_jit_tracing():
+        if threading.get_ident() != self._thread or current_backward() >= 0 or is_tracing():
             return call(*args, **kwargs)
         self._uncalled_owners.discard(module)
         if self._pass is not None:
@@ -145,7 +157,9 @@ class Evaluations:
             return call(*args, **kwargs)
         try:
             self._begin_pass(module, (args, kwargs), is_compiled=False)
-            return call(*args, **kwargs)
+            output = call(*args, **kwargs)
+            self._watch_for_backward(output)
+            return output
         finally:
             self._end_pass()
 
@@ -153,9 +167,8 @@ class Evaluations:
         self._end_pass()  # A compiled pass may have raised an error.
         site = hash(tuple((id(frame.f_code), line) for frame, line in traceback.walk_stack(inspect.currentframe())))
         inputs = [leaf for leaf in tree_leaves(arguments) if isinstance(leaf, Tensor)]
-        is_training = torch.is_grad_enabled() and (
-            self._model.training or self._trains_in_eval_mode or site in self._training_sites
-        )
+        expects_backward = self._model.training or (self._trains_in_eval_mode and is_in_forward(self._ddp))
+        is_training = torch.is_grad_enabled() and (expects_backward or site in self._training_sites)
         self._pass = _Pass(module, inputs, site, awaits_weights=not is_training)
         if is_training:
             self._training_sites.add(site)
@@ -164,6 +177,15 @@ class Evaluations:
         elif is_compiled or module in self._owners or self._reads_weights_directly(module):
             # Otherwise the pass may use only frozen weights, as DPO's reference does with LoRA.
             self._prepare_weights(self._pass)
+
+    def _watch_for_backward(self, output: Any) -> None:
+        """Count a line that calls the model in eval mode as training, once a gradient reaches its output."""
+        if self._pass is None or self._pass.site in self._training_sites:
+            return
+        add_site = partial(self._training_sites.add, self._pass.site)
+        for leaf in tree_leaves(output):
+            if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
+                leaf.grad_fn.register_prehook(lambda _gradients: add_site())
 
     def _reads_weights_directly(self, module: nn.Module) -> bool:
         """Return whether training has used some of a module's weights without calling the layer that owns them."""
@@ -183,8 +205,10 @@ class Evaluations:
         digest = _digest_inputs(current.inputs)
         first, _, total = self._unreported.get(current.site, (digest, digest, torch.zeros_like(digest)))
         self._unreported[current.site] = first, digest, total.to(digest.device) + digest
+        if current.module in self._below_owners:
+            self._partial_sites.add(current.site)
         local = self._sync.local
-        if local is None or current.site in self._differing_sites or self._watch.is_unsynchronized:
+        if local is None or current.site in self._differing_sites or self._watch.is_unsynchronized or self._is_loaded:
             return
         written = self._watch.find_written()
         used = set(current.module.parameters())

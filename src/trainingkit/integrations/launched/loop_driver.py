@@ -6,7 +6,7 @@
 
 The model holds this rank's own weights, as under `compress`. Only a pass in `evaluations` sees others.
 
-Collectives are counted in the backward passes that DDP would have synchronized. All ranks of a valid script run the
+Steps are counted in the backward passes that DDP would have synchronized. All ranks of a valid script run the
 same sequence of those, so our collectives match even if the ranks' optimizer steps do not.
 """
 
@@ -30,10 +30,10 @@ from trainingkit.compat.checkpoint import is_initializing_optimizer
 from trainingkit.compat.ddp import ddp_process_group, is_under_join
 from trainingkit.compat.tensors import preserved_versions
 from trainingkit.core.errors import PeerLost
-from trainingkit.integrations.launched.evaluations import Evaluations
+from trainingkit.integrations.launched.evaluations import EvaluationInterceptor
 from trainingkit.integrations.launched.loop_watch import LoopWatch
 from trainingkit.integrations.launched.rank_status import RankStatus, SharedOverflow, StatusChannel, find_disagreements
-from trainingkit.integrations.launched.realignment import align_optimizer, align_weights, has_unequal_state
+from trainingkit.integrations.launched.realignment import align_optimizer, align_written_weights, has_unequal_state
 from trainingkit.optim.trial_step import wraps_another_optimizer
 from trainingkit.sync.alignment import align_tensors
 from trainingkit.sync.auto.auto_policy import AutoPolicy
@@ -115,7 +115,9 @@ class LoopDriver(StepListener):
     @property
     def has_equal_replicas(self) -> bool:
         """Whether all ranks must hold the same weights in this step."""
-        return self._sync.local is None and not (self.has_diverged and self._watch.find_written())
+        if self._sync.local is not None:
+            return False
+        return not (self.has_diverged and (self._watch.written or self._watch.find_written()))
 
     def align_weights(self) -> None:
         """Give all ranks the weights of rank 0. All ranks must call this."""
@@ -185,11 +187,13 @@ class LoopDriver(StepListener):
     @torch.no_grad()
     def _after_local_backward(self) -> None:
         self._run_overdue_round()
-        self._overflow.hide_own()
+        self._overflow.zero_nonfinite_gradients()
         self._local_passes += 1
         if self._local_passes % self.passes_per_step == 0:
             self._is_round_due = True
-            self._send_status(has_overflowed=self._overflow.end_step(self._receive_statuses()))
+            previous = self._receive_statuses()
+            has_overflowed = self._overflow.end_step(previous)
+            self._send_status(has_overflowed=has_overflowed)
 
     def _enter_step(self, optimizer: Optimizer) -> None:
         is_own = bool(optimizer_parameters(optimizer, self._sync.gradients.names))
@@ -221,6 +225,8 @@ class LoopDriver(StepListener):
         self._evaluations.before_update()
         if self._sync.local is not None:
             self._overflow.before_update(optimizer)
+            if self._sync.local.correction is not None:
+                self._sync.local.correction.is_paused = self._watch.is_unsynchronized
         elif self._steps is Steps.LOCAL and optimizer not in self._optimizers and not self._is_reviewed:
             self._align_resumed_state(optimizer)
 
@@ -257,13 +263,13 @@ class LoopDriver(StepListener):
         self._exchanged = self._sync.gradients.unfreeze_watcher.exchanged
         self._shapes = [parameter.shape for parameter in self._exchanged]
         self._watch = LoopWatch(self._sync.gradients, self._optimizers, self._on_write)
-        self._evaluations = Evaluations(self._sync, self._watch, self._before_training_pass)
+        self._evaluations = EvaluationInterceptor(self._sync, self._watch, self._before_training_pass)
         self._overflow = SharedOverflow(self._ddp.module, self._exchanged)
         self._is_reviewed = False
 
     def _between_synchronous_passes(self) -> None:
-        if self.has_diverged:
-            self._agree_now()
+        if self.has_diverged and (Trait.UNEQUAL_SETTINGS in self._traits or self._agree_on_writes()):
+            self._exchange_statuses()
             self._realign()
         if self._is_refused or not self._watch.is_complete or self._sync.gradients.unfreeze_watcher.find_unfrozen():
             return
@@ -271,7 +277,7 @@ class LoopDriver(StepListener):
         if self._is_reviewed and self._sync.requested_local_steps() is None:
             return
         self._watch.review()
-        self._agree_now()
+        self._exchange_statuses()
         if find_obstacle(self._traits, self._steps):
             self._refuse()
             return
@@ -288,7 +294,7 @@ class LoopDriver(StepListener):
         if not MANAGES_REPLICAS.isdisjoint(self._traits):
             return
         if self._must_align_weights:
-            align_weights(self._watch.parameters, self._group)
+            align_written_weights(self._watch.parameters, self._watch.digest_before_writes(), self._group)
             self._watch.record_weights()
         if self._must_align_optimizers:
             for optimizer in filter(can_merge_state, self._optimizers):
@@ -378,9 +384,12 @@ class LoopDriver(StepListener):
         (previous_writers,) = self._writers.finish()
         self._watch.check_weights()
         is_due = 0 < previous_writers < self._sync.ranks
-        has_written = bool(self._watch.written) and not is_due
+        has_written = (bool(self._watch.written) or self._has_loaded_optimizer) and not is_due
         self._writers.start([has_written])
-        return is_due or (has_written and self._writers.finish() == [self._sync.ranks])
+        if not has_written:
+            return is_due
+        (writers,) = self._writers.finish()
+        return writers == self._sync.ranks
 
     @counts_as_wait
     def _align_written(self) -> None:
@@ -395,6 +404,7 @@ class LoopDriver(StepListener):
         if names := {name for report in reports for name in report["written"]}:
             rounds.adopt_replaced(names - self._watch.written)
             rounds.align(self._group)
+            align_tensors(self._watch.find_masks(), self._group)
             self._watch.record_weights()
         self._forget_writes()
 
@@ -431,7 +441,7 @@ class LoopDriver(StepListener):
             self._evaluations.compare_digests([digest for status in others for digest in status.digests])
         return statuses
 
-    def _agree_now(self) -> None:
+    def _exchange_statuses(self) -> None:
         self._watch.check_weights()
         self._send_status()
         self._receive_statuses()
@@ -442,7 +452,7 @@ class LoopDriver(StepListener):
         self._must_align_optimizers = False
 
     def _refuse(self) -> None:
-        """Exchange gradients for the rest of the run, and say why."""
+        """Exchange gradients for as long as this wrapper is used, and say why."""
         self._end_mode()
         if not self.has_diverged or not MANAGES_REPLICAS.isdisjoint(self._traits):
             self._remove_hooks()

@@ -40,6 +40,9 @@ INITIAL_WEIGHTS_KEY = "p0"
 """Prodigy stores the initial weights under this key, only to measure its distance from them."""
 GRADIENT_FUNCTION = re.compile(r"grad\w*_norm|total_norm|clip_grad")
 """Matches the names of functions that return the size of a gradient."""
+AVERAGE_NAME = re.compile(r"(\b|_)(ema|swa)(\b|_)|(Model|\b)(EMA|Ema)|AveragedModel|MovingAverage")
+DECISION_NAME = re.compile(r"patience|early_?stop|plateau", re.IGNORECASE)
+"""A loop with names of both kinds may base decisions on a moving average, which differs between ranks."""
 ORDERINGS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 
 
@@ -53,7 +56,7 @@ class LoopWatch:
     Attributes:
         parameters: The parameters of DDP's reducer, by name.
         traits: The traits so far.
-        written: The names of the parameters that the script has written. The caller may clear it.
+        written: The names of the parameters and masks that the script has written. The caller may clear it.
         steps: The number of steps that have followed a synchronized backward pass.
         passes_per_step: The number of such passes in a step, as the first steps have shown.
     """
@@ -61,7 +64,7 @@ class LoopWatch:
     def __init__(
         self, exchange: SynchronousMode, optimizers: list[Optimizer], on_write: Callable[[set[str]], None]
     ) -> None:
-        self.parameters = {exchange.names[parameter]: parameter for parameter in exchange.unfreeze_watcher.exchanged}
+        self.parameters = exchange.exchanged_by_name()
         self.traits: set[Trait] = set()
         self.written: set[str] = set()
         self.steps = 0
@@ -70,6 +73,10 @@ class LoopWatch:
         self._optimizers = optimizers
         self._on_write = on_write
         self._buffers = _list_constant_buffers(exchange.ddp.module)
+        self._initial_buffers = set(self._buffers)
+        self._buffer_tables = [buffer_table(module) for module in exchange.ddp.module.modules()]
+        self._buffer_count = sum(map(len, self._buffer_tables))
+        self._unwritten_digest = ""
         self._detector = WriteDetector()
         self._passes = exchange.passes
         self._stepped: list[Optimizer] = []
@@ -105,6 +112,20 @@ class LoopWatch:
         """Return the names of the tensors that the script has changed since `record_weights`."""
         return self._detector.find_written(self._read_tensors())
 
+    def digest_before_writes(self) -> str:
+        """Return a digest of the weights as they were before the writes in `written`."""
+        return self._unwritten_digest if self.written else self._detector.digest()
+
+    def find_masks(self) -> dict[str, torch.Tensor]:
+        """Return the buffers in the shape of a weight that the script has added, as `torch.nn.utils.prune` does.
+
+        Each rank derives them from its own weights, and DDP may not broadcast them.
+        """
+        shapes = {parameter.shape for parameter in self.parameters.values()}
+        tensors = self._read_tensors()
+        added = sorted(tensors.keys() - self.parameters.keys() - self._initial_buffers)
+        return {name: tensors[name] for name in added if tensors[name].shape in shapes}
+
     def record_weights(self) -> None:
         """Take the current weights as those that the script has not changed."""
         self._detector.record(self._read_tensors())
@@ -114,10 +135,12 @@ class LoopWatch:
         changed = self.find_written()
         if not changed:
             return
+        self._unwritten_digest = self.digest_before_writes()
         self.record_weights()
-        if changed - self.parameters.keys():
+        names = changed & {*self.parameters, *self.find_masks()}
+        if changed - names:
             self.traits.add(Trait.STATEFUL_BUFFERS)
-        if names := changed & self.parameters.keys():
+        if names:
             if 0 < self.steps - self._written_step < MIN_WRITE_INTERVAL or _overlap(self.parameters.values()):
                 self.traits.add(Trait.WRITES_WEIGHTS)
             self._written_step = self.steps
@@ -127,8 +150,7 @@ class LoopWatch:
     def before_update(self, optimizer: Optimizer) -> None:
         """Count an optimizer step that is about to change the weights. The script's loop must be on the stack."""
         self.check_weights()
-        if self._callers_compare_gradients():
-            self.traits.add(Trait.COMPARES_GRADIENTS)
+        self._inspect_callers()
         passes = self._exchange.passes - self._passes
         self._passes = self._exchange.passes
         collectives = self._count_collectives()
@@ -182,6 +204,10 @@ class LoopWatch:
         self._optimizers.append(new)
 
     def _read_tensors(self) -> dict[str, torch.Tensor]:
+        count = sum(map(len, self._buffer_tables))
+        if count != self._buffer_count:
+            self._buffer_count = count
+            self._buffers = _list_constant_buffers(self._exchange.ddp.module)
         buffers = {name: buffer_table(module).get(key) for name, (module, key) in self._buffers.items()}
         return {**self.parameters, **{name: buffer for name, buffer in buffers.items() if buffer is not None}}
 
@@ -190,8 +216,8 @@ class LoopWatch:
             return 0
         return count_collectives(dist.group.WORLD) + count_collectives(self._exchange.ddp.process_group)
 
-    def _callers_compare_gradients(self) -> bool:
-        """Apply `compares_gradients` to new functions on the stack, apart from those of PyTorch and TrainingKit."""
+    def _inspect_callers(self) -> None:
+        """Look for traits in the code of new functions on the stack, apart from those of PyTorch and TrainingKit."""
         for frame, _ in traceback.walk_stack(inspect.currentframe()):
             package = str(frame.f_globals.get("__package__") or frame.f_globals.get("__name__")).partition(".")[0]
             if (
@@ -201,10 +227,12 @@ class LoopWatch:
             ):
                 continue
             self._inspected.add(frame.f_code)
+            names = " ".join(name for code in self._inspected for name in (*code.co_names, *code.co_varnames))
+            if AVERAGE_NAME.search(names) and DECISION_NAME.search(names) and "broadcast_object_list" not in names:
+                self.traits.add(Trait.DECIDES_ON_AVERAGE)
             with contextlib.suppress(OSError, SyntaxError, TypeError):  # The source is not available.
                 if compares_gradients(inspect.getsource(frame)):
-                    return True
-        return False
+                    self.traits.add(Trait.COMPARES_GRADIENTS)
 
 
 def _list_constant_buffers(model: nn.Module) -> dict[str, tuple[nn.Module, str]]:

@@ -37,7 +37,7 @@ class RankStatus:
         has_written: Whether the script has written weights.
         updates: The number of optimizer steps.
         lr: The sum of the learning rates of all parameter groups.
-        digests: Those of the inputs of its evaluations.
+        digests: Digests of this rank's evaluation inputs.
     """
 
     traits: frozenset[Trait]
@@ -69,9 +69,16 @@ class StatusChannel:
         statuses = []
         for mask, has_overflowed, has_written, has_loaded, updates, lr, *digests in rows:
             traits = frozenset(trait for bit, trait in enumerate(Trait) if int(mask) >> bit & 1)
-            statuses.append(
-                RankStatus(traits, bool(has_overflowed), bool(has_written), bool(has_loaded), int(updates), lr, digests)
+            status = RankStatus(
+                traits=traits,
+                has_overflowed=bool(has_overflowed),
+                has_written=bool(has_written),
+                has_loaded_optimizer=bool(has_loaded),
+                updates=int(updates),
+                lr=lr,
+                digests=digests,
             )
+            statuses.append(status)
         return statuses
 
 
@@ -100,7 +107,7 @@ class SharedOverflow:
         self._model = ScriptModel(model)
         self._handles: list[RemovableHandle] = []
 
-    def hide_own(self) -> None:
+    def zero_nonfinite_gradients(self) -> None:
         """After a backward pass, replace gradients that have overflowed with zeros."""
         gradients = list(self._gradients().values())
         if self._nan_parameter is None and not math.isfinite(sum(read_norms(gradients))):

@@ -25,20 +25,25 @@ from trainingkit.sync.script.writes import summarize
 Named = Mapping[str, nn.Parameter]
 
 
-def align_weights(named: Named, group: dist.ProcessGroup) -> None:
-    """Copy those of rank 0's parameters that differ on any rank by more than unequal hardware explains."""
+def align_written_weights(named: Named, digest_before: str, group: dist.ProcessGroup) -> None:
+    """Copy those of rank 0's parameters that a write has made unequal.
+
+    Args:
+        digest_before: The digest of the weights before the write. If it differs too, as on unequal hardware, small
+            differences are left alone. They would otherwise be sent in every step.
+    """
     own = summarize(named)
     if same_on_all_ranks(combined_digest([tensor_digest(own.values)]), group):
         return
+    if same_on_all_ranks(digest_before, group):
+        align_tensors(named, group)
+        return
     first = own._replace(values=own.values.to("cpu", copy=True))
     dist.broadcast(first.values, group_src=0, group=group)
-    flags = [
-        any(
-            mine.numel() and exceeds_weight_tolerance(mine - theirs, theirs)
-            for mine, theirs in zip(*parts, strict=True)
-        )
-        for parts in zip(own.split().values(), first.split().values(), strict=True)
-    ]
+    flags = []
+    for (norm, sample), (first_norm, first_sample) in zip(own.split().values(), first.split().values(), strict=True):
+        is_sample_distant = len(sample) > 0 and exceeds_weight_tolerance(sample - first_sample, first_sample)
+        flags.append(is_sample_distant or exceeds_weight_tolerance(norm - first_norm, first_norm))
     agreed = max_over_ranks(group, flags)
     align_tensors({name: named[name] for name, differs in zip(named, agreed, strict=True) if differs}, group)
 

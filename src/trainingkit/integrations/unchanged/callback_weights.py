@@ -27,7 +27,7 @@ from trainingkit.integrations.unchanged.user_state import WEIGHT_NAMES, find_use
 from trainingkit.integrations.unchanged.worker_group import WorkerGroup
 from trainingkit.sync.alignment import align_tensors
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.modes.local import LocalMode, Write
+from trainingkit.sync.modes.local import LocalMode, WriteExtent
 from trainingkit.sync.parameters import trainable_by_name, trainable_parameters
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
 
@@ -53,7 +53,7 @@ class WriteReport(NamedTuple):
     """What one worker's callbacks have written since its previous report, and what it has concluded from earlier ones.
 
     Attributes:
-        write: The largest `Write`.
+        write: The largest `WriteExtent`.
         digest: A digest of the written weights, or "".
         may_differ: Whether its writes have differed from the others', or may depend on its own gradients.
     """
@@ -77,7 +77,7 @@ class CallbackWeights:
         self._group = group
         self._kit = group.kit
         self._is_in_event = False
-        self._write = Write.NONE
+        self._write = WriteExtent.NONE
         self._digest = ""
         self._has_merged_every_step = False
         self.merges_every_step = False
@@ -143,14 +143,14 @@ class CallbackWeights:
         sees_gradients = bool(self.listeners(BEFORE_UPDATE) or self.listeners(AFTER_UPDATE))
         may_differ = self.follows_first_worker or sees_gradients
         report = WriteReport(int(self._write), self._digest, self._has_merged_every_step, may_differ)
-        self._write = Write.NONE
+        self._write = WriteExtent.NONE
         self._digest = ""
         return report
 
     def ends_local_steps(self, report: WriteReport) -> bool:
         """Return whether a report alone shows that the next step must wait for its exchange."""
         is_named = self._kit.loop.runtime.sync.policy is None
-        return report.merges_every_step or report.write > (Write.ZEROS if is_named else Write.NONE)
+        return report.merges_every_step or report.write > (WriteExtent.ZEROS if is_named else WriteExtent.NONE)
 
     def review(self, reports: Sequence[WriteReport]) -> None:
         """Act on the reports of all workers. All of them call this, and nothing is sent."""
@@ -185,7 +185,7 @@ class CallbackWeights:
 
     @cpu_default_device()
     def _record_write(self, local: LocalMode) -> None:
-        if local.last_write is Write.NONE:
+        if local.last_write is WriteExtent.NONE:
             return
         self._write = max(self._write, local.last_write)
         self._digest = combined_digest(tensor_digest(bucket.global_weights) for bucket in local.schedule.buckets)

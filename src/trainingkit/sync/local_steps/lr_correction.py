@@ -60,11 +60,15 @@ class LrCorrection:
     Args:
         parameters: The parameters that this model's sync rounds cover.
         group: A dedicated Gloo group of the synchronized ranks.
+
+    Attributes:
+        is_paused: Whether this rank takes steps that no other rank shares, which need no correction.
     """
 
     _installed: ClassVar[weakref.WeakSet[LrCorrection]] = weakref.WeakSet()
 
     def __init__(self, optimizers: Sequence[Optimizer], parameters: Iterable[Tensor], group: dist.ProcessGroup) -> None:
+        self.is_paused = False
         self._parameters = set(parameters)
         self._optimizers = optimizers
         self._ranks = group.size()
@@ -103,7 +107,7 @@ class LrCorrection:
         """Raise an optimizer's rates until its step ends, unless that has been done. Weights decay as before."""
         corrections = {other for other in self._installed if optimizer in other._optimizers}
         # Local steps can end inside the closure of a step whose hook has already run.
-        if self not in corrections or any(correction._own_settings for correction in corrections):
+        if self.is_paused or self not in corrections or any(correction._own_settings for correction in corrections):
             return
         covered = {parameter for correction in corrections for parameter in correction._parameters}
         groups = [group for group in _normalizing_groups(optimizer) if covered.issuperset(_trained_weights(group))]

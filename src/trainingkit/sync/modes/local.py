@@ -54,7 +54,7 @@ MIN_REPLACED_ELEMENTS = 16
 """Only slices of at least this size show whether a write has replaced the model. A clamp may change all of a scalar."""
 
 
-class Write(enum.IntEnum):
+class WriteExtent(enum.IntEnum):
     """What user code has done to the global weights, from the mildest change to the largest."""
 
     NONE = 0
@@ -96,7 +96,7 @@ class LocalMode(Mode):
         is_bypassed: bool = False,
     ) -> None:
         self._is_bypassed = is_bypassed
-        self.last_write = Write.NONE
+        self.last_write = WriteExtent.NONE
         self.module = module
         self.ranks = ranks
         self.steps = 0
@@ -207,15 +207,15 @@ class LocalMode(Mode):
         try:
             yield
         finally:
-            self.last_write = self._adopt_writes(own) if keeps_writes and buckets else Write.NONE
-            if self.last_write is not Write.TENSORS:
+            self.last_write = self._adopt_writes(own) if keeps_writes and buckets else WriteExtent.NONE
+            if self.last_write is not WriteExtent.TENSORS:
                 for bucket, copies in zip(buckets, own, strict=True):
                     for piece, copy in zip(bucket.slices.values(), copies, strict=True):
                         piece.values.copy_(copy)
 
-    def _adopt_writes(self, own: Sequence[Sequence[Tensor]]) -> Write:
+    def _adopt_writes(self, own: Sequence[Sequence[Tensor]]) -> WriteExtent:
         """Keep what user code has written over the global weights. `own` has the local weights of each bucket."""
-        write = Write.NONE
+        write = WriteExtent.NONE
         for bucket, copies in zip(self.schedule.buckets, own, strict=True):
             mask = bucket.find_written()
             if not mask.any():
@@ -223,12 +223,12 @@ class LocalMode(Mode):
             bucket.adopt_written(mask, copies)
             masks = [mask[span] for span in bucket.spans.values()]
             if not bucket.global_weights[mask].any():
-                write = max(write, Write.ZEROS)
+                write = max(write, WriteExtent.ZEROS)
             elif any(len(part) >= MIN_REPLACED_ELEMENTS and 2 * part.sum() > len(part) for part in masks):
-                write = Write.TENSORS
+                write = WriteExtent.TENSORS
             else:
-                write = max(write, Write.ELEMENTS)
-        if write is Write.TENSORS:
+                write = max(write, WriteExtent.ELEMENTS)
+        if write is WriteExtent.TENSORS:
             with contextlib.suppress(PeerLost):  # The next step reports it, and recovers.
                 self.rest()
             for fragment in self.fragments:

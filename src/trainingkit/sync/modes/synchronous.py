@@ -309,6 +309,11 @@ class SynchronousMode(Mode):
 
     # What the other modes borrow
 
+    def exchanged_by_name(self) -> dict[str, torch.nn.Parameter]:
+        """Return the parameters of DDP's reducer. They keep their first names, although pruning renames them."""
+        exchanged = set(self.unfreeze_watcher.exchanged)
+        return {name: parameter for parameter, name in self.names.items() if parameter in exchanged}
+
     def bypass(self, after_pass: Callable[[], None] | None) -> None:
         """Leave each rank its own gradients, and call `after_pass` wherever DDP would have finished an exchange.
 

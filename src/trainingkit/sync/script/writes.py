@@ -13,6 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.compat.tensors import stacked_norms
 from trainingkit.sync.parameters import SUPPORTED_DTYPES
 
@@ -54,6 +55,10 @@ class WriteDetector:
     def record(self, named: Mapping[str, Tensor]) -> None:
         """Take the current values as the reference."""
         self._recorded = summarize(named)
+
+    def digest(self) -> str:
+        """Return a digest of the recorded values."""
+        return combined_digest([] if self._recorded is None else [tensor_digest(self._recorded.values)])
 
     def find_written(self, named: Mapping[str, Tensor]) -> set[str]:
         """Return the names of the changed tensors. Before the first `record`, there are none."""
