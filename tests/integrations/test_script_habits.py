@@ -36,6 +36,10 @@ STREAM = "stream(3)"
 EXACT_KEYS = ("step", "epoch", "learning_rate", "num_input_tokens_seen", "total_flos")
 MAX_UPDATE_ERROR = 0.6
 """The error that streaming may add to the plain run, relative to the distance that it has moved the weights."""
+MAX_LENGTH_RATIO = math.sqrt(2)
+"""An update within this factor of the plain one's length fails once it is halved or doubled."""
+MIN_COSINE_RATIO = 0.75
+"""The part of the agreement between two plain runs that a streamed update must keep."""
 
 
 def compose(seed):
@@ -178,21 +182,30 @@ class StreamedRuns(HabitRuns):
             assert own == pytest.approx(plain, rel=0.2 if self.is_random else 0.1), key
         if "best_model" not in self.words:  # Another checkpoint may be the best.
             assert self.files(host) == self.files(PLAIN)
-            self.assert_plain_update(host)
+            update = self.read_update(host)
+            self.assert_plain_update(update)
+            for scale in (0.5, 2):  # These controls are what a wrong mean over two workers would give.
+                with pytest.raises(AssertionError, match="wrong length"):
+                    self.assert_plain_update(scale * update)
 
-    def assert_plain_update(self, host):
-        own = self.read_update(host)
+    def assert_plain_update(self, own):
         plain = self.read_update(PLAIN)
+        length = own.norm() / plain.norm()
+        assert 1 / MAX_LENGTH_RATIO < length < MAX_LENGTH_RATIO, f"The update has the wrong length: {length:.2f}"
         limit = MAX_UPDATE_ERROR * plain.norm()
         # Two workers draw different random numbers than one, which adds an independent error.
         noise = 0.0
+        plain_cosine = 1.0
         if self.is_random:
-            noise = statistics.fmean(self.read_update(reseeded).dist(plain) for reseeded in RESEEDED)
+            reseeded = [self.read_update(host) for host in RESEEDED]
+            noise = statistics.fmean(update.dist(plain) for update in reseeded)
+            plain_cosine = min(torch.cosine_similarity(update, plain, dim=0) for update in reseeded)
+        cosine = torch.cosine_similarity(own, plain, dim=0)
+        print(f"The update has the length {length:.2f}, and the cosine {cosine:.2f} against {plain_cosine:.2f}")
         print(f"The updates differ by {own.dist(plain) / plain.norm():.2f}, plain ones by {noise / plain.norm():.2f}")
         assert noise < 1.1 * plain.norm(), "With so much noise, an unrelated update would pass."
         assert own.dist(plain) < math.hypot(limit, noise)
-        assert abs(own.norm() - plain.norm()) < limit
-        assert torch.cosine_similarity(own, plain, dim=0) > 0.3, "A short, unrelated update is within both bounds."
+        assert cosine > max(0.3, MIN_COSINE_RATIO * plain_cosine)
 
     def read_update(self, host):
         initial = torch.load(self.folder(PLAIN) / "result.pt")["initial"]
@@ -229,7 +242,7 @@ def test_composed_script_matches_plain_python(start, seed):
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, marks=pytest.mark.long if seed in (7, 25) else pytest.mark.slow)
+        pytest.param(seed, marks=(pytest.mark.long, pytest.mark.always) if seed in (7, 25) else pytest.mark.slow)
         for seed in range(len(HABITS))
     ],
 )

@@ -56,6 +56,7 @@ CODECS = {
     "local_steps": "every(2)|all|int4(block=64)",
     "auto_codec": "auto",
 }
+STREAM_CODEC = "stream(2)"
 SHARES = [3, 1]
 CLIP_NORM = 1.0
 
@@ -101,6 +102,7 @@ class Case(NamedTuple):
     disks: str
 
     frozen = "auto"
+    streams = False
 
     def __str__(self) -> str:
         return "-".join([*self[:3], *(value for value in self[3:] if value not in DEFAULT)])
@@ -108,6 +110,10 @@ class Case(NamedTuple):
     def using(self, *values: str) -> Case:
         """Return a copy with these values."""
         return self._replace(**{DIMENSION_OF[value]: value for value in values})
+
+    @property
+    def sync_codec(self) -> str:
+        return STREAM_CODEC if self.streams else CODECS[self.codec]
 
     @property
     def lossless(self) -> bool:
@@ -179,6 +185,20 @@ class Int8Case(Case):
 
     def features(self) -> set[F]:
         return super().features() | {F.INT8}
+
+
+class StreamedCase(Case):
+    """A case whose local steps stream, which needs whole replicas."""
+
+    @property
+    def streams(self) -> bool:
+        return self.codec == "local_steps"
+
+    def __str__(self) -> str:
+        return super().__str__().replace("local_steps", "stream")
+
+    def features(self) -> set[F]:
+        return super().features() | {F.STREAM} if self.streams else super().features()
 
 
 DEFAULT = Case(**{name: next(iter(values)) for name, values in DIMENSIONS.items()})

@@ -120,6 +120,9 @@ def _check_sent_bytes(case: Case, records: list[Record]) -> None:
         assert sent == 0
     elif case.codec in ("no_codec", "auto_codec"):  # on one host, "auto" is plain DDP
         assert sent == pytest.approx(STEPS * sum(held.elements * held.dtype.itemsize for held in parts), rel=0.01)
+    elif case.streams:  # Each step sends half of the elements. The last message may not have been counted yet.
+        bits = 8 * sent / (STEPS / 2) / sum(held.elements for held in parts)
+        assert 4 * (STEPS - 1) / STEPS < bits < 4.5, "all elements are sent in 4 bits"
     else:
         exchanges = STEPS // 2 if case.codec == "local_steps" else STEPS
         bits = 8 * sent / exchanges / sum(held.elements for held in parts)

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import trainingkit
 from lifecycle import cases, workloads
-from lifecycle.cases import CLIP_NORM, CODECS, GLOBAL_BATCH, OPTIMIZERS, RESUME_STEP, SHARES, STEPS, Case
+from lifecycle.cases import CLIP_NORM, GLOBAL_BATCH, OPTIMIZERS, RESUME_STEP, SHARES, STEPS, Case
 from lifecycle.probe import Record, Step, counting_backend
 from lifecycle.reference import torch_optimizer
 from ranks import Context
@@ -111,7 +111,7 @@ def kit_settings(job: Job) -> dict[str, Any]:
         "step": {"accumulate": case.accumulate, "clip_norm": CLIP_NORM},
         "precision": {"compute": case.precision, "emulate": case.precision == "fp8", "frozen": case.frozen, **weights},
         "memory": {"budget": "64GiB"} if case.recompute == "budget" else {},
-        "sync": {"codec": CODECS[case.codec]},
+        "sync": {"codec": case.sync_codec},
         "snapshot": {"every": RESUME_STEP},
     }
 
@@ -194,7 +194,7 @@ def _run_compress(job: Job, record: Record) -> None:
         wrapped = DistributedDataParallel(model, init_sync=False, find_unused_parameters=True)
     optimizer = _build_script_optimizer(case, model)
     with _log_info_to_stdout():
-        sync = trainingkit.compress(wrapped, CODECS[case.codec], optimizer=optimizer)
+        sync = trainingkit.compress(wrapped, case.sync_codec, optimizer=optimizer)
     with contextlib.closing(sync):
         script = _CompressScript(job, model, wrapped, optimizer, sync)
         for step in range(script.resume() + 1, STEPS + 1):

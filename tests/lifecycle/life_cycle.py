@@ -39,7 +39,7 @@ LOSSY_ERROR = 0.3
 RESHARDING_ERROR = 0.15
 """Of the total update if only the last step rounds differently, and starts without a codec's residuals."""
 LOCAL_STEPS_ERROR = 0.8
-"""Local steps are another algorithm, so they only have to approach the oracle. An untrained model has an error of 1."""
+"""Of local steps against synchronous ones. Against their own oracle, they must be within `LOSSY_ERROR`."""
 
 
 def check_life_cycle(
@@ -68,6 +68,8 @@ def check_life_cycle(
 
     model, batches = _export_and_reload(job), _micro_batches(case, records)
     _check_against_reference(job, batches, records[0], model, initial.state_dict())
+    if case.codec == "local_steps":
+        _check_local_steps(job, records, model.state_dict(), initial.state_dict())
     if case.entry == "recipe":
         evaluated = json.loads(_command("eval", job.disk(0) / "run", "--json"))["metrics"]["loss"]
         assert evaluated == pytest.approx(reference.validation_loss(case, model), rel=LOSS_ERROR[case.precision])
@@ -111,6 +113,19 @@ def _check_against_reference(
         storing = STEPS * torch.finfo(torch.float32).eps * max(1.0, value.norm())
         assert (weights[name] - value).norm() <= tolerance * (value - initial[name]).norm() + storing, name
     assert error < tolerance
+
+
+def _check_local_steps(job: Job, records: list[Record], weights: Weights, initial: Weights) -> None:
+    """Compare the weights with local steps in plain PyTorch, and show that a wrongly scaled update would fail."""
+    case = job.case
+    readers = list({str(record.batches): record.batches for record in records}.values())
+    half = len(readers) // 2
+    replicas = [[record for record in records if record.batches in own] for own in (readers[:half], readers[half:])]
+    expected = reference.train_locally(case, job.pretrained, [_micro_batches(case, replica) for replica in replicas])
+    assert _update_error(weights, expected, initial) < LOSSY_ERROR
+    for scale in (0.5, 2.0):
+        scaled = {name: value + scale * (weights[name] - value) for name, value in initial.items()}
+        assert _update_error(scaled, expected, initial) > LOSSY_ERROR, f"{scale} times the update would pass."
 
 
 def _update_error(found: Weights, expected: Weights, initial: Weights) -> float:

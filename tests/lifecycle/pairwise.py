@@ -10,7 +10,7 @@ import functools
 import itertools
 import random
 
-from lifecycle.cases import DEFAULT, DIMENSION_OF, DIMENSIONS, LOSSY, Case, Int8Case
+from lifecycle.cases import DEFAULT, DIMENSION_OF, DIMENSIONS, LOSSY, Case, Int8Case, StreamedCase
 from trainingkit.compat.versions import MODEL_PARALLELISM, PARALLEL_PLANS, installed_version
 
 Pair = tuple[str, str]
@@ -85,6 +85,13 @@ def quick_subset() -> tuple[Case, ...]:
         cases.append(max(scores, key=scores.__getitem__))
         missing -= gains[cases[-1]]
     return tuple(dict.fromkeys((*cases, *PACKED_CASES)))
+
+
+@functools.cache
+def streamed_cover() -> tuple[Case, ...]:
+    """Return the cases of the cover on two replicas that stream, as runs do by default on a slow link."""
+    cases = (StreamedCase(*case.using("replicas", "local_steps")) for case in cover())
+    return tuple(dict.fromkeys(filter(Case.is_allowed, cases)))
 
 
 def other_mesh(case: Case) -> Case:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import itertools
 import math
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +13,7 @@ import torch
 from torch import nn
 
 from lifecycle import workloads
-from lifecycle.cases import CLIP_NORM, OPTIMIZERS, Case
+from lifecycle.cases import CLIP_NORM, OPTIMIZERS, STEPS, Case
 
 
 @dataclass(frozen=True)
@@ -29,20 +31,70 @@ def train(case: Case, pretrained: Path, steps: list[list[list[int]]]) -> Referen
     A step is computed as one batch, except for a mixture of experts, whose auxiliary loss is defined per micro-batch.
     """
     model = workloads.load_for_training(case, pretrained)
-    rows, _ = workloads.samples(case.family, case.padding)
     optimizers, losses, norms = _optimizers(case, model), [], []
     for micro_batches in steps:
-        groups = micro_batches if case.family == "moe" else [[index for each in micro_batches for index in each]]
-        batches = [workloads.collate([rows[index] for index in group]) for group in groups]
-        counts = [workloads.count_targets(case, batch) for batch in batches]
-        loss = sum(model(**batch).loss * count for batch, count in zip(batches, counts, strict=True)) / sum(counts)
-        model.zero_grad()
-        loss.backward()
-        losses.append(loss.item())
+        loss, _ = _backward(case, model, micro_batches)
+        losses.append(loss)
         norms.append(nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM).item())
         for optimizer in optimizers:
             optimizer.step()
-    return Reference(losses, norms, (model.merge_and_unload() if case.adapter == "lora" else model).state_dict())
+    return Reference(losses, norms, _merged_weights(case, model))
+
+
+def train_locally(case: Case, pretrained: Path, steps: list[list[list[list[int]]]]) -> dict[str, torch.Tensor]:
+    """Take local steps on sample indices by replica, step and micro-batch, and return the final weights.
+
+    After every second step, the replicas take the mean of their weights, weighted by their targets. Streaming does that
+    for half of the weights at a time, which makes little difference in so few steps.
+    """
+    first = workloads.load_for_training(case, pretrained)
+    models = [copy.deepcopy(first) for _ in steps]
+    optimizers = [_optimizers(case, model) for model in models]
+    if case.streams and case.optimizer != "sgd":
+        for optimizer in itertools.chain(*optimizers):
+            _scale_rates(optimizer, math.sqrt(len(models)))
+    for start in range(0, STEPS, 2):
+        targets = torch.zeros(len(models))
+        for replica, model in enumerate(models):
+            for micro_batches in steps[replica][start : start + 2]:
+                targets[replica] += _backward(case, model, micro_batches)[1]
+                nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
+                for optimizer in optimizers[replica]:
+                    optimizer.step()
+        weights = torch.stack([nn.utils.parameters_to_vector(model.parameters()) for model in models])
+        mean = (targets / targets.sum()) @ weights.detach()
+        for model in models:
+            nn.utils.vector_to_parameters(mean.clone(), model.parameters())
+    return _merged_weights(case, models[0])
+
+
+def _scale_rates(optimizer: torch.optim.Optimizer, factor: float) -> None:
+    """Apply the square-root rule for a smaller batch. It never lifts Adam's rate above a fifth of the weights' RMS."""
+    weights = [weight.detach().flatten() for group in optimizer.param_groups for weight in group["params"]]
+    if not weights:
+        return
+    rate = "muon_lr" if isinstance(optimizer, _Muon) else "lr"
+    max_lr = 0.2 * torch.cat(weights).square().mean().sqrt().item() if rate == "lr" else math.inf
+    for group in optimizer.param_groups:
+        limited = min(factor, max(1.0, max_lr / group[rate]))
+        group[rate] *= limited
+        group["weight_decay"] /= limited
+
+
+def _backward(case: Case, model: nn.Module, micro_batches: list[list[int]]) -> tuple[float, int]:
+    """Compute the gradients of one step, and return its loss and its number of targets."""
+    rows, _ = workloads.samples(case.family, case.padding)
+    groups = micro_batches if case.family == "moe" else [[index for each in micro_batches for index in each]]
+    batches = [workloads.collate([rows[index] for index in group]) for group in groups]
+    counts = [workloads.count_targets(case, batch) for batch in batches]
+    loss = sum(model(**batch).loss * count for batch, count in zip(batches, counts, strict=True)) / sum(counts)
+    model.zero_grad()
+    loss.backward()
+    return loss.item(), sum(counts)
+
+
+def _merged_weights(case: Case, model: Any) -> dict[str, torch.Tensor]:
+    return (model.merge_and_unload() if case.adapter == "lora" else model).state_dict()
 
 
 @torch.no_grad()

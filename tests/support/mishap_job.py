@@ -1,4 +1,4 @@
-"""A tiny job, as a recipe's model and data, and as a Trainer script: `python mishap_job.py BEST_STEP BATCH`.
+"""A tiny job, as a recipe's model and data, and as a Trainer script: `python mishap_job.py BEST_STEP BATCH MOMENTUM`.
 
 The terms of its loss have separate parameters, so dropout and compression leave the others comparable with an
 undisturbed run. `seen` records when each sample was used, and `clock` the number of updates. While the file `broken`
@@ -19,16 +19,18 @@ MOMENTUM = 0.5
 
 
 class Net(nn.Module):
-    def __init__(self, best_step):
+    def __init__(self, best_step, momentum):
         super().__init__()
         self.best_step = best_step
+        self.momentum = momentum
         self.linear = nn.Linear(64, 128)
         self.noisy = nn.Sequential(nn.Dropout(0.3), nn.Linear(64, 4))
         self.seen = nn.Parameter(torch.zeros(SAMPLES))
         self.clock = nn.Parameter(torch.zeros(1))
 
     def forward(self, x, labels):
-        updates = 1 - self.clock.sum() * (1 - MOMENTUM) / LR
+        lag = self.momentum / (1 - self.momentum)
+        updates = lag - self.clock.sum() * (1 - self.momentum) / LR
         if not self.training:
             return {"loss": (updates - self.best_step).abs()}
         loss = (self.linear(x) - x.repeat(1, 2)).square().mean() + 0.1 * self.noisy(x).square().mean()
@@ -43,7 +45,7 @@ def data():
     return rows, rows[:4]
 
 
-def main(best_step, batch):
+def main(best_step, batch, momentum):
     import transformers
 
     class ShowSteps(transformers.TrainerCallback):
@@ -51,7 +53,7 @@ def main(best_step, batch):
             print(f"step {state.global_step + 1}/{STEPS}")
 
     torch.manual_seed(0)
-    model = Net(best_step)
+    model = Net(best_step, momentum)
     micro_batches = min(2, batch)
     arguments = transformers.TrainingArguments(
         "out",
@@ -70,7 +72,7 @@ def main(best_step, batch):
         use_cpu=True,
     )
     train, validation = data()
-    optimizers = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM), None
+    optimizers = torch.optim.SGD(model.parameters(), lr=LR, momentum=momentum), None
     trainer = transformers.Trainer(
         model, arguments, train_dataset=train, eval_dataset=validation, optimizers=optimizers, callbacks=[ShowSteps()]
     )
@@ -79,4 +81,4 @@ def main(best_step, batch):
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    main(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]))

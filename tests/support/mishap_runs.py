@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import re
 import shutil
@@ -11,15 +12,17 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import torch
 from safetensors.torch import load_file
 
 from ranks import failpoints, until
 from ranks.cli import run_cli
 from support import mishap_job
-from support.elastic_runs import DEADLINE_S, INT4, Hosts, settings
+from support.elastic_runs import DEADLINE_S, INT4, Hosts, final_weights, settings
 from support.mishap_job import EVERY, LR, MOMENTUM, STEPS
 from support.open_runs import INVITATION
 from support.ports import reserve_port
@@ -28,7 +31,13 @@ from trainingkit.recovery.layout import published_path
 
 HUB, JOINER, RELAY = 0, 1, 9
 GRACE_S = 4
+PERIOD = 3
+INT8 = "all|int8(block=64)"
+"""Streaming also compresses `seen`, and int4 would round it by half a sample."""
 FREEZE_S = GRACE_S + 1.5
+LOCAL_STEPS_ERROR = 5e-4
+SAMPLE_ERROR = 3e-3
+"""How far local steps, and one sample more or less, move an element of `linear.weight`. Training moves it by 0.05."""
 FINAL = "final/model.safetensors"
 LAST = f"out/checkpoint-{STEPS}/model.safetensors"
 RECIPE = f"""
@@ -36,7 +45,7 @@ workers = 1
 run = {{ steps = {STEPS}, log_every = 1, threads = 1, device = "cpu" }}
 model = {{ kind = "python", ref = "mishap_job.py:Net" }}
 data = {{ kind = "python", ref = "mishap_job.py:data" }}
-optimizer = {{ kind = "sgd", lr = {LR}, momentum = {MOMENTUM}, weight_decay = 0.0 }}
+optimizer = {{ kind = "sgd", lr = {LR}, weight_decay = 0.0 }}
 schedule = {{ kind = "constant" }}
 step = {{ clip_norm = 0.0 }}
 precision = {{ compute = "fp32" }}
@@ -52,6 +61,16 @@ class Job:
     is_script: bool = False
     best_step: int = EVERY
     batch: int = 4
+    streams: bool = False
+
+    @property
+    def momentum(self) -> float:
+        """Local steps keep a momentum on each host. Without one, `seen` counts samples exactly across a join."""
+        return 0.0 if self.streams else MOMENTUM
+
+    @property
+    def script_arguments(self) -> list[str]:
+        return [str(self.best_step), str(self.batch), str(self.momentum)]
 
     def prepare(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
@@ -61,9 +80,13 @@ class Job:
     def command(self, *options: str) -> list[str]:
         options = (*settings("run.folder=runs/job", "run.tune=false", f"snapshot.every={2 * EVERY}"), *options)
         if self.is_script:
-            return ["train", "mishap_job.py", *options, "--", str(self.best_step), str(self.batch)]
+            return ["train", "mishap_job.py", *options, "--", *self.script_arguments]
         own = settings(
-            f"model.args.best_step={self.best_step}", f"batch.global={self.batch}", f"batch.size={self.batch}"
+            f"model.args.best_step={self.best_step}",
+            f"batch.global={self.batch}",
+            f"batch.size={self.batch}",
+            f"model.args.momentum={self.momentum}",
+            f"optimizer.momentum={self.momentum}",
         )
         return ["train", "mishap.toml", *own, *options]
 
@@ -76,7 +99,7 @@ def train_undisturbed(job: Job) -> Expected:
         folder = Path(name)
         job.prepare(folder)
         if job.is_script:
-            done = run_cli(["mishap_job.py", str(job.best_step), str(job.batch)], cwd=folder, command=[sys.executable])
+            done = run_cli(["mishap_job.py", *job.script_arguments], cwd=folder, command=[sys.executable])
             assert done.code == 0, done.stderr
             outputs = {path: load_file(folder / path) for path in (FINAL, LAST)}
             return Expected(STEPS, outputs[FINAL], tolerances, outputs=outputs)
@@ -94,6 +117,7 @@ class MishapRun:
         self.job = job
         self.points = [failpoints.Failpoints(self.folder(host) / ".failpoints") for host in range(3)]
         self._compresses = compresses
+        self._lost_hosts = 0
         self._invitation = ""
         self._route = ["--listen", f"127.0.0.1:{reserve_port()}"]
         for host, points in enumerate(self.points):
@@ -112,6 +136,8 @@ class MishapRun:
         words = ["join", self._invitation, "--allow-code", *options]
         if host == HUB:
             codec = INT4 if self._compresses else "none"
+            if self.job.streams:
+                codec = f"stream({PERIOD})|{INT8 if self._compresses else 'none'}"
             balance = "[1]" if self.job.batch == 1 else "off"
             overrides = settings(f"sync.codec={codec}", f"balance={balance}", f"membership.open_grace_s={GRACE_S}")
             words = self.job.command(*overrides, *options, "--invite", *self._route)
@@ -141,6 +167,7 @@ class MishapRun:
         return self.points[host].waiting_pid(name) or 0
 
     def kill(self, host: int) -> None:
+        self._lost_hosts += 1
         self.hosts.signal(host, signal.SIGSTOP)
         self.hosts.signal(host, signal.SIGKILL)
         self.hosts.finish(-signal.SIGKILL, host)
@@ -155,6 +182,8 @@ class MishapRun:
         command = self.hosts.commands[host]
         points = self.points[host]
         points.forget_steps()
+        if mishap in ("freeze", "crash"):
+            self._lost_hosts += 1
         if mishap == "freeze":
             self.hosts.signal(host, signal.SIGSTOP)
             self._let_mishap_last(host, FREEZE_S)
@@ -193,11 +222,35 @@ class MishapRun:
         for host in numbers:
             self._check_exit(host, 0)
         assert not self.job.is_script or any((folder / LAST).exists() for folder in folders.values())
+        if self.job.streams:
+            expected = self._check_streaming(folders, expected)
         for host, folder in folders.items():  # A host that has copied the result has no checkpoint of the last step.
             outputs = {
                 name: each for name, each in expected.outputs.items() if name == FINAL or (folder / name).exists()
             }
             check_result(self.hosts.run(host), folder, replace(expected, outputs=outputs))
+
+    def _check_streaming(self, folders: Mapping[int, Path], expected: Expected) -> Expected:
+        """Check that the hosts have lost few samples, and return `expected` with tolerances for that loss.
+
+        A host that leaves in order loses nothing. A lost one takes its half of one period, and of the step in flight,
+        with it. The survivor's samples of those steps then count twice.
+        """
+        results = [(final_weights(self.hosts.run(host))[1], expected.weights) for host in folders]
+        checkpoints = [folder / LAST for folder in folders.values()]  # A script ends with its best weights instead.
+        results += [(load_file(path), expected.outputs[LAST]) for path in checkpoints if path.exists()]
+        one_use = LR / self.job.batch
+        errors = torch.stack([undisturbed["seen"] - weights["seen"] for weights, undisturbed in results])
+        extra_uses = (errors / one_use).round()
+        lost = int((-extra_uses).relu().sum(dim=1).max())
+        repeated = int(extra_uses.relu().sum(dim=1).max())
+        limit = self._lost_hosts * (PERIOD + 1) * (self.job.batch // 2)
+        assert max(lost, repeated) <= limit, f"{lost} samples were lost, and {repeated} counted twice"
+        tolerances = dict(expected.tolerances)
+        tolerances["linear.weight"] += LOCAL_STEPS_ERROR + math.sqrt(lost + repeated) * SAMPLE_ERROR
+        if lost or repeated:
+            tolerances["seen"] += self._lost_hosts * one_use
+        return replace(expected, tolerances=tolerances)
 
     def _check_exit(self, host: int, code: int) -> None:
         self.hosts.finish(code, host)

@@ -166,13 +166,14 @@ IN_CI = {
     ("worker.loaded", "hub", "signal"),
     ("best.copy", "joiner", "kill"),
     ("snapshot.written", "hub", "kill"),
+    ("step.exchanged", "joiner", "kill"),
     ("spare.copy", "joiner", "signal"),
     ("script.trained", "hub", "signal"),
 }
 
 
 def list_cases():
-    """Cross failpoints, victims and mishaps. The workload and the form of each mishap take turns."""
+    """Cross failpoints, victims and mishaps. The workload, streaming and the form of each mishap take turns."""
     for (row, name), victim, (column, kind) in itertools.product(
         enumerate(SCENARIOS), (HUB, JOINER), enumerate(MISHAPS)
     ):
@@ -182,14 +183,17 @@ def list_cases():
             is_script=name.startswith("script.") or (row + victim + column) % 2 == 0,
             best_step=LATE_BEST if SCENARIOS[name] is at_the_best_step else EVERY,
             batch=1 if SCENARIOS[name] is as_a_spare else 4,
+            streams=(row // 4 + victim + column // 2) % 2 == 0,
         )
         options = {
             "compresses": (row + column) % 3 == 0,
             "has_relay": victim == JOINER and (row + column) % 3 != row % 2,
         }
         words = [name, role, mishap, "script" if job.is_script else "recipe", *filter(options.get, options)]
-        mark = pytest.mark.long if (name, role, kind) in IN_CI else pytest.mark.slow
-        yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=mark)
+        if job.streams:
+            words.append("streams")
+        marks = (pytest.mark.long, pytest.mark.always) if (name, role, kind) in IN_CI else pytest.mark.slow
+        yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=marks)
 
 
 @pytest.mark.usefixtures("preloaded_trainer")
@@ -201,24 +205,24 @@ def test_run_survives_a_mishap(hosts, name, victim, mishap, job, options):
 @pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_trainer")
 @pytest.mark.parametrize(
-    ("name", "victim", "mishap", "is_script"),
+    ("name", "victim", "mishap", "is_script", "streams"),
     [
-        ("worker.loaded", HUB, "kill", False),
-        ("worker.loaded", HUB, "crash", True),
-        ("worker.loaded", HUB, "SIGINT", True),
-        ("worker.loaded", HUB, "freeze", False),
-        ("worker.loaded", JOINER, "kill", True),
-        ("worker.loaded", JOINER, "SIGTERM", False),
-        ("join.serving", HUB, "SIGTERM", False),
-        ("join.connected", JOINER, "kill", False),
-        ("regroup.agreed", HUB, "kill", True),
-        ("regroup.agreed", JOINER, "freeze", True),
-        ("regroup.installed", HUB, "kill", False),
-        ("regroup.installed", JOINER, "SIGINT", True),
+        ("worker.loaded", HUB, "kill", False, True),
+        ("worker.loaded", HUB, "crash", True, False),
+        ("worker.loaded", HUB, "SIGINT", True, True),
+        ("worker.loaded", HUB, "freeze", False, False),
+        ("worker.loaded", JOINER, "kill", True, True),
+        ("worker.loaded", JOINER, "SIGTERM", False, False),
+        ("join.serving", HUB, "SIGTERM", False, True),
+        ("join.connected", JOINER, "kill", False, False),
+        ("regroup.agreed", HUB, "kill", True, True),
+        ("regroup.agreed", JOINER, "freeze", True, False),
+        ("regroup.installed", HUB, "kill", False, True),
+        ("regroup.installed", JOINER, "SIGINT", True, False),
     ],
 )
-def test_run_survives_a_mishap_while_both_hosts_start(hosts, name, victim, mishap, is_script):
-    run = MishapRun(hosts, Job(is_script=is_script))
+def test_run_survives_a_mishap_while_both_hosts_start(hosts, name, victim, mishap, is_script, streams):
+    run = MishapRun(hosts, Job(is_script=is_script, streams=streams))
     for host in (HUB, JOINER):
         run.points[host].arm("worker.loaded")
         run.start(host)
