@@ -14,13 +14,17 @@ CORES := $(shell cores=$$(env -u OMP_NUM_THREADS nproc); echo $$((cores < 8 ? co
 JOBS ?= $(CORES)
 # Each target stores the result and the duration of every test.
 DURATIONS := build/durations
-REPORT = --junitxml=$(DURATIONS)/$@.xml
-PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --source-digest=$(DIGEST) $(REPORT)
+REPORT = --junitxml=$(DURATIONS)/$@.xml $(RECORD)
+# With PASSED=FOLDER, a target records the cases that pass on this source, and skips those that already have.
+PASSED ?=
+RECORD = --source-digest=$(DIGEST) --passed=$(PASSED)
+PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile $(REPORT)
 # With SAMPLE=N, as in CI, test-long, test-cover and test-gpu run every Nth case, and acceptance its main scenario.
 SAMPLE ?= 1
-# A digest of src/ chooses those cases. DIGEST replaces it, to repeat the sample of another commit.
+# A digest of src/ chooses those cases. DIGEST replaces it, to use the sample or the record of another commit.
 DIGEST ?=
 # A test runs in the target of its first marker, in the order hub, slow, gpu, cover, long.
+# tests/durations.txt divides the unmarked tests between test and test-medium.
 UNMARKED := not (slow or gpu or cover or long)
 
 # A larger young generation saves pyright much of its garbage collection.
@@ -38,6 +42,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 EVERYDAY := train finetune check test format docs gpu demo
 .PHONY: $(EVERYDAY) help venv dev lint style clean acceptance acceptance-scripts release-check
+.PHONY: durations test-medium
 .PHONY: test-long test-cover test-gpu test-slow test-mishaps test-pretrained test-large test-oldest test-versions
 
 help:
@@ -52,7 +57,7 @@ venv: $(VENV)/.runtime ## create .venv with the runtime dependencies
 dev: $(VENV)/.dev ## create .venv with the runtime and development dependencies
 
 demo: $(VENV)/.runtime ## train on two hosts on this machine, kill one and let it return; two minutes
-	@$(BIN)/python examples/demo.py runs/demo-$$(date +%Y%m%d-%H%M%S)
+	@$(call unless_passed,$(BIN)/python examples/demo.py runs/demo-$$(date +%Y%m%d-%H%M%S))
 
 train: $(VENV)/.runtime ## run the one-minute quick start, or `trainingkit train ARGS`: make train ARGS="my.toml"
 	@$(BIN)/trainingkit train $(or $(ARGS),quickstart)
@@ -73,12 +78,12 @@ gpu: $(VENV)/.runtime ## check this machine's GPUs and write gpu-report.json; un
 	@$(BIN)/trainingkit bench gpu $(ARGS)
 
 # Huge pages make the tests' many forks and page faults cheaper, also where Linux grants them only on request.
-test: export GLIBC_TUNABLES ?= glibc.malloc.hugetlb=1
-test: style ## lint, then run the tests and the type checker in parallel
+test test-medium: export GLIBC_TUNABLES ?= glibc.malloc.hugetlb=1
+test: style ## run the linters, the quick tests and one real run of each entry point
 	@echo "== pytest"
 	@types=$$(mktemp); trap 'kill -s TERM -- -$$pyright 2>/dev/null; rm -f $$types' EXIT; trap 'exit 130' INT TERM; \
 	  $(BESIDE_TESTS) $(BIN)/pyright >$$types 2>&1 & pyright=$$!; \
-	  $(PYTEST) -m "$(UNMARKED)" $(ARGS); code=$$?; \
+	  $(PYTEST) -m "$(UNMARKED) and not medium" $(ARGS); code=$$?; \
 	  wait $$pyright || code=1; echo "== pyright"; cat $$types; exit $$code
 
 check: $(VENV)/.dev ## check style, import layers, types and the tests affected since the main branch; one minute
@@ -89,7 +94,10 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
 # These tests often wait for other hosts and for timeouts, so one more worker keeps the cores busy.
-test test-long test-mishaps: JOBS = $(shell echo $$(($(CORES) + 1)))
+test test-medium test-long test-mishaps: JOBS = $(shell echo $$(($(CORES) + 1)))
+test-medium: $(VENV)/.dev ## run the unmarked tests that are too slow for `make test`
+	@$(PYTEST) -m medium $(ARGS)
+
 test-long: $(VENV)/.dev ## run the long end-to-end tests
 	@$(PYTEST) -m "long and not (slow or gpu or cover)" --sample $(SAMPLE) $(ARGS)
 
@@ -110,7 +118,10 @@ test-pretrained: $(VENV)/.dev ## compare each task with transformers on real pre
 	@$(PYTEST) --dist load -m hub tests/pretrained $(ARGS)
 
 test-large: $(VENV)/.runtime ## train, resume and export a 1.1B model under memory limits; needs 12 GB of RAM and 20 GB of disk
-	@$(BIN)/python tests/large_model.py $(ARGS)
+	@$(call unless_passed,$(BIN)/python tests/large_model.py $(ARGS))
+
+durations: $(VENV)/.dev ## update tests/durations.txt from the latest run of each test target
+	@$(BIN)/python tests/durations.py $(DURATIONS) $(ARGS)
 
 # Numba's cache beside the source holds one version, so each environment gets its own.
 # Deprecations are listed but do not fail the target, because mixed releases of the libraries trigger them in each other.
@@ -132,7 +143,7 @@ test-versions: ## run the main commands on the oldest and the newest of all depe
 	  if [ $$versions = oldest ]; then set -- $(OLDEST_TESTS); else set -- $(NEWEST_TESTS); fi; \
 	  $(PYTHON) tests/versions.py $$versions "$$folder" $(PIP_ARGS) && \
 	  NUMBA_CACHE_DIR="$$folder/numba-cache" "$$folder/bin/python" -m pytest "$$@" $(ALLOW_DEPRECATIONS) \
-	    --junitxml=$(DURATIONS)/$@-$$versions.xml $(ARGS) \
+	    --junitxml=$(DURATIONS)/$@-$$versions.xml $(RECORD) $(ARGS) \
 	    || { echo "== FAILED on the $$versions versions"; code=1; }; \
 	done; exit $$code
 
@@ -145,10 +156,10 @@ acceptance-scripts: $(VENV)/.dev ## install the wheel and TRL, and follow the DP
 	@$(BIN)/python -m pytest -m hub -s $(SCRIPT_ACCEPTANCE) $(REPORT) $(ARGS)
 
 # test-long and test-slow together include test-mishaps.
-RELEASE_TARGETS := test test-long test-cover test-gpu test-pretrained test-oldest docs demo acceptance \
+RELEASE_TARGETS := test test-medium test-long test-cover test-gpu test-pretrained test-oldest docs demo acceptance \
   acceptance-scripts test-slow test-versions test-large
-release-check: ## run every case of every check, even if one fails; takes hours
-	@$(MAKE) --no-print-directory --keep-going --jobs=1 SAMPLE=1 $(RELEASE_TARGETS)
+release-check: ## run every case that has not yet passed on this source, even if one fails; takes hours
+	@$(MAKE) --no-print-directory --keep-going --jobs=1 SAMPLE=1 PASSED=$(or $(PASSED),build/passed) $(RELEASE_TARGETS)
 
 docs: $(VENV)/.dev ## build the manual in site/; a broken link is an error
 	@$(BIN)/mkdocs build --strict
@@ -233,6 +244,11 @@ $(VENV)/.runtime: pyproject.toml constraints.txt | $(BIN)/python
 $(VENV)/.dev: pyproject.toml constraints.txt | $(BIN)/python
 	$(call install,dev,TrainingKit and the tools for tests)
 	@touch $(VENV)/.runtime $@
+
+# Applies PASSED to a command other than pytest.
+unless_passed = $(if $(PASSED),$(call run_once,$(1)),$(1))
+run_once = record=$(PASSED)/$(or $(DIGEST),$$($(BIN)/python tests/source_digest.py)); mkdir -p $$record; \
+  if [ -e $$record/$@ ]; then echo "$@ has passed earlier on this source."; else $(1) && touch $$record/$@; fi
 
 # pip skips bytecode compilation, because only a quarter of the modules are ever imported. Most of those are
 # PyTorch's, which is compiled in the background while the other packages install.

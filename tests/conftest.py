@@ -15,7 +15,7 @@ from ranks.collector import leave_out_imports
 from ranks.processes import PRELOAD, TRAINER_PRELOAD
 from support.system import require_lab
 
-pytest_plugins = ["determinism", "kernel_cache", "processor_time", "scheduling"]
+pytest_plugins = ["determinism", "durations", "kernel_cache", "passed_cases", "processor_time", "scheduling"]
 
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # read when torch is loaded: threads that wait do not spin
 os.environ["SE_OFFLINE"] = "true"  # Selenium would otherwise download a missing browser or driver.
@@ -56,7 +56,7 @@ def pytest_collection_finish() -> None:
 def preloaded_trainer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Fork the commands of a long or slow test from a second server, which has imported the Trainer and TRL too.
 
-    The tests of `make test` are too few to repay that server's start. They also cover a script's own imports.
+    The other tests are too few to repay that server's start. They also cover a script's own imports.
     """
     if request.node.get_closest_marker("long") or request.node.get_closest_marker("slow"):
         monkeypatch.setattr(cli, "PRELOAD", (*PRELOAD, *TRAINER_PRELOAD))

@@ -1,6 +1,6 @@
 """A pytest plugin that balances the workers and runs timing-sensitive tests exclusively.
 
-`make test` assigns whole files to workers, slowest first, so that they finish together. A test marked `alone` runs
+A target assigns whole files to workers, slowest first, so that they finish together. A test marked `alone` runs
 while no other does. With `--for-seconds`, tests that have not started by then are skipped. With `--sample`, as in CI,
 only some cases of each test run, and each change of the source chooses others.
 """
@@ -21,45 +21,15 @@ from pathlib import Path
 
 import pytest
 
+from durations import function_id, is_unmarked, read_durations
 from ranks.processes import PRELOAD, shared_zygote
 from source_digest import source_digest
 
-DEAREST = (
-    "lifecycle/test_life_cycle.py",
-    "codec/test_contract.py",
-    "bench/suite/network/test_bench_network.py",
-    "sync/auto/test_bucket_formats_ranks.py",
-    "kernels/test_triton_contract.py",
-    "trainer/checkpoint/test_replay_runs.py",
-    "trainer/checkpoint/test_replay_rounds.py",
-    "exchange/test_exchange_contract.py",
-    "planner/search/test_plan_search.py",
-    "trainer/checkpoint/test_resume_local_steps.py",
-    "trainer/checkpoint/test_run_folder_damage.py",
-    "bench/suite/time_to_loss/test_time_to_loss_runs.py",
-    "sync/gradients/test_ddp_matrix.py",
-    "sync/gradients/test_conservation.py",
-    "trainer/checkpoint/test_resume_auto_local_steps.py",
-    "bench/suite/frontier/test_frontier_sweep.py",
-    "bench/suite/frontier/test_frontier_simulate.py",
-    "examples/test_own_loop.py",
-    "examples/test_ddp_one_line.py",
-    "parallel/test_parity.py",
-    "parallel/test_train.py",
-    "cli/test_cli_finetune.py",
-    "ranks/test_pool.py",
-    "cluster/probe/test_probe.py",
-    "sync/gradients/test_faults.py",
-    "sync/gradients/test_wire_bytes.py",
-    "trainer/checkpoint/test_separate_disks.py",
-    "trainer/tuning/test_tuned_runs.py",
-    "trackers/test_tracker_contract.py",
-)
-"""What takes longest, the first first; `--processor-time` tells."""
 TARGET_MARKERS = frozenset({"long", "cover", "gpu"})
 """A target that selects one of these markers imports only the test files that mention it."""
 SAMPLED_FOLDERS = ("tests/bench/",)
 """For `--sample`, all tests in such a folder count as the cases of one test."""
+UNLISTED_CASE_S = 0.1
 UNSAMPLED_FOLDERS = ("tests/released/",)
 _HAS_EXEMPT_CASE = pytest.StashKey[set[str]]()
 _FIRST_CASES = pytest.StashKey[dict[str, str]]()
@@ -85,7 +55,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip tests that would start after the time limit."""
     if time.monotonic() - _BEGAN_S > item.config.getoption("--for-seconds"):
-        pytest.skip("there was no time left: make test runs it")
+        pytest.skip("there was no time left: make test or make test-medium runs it")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -125,24 +95,15 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         raise pytest.UsageError(f"No target would run {item.nodeid}. Write pytest.mark.{min(hidden)} in its own file.")
     if "long_variants" in markers and not markers & {"slow", "gpu", "cover", "long"}:
         first_cases = item.config.stash.setdefault(_FIRST_CASES, {})
-        if first_cases.setdefault(_function_id(item), item.nodeid) != item.nodeid:
+        if first_cases.setdefault(function_id(item), item.nodeid) != item.nodeid:
             item.add_marker("long")
     if _is_exempt(item):
-        item.config.stash.setdefault(_HAS_EXEMPT_CASE, set()).add(_function_id(item))
-
-
-def _function_id(item: pytest.Item) -> str:
-    return item.nodeid.partition("[")[0]
-
-
-def _is_quick(item: pytest.Item) -> bool:
-    """Return whether `make test` runs this case."""
-    return not any(map(item.get_closest_marker, ("slow", *TARGET_MARKERS)))
+        item.config.stash.setdefault(_HAS_EXEMPT_CASE, set()).add(function_id(item))
 
 
 def _is_exempt(item: pytest.Item) -> bool:
     """Return whether every sample has this case."""
-    return _is_quick(item) or item.nodeid.startswith(UNSAMPLED_FOLDERS) or bool(item.get_closest_marker("always"))
+    return is_unmarked(item) or item.nodeid.startswith(UNSAMPLED_FOLDERS) or bool(item.get_closest_marker("always"))
 
 
 def _sample(config: pytest.Config, items: list[pytest.Item], stride: int) -> list[pytest.Item]:
@@ -154,7 +115,7 @@ def _sample(config: pytest.Config, items: list[pytest.Item], stride: int) -> lis
     groups: defaultdict[str, list[pytest.Item]] = defaultdict(list)
     for item in items:
         if item not in kept:
-            group = next(filter(item.nodeid.startswith, SAMPLED_FOLDERS), _function_id(item))
+            group = next(filter(item.nodeid.startswith, SAMPLED_FOLDERS), function_id(item))
             groups[group].append(item)
     has_exempt_case = config.stash.get(_HAS_EXEMPT_CASE, set())
     for group, cases in groups.items():
@@ -173,8 +134,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = kept
     if not hasattr(config, "workerinput"):
         return
-    places = {_TESTS / name: place for place, name in enumerate(DEAREST)}
-    items.sort(key=lambda item: places.get(item.path, len(places)))
+    durations = read_durations(config.rootpath)
+    file_seconds: defaultdict[Path, float] = defaultdict(float)
+    for item in items:
+        file_seconds[item.path] += durations.get(function_id(item), UNLISTED_CASE_S)
+    items.sort(key=lambda item: -file_seconds[item.path])
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -35,6 +35,7 @@ jobs:
       matrix:
         targets:
           - test
+          - test-medium
           - test-long
           - test-cover test-gpu
           - docs test-pretrained test-oldest

@@ -30,7 +30,7 @@ def make(tmp_path):
     (tmp_path / ".venv/bin/trainingkit").chmod(0o755)
 
     def run(*arguments):
-        command = ["env", "-u", "MAKEFLAGS", "make", *arguments]
+        command = ["env", "-u", "MAKEFLAGS", "-u", "PASSED", "make", *arguments]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
         return done, [line.split() for line in (tmp_path / "calls.txt").read_text().splitlines()]
 
@@ -67,3 +67,11 @@ def test_release_check_runs_every_test_target_in_full_and_stores_its_durations(m
     assert targets - reports == {"test-mishaps", "test-large"}
     assert "tests/large_model.py" in commands and "tests/acceptance --ignore" in commands
     assert set(re.findall(r"--sample (\d+)", commands)) == {"1"}
+    assert commands.count("--passed=build/passed") == commands.count("-m pytest")
+
+
+def test_a_recorded_target_is_repeated_until_it_passes_on_this_source(make, tmp_path):
+    (tmp_path / ".venv/bin/python").write_text(FAKE_COMMAND)
+    (tmp_path / ".venv/bin/python").chmod(0o755)
+    runs = [make("test-large", "PASSED=record", f"DIGEST={digest}", "FAILING_CALL=1") for digest in "aaab"]
+    assert [(done.returncode, len(calls)) for done, calls in runs] == [(2, 1), (0, 2), (0, 2), (0, 3)]
