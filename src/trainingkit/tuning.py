@@ -220,7 +220,7 @@ class Tuner:
                 result = self.find(choice) or self._measure_and_cache(choice, limit_s)
         if result is None:
             return None
-        self.take(result)
+        self.record_winner(result)
         return result.taken
 
     def measurement_lock(self) -> contextlib.AbstractContextManager[None]:
@@ -243,7 +243,7 @@ class Tuner:
         if self._cache is not None:
             self._cache.keep(self._cache_key(choice), winner)
 
-    def take(self, winner: Winner) -> None:
+    def record_winner(self, winner: Winner) -> None:
         """Record a tuning result, and call `on_winner` if it is the first result for its operation."""
         if winner.choice not in self.winners:
             self._on_winner(winner)

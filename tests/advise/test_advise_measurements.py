@@ -44,7 +44,7 @@ def test_predicted_bytes_match_real_exchange_rounds(monkeypatch, level: Level, r
     bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, ranks)
     gradient = torch.randn(sum(SIZES.values()), generator=torch.Generator().manual_seed(0))
     before = gradient.clone()
-    (load,) = [each for each, of in zip(bench.loads([SHAPE]), LEVELS, strict=True) if of == level]
+    (load,) = [each for each, of in zip(bench.exchange_loads([SHAPE]), LEVELS, strict=True) if of == level]
     assert bench.code_s(level, [SHAPE], [gradient]) > 0
     rounds = 3
     assert sum(each.sent_bytes for each in communicators) == rounds * load.sent_bytes
@@ -54,7 +54,7 @@ def test_predicted_bytes_match_real_exchange_rounds(monkeypatch, level: Level, r
 def test_plain_ddp_has_no_codec_time_and_sends_ring_all_reduce_bytes():
     bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, 4)
     assert bench.code_s(LEVELS[0], [SHAPE], [torch.zeros(1)]) == 0.0
-    assert bench.loads([SHAPE])[0].sent_bytes == 2 * 3 / 4 * 4 * sum(SIZES.values())
+    assert bench.exchange_loads([SHAPE])[0].sent_bytes == 2 * 3 / 4 * 4 * sum(SIZES.values())
 
 
 def test_sampled_buckets_are_evenly_spaced_and_cover_the_requested_size():

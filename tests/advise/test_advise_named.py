@@ -73,7 +73,7 @@ def test_byte_estimate_follows_the_recipe_codec() -> None:
     shape = BucketShape(tuple(sizes), sizes)
 
     def estimate_sent_bytes(codec: str) -> float:
-        return load_recipe_codec(codec).bench(model, RANKS).loads([shape])[0].sent_bytes
+        return load_recipe_codec(codec).bench(model, RANKS).exchange_loads([shape])[0].sent_bytes
 
     embedding, _, head = sizes.values()
     elements = sum(sizes.values())

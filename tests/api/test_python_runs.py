@@ -10,9 +10,10 @@ import trainingkit
 from ranks import until
 from ranks.cli import run_cli, start_cli
 from support.elastic_runs import ENDLESS, prepare, settings
+from support.latest_steps import latest_steps
 from support.pretrained import chat, tiny_chat_model, write_rows
 from trainingkit.core.errors import ConfigError, RunFolderError
-from trainingkit.core.records import latest_steps, read_records
+from trainingkit.core.records import read_records
 
 DEADLINE_S = 240
 

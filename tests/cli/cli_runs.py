@@ -11,8 +11,9 @@ from cli_witness import sample_crc
 from ranks import until
 from ranks.cli import CliRun, orphans, start_cli
 from ranks.faults import Fault
+from support.latest_steps import latest_steps
 from trainingkit.config.recipe import load_recipe
-from trainingkit.core.records import latest_steps, read_records
+from trainingkit.core.records import read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data import SampleOrder
 from trainingkit.recovery import newest_good

@@ -27,13 +27,13 @@ def test_hub_sums_when_no_other_host_is_reachable(ranks: int) -> None:
     for hub in (HOME, FAST):
         plan = plan_exchange(invited(ranks, hub))
         assert plan.owners == (0,)
-        assert plan.loads[0] == (ranks - 1, ranks - 1) and plan.loads[1] == (1, 1)
+        assert plan.link_loads[0] == (ranks - 1, ranks - 1) and plan.link_loads[1] == (1, 1)
 
 
 def test_fast_reachable_hosts_own_the_shards_instead_of_a_slow_hub() -> None:
     plan = plan_exchange(invited(16, reachable=[FAST, HOME, FAST]))
     assert plan.owners == (1, 3)
-    assert [load.upload for load in plan.loads[:3]] == [1, (16 + 2 - 2) / 2, 1]
+    assert [load.upload for load in plan.link_loads[:3]] == [1, (16 + 2 - 2) / 2, 1]
     assert plan.bottleneck.direction == "upload" and plan.bottleneck.seconds_per_byte == 1 / HOME[0]
 
 
@@ -49,16 +49,18 @@ def test_homes_behind_a_relay_all_own_shards() -> None:
     assert topology.hub == 0 and topology.ranks == 8
     plan = plan_exchange(topology)
     assert plan.owners == tuple(range(8))
-    assert plan.loads[0].upload == pytest.approx(2 * 7)
+    assert plan.link_loads[0].upload == pytest.approx(2 * 7)
 
 
 @pytest.mark.parametrize("ranks", [3, 4, 16])
 def test_hub_upload_without_chosen_owners_matches_the_formulas(ranks: int) -> None:
     topology = invited(ranks)
-    assert plan_exchange(topology, choose_owners=False).loads[0].upload == pytest.approx(2 * (ranks - 1) ** 2 / ranks)
-    assert plan_exchange(topology, low_rank=True).loads[0].upload == (ranks - 1) ** 2
+    assert plan_exchange(topology, choose_owners=False).link_loads[0].upload == pytest.approx(
+        2 * (ranks - 1) ** 2 / ranks
+    )
+    assert plan_exchange(topology, low_rank=True).link_loads[0].upload == (ranks - 1) ** 2
     ring = plan_exchange(topology, compressed=False)
-    assert ring.algorithm == RING and ring.loads[0].upload == pytest.approx(2 * (ranks - 1) ** 2 / ranks)
+    assert ring.algorithm == RING and ring.link_loads[0].upload == pytest.approx(2 * (ranks - 1) ** 2 / ranks)
 
 
 def test_two_ranks_gather_unless_they_must_shard() -> None:
@@ -82,7 +84,7 @@ def test_loads_equal_a_count_of_routed_messages(seed: int) -> None:
         for source, target in [*itertools.pairwise(route), *itertools.pairwise(route[::-1])] if one != other else ():
             up[source] += 1 / len(owners)
             down[target] += 1 / len(owners)
-    loads = ExchangePlan(topology, SHARDED, owners).loads
+    loads = ExchangePlan(topology, SHARDED, owners).link_loads
     assert [each.upload for each in loads] == pytest.approx(up)
     assert [each.download for each in loads] == pytest.approx(down)
 

@@ -9,8 +9,9 @@ import pytest
 
 from ranks import until
 from ranks.cli import Finished, orphans, start_cli
+from support.latest_steps import latest_steps
 from trainingkit.core.outcome import read as read_outcomes
-from trainingkit.core.records import StartRecord, latest_steps, read_records
+from trainingkit.core.records import StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "own_loop.py"

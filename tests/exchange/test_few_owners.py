@@ -36,7 +36,7 @@ def test_gradients_are_conserved_and_ranks_send_what_the_plan_says(owners: tuple
     assert error.any() and torch.equal(error, job.pending())
     assert [rank.residuals.reply is not None for rank in job.ranks] == [rank in owners for rank in range(4)]
     message = len(owners) * (HEADER_BYTES + Codec(INT4).message_bytes(job.ranks[0].layout.shard))
-    planned = [load.upload * message for load in ExchangePlan(Topology.flat(4), SHARDED, owners).loads]
+    planned = [load.upload * message for load in ExchangePlan(Topology.flat(4), SHARDED, owners).link_loads]
     assert [rank.sent_bytes - sent for rank, sent in zip(job.ranks, before, strict=True)] == pytest.approx(planned)
 
 

@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from ranks.cli import run_cli
+from support.latest_steps import latest_steps
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.cli.recipe_options import plan_overrides
 from trainingkit.config.recipe import load_recipe, read_recipe
 from trainingkit.core import toml
 from trainingkit.core.errors import RunFolderError
-from trainingkit.core.records import StartRecord, latest_steps, read_records
+from trainingkit.core.records import StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.planner import plan
 from trainingkit.planner.calibration import calibrate

@@ -13,7 +13,8 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from trainingkit.core.records import latest_steps, read_records
+from support.latest_steps import latest_steps
+from trainingkit.core.records import read_records
 from trainingkit.core.runfolder import RunFolder
 
 RANKS, SIZE = 4, 4

@@ -15,12 +15,13 @@ import torch.distributed as dist
 from torch import nn
 
 from ranks import Context
+from support.latest_steps import latest_steps
 from trainingkit.cluster.disks import Disks, detect_disks
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.rank import ALONE, Place
 from trainingkit.compat.distributed import PrefixStore, default_store
 from trainingkit.config.recipe import KitConfig, load_kit_config
-from trainingkit.core.records import RecordWriter, StartRecord, latest_steps, read_records
+from trainingkit.core.records import RecordWriter, StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.session import Session

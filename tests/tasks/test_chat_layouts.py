@@ -12,8 +12,9 @@ import pytest
 from support.pretrained import tiny_tokenizer, write_rows
 from trainingkit.core.errors import DataError
 from trainingkit.data import chat_rows, message_trees
+from trainingkit.data.files import find_files
 from trainingkit.data.rows import Row
-from trainingkit.data.text.conversion import text_files
+from trainingkit.data.text.conversion import convert_files
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.kinds.sft import ConvertingEncoder
 
@@ -177,7 +178,9 @@ def test_question_answer_formats_give_the_same_tokens_and_text(read, tmp_path) -
     corpus = read(PAIRS)
     assert read_tokens(corpus) == [corpus.preprocessor.apply_chat_template(PAIR)["input_ids"]] * len(PAIRS)
     assert not corpus.info.warnings
-    (file,), _, _ = text_files(str(tmp_path / "rows.jsonl"), None, field="INPUT", column_field="--text-column")
+    path = str(tmp_path / "rows.jsonl")
+    sources, _ = find_files(path, field="INPUT")
+    (file,), _, _ = convert_files(sources, path, None, field="INPUT", column_field="--text-column")
     assert file.path.read_text().split("\0") == [f"user: {ASK}\nassistant: {REPLY}"] * len(PAIRS)
 
 

@@ -109,7 +109,7 @@ class CodecBenchmark:
         )
         return CodecBenchmark(ranks, tuple(levels), buckets)
 
-    def loads(self, shapes: Sequence[BucketShape]) -> list[ExchangeLoad]:
+    def exchange_loads(self, shapes: Sequence[BucketShape]) -> list[ExchangeLoad]:
         """Return the bytes that each compression level sends, with the codec time set to zero."""
         return self.buckets.loads(shapes, self.levels, self.ranks)
 

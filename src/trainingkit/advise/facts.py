@@ -88,7 +88,7 @@ def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = N
     gradient = torch.randn(elements, generator=torch.Generator().manual_seed(0))
     scale = workload.params / elements
     loads = []
-    for level, load in zip(levels, bench.loads([shape]), strict=True):
+    for level, load in zip(levels, bench.exchange_loads([shape]), strict=True):
         code_s = scale * bench.code_s(level, [shape], [gradient]) if workload.code_here else 0.0
         loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s))
     shared = 1.0 if workload.code_here else 0.0

@@ -215,7 +215,7 @@ def measure_costs(
     measured, byte_s = measure_link(group) if several else (link, 0.0)
     used_link = link or measured
     assert used_link is not None
-    sent = [load for bench in benches for load in bench.loads(shapes)]
+    sent = [load for bench in benches for load in bench.exchange_loads(shapes)]
     loads = [replace(load, code_s=s) for load, s in zip(sent, code_s, strict=True)]
     if link is None:
         report("exchange", 0.0)

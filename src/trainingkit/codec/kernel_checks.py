@@ -56,7 +56,7 @@ def cached_kernel(spec: Spec, device: str, tuner: Tuner) -> type[Kernel] | None:
     winner = tuner.find(_choice_among(KERNELS.names(), spec, KERNELS.get(REFERENCE), device))
     if winner is None or KERNELS.get(winner.taken).missing():
         return None
-    tuner.take(winner)
+    tuner.record_winner(winner)
     return KERNELS.get(winner.taken)
 
 

@@ -82,7 +82,7 @@ class ExchangePlan:
         return 1.0 if self.has_few_owners else 2 * (ranks - 1) / ranks
 
     @cached_property
-    def loads(self) -> list[LinkLoad]:
+    def link_loads(self) -> list[LinkLoad]:
         """The traffic of one exchange, for each host."""
         by_host = zip(*self._phases, strict=True)
         return [LinkLoad(*map(plain_sum, zip(*phases, strict=True))) for phases in by_host]
@@ -90,7 +90,7 @@ class ExchangePlan:
     @cached_property
     def bottleneck(self) -> Bottleneck:
         """The link that takes longest."""
-        return _find_bottleneck(self.topology, self.loads)
+        return _find_bottleneck(self.topology, self.link_loads)
 
     def transfer_s(self, message_bytes: float, buckets: int = 1) -> float:
         """Return the seconds that the links need for an exchange, without delays.

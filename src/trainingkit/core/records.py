@@ -1,7 +1,6 @@
 """Run metrics, stored in `metrics/rank-*.jsonl` as one JSON object per line.
 
-The files are append-only. A resumed run writes a higher `attempt`, and the latest attempt wins for repeated steps
-(`latest_steps`).
+The files are append-only. A resumed run writes a higher `attempt`, and the latest attempt wins for repeated steps.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
@@ -180,17 +178,6 @@ def read_records(path: Path) -> tuple[list[Record], int]:
         except (ValueError, KeyError, TypeError, AttributeError):
             bad += 1
     return records, bad
-
-
-def latest_steps(records: Iterable[Record]) -> list[StepRecord]:
-    """Return step records in order, keeping only the latest attempt of each step."""
-    latest: dict[int, StepRecord] = {}
-    for record in records:
-        if isinstance(record, StepRecord):
-            known = latest.get(record.step)
-            if known is None or record.attempt >= known.attempt:
-                latest[record.step] = record
-    return [latest[step] for step in sorted(latest)]
 
 
 def _nonfinite_to_none(value: Any) -> Any:

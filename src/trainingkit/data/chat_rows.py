@@ -171,11 +171,11 @@ class ChatRowConverter:
         unused: Unused = []
         notes: list[str] = []
 
-        def take(names: Sequence[str]) -> Any:
+        def pop_first_present(names: Sequence[str]) -> Any:
             key = find_key(rest, names) if rest else None
             return decode_cell(rest.pop(key)) if key and not is_prose(rest[key]) else None
 
-        history, tools, variables = map(take, OPTIONAL_NAMES[1:])
+        history, tools, variables = map(pop_first_present, OPTIONAL_NAMES[1:])
         prefix = "" if GROUPED in values else f"{layout.body[0]}[]."
         turns = _read_turns(row, layout, history, rest)
         if self.reads_instances and _has_instances(layout, turns, rest):

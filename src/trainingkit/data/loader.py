@@ -93,7 +93,7 @@ class Loader:
         began = time.perf_counter()
         if self._prefetcher is None:
             self._prefetcher = self._start_prefetcher()
-        batch = self._prefetcher.take()
+        batch = self._prefetcher.next_item()
         self.waited_s = time.perf_counter() - began
         self._samples += self.global_batch
         return batch
@@ -269,7 +269,7 @@ class Prefetcher(Generic[T]):
 
     Args:
         fetch: Computes one item. It is called once per number, from several threads concurrently.
-        threads: The number of threads. With 0, `take` computes each item itself.
+        threads: The number of threads. With 0, `next_item` computes each item itself.
         depth: The maximum number of items that are started but not yet taken. It must be at least 1.
 
     The threads are daemons. They exit on `close`, or when this object is garbage-collected.
@@ -285,7 +285,7 @@ class Prefetcher(Generic[T]):
             thread.start()
         weakref.finalize(self, _stop_prefetching, self._shared)
 
-    def take(self) -> T:
+    def next_item(self) -> T:
         """Return the next item. If fetching it failed, raise that error now and on every later call."""
         shared = self._shared
         if not self.threads:
@@ -293,7 +293,7 @@ class Prefetcher(Generic[T]):
             shared.to_deliver += 1
             return item
         with shared.changed:
-            assert not shared.stopped, "take() after close()"
+            assert not shared.stopped, "next_item() after close()"
             number = shared.to_deliver
             shared.changed.wait_for(lambda: number in shared.ready or number in shared.failed)
             if number in shared.failed:
@@ -327,10 +327,10 @@ def _prefetch_loop(shared: _PrefetchState[T]) -> None:
 
 
 def _fetch_one(shared: _PrefetchState[T], number: int) -> None:
-    """Compute one item and store the result or the exception for `take`."""
+    """Compute one item and store the result or the exception for `next_item`."""
     try:
         item = shared.fetch(number)
-    except BaseException as error:  # `take` re-raises it
+    except BaseException as error:  # `next_item` re-raises it
         with shared.changed:
             shared.failed[number] = error
             shared.changed.notify_all()

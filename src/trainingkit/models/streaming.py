@@ -171,7 +171,7 @@ def _find_units(model: nn.Module, blocks: Sequence[nn.Module], frozen: Collectio
     """Group the frozen weights for streaming: one unit per block, then one per other layer. Tied weights count once."""
     left = {id(each) for name, each in model.named_parameters() if name in frozen and not each.requires_grad}
 
-    def take(layer: nn.Module) -> Iterator[_Weight]:
+    def claim_weights(layer: nn.Module) -> Iterator[_Weight]:
         for parameter in layer.parameters(recurse=False) if _can_stream(layer) else ():
             if parameter.dim() > 1 and id(parameter) in left and type(parameter) in (nn.Parameter, DeferredTensor):
                 left.remove(id(parameter))
@@ -181,12 +181,14 @@ def _find_units(model: nn.Module, blocks: Sequence[nn.Module], frozen: Collectio
 
     # Bit-reversed indices spread the streamed blocks evenly, so that resident blocks compute during each copy.
     units = [
-        _Unit([weight for layer in block.modules() for weight in take(layer)], (1, f"{index:016b}"[::-1]), block)
+        _Unit(
+            [weight for layer in block.modules() for weight in claim_weights(layer)], (1, f"{index:016b}"[::-1]), block
+        )
         for index, block in enumerate(blocks)
     ]
     unused = tuple(f"{name}." for name in getattr(model, UNUSED_MODULES, ()))
     for name, layer in model.named_modules():
-        units.append(_Unit(list(take(layer)), (0 if f"{name}.".startswith(unused) else 2, "")))
+        units.append(_Unit(list(claim_weights(layer)), (0 if f"{name}.".startswith(unused) else 2, "")))
     return [unit for unit in units if unit.weights]
 
 
@@ -446,7 +448,7 @@ class _HostStore:
         self._spill_file: IO[bytes] | None = None
 
     def put(self, weight: _Weight, values: Tensor) -> None:
-        """Make `weight.read` return `values`, which may be deferred or on the device."""
+        """Store `values` off the device, and point `weight.read` to them. They may be a deferred or a device tensor."""
         if is_gpu(self._device) and weight.layout.nbytes <= _spare_host_bytes():
             copy = self._host_tensor(weight.layout).copy_(stored_values(values))
             weight.read, weight.source = copy.detach, HOST_MEMORY if copy.is_pinned() else PAGEABLE_MEMORY

@@ -137,12 +137,14 @@ def write_snapshot(target: SnapshotTarget, content: SnapshotContent, work: Assig
     partial = layout.hidden_path(target.folder, content.step, "partial")
     stages = _Stages(target, work, doing)
     try:
-        stages.on_leaders(lambda: begin_partial(target.folder, content.step, work.needed_bytes))
-        parts = stages.on_ranks(lambda: write_files(content, work, partial))
+        stages.run_on_leaders(lambda: begin_partial(target.folder, content.step, work.needed_bytes))
+        parts = stages.run_on_all_ranks(lambda: write_files(content, work, partial))
         failpoint("snapshot.written", content.step)
         files = {name: record for rank in target.disks.local_ranks for name, record in (parts[rank] or {}).items()}
-        stages.on_leaders(lambda: seal(target.folder, Manifest(content.step, target.world_size, work.time_s, files)))
-        stages.on_leaders(lambda: layout.publish(target.folder, content.step))
+        stages.run_on_leaders(
+            lambda: seal(target.folder, Manifest(content.step, target.world_size, work.time_s, files))
+        )
+        stages.run_on_leaders(lambda: layout.publish(target.folder, content.step))
     finally:
         if target.disks.is_leader:
             with contextlib.suppress(OSError):
@@ -170,11 +172,11 @@ class _Stages:
         self._doing = doing
         self.failures: dict[int, CheckpointError] = {}
 
-    def on_leaders(self, task: Callable[[], None]) -> None:
+    def run_on_leaders(self, task: Callable[[], None]) -> None:
         """Run `task` once per disk."""
-        self.on_ranks(task if self._target.disks.is_leader else lambda: None)
+        self.run_on_all_ranks(task if self._target.disks.is_leader else lambda: None)
 
-    def on_ranks(self, task: Callable[[], T]) -> list[T | None]:
+    def run_on_all_ranks(self, task: Callable[[], T]) -> list[T | None]:
         """Run `task` on every rank. Raise the first error if the remaining disks cannot complete the snapshot."""
         disks, index = self._target.disks, self._work.index
 

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from trainingkit.data.files import find_files
 from trainingkit.data.rows import TableError, read_rows
 from trainingkit.data.rows import row as decoding
-from trainingkit.data.text.conversion import text_files
+from trainingkit.data.text.conversion import convert_files
 
 TEXTS = [f"Parcel {i} came late, but the chair is solid." for i in range(12)]
 RECORDS = [{"id": f"doc_{i}", "text": text} for i, text in enumerate(TEXTS)]
@@ -30,7 +31,9 @@ def write(path: Path, content: str | bytes) -> Path:
 
 def read(path: Path, column: str | None = None) -> tuple[list[str], str]:
     """Return the documents of a corpus, and its notes and warnings as one string."""
-    files, notes, warnings = text_files(str(path), column, field="INPUT", column_field="--text-column")
+    sources, search_notes = find_files(str(path), field="INPUT")
+    files, notes, warnings = convert_files(sources, str(path), column, field="INPUT", column_field="--text-column")
+    notes = (*notes, *search_notes)
     return [text for file in files for text in file.path.read_bytes().decode().split("\0")], "\n".join(notes + warnings)
 
 

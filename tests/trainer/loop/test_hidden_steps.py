@@ -18,9 +18,10 @@ from ranks import Context, Pool
 from support import hidden_runs as runs
 from support.gpu_sync_runs import device_of
 from support.hidden_runs import CLIP, STEPS, TOPK, distance, flat_weights, follow_rule
+from support.latest_steps import latest_steps
 from support.small_runs import config, events, open_alone, open_rank
 from trainingkit.core.errors import StepError
-from trainingkit.core.records import latest_steps, read_records
+from trainingkit.core.records import read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.sync.auto.levels import Level, LevelChange, write_change
 from trainingkit.sync.contract import UNFINISHED, UNSENT

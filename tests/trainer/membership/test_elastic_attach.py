@@ -10,8 +10,9 @@ import torch
 
 from support.elastic_models import SLOTS, slot_of
 from support.elastic_runs import check_replicas
+from support.latest_steps import latest_steps
 from support.ports import reserve_port
-from trainingkit.core.records import latest_steps, read_records
+from trainingkit.core.records import read_records
 
 SCRIPT = (sys.executable, str(Path(__file__).parents[2] / "support" / "elastic_script.py"))
 

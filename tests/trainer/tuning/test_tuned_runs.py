@@ -111,7 +111,7 @@ class OneRankOnly:
     def repays_startup(self, winner: Winner, run_s: float) -> bool:
         return self.first.session.rank == 0
 
-    def take(self, name: str) -> str:
+    def apply_candidate(self, name: str) -> str:
         self.taken = name
         return name
 

@@ -34,7 +34,6 @@ from trainingkit.data.files import (
     DataFile,
     compression_format,
     files_cache_key,
-    find_files,
     open_decompressed,
 )
 from trainingkit.data.registry import CURRENT_PREPARATION
@@ -69,33 +68,6 @@ class SkippedFile:
     error: TableError | None = None
 
 
-def text_files(
-    path: str,
-    column: str | None,
-    *,
-    field: str,
-    column_field: str,
-    legacy: bool = False,
-    preparation: int = CURRENT_PREPARATION,
-) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
-    """Return the UTF-8 files of the corpus at `path` in order of name, notes on what was read, and warnings.
-
-    Args:
-        column: The text column of tables, or None to detect it.
-        field, column_field: The settings that gave `path` and `column`, for messages.
-        legacy: Read tables with `trainingkit.data.legacy_tables`.
-        preparation: The version of the rules that turn rows into text, as in `data.preparation`.
-
-    Raises:
-        DataError: If nothing is there, or most of it cannot be read as text.
-    """
-    files, notes = find_files(path, field=field)
-    converted, table_notes, warnings = convert_files(
-        files, path, column, field=field, column_field=column_field, legacy=legacy, preparation=preparation
-    )
-    return converted, (*table_notes, *notes), warnings
-
-
 def convert_files(
     files: Sequence[DataFile],
     path: str,
@@ -106,7 +78,17 @@ def convert_files(
     legacy: bool = False,
     preparation: int = CURRENT_PREPARATION,
 ) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
-    """Convert some of the files at `path`. The other arguments and the result are those of `text_files`."""
+    """Convert files of the corpus at `path`, and return the UTF-8 files, notes on what was read, and warnings.
+
+    Args:
+        column: The text column of tables, or None to detect it.
+        field, column_field: The settings that gave `path` and `column`, for messages.
+        legacy: Read tables with `trainingkit.data.legacy_tables`.
+        preparation: The version of the rules that turn rows into text, as in `data.preparation`.
+
+    Raises:
+        DataError: If most of them cannot be read as text.
+    """
     converter = _Converter(
         column, column_field, source_tree=_is_mostly_plain(files), legacy=legacy, preparation=preparation
     )

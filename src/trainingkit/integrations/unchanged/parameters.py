@@ -24,7 +24,7 @@ _MODEL_PREFIX = "model."
 
 
 class _ExtraParameter(nn.Module):
-    """A parameter outside the model, and the gradient that the script has left in it since earlier steps."""
+    """Wraps a trained parameter outside the model. `uncleared` keeps earlier gradients that the script never zeroed."""
 
     uncleared: Tensor
 

@@ -58,7 +58,7 @@ def main(script: str, *arguments: str) -> None:
 @contextlib.contextmanager
 def _supervised(script: Path) -> Iterator[None]:
     if script_worker.uses_attach(script):  # Such a script may read its rank before it calls `attach`.
-        with _warning_of_plain_trainers():
+        with _warn_if_trainer_is_not_taken_over():
             yield
         return
     with contextlib.ExitStack() as undo:
@@ -72,7 +72,7 @@ def _supervised(script: Path) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _warning_of_plain_trainers() -> Iterator[None]:
+def _warn_if_trainer_is_not_taken_over() -> Iterator[None]:
     """Warn on each host when a Trainer starts training in a script that is not taken over."""
     is_first_on_host = find_place().local_rank == 0
 

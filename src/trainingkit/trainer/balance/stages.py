@@ -162,11 +162,6 @@ class StageFit:
         return [limits, share]
 
 
-def max_blocks_per_stage(recipe: Recipe, session: Session, model: nn.Module) -> Sequence[int] | None:
-    """Return how many blocks fit in each stage's memory, without activations. Every rank must call this."""
-    return StageFit(recipe, session, model, None).max_blocks if session.mesh and recipe.parallel.pipeline > 1 else None
-
-
 def record_speeds(run: RunFolder, speeds: Sequence[float], *, step: int, reason: str) -> None:
     """Record each rank's speed in the decision log, for the next start."""
     fastest = max(speeds)

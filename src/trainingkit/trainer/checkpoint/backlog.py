@@ -100,7 +100,7 @@ class Backlog:
         if self._rounds is not None:
             self._latest = self._latest or self._global_cursor()
             return
-        messages = self._gradients.take(result) if self._gradients is not None else None
+        messages = self._gradients.take_messages(result) if self._gradients is not None else None
         if messages is None or messages.gap is not None:
             self._gap_steps += 1
             self.clear()

@@ -162,7 +162,7 @@ class JournalRecorder:
         if step != self._begun_after:
             self.begin(step, base_attempt=self._session.attempt)
 
-    def take(self, step: int, result: StepResult) -> StepMessages | None:
+    def take_messages(self, step: int, result: StepResult) -> StepMessages | None:
         """Collect the messages of a committed or skipped step, or return None if the journal is paused.
 
         This is a collective if the model has buffers.
@@ -171,7 +171,7 @@ class JournalRecorder:
             return None
         if self._collector.aligns:
             self._buffers.align()
-        messages = self._collector.take(result)
+        messages = self._collector.take_messages(result)
         if messages.gap is not None:
             self._warn_once(step, messages.gap)
         return messages
@@ -181,7 +181,7 @@ class JournalRecorder:
         return bool(self._writes and self._random_before) and self._random_before != generator_states()
 
     def append(self, step: int, result: StepResult, messages: StepMessages, extra: Mapping[str, Any]) -> None:
-        """Write the result of `take`, together with the loop state, RNG states and buffers as they are now."""
+        """Write the result of `take_messages`, together with the loop state, RNG states and buffers as they are now."""
         head = {
             "numbers": dict(messages.numbers),
             "shared": self._diff_from_previous("shared", dict(messages.shared)),
@@ -267,7 +267,7 @@ class MessageCollector(Protocol):
     probes: bool
     """Whether records need checksums of the state before each update."""
 
-    def take(self, result: StepResult) -> StepMessages:
+    def take_messages(self, result: StepResult) -> StepMessages:
         """Return the messages since the previous call, and the values that a replay of this step needs."""
         ...
 
@@ -301,7 +301,7 @@ class GradientCollector:
         self._pending: list[tuple[BucketMessages, dict[int, bytes]]] = []
         self.listen(True)
 
-    def take(self, result: StepResult) -> StepMessages:
+    def take_messages(self, result: StepResult) -> StepMessages:
         """Return the messages since the previous call, with what a replay of this step needs."""
         pending, self._pending = self._pending, []
         if result.is_hidden:  # Other ranks may not have skipped it, and a replay would lack the trial weights.
@@ -365,7 +365,7 @@ class RoundCollector:
         self._pending: list[tuple[int, list[dict[int, bytes]], int | None]] = []
         self.listen(True)
 
-    def take(self, result: StepResult) -> StepMessages:
+    def take_messages(self, result: StepResult) -> StepMessages:
         """Return the messages since the previous call, with what a replay of this step needs."""
         pending, self._pending = self._pending, []
         agreed = {"agreed": self._sync.global_crc32()} if pending else {}

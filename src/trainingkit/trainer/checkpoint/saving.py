@@ -95,7 +95,7 @@ class SaveCoordinator:
     def journal_step(self, step: int, result: StepResult) -> None:
         """Write a step's journal record, or defer it if the rest of the script's loop body may change the state."""
         journal = self._journal
-        if journal is None or (messages := journal.take(step, result)) is None:
+        if journal is None or (messages := journal.take_messages(step, result)) is None:
             return
 
         def write(loop_state: dict[str, Any]) -> None:

@@ -34,7 +34,7 @@ MAX_FIXED_RANKS = 32
 STDERR = 2
 
 
-def find_elastic(config: KitConfig) -> Elastic | None:
+def read_elastic_settings(config: KitConfig) -> Elastic | None:
     """Return the elastic configuration from the launcher or the settings, or None if the workers are fixed.
 
     Raises:

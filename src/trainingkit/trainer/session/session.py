@@ -48,9 +48,9 @@ from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.session.agreement import check_ranks_agree, optimizer_fingerprint, settings_fingerprint
 from trainingkit.trainer.session.liveness import (
     LostRankHandler,
-    find_elastic,
     joining_membership,
     joining_place,
+    read_elastic_settings,
     start_membership,
 )
 from trainingkit.tuning import Tuner, TuningBudget, Winner, users_cache
@@ -235,7 +235,7 @@ def open_session(
     Raises:
         ClusterError, ConfigError, RunFolderError: If the rendezvous, the settings or the folder fail their checks.
     """
-    elastic = find_elastic(config)
+    elastic = read_elastic_settings(config)
     if config.run.deterministic:
         prepare_deterministic_matmuls()
     if elastic is not None:

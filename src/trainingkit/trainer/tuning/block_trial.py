@@ -71,7 +71,7 @@ def choose_by_block(
                 return Winner(name, default)
             tuner.measured_s += winner.measured_s
             tuner.keep(choice, winner)
-    tuner.take(winner)
+    tuner.record_winner(winner)
     return winner
 
 

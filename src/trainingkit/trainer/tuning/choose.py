@@ -65,7 +65,7 @@ class RunChoice(Protocol):
         """Return whether the fastest candidate saves more than its startup time in a run of `run_s` seconds."""
         ...
 
-    def take(self, name: str) -> str:
+    def apply_candidate(self, name: str) -> str:
         """Apply the named candidate, falling back to the default if it fails. Return the name of the one applied."""
         ...
 
@@ -155,9 +155,9 @@ class _RunTuner:
         name = winner.taken if winner is not None else choice.usual
         applied: list[str] = []
         if self._session.group is None:
-            applied.append(kind.take(name))
+            applied.append(kind.apply_candidate(name))
         else:
-            first_rank_first(self._session.group, lambda: applied.append(kind.take(name)))
+            first_rank_first(self._session.group, lambda: applied.append(kind.apply_candidate(name)))
         if applied == [choice.usual]:
             reason = "the run began without it" if self._session.attempt > 1 else "its trial was slower or failed"
             self._session.unused[choice.name] = reason
@@ -166,7 +166,7 @@ class _RunTuner:
         if applied != [name]:
             self._record_default(choice.name, f"{name} did not reproduce the first batch's gradients; see the log")
             return
-        self._tuner.take(winner)
+        self._tuner.record_winner(winner)
         if self._session.place.local_rank == 0 and self._session.attempt == 1:
             with self._run_choices.measurement_lock():
                 self._run_choices.keep(self._cache_key(choice), winner)

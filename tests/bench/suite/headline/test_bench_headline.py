@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from unittest.mock import patch
-from xml.etree import ElementTree
 
 import pytest
 
@@ -16,7 +15,7 @@ from trainingkit.bench.result import write_cached
 from trainingkit.bench.suite.headline import BENCHMARK, HeadlineSettings
 from trainingkit.bench.suite.headline.cases import FAST, FREE, PLANS, SLOW, Case, Job, Plan, Trial
 from trainingkit.bench.suite.headline.measurements import Cache, StepTimes, ngram_loss
-from trainingkit.bench.suite.headline.render import chats_svg, headline_svg, ratio_table, rows_of
+from trainingkit.bench.suite.headline.render import ratio_table, rows_of
 from trainingkit.config.recipe import read_recipe
 from trainingkit.core.errors import ConfigError
 
@@ -133,34 +132,17 @@ def test_bad_options_are_refused(options, field):
     assert caught.value.field == field
 
 
-def test_the_chart_and_the_report_show_the_times(cache):
+def test_the_report_shows_the_times(cache):
     clock(cache, OURS, SLOW, make_run(1))
     result = run_benchmark(cache)
-    texts = [each.text for each in ElementTree.fromstring(headline_svg(result)) if each.text]
-    assert texts[1:6] == ["a <case>", "TrainingKit", "21 s", "Local SGD in bf16", "44 s (c)"]
-    assert "154 s (c)" in render_bench(result)
+    report = render_bench(result)
+    assert all(time in report for time in ("21 s", "44 s (c)", "154 s (c)"))
 
 
 def test_report_lists_trials_only_for_a_tuning_run(cache):
     result = run_benchmark(cache)
     assert rows_of(result, "trial") and "Trials of case" not in render_bench(result)
     assert "Trials of case" in render_bench(result.model_copy(update={"settings": {"part": ["tune"]}}))
-
-
-def test_the_chat_chart_draws_throughputs_to_scale_and_marks_bounds(cache):
-    launches = [("ddp", "2.5mbit", 25.0), ("trainingkit", "2.5mbit", 100.0), ("trainingkit", "100mbit", 120.0)]
-    rows = [
-        {"kind": "chat-launch", "case": "chat-full", "contender": name, "link": link}
-        | {"tokens_per_s": speed, "is_bound": name == "ddp"}
-        for name, link, speed in launches
-    ]
-    facts = {"delay_s": 0.02, "chats": {"chat-full": {"model": "owner/tiny", "hosts": 2}}}
-    result = run_benchmark(cache).model_copy(update={"rows": rows, "facts": facts})
-    chart = ElementTree.fromstring(chats_svg(result, ["chat-full"]))
-    texts = [each.text for each in chart if each.text]
-    assert texts[1:-1] == ["tiny, all weights", "TrainingKit, 2 hosts", "100", "TRL, bf16 DDP, 2 hosts", "< 25"]
-    _, ours, rival = (float(each.attrib["width"]) for each in chart if each.tag.endswith("rect"))
-    assert ours == 4 * rival
 
 
 def test_ngram_probabilities_sum_to_one_and_longer_contexts_help():

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from xml.etree import ElementTree
-
 import pytest
 
 from ranks.cli import run_cli
@@ -14,7 +12,7 @@ from trainingkit.bench.result import read
 from trainingkit.bench.store import MeasurementStore
 from trainingkit.bench.suite.headline import HeadlineSettings, whole_job
 from trainingkit.bench.suite.headline.chats import OURS, OURS_ALONE, TRL_ALONE, ChatResults, Launch, summarize
-from trainingkit.bench.suite.headline.render import job_svg, rows_of
+from trainingkit.bench.suite.headline.render import rows_of
 from trainingkit.bench.throughput import RunTimes
 
 FACTS = {"model": "m", "data": "d", "steps": 8, "samples_per_step": 16, "tokens": 3000, "trial_tokens": [100] * 3}
@@ -69,13 +67,6 @@ def test_a_cpu_without_bf16_gets_no_trial_of_it(results):
     results.cases["whole-job"]["instructions"] = "avx2"
     trials = [name for turn in simulate(results) if not turn.round for name in turn.names]
     assert trials == [TRL_ALONE, f"{TRL_ALONE}+padding-free", f"{TRL_ALONE}+compile"]
-
-
-def test_the_chart_shows_our_defaults_and_the_fastest_trl_variant(results):
-    simulate(results, bf16=0.5)
-    chart = ElementTree.fromstring(job_svg(whole_job.extend(summarize(results), results)))
-    _, *texts, _ = (each.text for each in chart if each.text)
-    assert texts == ["TrainingKit, 2 hosts", "100 s", "TrainingKit, one host", "180 s", "TRL, one host", "225 s"]
 
 
 def test_benchmark_rounds_alternate_launch_order_and_resume_skips_finished_launches(results):

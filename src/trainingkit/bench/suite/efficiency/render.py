@@ -8,9 +8,10 @@ from functools import partial
 from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table, svg_document, svg_text
 from trainingkit.bench.result import Result
 from trainingkit.bench.suite.efficiency.pretraining import CASE
-from trainingkit.bench.suite.headline.render import OUR_COLOR, RIVAL_COLOR
 from trainingkit.report.tables import Table
 
+OUR_COLOR = "#0072b2"
+RIVAL_COLOR = "#8c8c8c"
 CHART = "efficiency.svg"
 PANEL_WIDTH, LEFT, PLOT_WIDTH, ROW_HEIGHT, PANEL_HEIGHT, TOP = 520, 150, 215, 21, 292, 40
 GAIN_COLOR, LOSS_COLOR = "#009e73", "#d55e00"

@@ -102,7 +102,7 @@ def measure(context: Context, data: str | None, rounds: int) -> None:
     jobs = {name: check(ScriptJob, table) for name, table in toml.read(Path(data)).items()}
     store = context.store
 
-    def take(name: str, key: str, contender: str, link: str, **limits: Any) -> ScriptRun:
+    def measure_once(name: str, key: str, contender: str, link: str, **limits: Any) -> ScriptRun:
         if key not in store.cases[name]:
             context.show(Status(f"{name}: {key}"))
             store.add(name, key, _run(jobs[name], Path(data).parent, contender, link, **limits))
@@ -110,15 +110,17 @@ def measure(context: Context, data: str | None, rounds: int) -> None:
 
     for name, job in jobs.items():
         store.begin(name, job.model_dump(exclude={"codecs"}), hash_settings(job.command))
-        target = _target(take(name, "curve", DDP, FAST, evaluations=job.evaluations))
-        take(name, DDP, DDP, job.link, steps=SLOW_STEPS)
-        take(name, ALONE, ALONE, FAST, steps=SLOW_STEPS)
+        target = _target(measure_once(name, "curve", DDP, FAST, evaluations=job.evaluations))
+        measure_once(name, DDP, DDP, job.link, steps=SLOW_STEPS)
+        measure_once(name, ALONE, ALONE, FAST, steps=SLOW_STEPS)
         for contender in (OURS, POWERSGD, *(f"{OURS} --codec {codec}" for codec in job.codecs)):
-            take(name, contender, contender, job.link, evaluations=int(EXTRA_LENGTH * job.evaluations), target=target)
+            measure_once(
+                name, contender, contender, job.link, evaluations=int(EXTRA_LENGTH * job.evaluations), target=target
+            )
     for number in range(rounds):
         for name in jobs:
             for contender in (OURS, DDP, UNINVITED)[:: (-1) ** number]:
-                take(name, f"{contender}#{number}", contender, FAST, steps=FAST_STEPS)
+                measure_once(name, f"{contender}#{number}", contender, FAST, steps=FAST_STEPS)
 
 
 def _target(ddp: ScriptRun) -> float:

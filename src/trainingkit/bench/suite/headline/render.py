@@ -1,11 +1,8 @@
-"""Present the headline result: tables of ratios, of times and of tuning trials, and bar charts."""
+"""Present the headline result: tables of ratios, of times and of tuning trials."""
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Sequence
-
-from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, svg_document, svg_text
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table
 from trainingkit.bench.result import Result
 from trainingkit.bench.suite.headline import long_job, whole_job
 from trainingkit.core.units import format_bytes
@@ -39,15 +36,6 @@ LEGEND = (
     "its step time is a lower bound."
 )
 JOB_WORK = "{model} on {data}: {steps} steps of {samples_per_step} chats, {tokens:,} tokens in all."
-CHART_LINK = "10mbit"
-CHART_LEGEND = "Solid: by the clock. Pale, (c): composed. >: a lower bound. Pointed bars are cut off."
-CHAT_CHART_LINK, CHAT_LEFT = "2.5mbit", 210
-CHAT_CHART_LEGEND = "Simulated CPU hosts, one short launch each, without start-up. Pale, <: an upper bound, not run."
-METHODS = ("ours", "one-host", "local-sgd", "powersgd", "ddp", "plain")
-WIDTH, LEFT, LONGEST_BAR, ROW_HEIGHT = 760, 150, 480, 21
-FULL_SCALE = 4.0
-"""The longest bar stands for this multiple of a case's shortest time. Longer times are cut off."""
-OUR_COLOR, RIVAL_COLOR = "#0072b2", "#8c8c8c"
 
 
 def rows_of(result: Result, kind: str, **values: object) -> list[Row]:
@@ -256,92 +244,3 @@ def _ratio(rows: list[Row]) -> str:
     if row["low"] is not None and row["high"] is not None:
         text += f" ({row['low']:.2f} to {row['high']:.2f})"
     return text + (" (c)" if row["composed"] else "")
-
-
-def headline_svg(result: Result) -> str:
-    """Render one group of bars for each case, with the best trial of each method."""
-    delay_ms = 1000 * result.facts["delay_s"]
-    title = f"Seconds from launch to the target loss at {LINKS[CHART_LINK]} with {delay_ms:.0f} ms of delay (CPU hosts)"
-    parts, y = [svg_text(12, 24, title, size=15, weight="bold")], 34
-    for case, facts in result.facts["cases"].items():
-        rows = _best_rows(result, case)
-        if not rows:
-            continue
-        y += ROW_HEIGHT + 6
-        parts.append(svg_text(12, y - 4, facts["title"], weight="bold"))
-        for row in rows:
-            parts += _svg_bar(row, y + 3, FULL_SCALE * rows[0]["seconds"])
-            y += ROW_HEIGHT
-    return _svg_with_legend(parts, y, CHART_LEGEND)
-
-
-def chats_svg(result: Result, cases: Sequence[str]) -> str:
-    """Render the throughput of each chat case's contenders, on one host and on the slowest link."""
-    link = f"{CHAT_LINKS[CHAT_CHART_LINK]} link with {1000 * result.facts['delay_s']:.0f} ms of delay"
-    parts, y = [svg_text(12, 24, f"Tokens per second when fine-tuning over a {link}", size=15, weight="bold")], 34
-    for case in cases:
-        facts = result.facts["chats"][case]
-        rows = [
-            row for row in rows_of(result, "chat-launch", case=case) if row["link"] in (CHAT_CHART_LINK, "unshaped")
-        ]
-        rows.sort(key=lambda row: -row["tokens_per_s"])
-        y += ROW_HEIGHT + 6
-        title = f"{facts['model'].rpartition('/')[2]}, {'LoRA' if 'lora' in case else 'all weights'}"
-        parts.append(svg_text(12, y - 4, title, weight="bold"))
-        for row in rows:
-            label = CHAT_LABELS[row["contender"]] + ("" if row["link"] == "unshaped" else f", {facts['hosts']} hosts")
-            length = LONGEST_BAR * row["tokens_per_s"] / rows[0]["tokens_per_s"]
-            color = OUR_COLOR if row["contender"].startswith("trainingkit") else RIVAL_COLOR
-            style = f'fill="{color}" fill-opacity="{0.4 if row["is_bound"] else 1}"'
-            parts += [
-                svg_text(CHAT_LEFT - 8, y + 15, label, anchor="end"),
-                f'<rect x="{CHAT_LEFT}" y="{y + 3}" width="{length:.1f}" height="16" {style}/>',
-                svg_text(CHAT_LEFT + length + 6, y + 15, "< " * row["is_bound"] + f"{row['tokens_per_s']:.0f}"),
-            ]
-            y += ROW_HEIGHT
-    return _svg_with_legend(parts, y, CHAT_CHART_LEGEND)
-
-
-def job_svg(result: Result) -> str:
-    """Render the whole job's mean time from launch to exit, for TRL and for our defaults."""
-    facts, bars = result.facts["chats"][whole_job.CASE.name], []
-    for row in rows_of(result, "job-launch"):
-        name, _, variant = row["contender"].partition("+")
-        method = "ours" if name.startswith("trainingkit") else "one-host"
-        if row["link"] in (CHART_LINK, "unshaped") and not (variant and method == "ours"):
-            label = CHAT_LABELS[name] + (f", {facts['hosts']} hosts" if row["link"] == CHART_LINK else "")
-            seconds = statistics.fmean(row["samples_s"])
-            bars.append({"label": label, "method": method, "seconds": seconds, "source": "clock", "reached": True})
-    bars.sort(key=lambda bar: bar["seconds"])
-    title = f"Launch to exit: {facts['steps']} LoRA steps of {facts['model'].rpartition('/')[2]}"
-    parts = [svg_text(12, 24, title, size=15, weight="bold")]
-    for number, bar in enumerate(bars):
-        parts += _svg_bar(bar, 40 + number * ROW_HEIGHT, bars[-1]["seconds"])
-    legend = f"Shorter is better. Simulated CPU hosts, linked at {LINKS[CHART_LINK]}."
-    return _svg_with_legend(parts, 34 + len(bars) * ROW_HEIGHT, legend)
-
-
-def _svg_with_legend(parts: list[str], bottom_y: int, legend: str) -> str:
-    height = bottom_y + 36
-    return svg_document(WIDTH, height, [*parts, svg_text(12, height - 10, legend, size=11)])
-
-
-def _best_rows(result: Result, case: str) -> list[Row]:
-    """Return each method's fastest row, preferring those that reached the target, sorted by time."""
-    best = []
-    for method in METHODS:
-        rows = [row for row in rows_of(result, "time", case=case, link=CHART_LINK, method=method) if not row["auto"]]
-        best += sorted(rows, key=lambda row: (not row["reached"], row["seconds"]))[:1]
-    return sorted(best, key=lambda row: row["seconds"])
-
-
-def _svg_bar(row: Row, top_y: float, full_scale_s: float) -> list[str]:
-    end = LEFT + LONGEST_BAR * min(1.0, row["seconds"] / full_scale_s)
-    tip = end + (8 if row["seconds"] > full_scale_s else 0)
-    points = f"{LEFT},{top_y} {end:.1f},{top_y} {tip:.1f},{top_y + 8} {end:.1f},{top_y + 16} {LEFT},{top_y + 16}"
-    color, opacity = OUR_COLOR if row["method"] == "ours" else RIVAL_COLOR, 1 if row["source"] == "clock" else 0.4
-    return [
-        svg_text(LEFT - 8, top_y + 12, row["label"], anchor="end"),
-        f'<polygon points="{points}" fill="{color}" fill-opacity="{opacity}"/>',
-        svg_text(tip + 6, top_y + 12, seconds_text(row)),
-    ]

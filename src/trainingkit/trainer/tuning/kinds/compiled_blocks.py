@@ -68,7 +68,7 @@ class CompiledBlocks:
             run_s >= MIN_RUN_S and run_s * (1.0 - 1.0 / max(1.0, winner.speedup)) > winner.first_s
         )
 
-    def take(self, name: str) -> str:
+    def apply_candidate(self, name: str) -> str:
         """Keep the compiled blocks if they were selected and match eager mode; otherwise remove them."""
         if name == COMPILED and self._matches_eager():
             if self._first.session.mesh is not None:  # the trial ran on a copy of one block

@@ -62,7 +62,7 @@ class Threads:
         """Return True, because changing the thread count has no startup cost."""
         return True
 
-    def take(self, name: str) -> str:
+    def apply_candidate(self, name: str) -> str:
         """Set the thread count of the named candidate."""
         torch.set_num_threads(int(name.partition(" ")[0]))
         return name
