@@ -8,17 +8,47 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import functools
+import os
 import time
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
 from trainingkit.core.errors import RunFolderError
+from trainingkit.core.files import cache_folder
 from trainingkit.core.logging import LOG
 
 RELEASE_WAIT_S = 6.0
 """Seconds to wait for a killed job's processes to exit. DataLoader workers check their parent every 5 s."""
 POLL_S = 0.05
+_reservations: dict[Path, object] = {}
+
+
+def reserve_path(path: Path) -> bool:
+    """Reserve a future folder's path until this process ends, and return False if it is already reserved.
+
+    Creating the folder would leave it behind after a refused command. Each path instead has one byte of an empty file
+    in the user's cache, which is locked. Where that is impossible, only this process's reservations count.
+    """
+    path = Path(os.path.realpath(path))
+    token = object()
+    if _reservations.setdefault(path, token) is not token:  # A lock does not exclude the threads of its own process.
+        return False
+    try:
+        fcntl.lockf(_open_reservations(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, zlib.crc32(bytes(path)))
+    except (OSError, RuntimeError) as error:
+        return not isinstance(error, BlockingIOError)
+    return True
+
+
+@functools.cache
+def _open_reservations() -> int:
+    """Return a descriptor that stays open, because closing it would release all reservations."""
+    path = cache_folder("run-names.lock")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
 
 
 @contextlib.contextmanager

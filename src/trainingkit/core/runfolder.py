@@ -43,7 +43,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.core.errors import RunFolderError
-from trainingkit.core.folderlock import hold, is_held
+from trainingkit.core.folderlock import hold, is_held, reserve_path
 
 _FREE_SPACE = "Free space on that disk and resume, or start a new run with run.folder on another disk."
 _REMEDIES = {errno.ENOSPC: _FREE_SPACE, errno.EDQUOT: _FREE_SPACE}
@@ -245,12 +245,12 @@ class RunFolder:
 
 
 def new_run_path(parent: Path, name: str) -> Path:
-    """Return an unused path in `parent`, made of the name, the time and, if needed, a counter."""
+    """Reserve an unused path in `parent`, made of the name, the time and, if needed, a counter."""
     stem = f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
     path = parent / stem
     count = 2
     with contextlib.suppress(OSError):  # an invalid name is reported when the folder is created
-        while path.exists():
+        while path.exists() or not reserve_path(path):
             path = parent / f"{stem}-{count}"
             count += 1
     return path

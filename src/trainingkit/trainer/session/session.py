@@ -443,7 +443,8 @@ def _agree_on_run_folder(joined: JoinedRanks | None, number: int, config: KitCon
             expected="a folder",
             next_step="Add it, for example with --set run.folder=runs/NAME.",
         )
-    own = config.run.folder or new_run_path(RUNS, config.name)
+    names_the_run = joined is None or joined.rank == 0  # Another rank would reserve the name that rank 0 wants.
+    own = config.run.folder or (new_run_path(RUNS, config.name) if names_the_run else RUNS)
     if joined is None:
         return own.absolute()
     number = broadcast_json(number, joined.group)  # ranks may have opened different numbers of sessions before
