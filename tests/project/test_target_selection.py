@@ -94,7 +94,7 @@ def test_digest_depends_on_the_source_but_not_on_its_place_or_bytecode(tmp_path)
     assert source_digest(tmp_path / "first") == source_digest(tmp_path / "second") != source_digest(tmp_path / "edited")
 
 
-@pytest.mark.parametrize("failing", ["", "test", "acceptance", "docs", "test-pretrained"])
+@pytest.mark.parametrize("failing", ["", "test", "test-medium", "acceptance", "docs", "test-pretrained"])
 def test_ci_fails_if_any_target_fails(tmp_path, failing):
     for name in PROGRAMS:
         (tmp_path / name).write_text(FAKE_MAKE)
