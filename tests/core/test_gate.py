@@ -90,3 +90,41 @@ def test_failed_transfer_leaves_the_old_file(tmp_path):
     with pytest.raises(ConfigError, match="below"):
         receive("../rows")
     assert read(tmp_path) == {"rows": "old"}
+
+
+RANDOM = "a1B2c3D4" * 5
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("aws.ini", f"aws_secret_access_key = {RANDOM}"),
+        ("s3.yaml", "id: AKIA" + "Q7" * 8),
+        ("trainer_accessKeys.csv", ""),
+        ("client_secret_1.json", ""),
+        ("token.json", f'{{"refresh_token": "1//{RANDOM}"}}'),
+        ("rclone.conf", ""),
+        ("db.yaml", f"url: postgresql://trainer:{RANDOM[:10]}@db.invalid/runs"),
+        ("judge.py", f"Client('sk-{RANDOM}')"),
+        ("run.sh", f"export WANDB_API_KEY={RANDOM}"),
+    ],
+)
+def test_ordinary_credential_files_stay_behind(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+    assert not Gate(tmp_path).admits(tmp_path / name)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "BATCH_SIZE=8",
+        "export WANDB_API_KEY=$KEY",
+        "api_key = settings.s3_v2_api_key",
+        "password = read_utf8b64_password(path)",
+        "postgresql://user:password@db.invalid/runs and http://host.invalid:8080/a@b",
+        f"task-{RANDOM}",
+    ],
+)
+def test_settings_without_a_credential_are_sent(tmp_path, text):
+    (tmp_path / "defaults.env").write_text(text)
+    assert Gate(tmp_path).admits(tmp_path / "defaults.env")

@@ -31,12 +31,35 @@ _OTHER_FORMATS = (
     ("a GitHub token", rb"github_pat_\w{60,}"),
     ("a Weights & Biases key", rb"wandb_v1_\w{40,}"),
     ("an API key", rb"sk-(?:proj|ant)-[\w-]{40,}"),
+    ("an API key", rb"sk-(?<![\w-]sk-)(?![xX]{20})[A-Za-z0-9]{32,}"),
+    ("an AWS key", rb"AKIA(?<![\w+/]AKIA)(?!\w{9}EXAMPLE)[A-Z0-9]{16}\b"),
+    ("a Google key", rb"AIza(?<![\w+/-]AIza)[\w-]{35}(?![\w+/-])"),
+    ("a Google client secret", rb"GOCSPX-[\w-]{20,}"),
+    ("a GitLab token", rb"glpat-(?![xX]{20})[\w-]{20,}"),
+    ("a Slack token", rb"xox[abp]-\d{6,}-[\w-]{10,}"),
     ("a private key", rb"PRIVATE KEY-----(?:\s|\\n)+[A-Za-z0-9+/]{40}[A-Za-z0-9+/=\s\\]*"),
     ("an invitation", rb"tk1://[\w.:,@/#?&=+%\[\]-]{30,}"),
 )
+_SETTINGS_FORMATS = (
+    (
+        "a password in a URL",
+        rb"(?i)://[\w.%+-]{0,64}:(?![^@\s]{0,20}(?:pass(?:word)?|secret|token|pwd|xxx)@)[^\s:@/{}<>$*'\"]{6,128}@"
+        rb"(?!localhost|127\.)\w",
+    ),
+    (
+        "a key or a password",
+        rb"(?i)(?:(?:api|access|secret)[_-]?key|(?:access|refresh|auth|api|session)[_-]?token|secret|password)"
+        rb"""["']? {0,4}[:=] {0,4}["']?(?!your|[\w./-]{0,60}example)(?=[\w./+-]{0,60}\d[a-z]{1,20}\d)"""
+        rb"[\w+][\w./+-]{11,512}+(?![(\[])",
+    ),
+)
+"""These have no fixed prefix, so they apply only to small files that are no tables."""
+MAX_SETTINGS_BYTES = 1 << 16
 _CREDENTIAL_PATH = re.compile(
     r"/(\.env(rc|\.(?!example|sample|template)[^/]+)?|\.netrc|\.pypirc|\.git-credentials|kaggle\.json"
-    r"|[^/]+\.env|(secrets|credentials)\.(json|toml|ya?ml)|\.git/config|\.(ssh|aws|gnupg)/.+)$"
+    r"|rclone\.conf|\.s3cfg|\.boto|\.pgpass|client_secrets?[^/]*\.json|[^/]*accessKeys\.csv|rootkey\.csv"
+    r"|[^/]*credentials\.csv|token\.pickle|\.vscode/sftp\.json|\.docker/config\.json|\.kube/config"
+    r"|(?!defaults?\.|example\.|sample\.)[^/]+\.env|(secrets|credentials)\.(json|toml|ya?ml)|\.git/config|\.(ssh|aws|gnupg)/.+)$"
 )
 _SECRET_NAME = re.compile(
     r"(^|_)(TOKEN(_READ|_WRITE)?|SECRET|PASS(WORD)?|(API|ACCESS|SECRET|PRIVATE|HF|WANDB|OPENAI)_?KEY)$", re.IGNORECASE
@@ -111,6 +134,8 @@ class Gate:
         suffix = path.suffix.lower()
         patterns = self._table_patterns if suffix in _TABLE_SUFFIXES else self._patterns
         status = path.stat()
+        if status.st_size <= MAX_SETTINGS_BYTES and suffix not in _TABLE_SUFFIXES:
+            patterns += _SETTINGS_FORMATS
         version = (status.st_ino, status.st_size, status.st_ctime_ns)
         return _inspect_file(path.absolute(), () if suffix in _MEDIA_SUFFIXES else patterns, version)
 
