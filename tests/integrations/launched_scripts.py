@@ -391,15 +391,40 @@ dcp.save({f"rank{RANK}": own}, checkpoint_id=out / "sharded")
 show([classes, values, os.path.getsize(out / "unused.pt")])
 """
 NATIVE_READ = """
+import pyarrow
+
+dist.init_process_group("gloo")
+Path(f"shard-{RANK}").write_text("x" * 5 * 10**6)
+dist.barrier()
 if RANK == 1:
-    os.mkdir("ckpt")
-    Path("ckpt/shard").write_text("x" * 2 * 10**6)
-dist.barrier()
-if RANK == 0:
-    Path("ckpt/shard").resolve().with_name("score").write_text("1")
-    os.system("cd ck?t && cksum shard")  # A folder that the command names would be fetched.
-    os.system("cp -r ckpt best")
-dist.barrier()
+    pyarrow.OSFile("shard-0")
+"""
+SHARDS = """
+import signal, time
+
+dist.init_process_group("gloo")
+shard = Path(f"out/shard-{RANK}")
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
+    show([Path(f"out/shard-{rank}").read_text()[0] for rank in range(2)])
+    dist.barrier()
+    sys.exit()
+optimizer = torch.optim.SGD([torch.zeros(1)])
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+shard.parent.mkdir(exist_ok=True)
+for version in "12":
+    while version == "2":
+        optimizer.step()
+        dist.all_reduce(is_due := torch.tensor(len(signals) + Path("save").exists()))
+        if is_due:
+            break
+        time.sleep(0.1)
+    shard.write_text(version * 5 * 10**6)
+print("SAVED")
+while "endless" in sys.argv:
+    optimizer.step()
+    dist.all_reduce(torch.ones(1))
+    time.sleep(0.1)
 """
 TRANSFER = """
 dist.init_process_group("gloo")

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -215,13 +216,33 @@ def test_files_cross_barriers_and_the_first_host_has_every_output(job):
 
 @pytest.mark.long
 def test_native_read_of_an_unfetched_file_fails_the_job_and_loses_no_output(job):
-    job.run(scripts.FILES + scripts.NATIVE_READ, "--share", ".")
-    for host in range(2):
-        assert job.processes[host].wait(DEADLINE_S) == 1
-        assert "may be wrong" in job.output(host)
-        assert all("ckpt/shard" in line for line in job.output(host).splitlines() if "by native code" in line)
-    for name in ("ckpt", "best"):
-        assert read(job.lab.disk(0).work / name) == {"shard": "x" * 2 * 10**6, "score": "1"}
+    job.run(scripts.NATIVE_READ, "--share", ".")
+    job.finish(1)
+    assert all(re.search(r"not fetched 'shard-0'.* open\(path\)", job.output(host)) for host in job.alive)
+    assert (job.lab.disk(0).work / "shard-1").read_text() == "x" * 5 * 10**6
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_replacement_with_an_empty_disk_resumes_from_whole_shards(job, number):
+    is_killed = number == signal.SIGKILL
+    job.run(scripts.SHARDS, "--max-restarts", "1", "--share", ".", command=["train.py", "endless" if is_killed else ""])
+    shard = job.lab.disk(0).work / "out/shard-1"
+    job.until(shard.is_file, "the background copy", deadline_s=DEADLINE_S)
+    if is_killed:
+        job.lab.set_rate(1, "500kbit")
+        job.put("save", "")
+        job.until(shard.is_symlink, "the next checkpoint", deadline_s=DEADLINE_S)
+        job.expect(0, "SAVED")
+        job.lab.signal_host(1, number)
+        job.lab.set_rate(1, "1gbit")
+    else:
+        job.processes[1].send_signal(number)
+        assert job.processes[1].wait(DEADLINE_S) == 75
+    job.expect(0, "restart 1 of 1")
+    shutil.rmtree(job.lab.disk(1).work / RUN_FOLDER)
+    job.repeat_command(1)
+    assert job.finish() == [["1", "1"] if is_killed else ["2", "2"]] * 2
 
 
 @pytest.mark.slow
@@ -244,7 +265,11 @@ def test_kill_during_a_transfer_leaves_whole_files_and_loses_none(job, victim):
     )
     job.lab.signal_host(victim, signal.SIGKILL)
     assert job.processes[1 - victim].wait(DEADLINE_S) == 1
-    assert read(first / "out") == {"a-replaced": "old"}
+    if victim == 0:  # The next command puts it back.
+        assert read(first / "out") == {}
+        assert [path.read_text() for path in first.glob("runs/*/previous/*")] == ["old"]
+    else:
+        assert read(first / "out") == {"a-replaced": "old"}
 
     written = {path.name: path.read_bytes() for path in (job.lab.disk(1).work / RUN_FOLDER).glob("work/out/*")}
     for host in job.alive:

@@ -12,6 +12,7 @@ from ranks import until
 from ranks.cli import orphans
 from support.elastic_runs import DEADLINE_S, Hosts
 from support.open_runs import INVITATION
+from support.shared_files import write
 from trainingkit.core.runfolder import RunFolder
 
 TOKEN = "hf_" + "aB3" * 12
@@ -148,3 +149,14 @@ def test_deadlock_shows_where_each_rank_waits(job):
     job.expect(0, r"(?s)All ranks have been idle.*Rank 0 .*train.py:\d+ in evaluate.*in barrier.*Rank 1 .*in recv")
     job.request_stop(0)
     assert job.exit_codes(0, 1) == [75, 75]
+
+
+@pytest.mark.long
+def test_edit_while_the_first_host_waits_reaches_all_ranks(job):
+    write(job.folder, {"train.py": "print('TARGET', 1)"})
+    job.start(0, "launch", "--hosts", "2", "--invite", "--listen", "127.0.0.1:0", "train.py")
+    invitation = job.expect(0, INVITATION)[1]
+    write(job.folder, {"train.py": "import added", "added.py": "print('TARGET', 5)"})
+    job.start(1, "join", invitation, "--allow-code")
+    assert job.exit_codes(0, 1) == [0, 0]
+    assert all("TARGET 5" in job.commands[host].stdout() for host in (0, 1))

@@ -184,3 +184,14 @@ def test_joining_host_passes_the_project_on_and_outputs_do_not_change_the_run(re
     assert ScriptWorkload(record).origin() == origin
     write(tmp_path / "first", {"run.yaml": "lr: 22"})
     assert ScriptWorkload(record).origin() != origin
+
+
+def test_workers_do_not_restart_with_other_code_than_the_other_hosts_have(record, run, tmp_path):
+    script = ScriptWorkload(record)
+    with contextlib.ExitStack() as stack:
+        script.serve(None, "127.0.0.1", stack)
+        write(tmp_path / "first", {"code/helper.py": "edited = True"})
+        with pytest.raises(ConfigError, match=r"code/helper\.py has changed"):
+            script.worker_command(run, stack, has_peers=True)
+        write(tmp_path / "first", SENT)
+        assert "code/main.py" in script.worker_command(run, stack, has_peers=True).arguments

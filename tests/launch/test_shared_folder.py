@@ -24,17 +24,18 @@ from trainingkit.core.gate import Gate
 from trainingkit.core.received_files import partial_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.launched.shared_files import fetch_when_opened
+from trainingkit.launch.sharing.claims import CLAIMS
 from trainingkit.launch.sharing.commands import CommandEffects
 from trainingkit.launch.sharing.connection import Connection
-from trainingkit.launch.sharing.exchange import FileExchange
-from trainingkit.launch.sharing.versions import Change, Stamp, Version
+from trainingkit.launch.sharing.exchange import FirstExchange, JoinedExchange
+from trainingkit.launch.sharing.file_stream import append_line
+from trainingkit.launch.sharing.first_copy import FirstCopy
+from trainingkit.launch.sharing.joined_copy import JoinedCopy
+from trainingkit.launch.sharing.rollback import History
+from trainingkit.launch.sharing.versions import SMALL_BYTES, Change, Manifest, Stamp
 
-LARGE = "x" * 1_100_000
-WORKER = """
-import os, shutil, subprocess
-from trainingkit.launch.sharing.opening import FileOpener
-FileOpener().install()
-"""
+LARGE = "x" * (SMALL_BYTES + 1)
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
 
 class Host:
@@ -42,11 +43,22 @@ class Host:
         self.run = RunFolder(folder / str(index))
         self.work = self.run.work
         self.work.mkdir(parents=True)
+        self.shown = None
         self.exchange = None
 
-    def start(self, first, roots, **options):
+    def start(self, first, roots, tracked=(), max_bytes=10**9, is_project=False):
+        """Start with the present files as the inputs. All new files are shared, unless the root is a project."""
         paths = {name: self.work / name for name in roots}
-        self.exchange = FileExchange(self.run, "127.0.0.1", paths, Gate(), first=first, **options)
+        inputs = [name for name in read(self.work) if "/." not in name and name != "ignored"]
+        self.shown = {name: Stamp.of(self.work / name) for name in inputs} if self.shown is None else self.shown
+        if first is None:
+            History(self.run, Manifest(self.run)).roll_back()
+            named = () if is_project else paths.values()
+            copy = FirstCopy(self.run, paths, Gate(), self.shown, named=named, tracked=tracked)
+            self.exchange = FirstExchange(copy, "127.0.0.1")
+        else:
+            copy = JoinedCopy(self.run, paths, Gate(), self.shown)
+            self.exchange = JoinedExchange(copy, "127.0.0.1", first, max_bytes)
         self.ask("start")
 
     def stop(self):
@@ -59,23 +71,37 @@ class Host:
             launcher.request(*request)
 
     def save(self, files):
+        for name in files:
+            append_line(self.run.root / CLAIMS, ["write", str(self.work / name), 0])
         write(self.work, files)
         self.ask("barrier")
 
     def load(self, name):
-        self.ask("read", str(self.work / name))
+        self.ask("prepare", "read", str(self.work / name), 0)
         return (self.work / name).read_text()
 
     def execute(self, code):
-        variables = os.environ | self.exchange.variables()
-        subprocess.run([sys.executable, "-c", WORKER + code], cwd=self.work, env=variables, check=True)
+        """Run code as a worker. That needs a process, because an audit hook cannot be removed."""
+
+        def work():
+            os.environ.update(self.exchange.variables())
+            os.chdir(self.work)
+            with contextlib.ExitStack() as undo:
+                fetch_when_opened(undo)
+                exec(code, globals() | {"barrier": lambda: self.ask("barrier")})
+
+        process = multiprocessing.get_context("fork").Process(target=work)
+        process.start()
+        process.join()
+        assert process.exitcode == 0
 
     def versions(self, name):
         return {path.read_text() for path in self.run.root.rglob(name)}
 
 
 @pytest.fixture
-def hosts(tmp_path):
+def hosts(tmp_path, monkeypatch):
+    monkeypatch.setattr("trainingkit.launch.sharing.exchange.BACKGROUND_S", 10**6)
     hosts = [Host(tmp_path, index) for index in range(2)]
     yield hosts
     for host in hosts:
@@ -121,8 +147,8 @@ def test_barrier_without_changes_needs_neither_a_scan_nor_the_network(hosts, mon
 def test_large_file_is_sent_only_when_it_is_opened(hosts):
     first, second = start(hosts)
     first.save({"used.pt": LARGE, "unused.pt": LARGE})
-    status = (second.work / "unused.pt").stat()
-    assert (status.st_size, status.st_blocks) == (len(LARGE), 0)
+    second.execute("assert os.path.getsize('unused.pt') == len(LARGE)")
+    assert second.exchange.unfetched == ["unused.pt", "used.pt"]
     assert second.load("used.pt") == LARGE
     first.save({"used.pt": LARGE.upper()})
     assert second.load("used.pt") == LARGE.upper()
@@ -145,14 +171,16 @@ os.rename("d", "moved")
     assert read(first.work) == dict.fromkeys(["a", "c", "copy", "moved"], LARGE) | {"b": "new"}
 
 
-def test_native_read_is_reported_and_native_write_is_kept(hosts):
+@pytest.mark.parametrize("mode", ["r", "r+", "a", "w"])
+def test_native_code_cannot_open_an_unfetched_file_until_the_advice_is_followed(hosts, mode):
     first, second = start(hosts)
-    first.save({"read": LARGE, "written": LARGE})
-    (second.work / "read").read_text()
-    second.save({"written": "new"})
-    assert "'read' was read by native code" in second.exchange.warnings[0]
-    assert second.exchange.find_wrong_read() == second.exchange.warnings[0]
-    assert first.load("written") == "new"
+    first.save({"table": "older"})
+    first.save({"table": LARGE})
+    with pytest.raises(OSError, match="table"):
+        (second.work / "table").open(mode)
+    assert "open(path).close()" in str((second.work / "table").readlink())
+    second.execute("open('table').close()")
+    assert read(second.work) == {"table": LARGE}
 
 
 def test_first_host_gets_shards_that_it_has_moved_but_none_that_it_has_deleted(hosts):
@@ -177,7 +205,7 @@ def test_both_versions_of_a_file_survive_and_the_ranks_read_the_same(hosts, orde
         host.ask("barrier")
     assert first.load("result") == second.load("result") == "0" + padding
     assert first.versions("result") | second.versions("result") == {"0" + padding, "1" + padding}
-    assert "'result'" in second.exchange.warnings[0]
+    assert "'result'" in (first.exchange.warnings + second.exchange.warnings)[0]
 
 
 def test_open_file_crosses_a_barrier_but_is_never_replaced(hosts):
@@ -203,13 +231,13 @@ def test_joining_host_changes_no_source_and_destroys_no_input(hosts):
 
 
 @pytest.mark.parametrize("name", ["../new", "other/new", "out/../new", "out/link/new", "out/.git/new"])
-def test_change_outside_the_shared_paths_is_ignored(hosts, tmp_path, name):
+def test_change_outside_the_shared_paths_is_ignored(hosts, tmp_path, monkeypatch, name):
     (hosts[0].work / "out").mkdir()
     (hosts[0].work / "out/link").symlink_to(tmp_path)
-    first, _ = start(hosts, ["out"])
-    with contextlib.closing(Connection.to(first.exchange.offer.address)) as peer:
-        peer.write(["changes", ""], Change(name, Stamp("folder"), Version("a", 1)), None)
-        peer.await_answer()
+    _, second = start(hosts, ["out"])
+    monkeypatch.setattr(second.exchange._copy, "propose", lambda: [Change(name, Stamp("folder"), "a")])
+    monkeypatch.setattr(second.exchange._copy, "apply", lambda *_: None)
+    second.save({"out/a": ""})
     assert not list(tmp_path.rglob("new"))
 
 
@@ -267,19 +295,13 @@ def test_changes_are_found_after_the_kernel_has_dropped_events(hosts):
 
 
 @pytest.mark.parametrize("padding", ["", LARGE], ids=["small", "large"])
-def test_deletion_spares_a_version_that_is_still_being_announced(hosts, monkeypatch, padding):
+def test_deletion_spares_a_version_that_is_still_being_announced(hosts, padding):
     first, second = start(hosts)
     second.save({"out/rank1.pt": "old" + padding})
     shutil.rmtree(first.work / "out")
-    send = second.exchange._send_changes
-
-    def send_late(*arguments):
-        first.save({"out/rank0.pt": "0"})
-        send(*arguments)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(second.exchange, "_send_changes", send_late)
-        second.save({"out/rank1.pt": "newer" + padding})
+    write(second.work, {"out/rank1.pt": "newer" + padding})
+    first.save({"out/rank0.pt": "0"})
+    second.ask("barrier")
     assert first.load("out/rank1.pt") == second.load("out/rank1.pt") == "newer" + padding
 
 
@@ -305,32 +327,32 @@ def test_folder_is_fetched_before_it_leaves_the_shared_paths(hosts, code):
     second.save({"ckpt/deep/shard": LARGE, "unused": LARGE})
     first.execute(f"{code}; os.system('ls .; cp /dev/null .')")
     first.ask("barrier")
-    assert (first.work / "unused").stat().st_blocks == 0
+    assert first.exchange.unfetched == ["unused"]
     first.stop()
     assert read(first.run.root / "kept") == {"deep/shard": LARGE}
 
 
 @pytest.mark.parametrize(
-    ("line", "needed", "may_copy_others"),
+    ("line", "needed", "may_write"),
     [
-        ("ls out; mkdir -p out && nvidia-smi > /dev/null 2>&1; rm -r out/a", [], False),
-        ("if [ -d out ]; then mv 'out/b c' out/a; fi  # mv out x", ["out/b c"], False),
-        ("cp -a $OUT/a* x 2>/dev/null", ["out/a"], False),
-        ("cp -r --target-directory=x out/a", ["out/a"], False),
+        ("ls out; free -m && nvidia-smi > /dev/null 2>&1; rm -r out/a", [], False),
+        ("if [ -d out ]; then mv 'out/b c' out/a; fi  # mv out x", ["out/b c"], True),
+        ("cp -a $OUT/a* x 2>/dev/null", ["out/a"], True),
+        ("cp -r --target-directory=x out/a", ["out/a"], True),
         ("cp -rt x out/a", ["out/a"], True),
-        ('echo "save #3"; cp -r out/a x', ["out/a"], False),
+        ('echo "save #3"; cp -r out/a x', ["out/a"], True),
         ("mv out/$step x", [], True),
         ("tar -C . -cf x.tar out/a", ["out/a"], True),
         ("python export.py --from=out/a", ["out/a"], True),
         ("./keep", ["keep", "out/a"], True),
     ],
 )
-def test_command_needs_only_the_paths_that_it_may_read(tmp_path, monkeypatch, line, needed, may_copy_others):
+def test_command_needs_only_the_paths_that_it_may_read(tmp_path, monkeypatch, line, needed, may_write):
     write(tmp_path, {"out/a/shard": "", "out/b c/shard": "", "keep": "#!/bin/sh\nFROM=out/a\nmv $FROM x || ./keep"})
     monkeypatch.setenv("OUT", "out")
     effects = CommandEffects(["/bin/sh", "-c", line], tmp_path)
     assert effects.read == {tmp_path / name for name in needed}
-    assert effects.may_copy_others == may_copy_others
+    assert effects.may_write == may_write
 
 
 def test_shell_script_moves_a_remote_shard_to_another_file_system(hosts):
@@ -354,18 +376,23 @@ def test_writer_keeps_each_version_that_an_unseen_program_has_moved(hosts, order
         mover.ask("barrier")
     assert read(writer.work) == {}
     assert writer.versions("shard") == {LARGE, LARGE.upper()}
-    assert "aside/files-1/removed" in writer.exchange.warnings[0]
+    assert "aside/removed" in writer.exchange.warnings[0]
 
 
-@pytest.mark.long
-def test_scripts_deletion_frees_a_shard_unless_a_program_may_have_copied_it(hosts):
+def test_scripts_deletion_frees_a_shard(hosts):
     first, second = start(hosts)
-    second.save({"copied/shard": LARGE.upper()})
-    first.execute("os.system('end=ied; cp -a cop$end ../kept')")
     second.save({"a/shard": LARGE, "b/shard": LARGE})
-    first.execute("shutil.rmtree('copied'); shutil.rmtree('a'); os.system('rm -r b')")
+    first.execute("os.system('cksum /dev/null'); shutil.rmtree('a'); os.system('rm -r b')")
     first.ask("barrier")
-    assert second.versions("shard") == {LARGE.upper()}
+    assert second.versions("shard") == set()
+
+
+def test_users_backup_of_a_shard_fails_until_it_has_arrived(hosts):
+    first, second = start(hosts)
+    second.save({"ckpt/shard": LARGE})
+    assert subprocess.run(["cp", "ckpt/shard", ".."], cwd=first.work, check=False).returncode == 1
+    first.exchange.copy_in_background()
+    assert read(first.work) == {"ckpt/shard": LARGE}
 
 
 def serve_until_killed(host, pipe):
@@ -386,7 +413,6 @@ def serve_until_killed(host, pipe):
     signal.pause()
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("new", [LARGE[:500_000], LARGE], ids=["sent", "fetched"])
 @pytest.mark.parametrize("order", [1, -1], ids=["to the joiner", "to the first"])
 @pytest.mark.parametrize("victim", [0, 1])
@@ -400,6 +426,7 @@ def test_killed_launcher_leaves_the_old_file_and_the_next_job_gets_the_new_one(h
         stack.callback(process.kill)
         for host in hosts:
             write(host.work, {"model": "old"})
+            host.shown = {"model": Stamp.of(host.work / "model")}
             first = hosts[0].exchange.offer if hosts[0].exchange else None
             if host is not hosts[victim]:
                 host.start(first, ["."])
@@ -411,7 +438,10 @@ def test_killed_launcher_leaves_the_old_file_and_the_next_job_gets_the_new_one(h
             reader.load("model")
         process.join(60)
         assert -process.exitcode == (signal.SIGKILL if writer is hosts[victim] else signal.SIGXFSZ)
-    assert read(reader.work) == {"model": "old"}
+    hosts[0].stop()
+    History(hosts[0].run, Manifest(hosts[0].run)).roll_back()
+    is_announced_to_joiner = reader is hosts[1] and new == LARGE
+    assert read(reader.work) == ({} if is_announced_to_joiner else {"model": "old"})
     assert read(writer.work) == {"model": new}
 
     start(hosts)
@@ -424,8 +454,8 @@ def test_holder_keeps_a_file_whose_placeholder_native_code_has_moved_away(hosts,
     second.save({"ckpt/shard": LARGE})
     (first.work / "ckpt").rename(tmp_path / "kept")
     first.ask("barrier")
-    assert second.load("ckpt/shard") == LARGE
-    assert "'ckpt/shard' was moved" in first.exchange.warnings[0]
+    assert second.versions("shard") == {LARGE}
+    assert "'ckpt/shard'" in second.exchange.warnings[0]
 
 
 @pytest.mark.parametrize("original", ["kept", "deleted", "overwritten"])
@@ -439,7 +469,7 @@ def test_each_copy_of_a_placeholder_becomes_a_file(hosts, original):
         shutil.rmtree(first.work / "ckpt")
         del expected["ckpt/shard"]
     elif original == "overwritten":
-        first.ask("overwrite", str(first.work / "ckpt/shard"))
+        first.ask("prepare", "overwrite", str(first.work / "ckpt/shard"), 0)
         first.save({"ckpt/shard": "new"})
         expected["ckpt/shard"] = "new"
     second.exchange.deliver()
@@ -448,43 +478,90 @@ def test_each_copy_of_a_placeholder_becomes_a_file(hosts, original):
     assert read(first.work) == expected
 
 
-def test_placeholder_resolves_to_its_shared_path_without_a_fetch(hosts, monkeypatch):
+def test_python_sees_a_placeholder_as_its_file_without_a_fetch(hosts):
     first, second = start(hosts)
     second.save({"ckpt/shard": LARGE})
     (first.work / "latest").symlink_to("ckpt/shard")
-    for name, value in first.exchange.variables().items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setattr(sys, "addaudithook", lambda hook: None)  # It could not be removed.
-    with contextlib.ExitStack() as undo:
-        fetch_when_opened(undo)
-        for name in ("latest", "ckpt/shard"):
-            assert (first.work / name).resolve() == first.work / "ckpt/shard"
-    assert (first.work / "ckpt/shard").stat().st_blocks == 0
+    first.execute(f"""
+for path in map(Path, ("latest", "ckpt/shard")):
+    assert path.resolve() == Path.cwd() / "ckpt/shard" and path.is_file()
+    assert path.stat().st_mtime_ns == {(second.work / "ckpt/shard").stat().st_mtime_ns}
+assert [(entry.is_file(), entry.stat().st_size) for entry in os.scandir("ckpt")] == [(True, len(LARGE))]
+""")
+    assert first.exchange.unfetched == ["ckpt/shard"]
 
 
-def test_files_beside_a_natively_resolved_placeholder_are_kept(hosts, capsys):
-    first, second = start(hosts)
-    second.save({"ckpt/shard.pt": LARGE})
-    resolved = (first.work / "ckpt/shard.pt").resolve()
-    write(resolved.parent, {"eval/score": "1", f"{resolved.stem}.json": "2"})
-    first.stop()
-    assert sorted(read(first.run.root / "aside").values()) == ["1", "2"]
-    assert "/misplaced" in "".join(capsys.readouterr())
-
-
-def test_claim_of_equal_contents_releases_no_unshared_file(hosts, monkeypatch):
+def test_joining_host_can_neither_replace_nor_fetch_an_unshared_file(hosts):
     write(hosts[0].work, {"ignored": LARGE})
-    first, second = start(hosts)
-    digests = []
-
-    def claim_equal(connection):
-        digests.extend(digest for _, digest in connection.read_list(TypeAdapter(list | None)))
-        connection.write("", True, Stamp(), False)
-
-    monkeypatch.setattr(second.exchange, "_send_wanted", claim_equal)
+    first, second = start(hosts, is_project=True)
     second.save({"ignored": LARGE.upper()})
     with contextlib.closing(Connection.to(first.exchange.offer.address)) as peer:
-        peer.write(["fetch", ""], ["ignored", ""], None)
-        with pytest.raises(OSError, match="cannot be fetched"):
-            peer.await_answer()
-    assert set(digests) == {""}
+        peer.request("fetch", "ignored", 0, 100)
+        assert peer.read(TypeAdapter(tuple[Stamp, int]))[0] == Stamp()
+    assert read(first.work) == {"ignored": LARGE}
+    assert "--share" in first.exchange.warnings[0]
+
+
+def test_large_file_that_both_hosts_have_written_is_not_sent(hosts):
+    first, second = start(hosts)
+    write(second.work, {"download": LARGE})
+    first.save({"download": LARGE})
+    second.ask("barrier")
+    assert read(second.work) == {"download": LARGE}
+    assert first.exchange.warnings == second.exchange.warnings == []
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import torch; torch.save('text', 'out')",
+        "import torch, safetensors.torch; safetensors.torch.save_file({'a': torch.ones(1)}, 'out')",
+        "import pyarrow as pa, pyarrow.parquet as pq; pq.write_table(pa.table({'a': [1]}), 'out')",
+        "import tokenizers as t; t.Tokenizer(t.models.BPE()).save('out')",
+        "import sqlite3; sqlite3.connect('out').execute('create table t (a)').connection.close()",
+        "os.close((made := tempfile.mkstemp(dir='.'))[0]); os.replace(made[1], 'out')",
+        "os.system('echo a > out')",
+        "subprocess.run([sys.executable, '-c', 'open(\"tuo\"[::-1], \"w\")'])",
+    ],
+)
+def test_project_shares_what_the_script_writes_but_not_what_the_user_saves(hosts, capsys, code):
+    first, second = start(hosts, is_project=True)
+    first.execute(f"tempfile.NamedTemporaryFile(dir='.').close(); {code}")
+    write(first.work, {"notes": "private"})
+    first.ask("barrier")
+    assert [path.name for path in second.work.iterdir()] == ["out"]
+    assert "'notes', which stays on this host" in capsys.readouterr().out
+
+
+def test_open_memory_map_crosses_each_barrier(hosts):
+    first, second = start(hosts, is_project=True)
+    first.execute(f"""
+import numpy
+array = numpy.memmap("map", mode="w+", shape=1)
+for value in b"abc":
+    array[0] = value
+    barrier()
+    assert open({str(second.work / "map")!r}).read() == chr(value)
+""")
+
+
+def test_hosts_that_fill_parts_of_one_file_get_an_error(hosts):
+    first, second = start(hosts)
+    first.save({"map": "00"})
+    for rank, host in enumerate(hosts):
+        host.execute(f"import numpy; numpy.memmap('map')[{rank}] = ord('1')")
+    with pytest.raises(OSError, match=r"parts of 'map'\. Let each rank write"):
+        second.ask("barrier")
+    assert first.versions("map") == {"10", "01"}
+
+
+@pytest.mark.long
+def test_spawned_process_fetches_a_file(hosts):
+    first, second = start(hosts)
+    first.save({"rows": LARGE})
+    second.execute("""
+child = multiprocessing.get_context("spawn").Process(target=shutil.copy, args=("rows", "copy"))
+child.start()
+child.join()
+""")
+    assert read(second.work)["copy"] == LARGE

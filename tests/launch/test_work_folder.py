@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.shared_files import PLANTED, TOKEN, find_token, read, write
+from trainingkit.cluster.network import Address
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import resolve_all
 from trainingkit.core.runfolder import RunFolder
@@ -20,12 +21,13 @@ from trainingkit.launch.hosts.host_record import ScriptRecord
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.script_workload import ScriptWorkload, receive_script
 from trainingkit.launch.sharing.old_checkpoints import OldCheckpoints
+from trainingkit.launch.sharing.opening import ExchangeOffer
 from trainingkit.launch.sharing.project import MAX_UNTRACKED_BYTES
 from trainingkit.launch.sharing.same_program import WORK_VARIABLE, as_on_first_host, choose_variables
 from trainingkit.launch.sharing.script_files import list_files
 from trainingkit.launch.sharing.sent_files import SentFiles
 from trainingkit.launch.sharing.shared_data import Download
-from trainingkit.launch.sharing.versions import Stamp, Stored, VersionLog
+from trainingkit.launch.sharing.versions import Manifest, Stamp, Stored
 from trainingkit.launch.sharing.work_folder import WorkFolder
 
 
@@ -35,6 +37,7 @@ class TwoHosts:
         self.second = folder / "second"
         self.run = RunFolder(self.second / "run")
         self.work = self.run.work
+        self.exchange = None
         self.second.mkdir()
         write(self.first, {"a.py": ""})
 
@@ -46,7 +49,16 @@ class TwoHosts:
         with contextlib.ExitStack() as stack:
             data = script.serve_files(files, "127.0.0.1", stack, names_unshared=True)
             shared = {name: path.is_dir() for name, path in files.shared.items()}
-            offer = Offer({}, "job", "id", True, data=data, script=script.describe_files(files), shared=shared)
+            offer = Offer(
+                {},
+                "job",
+                "id",
+                True,
+                data=data,
+                script=script.describe_files(files),
+                shared=shared,
+                exchange=self.exchange,
+            )
             download = Download(max_bytes, partial(contextlib.nullcontext, ignore_status))
             return receive_script(offer, self.run, joining, allow_code=True, download=download).record
 
@@ -82,13 +94,21 @@ def test_joining_host_follows_the_checkpoints_and_keeps_its_own_files(pair):
     assert "one" not in read(pair.second / "cache").values()
 
 
-def test_restart_does_not_undo_a_save_that_the_first_host_has_missed(pair):
+@pytest.mark.parametrize(("last_start", "expected"), [("", "newer"), ("rolled back", "delivered")])
+def test_restart_keeps_a_save_that_the_first_host_has_missed_unless_it_has_rolled_back(pair, last_start, expected):
     write(pair.first, {"out/optimizer-1": "delivered"})
     write(pair.work, {"out/optimizer-1": "newer"})
-    stamp = Stamp.of(pair.first / "out/optimizer-1")
-    VersionLog(pair.run).put("out/optimizer-1", Stored(stamp, is_own=True, sent_ns=(stamp.modified_ns,)))
+    Manifest(pair.run).put("out/optimizer-1", Stored(Stamp.of(pair.first / "out/optimizer-1"), is_own=True))
+    pair.exchange = ExchangeOffer(Address("127.0.0.1", 0), {}, last_start=last_start)
     pair.start("out")
-    assert read(pair.work / "out") == {"optimizer-1": "newer"}
+    assert read(pair.work / "out") == {"optimizer-1": expected}
+    assert "newer" in read(pair.run.root).values()
+
+
+def test_distributed_checkpoint_is_sent_with_its_hidden_index(pair):
+    write(pair.first / "out", {"1/__0_0.distcp": "shard", "1/.metadata": "index"})
+    pair.start("out")
+    assert read(pair.work) == read(pair.first)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

@@ -44,9 +44,11 @@ from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.hosts.retry import JoinRetry
 from trainingkit.launch.hosts.roles import Host, JobMember, Meeting, OpenHost, join_open_run, run_host
 from trainingkit.launch.script_workload import GRACE_S, TRAIN_WORKER, ScriptWorkload
-from trainingkit.launch.sharing.exchange import FileExchange
+from trainingkit.launch.sharing.exchange import FirstExchange
 from trainingkit.launch.sharing.old_checkpoints import OldCheckpoints
+from trainingkit.launch.sharing.rollback import History
 from trainingkit.launch.sharing.sent_files import SentFiles, require_shared_paths
+from trainingkit.launch.sharing.versions import Manifest
 from trainingkit.launch.workers.elastic import ElasticJob, accepting_joins
 from trainingkit.launch.workers.ending import REJOINING
 from trainingkit.launch.workers.job import Job, JobStopped, open_workers
@@ -137,6 +139,8 @@ def start_job(record: ScriptRecord, hosts: HostOptions | None, options: JobOptio
         require_shared_paths(record)
     offer = Offer({}, _name_job(script), uuid.uuid4().hex, True, command=LAUNCH, job=options)
     with Job(RUNS / offer.run_name) as job:
+        with job.run.written():
+            History(job.run, Manifest(job.run)).roll_back()  # The last launcher may have been killed.
         if hosts is None:
             while True:
                 verdict = job.train(script, HostGroup.alone(), offer)
@@ -171,9 +175,11 @@ class _FirstJobHost(Host):
     access: Access
     offer: Offer
     old_checkpoints: OldCheckpoints
+    is_resent: bool = False
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
-        offer, exchange = self._offer_files(stack) if self.access.invited else (self.offer, None)
+        files = self._list_files() if self.access.invited else None
+        offer, exchange = self._offer_files(files, stack) if files else (self.offer, None)
         timeout_s = self.script.config.membership.wait_s if offer.attempt else math.inf
         try:
             group = self.access.wait_for_hosts(self.options.count, asdict(offer), timeout_s=timeout_s)
@@ -182,27 +188,35 @@ class _FirstJobHost(Host):
             raise
         except AlreadyTraining:
             raise ConfigError("Another run is training with this invitation.", next_step="Stop it first.") from None
-        if offer.attempt == offer.job.restarts:  # Otherwise a late host waits, and may replace a lost one.
+        edited = files.find_edited_code() if files else []
+        if files and not self.is_resent:  # Another program may keep adding files.
+            edited += files.find_unlisted()
+        self.is_resent = bool(edited)
+        if offer.attempt == offer.job.restarts and not edited:  # Otherwise a late host waits, and may replace one.
             stack.enter_context(_refusing_joins(self.access, offer))
-        verdict = self.job.train(self.script, group, offer, exchange)
+        verdict = self.job.train(self.script, group, offer, exchange, edited)
         return Meeting(self.job.run, self.access, self.script.config, verdict, is_reported=True)
 
     def prepare_return(self, meeting: Meeting) -> Host:
         self.access.open_lobby()
+        if self.is_resent:
+            return self
         return replace(self, offer=replace(self.offer, attempt=self.offer.attempt + 1))
 
-    def _offer_files(self, stack: contextlib.ExitStack) -> tuple[Offer, FileExchange | None]:
+    def _list_files(self) -> SentFiles | None:
         record = self.script.record
-        is_first_start = self.offer.attempt == 0
         if record.share:
             print_line("Reading the shared files.")
         try:
-            files = SentFiles(record, self.old_checkpoints)
+            return SentFiles(record, self.old_checkpoints)
         except ConfigError as error:
             if record.share or record.variables:
                 raise
             print_line(f"Note: {error.problem} Nothing is sent, so each machine needs its own copy of the script.")
-            return self.offer, None
+            return None
+
+    def _offer_files(self, files: SentFiles, stack: contextlib.ExitStack) -> tuple[Offer, FirstExchange | None]:
+        is_first_start = self.offer.attempt == 0
         script = self.script.describe_files(files)
         data = self.script.serve_files(files, self.access.lobby.address.host, stack, names_unshared=is_first_start)
         if is_first_start:
@@ -210,7 +224,7 @@ class _FirstJobHost(Host):
         self.access.show_join_with_code()
         shared = {name: path.is_dir() for name, path in files.shared.items()}
         offer = replace(self.offer, script=script, data=data, shared=shared)
-        if not record.share:
+        if not self.script.record.share:
             return offer, None
         exchange = files.open_exchange(self.job.run, self.access.lobby.address.host)
         stack.callback(exchange.close)

@@ -181,6 +181,11 @@ class ScriptWorkload(Workload):
 
     def worker_command(self, run: RunFolder, stack: contextlib.ExitStack, *, has_peers: bool) -> WorkerCommand:
         """Return the command that runs the script in its working folder."""
+        if has_peers and self._has_served and (edited := self._files.find_edited_code()):
+            raise ConfigError(
+                printable(f"{edited[0]} has changed since the run started, so the hosts would run two programs."),
+                next_step="Restore it and repeat the command. With the change, the command starts a new run.",
+            )
         module = LAUNCH_WORKER if self.record.is_launched else TRAIN_WORKER
         return WorkerCommand(["-P", "-m", module, *self.record.command], self.variables(run), self._folder)
 

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import multiprocessing.spawn
 import os
+import subprocess
 import threading
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from trainingkit.cluster.groups import OWN_GROUP_PREFIX
+from trainingkit.compat.checkpoint import is_initializing_optimizer
 from trainingkit.compat.distributed import object_converters
 from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.patching import after_import, wrapped
@@ -21,6 +27,19 @@ from trainingkit.launch.sharing.connection import Connection
 from trainingkit.launch.sharing.opening import EXCHANGE_VARIABLE, FileOpener, read_offers
 
 MAX_TRANSLATED_DEPTH = 4
+NATIVE_OPENERS = {
+    "torch": {"save": "write", "from_file": "native map", "jit.load": "read", "jit.ScriptModule.save": "write"},
+    "safetensors": {"safe_open": "read", "serialize_file": "write"},
+    "safetensors.torch": {"safe_open": "read", "serialize_file": "write"},
+    "tokenizers": {"Tokenizer.save": "write"},
+    "h5py": {"File.__init__": "native"},
+    "pyarrow.parquet": {"ParquetWriter.__init__": "write"},
+    "pyarrow.feather": {"write_feather": "write"},
+    "pyarrow.ipc": {"RecordBatchFileWriter.__init__": "write", "RecordBatchStreamWriter.__init__": "write"},
+    "cv2": {"imread": "read", "imwrite": "write"},
+}
+"""Functions that open a path without Python, with their kinds of claims. Others fail to open an unfetched file."""
+_CLOCKED_COLLECTIVES = ("barrier", "monitored_barrier", "all_reduce", "broadcast_object_list")
 
 
 def send_at_barriers(undo: contextlib.ExitStack) -> None:
@@ -57,35 +76,91 @@ def send_at_barriers(undo: contextlib.ExitStack) -> None:
 
 
 def fetch_when_opened(undo: contextlib.ExitStack) -> None:
-    """Fetch large files when this process opens them, also through the native code of PyTorch and safetensors."""
+    """Fetch large files when this process opens them, and tell the launcher which files it writes, and when."""
     if EXCHANGE_VARIABLE not in os.environ:
         return
     opener = FileOpener()
-    opener.install()
+    opener.install(undo)
+    _follow_native_code(opener, undo)
+    _follow_programs(opener, undo)
 
-    def read(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        opener.prepare(arguments[0] if arguments else keywords.get("filename", keywords.get("f")))
+    def count_step(*_: object) -> None:
+        if not (torch.compiler.is_compiling() or is_initializing_optimizer()):
+            opener.tick(is_step=True)
+
+    def count_collective(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        result = original(*arguments, **keywords)
+        if not torch.compiler.is_compiling() and keywords.get("group") in (None, dist.group.WORLD):
+            opener.tick(is_step=False)
+        return result
+
+    undo.enter_context(register_optimizer_step_pre_hook(count_step))
+    for name in _CLOCKED_COLLECTIVES:
+        undo.enter_context(wrapped(dist, name, count_collective))
+
+
+def _follow_native_code(opener: FileOpener, undo: contextlib.ExitStack) -> None:
+    def prepare(modes: str, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        paths = [value for value in arguments[:2] if isinstance(value, str | os.PathLike)]
+        paths += [keywords[key] for key in ("f", "filename", "name", "path", "where", "dest") if key in keywords]
+        for mode in modes.split() if paths else ():
+            opener.prepare(paths[-1] if original.__name__ == "save" else paths[0], mode)
         return original(*arguments, **keywords)
 
-    def save(original: Callable[..., Any], obj: Any, f: Any, *arguments: Any, **keywords: Any) -> Any:
-        opener.prepare(f, overwrites=True)
-        return original(obj, f, *arguments, **keywords)
+    def patch(functions: Mapping[str, str], module: Any) -> None:
+        for dotted_name, modes in functions.items():
+            *owners, name = dotted_name.split(".")
+            with contextlib.suppress(AttributeError, TypeError):  # Another release of the library may lack it.
+                undo.enter_context(wrapped(reduce(getattr, owners, module), name, partial(prepare, modes)))
 
-    def get_size(original: Callable[..., int], filename: Any) -> int:
-        if not (isinstance(filename, int) or Path(os.fsdecode(filename)).is_symlink()):  # A link has the right size.
-            opener.prepare(filename)
-        return original(filename)
-
-    def patch_safetensors(module: Any) -> None:
-        undo.enter_context(wrapped(module, "safe_open", read))
-
-    undo.enter_context(wrapped(torch, "save", save))
+    for library, functions in NATIVE_OPENERS.items():
+        undo.enter_context(after_import(library, partial(patch, functions)))
     undo.enter_context(replaced(torch.serialization, "save", torch.save))  # Pickle looks it up there.
-    undo.enter_context(wrapped(torch.jit, "load", read))
-    undo.enter_context(wrapped(os.path, "getsize", get_size))
-    undo.enter_context(wrapped(os.path, "realpath", opener.resolve))
-    for name in ("safetensors", "safetensors.torch"):
-        undo.enter_context(after_import(name, patch_safetensors))
+
+
+def _follow_programs(opener: FileOpener, undo: contextlib.ExitStack) -> None:
+    on_exit: WeakKeyDictionary[object, Callable[[], None]] = WeakKeyDictionary()
+
+    def system(original: Callable[..., int], command: Any) -> int:
+        claim_writes = opener.prepare_command(["sh", "-c", command], None)
+        status = original(command)
+        claim_writes()
+        return status
+
+    def start(original: Callable[..., None], process: Any, args: Any, *arguments: Any, **keywords: Any) -> None:
+        is_one_word = isinstance(args, str | bytes | os.PathLike)
+        words = [args] if is_one_word else list(args)
+        shell = ["sh", "-c"] if keywords.get("shell") else []
+        on_exit[process] = opener.prepare_command([*shell, *words], keywords.get("cwd"))
+        original(process, args if is_one_word else words, *arguments, **keywords)
+
+    def wait(original: Callable[..., int | None], process: Any, *arguments: Any, **keywords: Any) -> int | None:
+        status = original(process, *arguments, **keywords)
+        if status is not None and (claim_writes := on_exit.pop(process, None)):
+            claim_writes()
+        return status
+
+    def prepare_spawn(original: Callable[..., dict[str, Any]], name: str) -> dict[str, Any]:
+        return original(name) | {"trainingkit": _SpawnedHooks()}
+
+    undo.enter_context(wrapped(os, "system", system))
+    undo.enter_context(wrapped(subprocess.Popen, "__init__", start))
+    undo.enter_context(wrapped(subprocess.Popen, "wait", wait))
+    undo.enter_context(wrapped(subprocess.Popen, "poll", wait))
+    undo.enter_context(wrapped(multiprocessing.spawn, "get_preparation_data", prepare_spawn))
+
+
+class _SpawnedHooks:
+    """Installs the hooks in the process that unpickles it, such as a DataLoader's worker that is not forked."""
+
+    def __reduce__(self) -> tuple[Callable[[], None], tuple[()]]:
+        return _install_until_exit, ()
+
+
+def _install_until_exit() -> None:
+    undo = contextlib.ExitStack()
+    atexit.register(undo.close)
+    fetch_when_opened(undo)
 
 
 def _is_own_group(group: object) -> bool:

@@ -17,10 +17,8 @@ MAX_SCRIPT_BYTES = 1 << 16
 _SHELLS = frozenset(("sh", "bash", "dash", "zsh"))
 _SHEBANG = re.compile(rb"#!.*\b(ba|da|z)?sh\b")
 _COPYING = frozenset(("cp", "mv", "rsync"))
-_NEVER_COPYING = re.compile(
-    r"ls|du|df|mkdir|touch|ln|echo|printf|test|\[+|set|sleep|sync|date|uname|hostname|git|nvidia-smi|tensorboard"
-    r"|ffmpeg|ffprobe|gcc|g\+\+|nvcc|ptxas|ldconfig|stat|tree"
-)
+_QUERY = re.compile(r"ls|du|df|free|echo|printf|test|\[+|set|sleep|sync|date|uname|hostname|nvidia-smi|stat|tree")
+_READS_NO_FOLDER = re.compile(rf"{_QUERY.pattern}|mkdir|touch|ln|git|tensorboard|ffmpeg|ffprobe|gcc|g\+\+|nvcc|ptxas")
 _KEYWORDS = frozenset(("if", "then", "else", "fi", "do", "done", "exec"))
 _TARGET_OPTION = re.compile(r"-[a-zA-Z]*t|--target-directory")
 _QUOTED_OR_IGNORED = re.compile(r"""(?m)(?P<quoted>"[^"\n]*"|'[^'\n]*')|(^|\s)#.*|\\\n|\d?>&\d""")
@@ -37,13 +35,13 @@ class CommandEffects:
     Attributes:
         read: The files and folders whose contents it may need.
         deleted: Those that it passes to `rm`.
-        may_copy_others: Whether it may also copy files that it does not name.
+        may_write: Whether it may write files.
     """
 
     def __init__(self, words: Sequence[str], folder: Path) -> None:
         self.read: set[Path] = set()
         self.deleted: set[Path] = set()
-        self.may_copy_others = False
+        self.may_write = False
         self._folder = folder
         self._scripts: set[Path] = set()
         self._add_command(words)
@@ -64,14 +62,13 @@ class CommandEffects:
         parts = {part for word in words for part in (word, *re.split(r"""[\s"'=<;|]+""", word))}
         files = list(filter(os.path.isfile, (self._folder / part for part in parts)))
         self.read.update(files)
+        self.may_write |= not (_QUERY.fullmatch(program) or program == "tensorboard")
         if program in _COPYING:
             sources = [word for word in words[1:-1] if not word.startswith("-")]
             if program != "rsync" and any(map(_TARGET_OPTION.match, words)):
                 sources.append(words[-1])
             self.read.update(self._expand(sources))
-            self.may_copy_others |= not sources or not all(self._expand([source]) for source in sources)
-        elif not _NEVER_COPYING.fullmatch(program):
-            self.may_copy_others = True
+        elif not _READS_NO_FOLDER.fullmatch(program):
             self._add_folders(words)
             for file in files:
                 self._add_script(file)
@@ -98,7 +95,8 @@ class CommandEffects:
             command, *outputs = re.split(r"(?:\s\d)?>+", line)
             self._add_command(_split_words(command))
             for output in outputs:
-                self._add_command(["touch", *_split_words(output)])
+                if output.strip() != os.devnull:
+                    self._add_command(["touch", *_split_words(output)])
 
     def _expand(self, patterns: Sequence[str]) -> list[Path]:
         return [

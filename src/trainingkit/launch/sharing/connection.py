@@ -1,34 +1,29 @@
 """A connection to a launcher's `FileExchange`.
 
-A request is a line with its kind and one argument. Lists and contents may follow in either direction. The answer ends
-with a line that holds an error message, or "". A list ends with null. Contents are a `Stamp`, the bytes, and whether
+A request is a line with its kind and its arguments. Lists and contents may follow in either direction. The answer ends
+with a line that holds an error message, or "". A list ends with null. Contents are bytes, followed by whether
 the file has stayed unchanged meanwhile.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import socket
-import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
 from trainingkit.cluster.network import Address, connect
-from trainingkit.core.file_copier import read_blocks, read_file, write_file
-from trainingkit.core.gate import Gate
-from trainingkit.core.units import format_bytes
+from trainingkit.core.file_copier import read_blocks, read_file
+from trainingkit.core.gate import Gate, Span
 from trainingkit.launch.sharing.file_stream import read_line, write_lines
-from trainingkit.launch.sharing.versions import Stamp
 
 CONNECT_S = 1800.0
 FLAG = TypeAdapter(bool)
 TEXT = TypeAdapter(str)
-_STAMP = TypeAdapter(Stamp)
 
 T = TypeVar("T")
 
@@ -47,9 +42,9 @@ class Connection:
         """Connect to a launcher."""
         return Connection(connect(address, timeout_s=CONNECT_S))
 
-    def request(self, kind: str, argument: str = "") -> None:
+    def request(self, kind: str, *arguments: Any) -> None:
         """Make a request, and wait until it is fulfilled."""
-        self.write([kind, argument])
+        self.write([kind, arguments])
         self.await_answer()
 
     def await_answer(self) -> None:
@@ -70,39 +65,31 @@ class Connection:
         while (item := self.read(schema)) is not None:
             yield item
 
-    def send_contents(self, path: Path | None, gate: Gate) -> None:
-        """Send a file, or say that it is unavailable."""
+    def send_contents(self, path: Path | None, span: Span, gate: Gate, is_intact: Callable[[], bool]) -> None:
+        """Send a range of a file. If it is unavailable, send zeros that the receiver discards."""
         with contextlib.ExitStack() as stack:
             file = None
             masks = ()
-            stamp = Stamp()
             with contextlib.suppress(OSError):
-                if path is not None:
-                    file = stack.enter_context(open(path, "rb"))
-                    opened = Stamp.of(file.fileno())
+                if path is not None and gate.admits(path):
                     masks = gate.masks(path)
-                    if gate.admits(path) and Stamp.of(path) == opened:
-                        stamp = opened
-            self.write(stamp)
-            if file is not None:
-                for block in read_file(file.fileno(), (0, stamp.n_bytes), masks, pads=True):
-                    self._socket.sendall(block)
-            self.write(file is not None and Stamp.of(file.fileno()) == stamp)
+                    file = stack.enter_context(open(path, "rb"))
+            source = file or stack.enter_context(open(os.devnull, "rb"))
+            for block in read_file(source.fileno(), span, masks, pads=True):
+                self._socket.sendall(block)
+        self.write(file is not None and is_intact())
 
-    @contextlib.contextmanager
-    def receiving_contents(self, folder: Path, max_bytes: float) -> Iterator[Path | None]:
-        """Yield a temporary file with the next contents, or None if they were unavailable or have changed."""
-        stamp = self.read(_STAMP)
-        if stamp.n_bytes > max_bytes:
-            raise OSError(errno.EFBIG, f"A file of {format_bytes(stamp.n_bytes)} exceeds --max-data")
-        path = folder / f"arriving-{uuid.uuid4().hex}"
+    def receive_contents(self, path: Path, n_bytes: int) -> bool:
+        """Append contents to a file, and return whether they are intact. After a full disk, the connection works."""
+        blocks = read_blocks(self._stream, n_bytes)
         try:
-            mode = 0o777 if stamp.is_executable else 0o666
-            write_file(read_blocks(self._stream, stamp.n_bytes), folder, path.name, mode=mode)
-            os.utime(path, ns=(stamp.modified_ns, stamp.modified_ns))
-            yield path if self.read(FLAG) else None
+            with open(path, "ab") as file:
+                file.writelines(blocks)
         finally:
-            path.unlink(missing_ok=True)
+            for _ in blocks:
+                pass
+            is_intact = self.read(FLAG)
+        return is_intact
 
     def close(self) -> None:
         """Close the connection, and wake any thread that waits for it."""

@@ -1,318 +1,565 @@
-"""Send changes to the shared paths between the launchers of a job. All of them pass through the first host.
+"""Send changes to the shared paths between the launchers of a job. The first host puts all of them in one order.
 
     worker -> launcher   start                Catch up with the first host before the script runs.
                          broadcast, barrier   Return once all hosts have this host's changes.
-                         read, overwrite      Fetch or remove the placeholder at a path. Reading a folder fetches all.
-                         delete               The script is about to delete the placeholders at a path.
-                         spawn                It is about to start a program that may copy any placeholder.
-    joiner -> first      join                 Send me the outputs so far, and all later changes.
-                         collect              My ranks have ended, so fetch what only I have.
-    first -> joiner      outputs              These are the outputs so far.
-    either way           changes, fetch       Apply these changes, or send these contents.
+                         prepare              The script is about to read, overwrite, replace, move or delete a path.
+    joiner -> first      join                 Send me the manifest, and all later changes.
+                         sync                 Ask me for my changes.
+                         passed               I have sent all changes before this clock.
+                         collect              Fetch what only I have, without delay.
+    first -> joiner      propose              Send your changes.
+                         changes, manifest    Apply these versions. A manifest lists all of them.
+                         digest, delivered    Hash this file, or note that I have fetched it.
+    either way           fetch                Send a range of this file.
 
 A rank enters a collective only after its changes have arrived. Without changes, nothing crosses the network.
 """
 
 from __future__ import annotations
 
+import abc
 import contextlib
+import errno
 import json
 import math
 import socket
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any, Generic, TypeVar
 
 from pydantic import TypeAdapter
 
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.network import Address, ThreadedServer, listen
-from trainingkit.core.gate import Gate
+from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.core.logging import print_line
-from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes, format_names
-from trainingkit.launch.sharing.connection import FLAG, Connection
-from trainingkit.launch.sharing.local_copy import MAX_SENT_BYTES, NATIVELY_READ, LocalCopy, Moment
+from trainingkit.launch.sharing.connection import TEXT, Connection
+from trainingkit.launch.sharing.first_copy import FirstCopy
+from trainingkit.launch.sharing.joined_copy import JoinedCopy
+from trainingkit.launch.sharing.local_copy import NATIVELY_READ, LocalCopy, Moment, in_order
 from trainingkit.launch.sharing.opening import EXCHANGE_VARIABLE, ExchangeOffer
-from trainingkit.launch.sharing.placeholders import Placeholder
 from trainingkit.launch.sharing.same_program import MARKERS_VARIABLE
 from trainingkit.launch.sharing.script_files import digest_file
-from trainingkit.launch.sharing.versions import Change, Stamp
+from trainingkit.launch.sharing.versions import SMALL_BYTES, Change, Stamp, Stored
 
+BACKGROUND_S = 0.5
+PIECE_BYTES = 1 << 20
+YIELD_FACTOR = 4
+"""After a piece that has shared the link with training, a background copy pauses this many times as long."""
+MAX_START_BYTES = 16 << 20
+"""How much of earlier jobs' small outputs a host receives before the script starts."""
 FETCH_ATTEMPTS = 3
 """A file may change while it is sent."""
-_REQUEST = TypeAdapter(tuple[str, str])
+_NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+_REQUEST = TypeAdapter(tuple[str, list[Any]])
 _CHANGE: TypeAdapter[Change | None] = TypeAdapter(Change | None)
-_WANTED: TypeAdapter[tuple[str, str] | None] = TypeAdapter(tuple[str, str] | None)
+_NAME: TypeAdapter[str | None] = TypeAdapter(str | None)
+_PIECE = TypeAdapter(tuple[Stamp, int])
+
+Copy = TypeVar("Copy", bound=LocalCopy)
+Actions = dict[str, Callable[..., None]]
 
 
-class FileExchange:
+class FileExchange(abc.ABC, Generic[Copy]):
     """One launcher's part in the exchange, for one start of the job.
 
     Args:
-        roots: The local path of the project and of each other `--share` path, by name.
         first: The first host's `offer`, or None on that host.
-        tracked: The files that git tracks, which no joining host may replace.
         max_bytes: The largest file that this host accepts.
     """
 
-    def __init__(
-        self,
-        run: RunFolder,
-        ip: str,
-        roots: Mapping[str, Path],
-        gate: Gate,
-        *,
-        first: ExchangeOffer | None = None,
-        tracked: Collection[Path] = (),
-        max_bytes: float = math.inf,
-    ) -> None:
-        self._first = first
-        self._gate = gate
+    def __init__(self, copy: Copy, ip: str, first: ExchangeOffer | None, max_bytes: float = math.inf) -> None:
+        self._copy = copy
         self._max_bytes = max_bytes
-        with run.written():
-            self._copy = LocalCopy(run, roots, gate, None if first else tracked)
-        self._addresses = {first.address.host: first.address} if first else {}
-        self._peers: dict[str, Connection] = {}
         self._connections: set[Connection] = set()
-        self._sending = threading.Lock()  # All hosts must see changes in the same order.
+        self._publishing = threading.Lock()
         self._fetching = threading.Lock()
+        self._waiting = threading.Lock()
+        self._urgent = threading.Event()
+        self._closing = threading.Event()
         self._server = ThreadedServer(listen(Address(ip, 0)), self._serve, name="trainingkit-file-exchange")
-        self.offer = ExchangeOffer(self._server.address, {name: str(path) for name, path in roots.items()})
+        roots = {name: str(path) for name, path in copy.paths.roots.items()}
+        self.offer = ExchangeOffer(self._server.address, roots, uuid.uuid4().hex, copy.manifest.last_start)
+        self._first = first or self.offer
+        threading.Thread(target=self._keep_copying, name="trainingkit-file-copies", daemon=True).start()
 
     @property
     def warnings(self) -> list[str]:
         """What the users of all hosts should know, such as conflicts."""
         return list(self._copy.warnings)
 
-    def find_wrong_read(self) -> str:
-        """Describe a read that got zeros instead of a file's contents, or return "" if there was none."""
-        with self._copy.lock:
-            return self._copy.placeholders.find_wrong_read()
+    @property
+    def unfetched(self) -> list[str]:
+        """The names of this host's placeholders."""
+        return sorted(self._copy.remote)
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables of this host's workers."""
-        offers = json.dumps([self.offer, self._first or self.offer])
-        return {EXCHANGE_VARIABLE: offers, MARKERS_VARIABLE: str(self._copy.scratch)}
+        return {EXCHANGE_VARIABLE: json.dumps([self.offer, self._first]), MARKERS_VARIABLE: str(self._copy.scratch)}
 
-    def deliver(self) -> None:
-        """Give the first host all that this host has written. Raise OSError if that fails."""
-        if self._first is not None and self._peers:
-            self._publish("end")
-            with self._sending:
-                self._peers[self._first.address.host].request("collect")
+    @abc.abstractmethod
+    def copy_in_background(self) -> None:
+        """Move the joining hosts' outputs toward the first host. A thread calls this regularly."""
 
     def close(self) -> None:
-        """End all transfers, and name the outputs that the first host lacks."""
+        """End all transfers."""
+        self._closing.set()
+        self._urgent.set()
         self._server.close()
-        for connection in (*self._peers.values(), *self._connections):
+        for connection in list(self._connections):
             connection.close()
-        missing = sorted(self._copy.placeholders.by_name)
-        if missing and self._first is None:
-            names = format_names(list(map(repr, missing)), 5)
-            print_line(f"Note: These outputs are still on the hosts that wrote them: {names}.")
         self._copy.close()
 
-    def _serve(self, accepted: socket.socket, ip: str) -> None:
-        connection = Connection(accepted)
+    @abc.abstractmethod
+    def _host_actions(self, connection: Connection, ip: str) -> Actions: ...
+
+    @abc.abstractmethod
+    def _start(self) -> None: ...
+
+    @abc.abstractmethod
+    def _publish(self, moment: Moment) -> None: ...
+
+    @abc.abstractmethod
+    def _prepare_change(self, action: str, names: list[str], clock: int) -> None: ...
+
+    def _keep_copying(self) -> None:
+        pause_s = BACKGROUND_S
+        while not self._closing.wait(pause_s):
+            pause_s = min(2 * pause_s, 60.0)
+            with contextlib.suppress(OSError, ValueError):  # A barrier or the delivery reports what lasts.
+                self.copy_in_background()
+                pause_s = BACKGROUND_S
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[Copy]:
+        with self._copy.lock:
+            if self._closing.is_set():
+                raise ConnectionError("the job has ended")
+            yield self._copy
+
+    def _connect(self, address: Address) -> Connection:
+        connection = Connection.to(address)
+        self._connections.add(connection)
+        return connection
+
+    @contextlib.contextmanager
+    def _using(self, connection: Connection) -> Iterator[Connection]:
         self._connections.add(connection)
         try:
-            while True:
-                self._answer(connection, ip, *connection.read(_REQUEST))
-                connection.write("")
-        except (OSError, ValueError, LookupError) as error:
-            connection.write(printable(f"{socket.gethostname()}: {error}")[:1000])
+            yield connection
         finally:
             self._connections.discard(connection)
             connection.close()
 
-    def _answer(self, connection: Connection, ip: str, kind: str, argument: str) -> None:
-        actions: dict[str, Callable[[], None]] = {
-            "changes": partial(self._receive_changes, connection, ip),
-            "fetch": partial(self._send_wanted, connection),
-        }
-        if self._first is None:
-            actions["join"] = lambda: self._admit(Address(ip, int(argument)))
-            actions["collect"] = partial(self._collect_from, ip)
-        else:
-            actions["outputs"] = partial(self._receive_outputs, connection, ip)
-        if ip == self.offer.address.host:
-            actions |= {
-                "start": self._join,
-                "broadcast": partial(self._publish, "broadcast"),
-                "barrier": partial(self._publish, "barrier"),
-                "read": partial(self._fetch_path, Path(argument)),
-                "overwrite": partial(self._prepare_overwrite, Path(argument)),
-                "delete": partial(self._expect_deletion, Path(argument)),
-                "spawn": self._expect_copies,
-            }
-        actions[kind]()
+    def _serve(self, accepted: socket.socket, ip: str) -> None:
+        with self._using(Connection(accepted)) as connection:
+            actions = self._host_actions(connection, ip) | {"fetch": partial(self._send_piece, connection)}
+            if ip == self.offer.address.host:
+                actions |= {moment: partial(self._publish, moment) for moment in ("broadcast", "barrier")}
+                actions |= {"start": self._start, "prepare": self._prepare}
+            try:
+                while True:
+                    kind, arguments = connection.read(_REQUEST)
+                    actions[kind](*arguments)
+                    connection.write("")
+            except (OSError, ValueError, LookupError, TypeError) as error:
+                connection.write(printable(f"{socket.gethostname()}: {error}")[:1000])
 
-    def _join(self) -> None:
-        with self._sending:
-            if self._first is None or self._peers:
-                return
-            connection = Connection.to(self._first.address)
-            self._peers[self._first.address.host] = connection
-            connection.request("join", str(self.offer.address.port))
-            self._fetch_names([name for name in list(self._copy.placeholders.by_name) if name.endswith(NATIVELY_READ)])
+    def _prepare(self, action: str, path: str, clock: int) -> None:
+        self._fetch_moved()
+        if action == "read" and not self._copy.remote:
+            return
+        names = self._copy.names_at(Path(path))
+        if action in ("read", "move"):
+            self._fetch(names)
+        if action != "read":
+            self._prepare_change(action, names, clock)
 
-    def _admit(self, address: Address) -> None:
-        connection = Connection.to(address)
-        with self._sending:
-            self._addresses[address.host] = address
-            self._peers[address.host] = connection
-            with self._copy.lock:
-                outputs = self._copy.list_outputs()
-            connection.write(["outputs", ""], *outputs, None)
-            connection.await_answer()
+    def _send_changes(self, connection: Connection, changes: Iterable[Change]) -> None:
+        copy = self._copy
+        for change in changes:
+            connection.write(change)
+            if change.offset is not None:
+                span = (change.offset, change.stamp.n_bytes)
+                is_intact = partial(copy.holds, change.name, change)
+                connection.send_contents(copy.plain_path(change.name), span, copy.gate, is_intact)
+        connection.write(None)
 
-    def _receive_outputs(self, connection: Connection, ip: str) -> None:
-        outputs = list(connection.read_list(_CHANGE))
-        with self._copy.lock:
-            self._copy.reconcile(outputs, ip)
+    def _receive_changes(self, connection: Connection) -> Iterator[tuple[Change, Path | None]]:
+        """Yield each change with its contents, unless those were not sent, have changed, or do not fit on the disk."""
+        for change in connection.read_list(_CHANGE):
+            if change.offset is None:
+                yield change, None
+                continue
+            with self._arriving(change.stamp) as contents:
+                is_intact = False
+                try:
+                    is_intact = connection.receive_contents(contents, change.stamp.n_bytes - change.offset)
+                except OSError as error:
+                    if error.errno not in _NO_SPACE:
+                        raise
+                    contents.unlink(missing_ok=True)
+                    if change.offset or change.mode == "append":
+                        raise
+                yield change, contents if is_intact and change.stamp.kind == "file" else None
 
-    def _publish(self, moment: Moment) -> None:
-        with self._sending:
-            self._fetch_moved()
-            with self._copy.lock:
-                changes = self._copy.collect(moment)
-            self._send_changes(changes, list(self._peers.values()))
+    @contextlib.contextmanager
+    def _arriving(self, stamp: Stamp) -> Iterator[Path]:
+        self._check_size(stamp)
+        path = self._copy.scratch / f".{uuid.uuid4().hex}.partial"
+        try:
+            yield path
+        finally:
+            path.unlink(missing_ok=True)
+
+    def _check_size(self, stamp: Stamp) -> None:
+        if stamp.n_bytes > self._max_bytes:
+            raise OSError(f"A file of {format_bytes(stamp.n_bytes)} exceeds --max-data")
 
     def _fetch_moved(self) -> None:
-        """Fetch the files that the script has moved or copied, before their holder deletes the old names."""
-        with self._copy.lock:
-            moved = self._copy.find_moved()
-        for placeholder, names in moved.items():
-            if self._download(placeholder.holder, {placeholder: names}):
-                raise _unavailable(placeholder.change.name)
+        """Fetch the files whose placeholders another program has moved, before their holder deletes the old names."""
+        with self._locked() as copy:
+            names = set(copy.find_moved().values())
+        self._fetch(names)
 
-    def _send_changes(self, changes: Sequence[Change], peers: Sequence[Connection]) -> None:
-        if not changes:
+    def _fetch(self, names: Iterable[str]) -> None:
+        """Replace any placeholders among these names with their contents, at the link's full rate."""
+        names = [name for name in names if name in self._copy.remote]
+        if not names:
             return
-        for peer in peers:
-            peer.write(["changes", ""])
-            for change in changes:
-                peer.write(change)
-                if change.has_contents:
-                    peer.send_contents(self._prepare_sending(change.name), self._gate)
-            peer.write(None)
-        for peer in peers:
-            peer.await_answer()
+        n_bytes = sum(self._copy.manifest[name].stamp.n_bytes for name in names)
+        if n_bytes > SMALL_BYTES:
+            print_line(
+                f"Fetching {format_names(list(map(repr, names)), 3)} ({format_bytes(n_bytes)}) from another host."
+            )
+        with self._waiting, contextlib.ExitStack() as stack:
+            self._urgent.set()
+            stack.callback(self._urgent.clear)
+            for name in names:
+                if not any(self._download(name, takes_newer=True) for _ in range(FETCH_ATTEMPTS)):
+                    raise OSError(
+                        f"{name!r} cannot be fetched, because its writer has removed it or keeps changing it."
+                    )
 
-    def _prepare_sending(self, name: str) -> Path | None:
-        with self._copy.lock:
-            return self._copy.prepare_sending(name)
+    def _download(self, name: str, *, takes_newer: bool) -> bool:
+        """Fetch one file, and return whether its placeholder is gone."""
+        with self._fetching:
+            with self._locked() as copy:
+                holder = copy.remote.get(name)
+                wanted = copy.manifest[name]
+            if holder is None:
+                return True
+            with self._using(Connection.to(holder)) as connection, self._arriving(wanted.stamp) as contents:
+                stamp = self._receive_pieces(connection, name, contents, None if takes_newer else wanted.stamp)
+                with self._locked() as copy:
+                    if stamp is None or name not in copy.remote or copy.manifest[name] != wanted:
+                        return name not in copy.remote
+                    copy.fill(name, contents, stamp)
+                if holder != self._first.address:
+                    connection.request("delivered", name, wanted.version)
+        return True
 
-    def _receive_changes(self, connection: Connection, ip: str) -> None:
-        if self._first is not None:
-            self._apply_changes(connection, ip)
-            return
-        with self._sending:
-            applied = self._apply_changes(connection, ip)
-            self._send_changes(applied, [peer for host, peer in self._peers.items() if host != ip])
-
-    def _apply_changes(self, connection: Connection, ip: str) -> list[Change]:
-        applied = []
-        for change in connection.read_list(_CHANGE):
-            arrival = contextlib.nullcontext()
-            if change.has_contents:
-                arrival = connection.receiving_contents(self._copy.scratch, self._max_bytes)
-            with arrival as contents, self._copy.lock:
-                if self._copy.apply(change, contents, ip):
-                    applied.append(change)
-        return applied
-
-    def _prepare_overwrite(self, path: Path) -> None:
-        self._fetch_moved()
-        with self._copy.lock:
-            if placeholder := self._copy.placeholders.find(path):
-                self._copy.prepare_overwrite(placeholder)
-
-    def _expect_deletion(self, path: Path) -> None:
-        with self._copy.lock:
-            self._copy.placeholders.expect_deletion(path)
-
-    def _expect_copies(self) -> None:
-        with self._copy.lock:
-            self._copy.placeholders.expect_copies()
-
-    def _fetch_path(self, path: Path) -> None:
-        self._fetch_moved()
-        with self._copy.lock:
-            names = self._copy.placeholders.names_at(path)
-        self._fetch_names(names)
-
-    def _collect_from(self, ip: str) -> None:
-        self._fetch_moved()
-        with self._copy.lock:
-            placeholders = self._copy.placeholders.by_name
-            names = [name for name, placeholder in placeholders.items() if placeholder.holder == ip]
-        self._fetch_names(names)
-
-    def _find_placeholders(self, names: Sequence[str]) -> dict[str, Placeholder]:
-        copy = self._copy
-        with copy.lock:
-            known = {name: copy.placeholders.by_name[name] for name in names if name in copy.placeholders.by_name}
-            return {name: known[name] for name in known if copy.placeholders.find(copy.paths.path(name))}
-
-    def _fetch_names(self, names: Sequence[str]) -> None:
-        """Replace any placeholders among these names with their contents."""
-        for _ in range(FETCH_ATTEMPTS):
-            if not self._find_placeholders(names):
-                return
-            with self._fetching:
-                wanted = self._find_placeholders(names)
-                for holder in {placeholder.holder for placeholder in wanted.values()}:
-                    self._download(holder, {wanted[name]: [name] for name in wanted if wanted[name].holder == holder})
-        for name in self._find_placeholders(names):
-            raise _unavailable(name)
-
-    def _download(self, holder: str, wanted: Mapping[Placeholder, Sequence[str]]) -> list[str]:
-        """Fetch files to their present names, and return the names of those that were unavailable."""
-        n_bytes = sum(placeholder.change.stamp.n_bytes for placeholder in wanted)
-        if n_bytes > MAX_SENT_BYTES:
-            names = format_names([repr(names[0]) for names in wanted.values()], 3)
-            print_line(f"Fetching {names} ({format_bytes(n_bytes)}) from another host.")
-        digests = {placeholder.change.name: self._digest_older(placeholder) for placeholder in wanted}
-        unavailable = []
-        with contextlib.closing(Connection.to(self._addresses[holder])) as connection:
-            connection.write(["fetch", ""], *digests.items(), None)
+    def _receive_pieces(self, connection: Connection, name: str, contents: Path, wanted: Stamp | None) -> Stamp | None:
+        """Receive a file, and return its stamp unless it has changed. While nobody waits for it, yield to training."""
+        offset = 0
+        sent_before = math.inf
+        while True:
+            began_at = time.monotonic()
+            limit = 1 << 62 if self._urgent.is_set() else offset + PIECE_BYTES
+            connection.request("fetch", name, offset, limit)
+            stamp, sent_bytes = connection.read(_PIECE)
+            self._check_size(stamp)
+            if stamp.kind != "file" or wanted not in (None, stamp):
+                return None
+            if not connection.receive_contents(contents, min(limit, stamp.n_bytes) - offset):
+                return None
             connection.await_answer()
-            for placeholder, names in wanted.items():
-                is_equal = connection.read(FLAG) and bool(digests[placeholder.change.name])
-                with connection.receiving_contents(self._copy.scratch, self._max_bytes) as contents, self._copy.lock:
-                    if is_equal or contents is not None:
-                        self._copy.fill(placeholder, names, contents)
-                    else:
-                        unavailable.extend(names)
-            connection.await_answer()
-        return unavailable
+            if limit >= stamp.n_bytes:
+                return stamp
+            if sent_bytes - sent_before > 1.1 * PIECE_BYTES:
+                self._urgent.wait(YIELD_FACTOR * (time.monotonic() - began_at))
+            wanted = stamp
+            offset = limit
+            sent_before = sent_bytes
 
-    def _digest_older(self, placeholder: Placeholder) -> str:
-        """Return the digest of this host's version if it may be equal, as when each host has downloaded a dataset."""
-        path = self._copy.paths.path(placeholder.change.name)
-        if placeholder.stand_in != path or Stamp.of(path).n_bytes != placeholder.change.stamp.n_bytes:
-            return ""
-        with self._copy.lock:
-            if not self._copy.may_compare(placeholder.change.name):
-                return ""
-            self._copy.allow_reading(placeholder)
-        return digest_file(path)
+    def _send_piece(self, connection: Connection, name: str, offset: int, limit: int) -> None:
+        if self._first is self.offer:
+            self._fetch([name])
+        with self._locked() as copy:
+            stored = copy.manifest[name]
+            path = copy.plain_path(name) if stored.stamp.kind == "file" else None
+            if path is None or not copy.holds(name, stored):
+                stored = Stored(Stamp.of(path) if path else Stamp())
+        agent = agent_for(self.offer.address.host)
+        connection.write("", [stored.stamp, agent.state(timeout_s=60.0).sent_bytes if agent else 0])
+        span = (offset, min(limit, stored.stamp.n_bytes))
+        connection.send_contents(path, span, copy.gate, partial(copy.holds, name, stored))
 
-    def _send_wanted(self, connection: Connection) -> None:
-        wanted = list(connection.read_list(_WANTED))
-        if self._first is None:
+
+@dataclass
+class _Peer:
+    """A joining host, the versions that it was sent, and the clock before which it has sent all changes."""
+
+    connection: Connection
+    known: dict[str, Change] = field(default_factory=dict)
+    passed: int = 0
+
+
+class FirstExchange(FileExchange[FirstCopy]):
+    """The first host's part."""
+
+    def __init__(self, copy: FirstCopy, ip: str) -> None:
+        self._peers: dict[Address, _Peer] = {}
+        self._ordering = threading.Lock()
+        self._expected_hosts = 0
+        self._started: set[Address] = set()
+        self._have_all_started = threading.Event()
+        super().__init__(copy, ip, None)
+
+    def copy_in_background(self) -> None:
+        """Fetch the joining hosts' files, and delete the checkpoints that they supersede."""
+        with self._ordering:  # Their writers have then heard the answers.
+            names = list(self._copy.remote)
+        for name in names:
+            self._release()
+            self._download(name, takes_newer=False)
+        self._release()
+
+    def expect_hosts(self, count: int) -> None:
+        """Let this host's script start only when this many others have its files, and it has theirs."""
+        self._expected_hosts = count
+
+    def finish(self) -> None:
+        """Note that all ranks have finished, so that no part of a checkpoint is still to be written."""
+        with self._locked() as copy, contextlib.suppress(OSError):
+            copy.collect("end")
+            copy.history.release(math.inf)
+
+    def close(self) -> None:
+        """End all transfers, and name the outputs that this host lacks."""
+        if self.unfetched:
+            names = format_names(list(map(repr, self.unfetched)), 5)
+            print_line(f"Note: These outputs are still on the hosts that wrote them: {names}.")
+        super().close()
+        self._have_all_started.set()
+
+    def _release(self) -> None:
+        with self._locked() as copy:
+            clock = copy.claims.clock
+            copy.collect("background")
+            if clock:
+                copy.history.limit_writers(1 + len(self._peers))
+            copy.history.release(min([clock, *(peer.passed for peer in self._peers.values())]))
+
+    def _host_actions(self, connection: Connection, ip: str) -> Actions:
+        return {
+            "join": lambda port: self._admit(Address(ip, port)),
+            "sync": lambda port, moment: self._sync(Address(ip, port), moment),
+            "passed": lambda port, clock: self._note_clock(Address(ip, port), int(clock)),
+            "collect": lambda port: self._collect_from(Address(ip, port)),
+        }
+
+    def _note_clock(self, address: Address, clock: int) -> None:
+        self._peers[address].passed = clock
+        self._started.add(address)
+        if len(self._started) >= self._expected_hosts:
+            self._have_all_started.set()
+
+    def _collect_from(self, address: Address) -> None:
+        self._fetch_moved()
+        with self._locked() as copy:
+            copy.collect("background")
+            names = [name for name, holder in copy.remote.items() if holder == address]
+        self._fetch(names)
+
+    def _start(self) -> None:
+        if self._expected_hosts:
+            self._have_all_started.wait()
+        self._publish("barrier")
+
+    def _admit(self, address: Address) -> None:
+        peer = _Peer(self._connect(address))
+        with self._ordering:
+            with self._locked() as copy:
+                self._peers[address] = peer
+                copy.manifest.record_start(self.offer.start)
+                copy.collect("barrier")
+                names = [name for name, stored in copy.manifest.items() if stored.version and copy.paths.admits(name)]
+                changes = {name: copy.current(name) for name in names}
+            listed = [change._replace(offset=None, bases=()) for change in changes.values()]
+            lacking = [changes[name] for name in self._push(peer, listed, "manifest") if changes[name].offset == 0]
+            budget = MAX_START_BYTES
+            sent = []
+            for change in sorted(lacking, key=lambda change: change.stamp.n_bytes):
+                budget -= change.stamp.n_bytes
+                if budget >= 0 or change.name.endswith(NATIVELY_READ):
+                    sent.append(change)
+            self._push(peer, sent)
+
+    def _publish(self, moment: Moment) -> None:
+        with self._publishing:
             self._fetch_moved()
-            self._fetch_names([name for name, _ in wanted])
-        connection.write("")
-        for name, digest in wanted:
-            path = self._prepare_sending(name)
-            is_equal = bool(digest) and path is not None and digest_file(path) == digest
-            connection.write(is_equal)
-            connection.send_contents(None if is_equal else path, self._gate)
+            with self._locked() as copy:
+                copy.collect(moment)
+                names = list(copy.unsent)
+            if names:
+                with self._ordering:
+                    self._spread(names)
+
+    def _spread(self, names: Sequence[str]) -> None:
+        """Send the current versions of these names to the hosts that lack them."""
+        with self._locked() as copy:
+            unsent = {name: copy.unsent[name] for name in names if name in copy.unsent}
+        for peer in list(self._peers.values()):
+            with self._locked() as copy:
+                changes = [copy.current(name, peer.known.get(name)) for name in unsent]
+            self._push(peer, [change for change in changes if change.differs_from(peer.known.get(change.name))])
+        with self._locked() as copy:
+            copy.unsent = {name: change for name, change in copy.unsent.items() if change is not unsent.get(name)}
+
+    def _push(self, peer: _Peer, changes: list[Change], kind: str = "changes") -> list[str]:
+        """Send changes, and return the names for which the host now has placeholders."""
+        if not changes and kind == "changes":
+            return []
+        peer.connection.write([kind, []])
+        self._send_changes(peer.connection, in_order(changes))
+        peer.connection.await_answer()
+        lacking = list(peer.connection.read_list(_NAME))
+        peer.connection.await_answer()
+        peer.known.update((change.name, change) for change in changes if change.answer != "deferred")
+        return lacking
+
+    def _sync(self, address: Address, moment: Moment) -> None:
+        peer = self._peers[address]
+        with self._ordering:
+            peer.connection.write(["propose", []])
+            judged = []
+            for change, contents in self._receive_changes(peer.connection):
+                with self._locked() as copy:
+                    judged.append((change, copy.judge(change, contents, address, moment)))
+            peer.connection.await_answer()
+            answers = [self._accept_if_equal(peer, change, answer) for change, answer in judged]
+            self._push(peer, answers)
+            if moment != "end":
+                self._spread([answer.name for answer in answers if answer.answer != "deferred"])
+
+    def _accept_if_equal(self, peer: _Peer, change: Change, answer: Change) -> Change:
+        """Spare the transfer of a large file that both hosts have, as when each has downloaded a dataset."""
+        path = self._copy.plain_path(change.name)
+        if answer.answer != "refused" or path is None or not change.digest or change.digest != answer.digest:
+            return answer
+        peer.connection.write(["digest", [change.name]])
+        is_equal = digest_file(path) == peer.connection.read(TEXT)
+        peer.connection.await_answer()
+        return answer._replace(answer="taken", offset=None, needs_backup=False) if is_equal else answer
+
+    def _prepare_change(self, action: str, names: list[str], clock: int) -> None:
+        if action == "delete":  # Otherwise a slow link might never complete a checkpoint.
+            with contextlib.suppress(OSError):
+                self._fetch(names)
+        with self._locked() as copy:
+            copy.prepare(action, names, clock)
 
 
-def _unavailable(name: str) -> OSError:
-    return OSError(f"{name!r} cannot be fetched, because the host that wrote it has removed it or keeps changing it.")
+class JoinedExchange(FileExchange[JoinedCopy]):
+    """A joining host's part."""
+
+    def __init__(self, copy: JoinedCopy, ip: str, first: ExchangeOffer, max_bytes: float = math.inf) -> None:
+        self._requests: Connection | None = None
+        self._clock_reports: Connection | None = None
+        self._passed = 0
+        self._failure: OSError | None = None
+        super().__init__(copy, ip, first, max_bytes)
+
+    def copy_in_background(self) -> None:
+        """Propose the closed files. Before the ranks have met, each host may still be preparing its own data."""
+        with self._locked() as copy:
+            copy.poll()
+            clock = copy.claims.clock
+        if clock:
+            self._publish("background")
+        if clock > self._passed:
+            self._clock_reports = self._clock_reports or self._connect(self._first.address)
+            self._clock_reports.request("passed", self.offer.address.port, clock)
+            self._passed = clock
+
+    def deliver(self, moment: Moment = "end") -> None:
+        """Give the first host all that this host has written. Raise OSError if that fails."""
+        if self._requests is not None:
+            self._publish(moment)
+            with self._using(Connection.to(self._first.address)) as connection:
+                connection.request("collect", self.offer.address.port)
+
+    def _host_actions(self, connection: Connection, ip: str) -> Actions:
+        if ip != self._first.address.host:
+            return {}
+        return {
+            "propose": partial(self._propose, connection),
+            "changes": partial(self._apply, connection, is_manifest=False),
+            "manifest": partial(self._apply, connection, is_manifest=True),
+            "digest": lambda name: connection.write(digest_file(self._copy.plain_path(name) or "")),
+            "delivered": self._confirm_delivery,
+        }
+
+    def _start(self) -> None:
+        with self._publishing:
+            if self._requests is None:
+                self._requests = self._connect(self._first.address)
+                self._requests.request("join", self.offer.address.port)
+                self._copy.manifest.record_start(self._first.start)
+        self._publish("barrier")
+        with self._publishing:
+            self._requests.request("passed", self.offer.address.port, self._passed)
+
+    def _publish(self, moment: Moment) -> None:
+        with self._publishing:
+            if self._failure is not None:
+                raise self._failure
+            self._fetch_moved()
+            with self._locked() as copy:
+                has_changes = copy.collect(moment)
+            if has_changes and self._requests is not None:
+                try:
+                    self._requests.request("sync", self.offer.address.port, moment)
+                except OSError as error:
+                    self._failure = error  # The hosts' files may differ from now on.
+                    raise
+
+    def _propose(self, connection: Connection) -> None:
+        with self._locked() as copy:
+            changes = copy.propose()
+        self._send_changes(connection, changes)
+
+    def _apply(self, connection: Connection, *, is_manifest: bool) -> None:
+        names = set()
+        for change, contents in self._receive_changes(connection):
+            names.add(change.name)
+            with self._locked() as copy:
+                copy.apply(change, contents, self._first.address)
+        with self._locked() as copy:
+            if is_manifest:
+                copy.drop_unlisted(names, self._first.address)
+            lacking = names & copy.remote.keys()
+        connection.write("", *lacking, None)
+
+    def _confirm_delivery(self, name: str, version: str) -> None:
+        with self._locked() as copy:
+            copy.confirm_delivery(name, version)
+
+    def _prepare_change(self, action: str, names: list[str], clock: int) -> None:
+        with self._locked() as copy:
+            copy.poll()
+            needed = [name for name in names if copy.is_needed(name, clock)]
+        if needed:
+            print_line(f"Waiting until the first host has {needed[0]!r}. To avoid this pause, save less often.")
+            with contextlib.suppress(OSError):
+                self.deliver("background")
+        with self._locked() as copy:
+            for name in names:
+                copy.drop_placeholder(name, action)

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import socket
+from collections import deque
+from collections.abc import Iterable, Iterator
 from io import BufferedIOBase
+from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
+
+from trainingkit.core.received_files import receiving
 
 MAX_LINE_BYTES = 1 << 16
 
@@ -17,6 +23,44 @@ T = TypeVar("T")
 def write_lines(connection: socket.socket, *values: Any) -> None:
     """Send each value as one line of JSON."""
     connection.sendall("".join(json.dumps(value) + "\n" for value in values).encode())
+
+
+def append_line(path: Path, value: Any) -> bool:
+    """Add a value to a log, and return whether that has worked. A full disk must not stop training."""
+    try:
+        with open(path, "a", encoding="utf-8") as log:
+            log.write(f"\n{json.dumps(value)}\n")  # The line before may be incomplete.
+    except OSError:
+        return False
+    return True
+
+
+class Log:
+    """Appends lines to a file, and holds them while the disk is full."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._unwritten: deque[Any] = deque()
+
+    def append(self, *values: Any) -> None:
+        """Write the lines that were held, and then these."""
+        self._unwritten.extend(values)
+        while self._unwritten and append_line(self.path, self._unwritten[0]):
+            self._unwritten.popleft()
+
+    def replace(self, values: Iterable[Any]) -> None:
+        """Replace all lines at once."""
+        with receiving(self.path.parent, self.path.name) as partial:
+            partial.write_text("".join(json.dumps(value) + "\n" for value in values), encoding="utf-8")
+        self._unwritten.clear()
+
+
+def read_lines(path: Path, schema: TypeAdapter[T]) -> Iterator[T]:
+    """Yield the values of a log, without a line that a kill has left incomplete."""
+    with contextlib.suppress(FileNotFoundError), open(path, "rb") as lines:
+        for line in lines:
+            with contextlib.suppress(ValueError):
+                yield schema.validate_python(json.loads(line))
 
 
 def read_line(source: BufferedIOBase, schema: TypeAdapter[T]) -> T:

@@ -1,289 +1,208 @@
-"""One host's copy of the shared paths: collect what its ranks have changed, and apply what other hosts send.
+"""One host's copy of the shared paths: find what has changed since the manifest, and put received versions in place.
 
-The first host decides between concurrent versions of a file, and keeps the one that it had first. No host discards what
-it has written for another host's version. Its latest version of that file moves to RUN/aside.
+The first host's copy is the original (`first_copy`). The others propose changes to it (`joined_copy`).
 """
 
 from __future__ import annotations
 
 import contextlib
-import filecmp
 import os
 import re
 import shutil
-import socket
 import threading
 import uuid
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
+from trainingkit.cluster.network import Address
 from trainingkit.core.files import short_path
 from trainingkit.core.gate import Gate
-from trainingkit.core.logging import print_line
-from trainingkit.core.received_files import is_plain_file, make_folder, new_aside, receiving
+from trainingkit.core.received_files import is_plain_file, make_folder, receiving
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.sharing.claims import SCRATCH, Claims
 from trainingkit.launch.sharing.paths import SharedPaths
-from trainingkit.launch.sharing.placeholders import Placeholder, Placeholders, is_placeholder_link, list_misplaced
+from trainingkit.launch.sharing.placeholders import Placeholder, is_placeholder_link
+from trainingkit.launch.sharing.rollback import duplicate
 from trainingkit.launch.sharing.same_program import sorted_marker
-from trainingkit.launch.sharing.versions import Change, Stamp, Stored, Version, VersionLog
+from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Change, Manifest, Stamp, Stored, digest_end
 from trainingkit.launch.sharing.watcher import Watcher
 from trainingkit.recovery.journal.rollback import ASIDE
 
-MAX_SENT_BYTES = 10**6
-"""A larger file is fetched when it is opened."""
-MAX_RESENT_BYTES = 32_000
-"""The same limit for a file that changes again, such as a growing table of metrics."""
 NATIVELY_READ = (".arrow", ".parquet", ".feather", ".h5", ".hdf5", ".mdb", ".model", "tokenizer.json", ".so")
 """Libraries open these without Python, so they are sent at any size."""
-MAX_NAMED_CONFLICTS = 5
-MAX_WARNINGS = 20
-_SOURCE_SUFFIXES = (".py", ".ipynb", ".sh", ".yaml", ".yml", ".toml", ".cfg", ".ini", ".c", ".cpp", ".cu", ".h", ".md")
-_LOG = re.compile(r"\.log$|tfevents[^/]*$")
+MAX_WARNINGS = 10
+LOG = re.compile(r"\.log$|tfevents[^/]*$")
 
-Moment = Literal["broadcast", "barrier", "end"]
-"""A broadcast sends closed files, a barrier also open ones, and the end also logs."""
+Moment = Literal["background", "broadcast", "barrier", "end"]
+"""The first two send closed files, a barrier also open ones, and the end also logs."""
 
 
 class LocalCopy:
     """The state of the shared paths on this host. Callers hold `lock`, but never while they wait for the network.
 
     Args:
-        tracked: On the first host, the files that git tracks. It is None on a joining host.
+        shown: The files that the hosts have started with, as they were then.
 
     Attributes:
         scratch: A folder for arriving contents, and for the markers that workers read.
+        remote: For each placeholder, the host to ask for its contents.
         warnings: What the users of all hosts should know.
     """
 
-    def __init__(self, run: RunFolder, roots: Mapping[str, Path], gate: Gate, tracked: Collection[Path] | None) -> None:
+    def __init__(self, run: RunFolder, roots: Mapping[str, Path], gate: Gate, shown: Mapping[str, Stamp]) -> None:
         self.lock = threading.RLock()
         self.warnings: list[str] = []
-        self.scratch = run.root.resolve() / "exchange"
-        self._aside = new_aside(run.root / ASIDE)
-        self._remove_scratch()
+        self.remote: dict[str, Address] = {}
+        self.gate = gate
+        self.scratch = run.root.resolve() / SCRATCH
+        shutil.rmtree(self.scratch, ignore_errors=True)
         self.scratch.mkdir()
-        self._gate = gate
-        self._is_first = tracked is not None
-        self._conflicts: set[str] = set()
-        self._unsent: set[str] = set()
+        self.manifest = Manifest(run)
+        self.manifest.begin(shown)
+        self.claims = Claims(run)
+        self.paths = SharedPaths(roots, self.manifest)
+        self._aside = run.root / ASIDE
         self._logs: set[Path] = set()
-        self._versions = VersionLog(run)
-        self.paths = SharedPaths(roots, self._versions.stored)
-        self._sources = set(tracked or ())
         self._watcher = Watcher(self.paths, self.lock, self._inspect, self._warn)
-        self.placeholders = Placeholders(self.scratch, self.paths, self._watcher, self._warn)
-        if self._is_first:
-            with self.lock:
-                self._watcher.changed.update(map(self.paths.path, self._output_names()))
-                self.collect("barrier")
 
-    def collect(self, moment: Moment) -> list[Change]:
-        """Give each changed file a new version, and return the changes in the order in which they can be applied."""
-        watcher = self._watcher
-        watcher.poll()
-        due = watcher.changed - watcher.unclosed if moment == "broadcast" else set(watcher.changed)
-        watcher.changed -= due
-        changes = []
-        for path in due | self._logs if moment == "end" else due:
-            if moment != "end" and _LOG.search(path.name):
-                self._logs.add(path)
-                continue
-            name = self.paths.name(path)
-            change = self._record_change(name) if name and name != "." else None
-            if change is not None:
-                changes.append(change)
-        watcher.moved_away -= due
-        return _in_order(changes)
-
-    def find_moved(self) -> dict[Placeholder, list[str]]:
-        """Return the placeholders that the script has moved or copied, each with its names. An old one comes first."""
+    def poll(self) -> None:
+        """Learn of the latest changes. A claim precedes its change, so the claims are read last."""
         self._watcher.poll()
-        moved: dict[Placeholder, list[str]] = {}
-        for path in self._watcher.changed if self.placeholders.by_name else ():
-            placeholder = self.placeholders.find(path)
-            if placeholder is not None and (is_placeholder_link(path) or not path.is_symlink()):
-                name = self.paths.name(path)
-                if name is not None and name != placeholder.change.name:
-                    moved.setdefault(placeholder, []).append(name)
-        for placeholder, names in moved.items():
-            path = self.paths.path(placeholder.change.name)
-            if self.placeholders.find(path) is placeholder and path.parent.resolve() == path.parent:
-                names.insert(0, placeholder.change.name)
-        return moved
+        self._watcher.changed |= self.claims.poll()
+        self.manifest.log.append()
 
-    def apply(self, change: Change, contents: Path | None, sender: str) -> bool:
-        """Apply another host's change unless it conflicts with this host's file, and return whether it was applied."""
-        name = change.name
-        if not self.paths.admits(name) or (change.stamp.kind == "link" and not self.paths.admits(change.target)):
-            return False
-        self._watcher.poll()
-        self.placeholders.adopt_if_written(name)
-        if self._accepts(change):
-            with contextlib.suppress(FileExistsError, FileNotFoundError):  # The script has just changed the folder.
-                self._install(change, contents, sender)
-                return True
-        if change.stamp.kind == "file" and self._is_first:
-            if contents is None:
-                self._report_conflict(name, "The other version stays on the host that wrote it")
-            elif not _are_equal(contents, self.paths.path(name)):
-                self._keep(contents, name, f"from-{sender}")
-        return False
+    def names_at(self, path: Path) -> list[str]:
+        """Return the name of a file, or those of the entries below a folder."""
+        paths = path.rglob("*") if Stamp.of(path).kind == "folder" else [path]
+        return list(filter(None, map(self.paths.name, paths)))
 
-    def fill(self, placeholder: Placeholder, names: Sequence[str], contents: Path | None) -> None:
-        """Replace a placeholder, which is now at `names`. Without `contents`, the older version has proved equal."""
-        present = [name for name in names if self.placeholders.find(self.paths.path(name)) is placeholder]
-        if not present:
-            return
-        name, *copies = present
-        path = self.paths.path(name)
-        if contents is not None:
-            for copy in copies:
-                with receiving(*self.paths.locate(copy)) as partial:
+    def find_moved(self) -> dict[Path, str]:
+        """Return the placeholders that another program has moved or copied, each with its original name."""
+        self.poll()
+        links = {path: Placeholder.at(path) for path in self._watcher.changed} if self.remote else {}
+        names = {self.manifest[name].version: name for name in self.remote} if any(links.values()) else {}
+        origins = {path: names[link.version] for path, link in links.items() if link and link.version in names}
+        return {path: name for path, name in origins.items() if self.paths.name(path) not in (name, None)}
+
+    def fill(self, name: str, contents: Path, stamp: Stamp) -> None:
+        """Replace a placeholder, and its copies, with the fetched contents."""
+        _set_attributes(contents, stamp)
+        for path, origin in self.find_moved().items():
+            if origin == name:
+                self.claims.add("write", path)
+                with receiving(path.parent, path.name) as partial:
                     shutil.copy2(contents, partial)
-            self._replace(name, contents)
-        self.placeholders.discard(placeholder.change.name)
-        self._store(placeholder.change.name, Stored(Stamp.of(path), placeholder.change.version))
+        stored = Stored(stamp, self.manifest[name].version, digest=digest_end(contents, stamp.n_bytes))
+        if Placeholder.at(self.paths.path(name)):
+            stored = stored._replace(stamp=self._replace(name, contents))
+        self._store(name, stored)
 
-    def may_compare(self, name: str) -> bool:
-        """Return whether a digest may replace a transfer. That would release a file that was never shared."""
-        return not self._is_first or self._versions.get(name).stamp == Stamp.of(self.paths.path(name))
+    def drop_placeholder(self, name: str, action: str) -> None:
+        """Forget a placeholder that the script is about to overwrite, replace or delete."""
+        if self.remote.pop(name, None) and action == "overwrite":
+            self.paths.path(name).unlink(missing_ok=True)
 
-    def allow_reading(self, placeholder: Placeholder) -> None:
-        """Stop warning of reads, because the launcher is about to compare the older version."""
-        self._watcher.poll()
-        self._watcher.unwatch_file(placeholder.watch)
+    def plain_path(self, name: str) -> Path | None:
+        """Return the path of a shared regular file, or None."""
+        return self.paths.path(name) if self.paths.admits(name) and is_plain_file(*self.paths.locate(name)) else None
 
-    def prepare_overwrite(self, placeholder: Placeholder) -> None:
-        """Remove a placeholder whose contents the script is about to replace."""
-        name = placeholder.change.name
-        self.placeholders.remove(name)
-        self._store(name, Stored(Stamp.of(self.paths.path(name)), placeholder.change.version))
-
-    def prepare_sending(self, name: str) -> Path | None:
-        """Return the path of a file that other hosts may fetch, or None."""
-        stored = self._versions.get(name)
-        if stored.stamp.kind != "file" or not self.paths.admits(name) or not is_plain_file(*self.paths.locate(name)):
-            return None
-        if name in self.placeholders.by_name:
-            return None
+    def holds(self, name: str, version: Change | Stored) -> bool:
+        """Return whether a file still has these contents, or has only grown since."""
         path = self.paths.path(name)
-        if not self._is_first:
-            self._store(name, stored._replace(sent_ns=(*stored.sent_ns[-3:], Stamp.of(path).modified_ns)))
-        return path
-
-    def list_outputs(self) -> list[Change]:
-        """Describe all that this job and earlier ones have written, without contents."""
-        changes = {}
-        for name in self._output_names():
-            stored = self._versions.get(name)
-            self._store_order(name, stored)
-            changes[name] = Change(name, stored.stamp, stored.version, target=self._link_target(name))
-        for name, placeholder in self.placeholders.by_name.items():
-            changes[name] = placeholder.change._replace(has_contents=False)
-        return _in_order([change for change in changes.values() if not _LOG.search(change.name)])
-
-    def reconcile(self, outputs: Sequence[Change], sender: str) -> None:
-        """Bring a joining host up to date with the first host's `list_outputs`, and keep its own newer files."""
-        listed = {change.name: change for change in outputs if self.paths.admits(change.name)}
-        deleted = {Path(change.name) for change in outputs if change.stamp.kind == "absent"}
-        for name in sorted(set(self._output_names()) - listed.keys(), reverse=True):
-            stored = self._versions.get(name)
-            if not stored.is_own:
-                self.apply(Change(name, Stamp(), Version()), None, sender)
-            elif stored.stamp.kind == "file" and deleted.isdisjoint(Path(name).parents) and not _LOG.search(name):
-                self._send_again(name)
-        for name, change in listed.items():
-            stored = self._versions.get(name)
-            stamp = Stamp.of(self.paths.path(name))
-            is_own = stored.is_own and stored.version.author == change.version.author
-            if stamp == change.stamp or (stamp, change.version) == (stored.stamp, stored.version):
-                self._store(name, Stored(stamp, change.version, is_own, stored.sent_ns))
-            elif is_own and stamp.kind == "file":
-                self._send_again(name)
-            else:
-                base = stored.version if change.version.number > stored.version.number else change.base
-                self.apply(change._replace(base=base), None, sender)
+        stamp = Stamp.of(path)
+        n_bytes = version.stamp.n_bytes
+        if stamp.kind != "file" or stamp.n_bytes <= n_bytes:
+            return stamp == version.stamp
+        is_appended = self.claims.modes.get(path) == "append" and path not in self.claims.rewritten
+        if not version.digest:
+            return is_appended
+        return (is_appended or n_bytes <= SMALL_BYTES) and digest_end(path, n_bytes) == version.digest
 
     def close(self) -> None:
-        """Record the last changes for the next job, and remove the placeholders. The caller must not hold the lock."""
-        with self.lock:
-            with contextlib.suppress(OSError):
-                self.collect("barrier")
-            self.placeholders.close()
+        """Stop watching, and remove the placeholders. The caller must not hold the lock."""
         self._watcher.close()
-        self._remove_scratch()
-
-    def _remove_scratch(self) -> None:
-        if misplaced := list_misplaced(self.scratch):
-            folder = new_aside(self._aside / "misplaced")
-            folder.mkdir(parents=True)
-            for path in misplaced:
-                shutil.move(path, folder)
-            print_line(f"Note: What the script saved beside an unfetched file is in {short_path(folder)}.")
+        for path in filter(Placeholder.at, map(self.paths.path, list(self.remote))):
+            path.unlink()
         shutil.rmtree(self.scratch, ignore_errors=True)
 
     def _inspect(self, entry: os.DirEntry[str]) -> None:
-        if entry.is_symlink() and is_placeholder_link(Path(entry)) and not Path(entry).exists():
+        if entry.is_symlink() and is_placeholder_link(entry):
             Path(entry).unlink()
-        elif self._is_first and entry.name.endswith(_SOURCE_SUFFIXES):
-            name = self.paths.name(Path(entry))
-            if name not in self._versions.stored:
-                self._sources.add(Path(entry))
 
-    def _output_names(self) -> list[str]:
-        return list(filter(self.paths.admits, self._versions.stored))
+    def _take_due(self, moment: Moment) -> list[str]:
+        """Return the names that may have changed, and that are sent at this moment."""
+        moved = self.find_moved()
+        due = self._watcher.changed - moved.keys() - set(map(self.paths.path, moved.values()))
+        if moment in ("background", "broadcast"):
+            due -= self._watcher.unclosed
+        self._watcher.changed -= due
+        if moment != "background":
+            due |= set(filter(_flush, self.claims.mapped & self.claims.modes.keys()))
+        logs = {path for path in due if LOG.search(path.name) and os.path.lexists(path)}
+        self._logs |= logs
+        due = due | self._logs if moment == "end" else due - logs
+        return sorted(name for name in map(self.paths.name, due) if name and name != ".")
 
-    def _send_again(self, name: str) -> None:
-        if self.paths.path(name).is_file():
-            self._unsent.add(name)
-            self._watcher.changed.add(self.paths.path(name))
-
-    def _version(self, name: str) -> Version:
-        placeholder = self.placeholders.by_name.get(name)
-        return placeholder.change.version if placeholder else self._versions.get(name).version
+    def _stamp(self, name: str) -> Stamp:
+        """Describe a name. What lies behind a link has another name."""
+        path = self.paths.path(name)
+        return Stamp.of(path) if os.path.realpath(path.parent) == str(path.parent) else Stamp()
 
     def _has_changed(self, name: str) -> bool:
-        """Return whether this host has changed a name since its last version."""
         path = self.paths.path(name)
-        if name in self.placeholders.by_name:
-            return self.placeholders.find(path) is None
-        if name in self._versions.stored:
-            return Stamp.of(path) != self._versions.get(name).stamp
-        return path in self._watcher.changed or path in self._logs
+        stored = self.manifest[name]
+        if Placeholder.at(path):
+            return False
+        if name in self.remote or self._stamp(name) != stored.stamp:
+            return True
+        return bool(stored.digest) and self._digest(name, stored.stamp) != stored.digest  # File times are coarse.
 
-    def _record_change(self, name: str) -> Change | None:
+    def _digest(self, name: str, stamp: Stamp) -> str:
+        if stamp.kind == "link":
+            return self._link_target(name)
+        return digest_end(self.paths.path(name), stamp.n_bytes) if stamp.kind == "file" else ""
+
+    def _describe(self, name: str) -> Change:
+        """Describe a changed name. If it has only grown, `offset` is its former size."""
         path = self.paths.path(name)
-        self.placeholders.adopt_if_written(name)
-        had_placeholder = name in self.placeholders.by_name
-        is_known = had_placeholder or name in self._versions.stored
-        if is_known and not (self._has_changed(name) or name in self._unsent):
-            return None
-        self._unsent.discard(name)
-        base = self._version(name)
-        may_be_copied = self.placeholders.may_be_copied(name)
-        self.placeholders.discard(name)
-        stamp = Stamp.of(path)
-        is_moved_away = had_placeholder and stamp.kind == "absent" and path in self._watcher.moved_away
-        if is_moved_away or is_placeholder_link(path):
-            self._warn(f"{name!r} was moved or copied without its contents. Look for them on the host that wrote them.")
-            return None
-        target = self._link_target(name)
-        if (stamp.kind == "link" and not target) or (stamp.kind == "file" and not self._may_send(path)):
-            return None
-        stored = self._versions.get(name)
-        author = base.author if stored.is_own and not had_placeholder else uuid.uuid4().hex[:16]
-        version = Version(author, base.number + 1)
-        self._store(name, Stored(stamp, version, True, stored.sent_ns))
-        limit = MAX_RESENT_BYTES if stored.stamp.kind == "file" else MAX_SENT_BYTES
-        has_contents = stamp.kind == "file" and (stamp.n_bytes <= limit or name.endswith(NATIVELY_READ))
-        needs_backup = may_be_copied and stamp.kind == "absent"
-        return Change(name, stamp, version, base, has_contents, target, needs_backup)
+        stored = self.manifest[name]
+        stamp = self._stamp(name)
+        clock = self.claims.find_clock(path)
+        mode = self.claims.modes.get(path, "")
+        if mode == "write" and path in self.claims.mapped:
+            mode = "update"
+        change = Change(
+            name,
+            stamp,
+            uuid.uuid4().hex[:16],
+            bases=(stored.version, stored.base) if stored.is_own else (stored.version,),
+            base_bytes=stored.stamp.n_bytes,
+            digest=self._digest(name, stamp),
+            target=self._link_target(name),
+            mode="write" if path in self.claims.rewritten else mode,
+            clock=self.claims.clock if clock is None or stamp.kind == "absent" else clock,
+            needs_backup=name in self.remote and stamp.kind == "absent",
+        )
+        if stamp.kind != "file":
+            return change._replace(mode="")
+        if stored.stamp.kind == "absent":
+            return change
+        has_grown = stored.stamp.kind == "file" and stamp.n_bytes > stored.stamp.n_bytes
+        is_on_both_hosts = name not in self.remote and not stored.is_own
+        if has_grown and is_on_both_hosts and path not in self.claims.rewritten and self.holds(name, stored):
+            return change._replace(version=stored.version or APPENDED_INPUT, offset=stored.stamp.n_bytes)
+        return change._replace(mode="write") if change.mode == "append" else change
 
-    def _may_send(self, path: Path) -> bool:
+    def _may_send(self, change: Change) -> bool:
+        if change.stamp.kind != "file":
+            return change.stamp.kind != "link" or bool(change.target)
         with contextlib.suppress(OSError):
-            return self._gate.admits(path)
+            return self.gate.admits(self.paths.path(change.name))
         return False
+
+    def _admits(self, change: Change) -> bool:
+        return self.paths.admits(change.name) and (change.stamp.kind != "link" or self.paths.admits(change.target))
 
     def _link_target(self, name: str) -> str:
         path = self.paths.path(name)
@@ -291,120 +210,92 @@ class LocalCopy:
             return self.paths.name(Path(os.path.normpath(path.parent / path.readlink()))) or ""
         return ""
 
-    def _accepts(self, change: Change) -> bool:
-        path = self.paths.path(change.name)
-        kinds = {Stamp.of(path).kind, change.stamp.kind} - {"absent"}
-        if path in self._sources or path in self._watcher.unclosed or path.parent.resolve() != path.parent:
-            return False
-        if "folder" in kinds:
-            return len(kinds) == 1
-        if not os.path.lexists(path):
-            return True
-        if self._has_changed(change.name):
-            return not self._is_first and change.stamp.kind != "absent"
-        current = self._version(change.name)
-        if change.stamp.kind == "absent" and self._versions.get(change.name).is_own and current != change.base:
-            return False  # The sender has deleted another version.
-        return not self._is_first or current in (change.base, Version()) or current.author == change.version.author
-
-    def _install(self, change: Change, contents: Path | None, sender: str) -> None:
+    def _install(self, change: Change, contents: Path | None, holder: Address) -> None:
+        """Put a version in place. A file without its whole contents becomes a placeholder."""
         name = change.name
         path = self.paths.path(name)
-        if Stamp.of(path).kind == "file" and self._has_changed(name):
-            self._store(name, Stored(Stamp.of(path), is_own=True))
-        if change.stamp.kind == "folder":
-            make_folder(*self.paths.locate(name))
-        elif change.stamp.kind == "absent":
-            if change.needs_backup:
-                self._back_up(name)
-            self._delete(name)
-        elif change.stamp.kind == "link":
-            self._keep_own(name, None)
-            with receiving(*self.paths.locate(name)) as link:
-                link.symlink_to(os.path.relpath(self.paths.path(change.target), path.parent))
-        elif contents is not None:
-            self._replace(name, contents)
-        else:
-            self.placeholders.add(change, sender)
-            return
-        self.placeholders.discard(name)
-        stamp = change.stamp if change.stamp.kind == "folder" else Stamp.of(path)
-        self._store(name, Stored(stamp, change.version))
-
-    def _back_up(self, name: str) -> None:
-        stored = self._versions.get(name)
-        if not (stored.is_own or self._is_first) or not is_plain_file(*self.paths.locate(name)):
-            return
-        self._link_aside(self.paths.path(name), f"removed/version-{stored.version.number}/{name}")
-        self._warn(
-            "Files were removed on a host that had not fetched them. If a program has moved or copied them there, it "
-            f"got no contents. They are kept in {short_path(self._aside / 'removed')} on {socket.gethostname()}."
-        )
-
-    def _delete(self, name: str) -> None:
-        path = self.paths.path(name)
-        if Stamp.of(path).kind == "folder":
+        stamp = change.stamp
+        digest = change.target
+        present = self._stamp(name).kind
+        if present == "folder" and stamp.kind != "folder":
             with contextlib.suppress(OSError):  # It may hold files that the other host has not seen.
                 path.rmdir()
-        elif os.path.lexists(path):
-            if name not in self._versions.stored:
-                self._keep_own(name, None)
-            path.unlink()
+        elif present in ("file", "link") and stamp.kind in ("absent", "folder"):
+            path.unlink(missing_ok=True)
+        if stamp.kind == "folder":
+            make_folder(*self.paths.locate(name))
+        elif stamp.kind == "link":
+            stamp = self._link(name, os.path.relpath(self.paths.path(change.target), path.parent))
+        elif stamp.kind == "file" and (contents is None or change.offset):
+            self._link(name, Placeholder(change.version, stamp.n_bytes, stamp.modified_ns).target)
+            self.manifest.put(name, Stored(stamp, change.version), is_output=False)
+            self.remote[name] = holder
+            return
+        elif contents is not None:
+            digest = digest_end(contents, stamp.n_bytes)
+            _set_attributes(contents, stamp)
+            is_held_open = present == "file" and path in self.claims.mapped and change.mode not in ("write", "")
+            stamp = _update_in_place(path, contents) if is_held_open else self._replace(name, contents)
+        self._store(name, Stored(stamp, change.version, digest=digest))
 
-    def _replace(self, name: str, contents: Path) -> None:
+    def _link(self, name: str, target: str) -> Stamp:
+        with receiving(*self.paths.locate(name)) as link:
+            link.symlink_to(target)
+            return Stamp.of(link)
+
+    def _replace(self, name: str, contents: Path) -> Stamp:
         with receiving(*self.paths.locate(name)) as partial:
             shutil.move(contents, partial)
-            self._keep_own(name, partial)
+            return Stamp.of(partial)
 
-    def _keep_own(self, name: str, replacement: Path | None) -> None:
-        """Keep a file that is about to be replaced, unless it came from another host."""
-        path = self.paths.path(name)
-        stored = self._versions.stored.get(name)
-        is_own = self._is_first if stored is None else stored.is_own or stored.stamp != Stamp.of(path)
-        if not is_own or Stamp.of(path).kind != "file":
-            return
-        if name in self.placeholders.by_name:
-            self.allow_reading(self.placeholders.by_name[name])
-        if replacement is None or not _are_equal(path, replacement):
-            self._keep(path, name, "own" if stored else "original")
-
-    def _keep(self, source: Path, name: str, label: str) -> None:
-        self._link_aside(source, f"{label}/{name}")
-        self._report_conflict(name, f"The other version is in {short_path(self._aside / label)}")
-
-    def _link_aside(self, source: Path, name: str) -> None:
-        with receiving(self._aside, name) as partial:
-            try:
-                partial.hardlink_to(source)
-            except OSError:
-                shutil.copy2(source, partial)
-
-    def _report_conflict(self, name: str, place: str) -> None:
-        self._conflicts.add(name)
-        if len(self._conflicts) <= MAX_NAMED_CONFLICTS:
-            self._warn(f"Two hosts have their own versions of {name!r}. {place}.")
-        else:
-            self._warn(f"More files have two versions. See {ASIDE}/ in each host's run folder.")
-
-    def _store(self, name: str, stored: Stored) -> None:
-        self._versions.put(name, stored, persists=self.paths.path(name) not in self._sources)
-        self._store_order(name, stored)
-
-    def _store_order(self, name: str, stored: Stored) -> None:
+    def _store(self, name: str, stored: Stored, *, is_output: bool = True) -> None:
+        self.remote.pop(name, None)
+        self.manifest.put(name, stored, is_output=is_output)
         if stored.stamp.kind == "folder":
             sorted_marker(self.scratch, str(self.paths.path(name))).touch()
 
+    def _keep(self, source: Path, name: str, label: str) -> None:
+        """Keep a version that another host's takes the place of."""
+        duplicate(source, self._aside, f"{label}/{name}")
+        folder = short_path(self._aside / label.partition("/")[0])
+        self._warn(f"Two hosts have their own versions of {name!r}. The other version is in {folder}.")
+
     def _warn(self, text: str) -> None:
-        if text not in self.warnings and len(self.warnings) < MAX_WARNINGS:
+        if len(self.warnings) >= MAX_WARNINGS:
+            text = f"There are more such files. See {ASIDE}/ in each host's run folder."
+        if text not in self.warnings:
             self.warnings.append(text)
 
 
-def _in_order(changes: Sequence[Change]) -> list[Change]:
-    """Put folders before their files, and deletions last, so that an interrupted rename loses nothing."""
-    present = sorted(change for change in changes if change.stamp.kind != "absent")
-    return present + sorted((change for change in changes if change.stamp.kind == "absent"), reverse=True)
+def in_order(changes: list[Change]) -> list[Change]:
+    """Put folders before their files, and deletions after them, so that an interrupted rename loses nothing."""
+    by_name = sorted(changes, key=lambda change: change.name)
+    files = {change.name for change in changes if change.stamp.kind in ("file", "link")}
+    deletions = [change for change in reversed(by_name) if change.stamp.kind == "absent"]
+    in_the_way = {change.name for change in deletions if not files.isdisjoint(map(str, Path(change.name).parents))}
+    return [
+        *(change for change in deletions if change.name in in_the_way),
+        *(change for change in by_name if change.stamp.kind != "absent"),
+        *(change for change in deletions if change.name not in in_the_way),
+    ]
 
 
-def _are_equal(first: Path, second: Path) -> bool:
-    filecmp.clear_cache()
-    return Stamp.of(second).kind == "file" and filecmp.cmp(first, second, shallow=False)
+def _flush(path: Path) -> bool:
+    """Write back a mapped file, and return whether it exists. Only a write to a clean page sets the file's time."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        os.fdatasync(file)
+        return True
+    return False
+
+
+def _set_attributes(path: Path, stamp: Stamp) -> None:
+    if stamp.is_executable:
+        path.chmod(path.stat().st_mode | 0o100)
+    os.utime(path, ns=(stamp.modified_ns, stamp.modified_ns))
+
+
+def _update_in_place(path: Path, contents: Path) -> Stamp:
+    with open(contents, "rb") as source, open(path, "r+b") as file:
+        shutil.copyfileobj(source, file)
+        file.truncate()
+    return Stamp.of(path)

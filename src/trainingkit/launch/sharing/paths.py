@@ -24,7 +24,7 @@ class SharedPaths:
 
     Args:
         roots: Their local paths by name (see `sent_files`). They need not exist.
-        outputs: The names that earlier jobs have written. Other hidden entries of a root stay private.
+        outputs: The names in the manifest. Other hidden entries of a root stay private.
     """
 
     def __init__(self, roots: Mapping[str, Path], outputs: Collection[str]) -> None:

@@ -27,9 +27,11 @@ from trainingkit.data.files import DataFile
 from trainingkit.launch.hosts.host_record import ScriptLayout, ScriptRecord
 from trainingkit.launch.hosts.offer import ScriptOffer
 from trainingkit.launch.sharing import project, same_program, script_files
-from trainingkit.launch.sharing.exchange import FileExchange
+from trainingkit.launch.sharing.exchange import FirstExchange
+from trainingkit.launch.sharing.first_copy import FirstCopy
 from trainingkit.launch.sharing.old_checkpoints import OldCheckpoints
 from trainingkit.launch.sharing.shared_data import DataServer
+from trainingkit.launch.sharing.versions import Stamp
 from trainingkit.launch.workers.program import find_program
 
 OUTSIDE_FOLDER = "_script"
@@ -70,6 +72,8 @@ class SentFiles:
         self._gate = Gate(self._folder)
         self._gate.require_text(" ".join(record.command), "the script's arguments")
         self._empty_folders: list[Path] = []
+        self._links: set[Path] = set()
+        self._listed: set[Path] = set()
         self._skipped: dict[str, list[Path]] = {}
 
         paths = [self._absolute(given) for given in record.share]
@@ -95,6 +99,18 @@ class SentFiles:
             if not self._is_in_part(path)
         ]
         self._paths = {file.path for files in self._files.values() for file in files}
+        self._stamps = {path: Stamp.of(path) for path in self._paths}
+        self._code = {path: script_files.digest_file(path) for path in code.values()}
+
+    def find_edited_code(self) -> list[str]:
+        """Return the names of the script, its modules and its settings if they differ from what is sent."""
+        digests = {path: script_files.digest_file(path) for path in self._code if path.is_file()}
+        return [self._name(path) for path, digest in self._code.items() if digests.get(path) != digest]
+
+    def find_unlisted(self) -> list[str]:
+        """Return the names of the project's files that would be sent now, but did not exist before."""
+        files = project.list_project(self._project).files if self._project else []
+        return [self._name(path) for path in files if path not in self._listed]
 
     def describe(self, settings: dict[str, Any]) -> ScriptOffer:
         """Return what a joining host needs to run the script with these files and settings."""
@@ -132,12 +148,21 @@ class SentFiles:
             gate=self._gate,
         )
 
-    def open_exchange(self, run: RunFolder, ip: str) -> FileExchange:
+    def open_exchange(self, run: RunFolder, ip: str) -> FirstExchange:
         """Start exchanging what the script writes to the project and the other shared paths."""
         roots = {name: path.resolve() for name, path in self.shared.items()}
+        named = list(roots.values())
         if self._project is not None:
             roots[self._name(self._project)] = self._project
-        return FileExchange(run, ip, roots, self._gate, tracked=project.list_tracked(self._project or self._folder))
+        shown = {self._name(path): Stamp("folder") for path in self._empty_folders}
+        shown |= {self._name(path): stamp for path, stamp in self._stamps.items()}
+        shown |= {self._name(path): Stamp() for path in self._links}
+        tracked = project.list_tracked(self._project or self._folder)
+        with run.written():
+            copy = FirstCopy(run, roots, self._gate, shown, named=named, tracked=tracked)
+        changed = [path for path, stamp in self._stamps.items() if Stamp.of(path) != stamp]
+        copy.recheck([self._name(path) for path in (*changed, *self._links)])
+        return FirstExchange(copy, ip)
 
     def summarize(self) -> str:
         """Name what is sent. The project's folders are given with their numbers of files."""
@@ -226,6 +251,7 @@ class SentFiles:
             received = [self._root / name for name in self._record.project_files]
             return self._admit([path for path in received if path.is_file()])
         listing = project.list_project(self._project)
+        self._listed = set(listing.files)
         self._empty_folders += listing.empty_folders
         for path in listing.too_large:
             if not any(map(path.is_relative_to, self.shared.values())):
@@ -250,6 +276,10 @@ class SentFiles:
 
     def _list_shared(self, root: Path) -> list[DataFile]:
         files = script_files.list_files(root, on_empty=self._empty_folders.append)
+        if self._record.is_launched:  # A distributed checkpoint does not load without its hidden index.
+            indexes = {file.path.with_name(".metadata") for file in files if file.name.endswith(".distcp")}
+            indexes = [path for path in sorted(indexes) if path.is_file() and root.is_dir()]
+            files += [DataFile(str(path.relative_to(root)), path, path.stat().st_size) for path in indexes]
         if root.is_file() and os.access(root, os.R_OK):
             self._gate.require_file(root)
         if self._old_checkpoints is not None and root.is_dir():
@@ -267,6 +297,7 @@ class SentFiles:
 
     def _admit(self, paths: Sequence[Path], *, is_required: bool = False) -> list[Path]:
         admitted = []
+        listed = set(paths) if self._record.is_launched else ()
         for path, target in zip(paths, resolve_all(paths), strict=True):
             obstacle = self._find_obstacle(path, target)
             if obstacle and is_required:
@@ -275,6 +306,8 @@ class SentFiles:
                 raise _refusal(f"A shared file {obstacle}.", path, advice)
             if obstacle:
                 self._skip(path, obstacle)
+            elif target != path and target in listed:  # The exchange sends the link, which the script may change.
+                self._links.add(next(link for link in (path, *path.parents) if link.is_symlink()))
             elif self._gate.admits(path):
                 admitted.append(path)
         return admitted

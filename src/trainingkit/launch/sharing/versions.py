@@ -1,27 +1,29 @@
-"""The versions of the files that a project's jobs have written, as one host knows them."""
+"""The manifest: the version of each shared file, as one host knows it at a start, at barriers and after a restart."""
 
 from __future__ import annotations
 
 import contextlib
-import json
+import hashlib
 import os
 import stat
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import Field, TypeAdapter
 
-from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.sharing.file_stream import Log, read_lines
+
+SMALL_BYTES = 4 << 20
+"""A file of up to this size is sent at once, and its digest covers all of it."""
+
+APPENDED_INPUT = "0"
+"""The version of an input once a job has appended to it."""
 
 Count = Annotated[int, Field(ge=0, lt=1 << 63)]
-
-
-class Version(NamedTuple):
-    """Identifies a file's contents. `author` is random, and stays the same while one host keeps rewriting the file."""
-
-    author: str = ""
-    number: int = 0
+Version = Annotated[str, Field(pattern="^[0-9a-f]{0,32}$")]
+"""Identifies a file's contents, together with its size: appending keeps the version. An input's version is ""."""
 
 
 class Stamp(NamedTuple):
@@ -47,71 +49,109 @@ class Stamp(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A new version of a name.
+    """A version of a name, as one host tells another.
 
     Args:
-        base: The version that it replaces on its writer's host.
-        has_contents: Whether a file's contents are sent with it. Otherwise they are fetched when it is opened.
+        bases, base_bytes: The versions that it may replace, and the size of the file that its writer has started from.
+        offset: The first byte that is sent, or None if the contents are fetched later. The receiver has those before.
         target: The name to which a link points.
-        needs_backup: Whether the file's writer must keep what this deletes, because a placeholder may have been copied.
+        mode, clock: How and when the script has written it (see `claims`).
+        needs_backup: Whether the receiver must keep what this deletes, because only a placeholder may have been moved.
+        answer: What the first host has done with the receiver's own change. It has "taken" it, "noted" it without its
+            contents, "merged" it into this version, "refused" it for this version, or "deferred" it until a barrier.
     """
 
     name: str
     stamp: Stamp
     version: Version
-    base: Version = Version()
-    has_contents: bool = False
+    bases: tuple[str, ...] = ()
+    base_bytes: Count = 0
+    offset: Count | None = None
+    digest: str = ""
     target: str = ""
+    mode: str = ""
+    clock: int = 0
     needs_backup: bool = False
+    answer: Literal["", "taken", "noted", "merged", "refused", "deferred"] = ""
+
+    def differs_from(self, other: Change | Stored | None) -> bool:
+        """Return whether another description of the name has other contents."""
+        if other is None or other.version != self.version:
+            return True
+        return self.stamp.kind == "file" and other.stamp.n_bytes != self.stamp.n_bytes
 
 
 class Stored(NamedTuple):
-    """The version that is on this host's disk.
+    """The version of a name on which this host has agreed with the first one.
 
     Args:
-        is_own: Whether this host has written it.
-        sent_ns: The modification times of the latest versions whose contents this host has sent.
+        is_own: On a joining host, whether the first one lacks the contents. There, whether a job has made the folder.
+        base: While the first host lacks the contents, the last version that it had.
     """
 
     stamp: Stamp = Stamp()
-    version: Version = Version()
+    version: str = ""
     is_own: bool = False
-    sent_ns: tuple[int, ...] = ()
+    digest: str = ""
+    base: str = ""
 
 
-_LINE = TypeAdapter(tuple[str, Stored])
+_LINE = TypeAdapter(tuple[str, Stored | tuple[Stamp, tuple[str, int], bool, Any]])
 
 
-def read_versions(run: RunFolder) -> dict[str, Stored]:
-    """Return the stored versions by name, without deleted files."""
-    versions = {}
-    with contextlib.suppress(FileNotFoundError), open(_log_path(run), "rb") as lines:
-        for line in lines:
-            with contextlib.suppress(ValueError):  # A kill may leave an incomplete line.
-                name, stored = _LINE.validate_python(json.loads(line))
-                versions[name] = stored
-    return {name: stored for name, stored in versions.items() if stored.stamp.kind != "absent"}
+class Manifest(dict[str, Stored]):
+    """The stored versions by name. Those of the jobs' outputs are kept in the run folder, and survive a kill.
 
-
-class VersionLog:
-    """Keeps `stored` in the run folder, so that it survives a kill."""
+    Attributes:
+        outputs: The names that this job or an earlier one has written.
+    """
 
     def __init__(self, run: RunFolder) -> None:
-        self.stored = read_versions(run)
-        self._path = _log_path(run)
-        write_atomic(self._path, "".join(json.dumps(item) + "\n" for item in self.stored.items()))
+        self.log = Log(run.root / "outputs.jsonl")
+        self._start_path = run.root / "last-start"
+        for name, stored in dict(read_lines(self.log.path, _LINE)).items():
+            if not isinstance(stored, Stored):  # Earlier releases have numbered the versions of one author.
+                stamp, (author, _), is_own, _ = stored
+                self[name] = Stored(stamp, author, is_own)
+            else:
+                self[name] = stored
+            if self[name].stamp.kind == "absent":
+                del self[name]
+        self.outputs = set(self)
 
-    def get(self, name: str) -> Stored:
-        """Return a name's version, which is empty if no job has written it."""
-        return self.stored.get(name, Stored())
+    def __missing__(self, name: str) -> Stored:
+        return Stored()
 
-    def put(self, name: str, stored: Stored, *, persists: bool = True) -> None:
-        """Record a version. Without `persists`, later jobs do not count the file as an output."""
-        self.stored[name] = stored
-        if persists:
-            with contextlib.suppress(OSError), open(self._path, "a", encoding="utf-8") as log:
-                log.write(json.dumps([name, stored]) + "\n")
+    @property
+    def last_start(self) -> str:
+        """Identifies the last start. If two hosts agree on it, what one has not delivered fits the other's files."""
+        return self._start_path.read_text(encoding="utf-8") if self._start_path.exists() else ""
+
+    def record_start(self, start: str) -> None:
+        """Set `last_start`."""
+        self._start_path.write_text(start, encoding="utf-8")
+
+    def begin(self, shown: Mapping[str, Stamp]) -> None:
+        """Drop the superseded lines of the stored manifest, and add the files that the hosts start with."""
+        self.log.replace(self.items())
+        inputs = {name: Stored(stamp) for name, stamp in shown.items()}
+        for name, stored in (inputs | self).items():
+            self.put(name, stored, is_output=False)
+
+    def put(self, name: str, stored: Stored, *, is_output: bool = True) -> None:
+        """Record a version, and that the folders above it exist."""
+        self[name] = stored
+        if is_output:
+            self.outputs.add(name)
+            self.log.append([name, stored])
+        parent = name.rpartition("/")[0]
+        if parent and stored.stamp.kind != "absent" and self[parent].stamp.kind == "absent":
+            self.put(parent, Stored(Stamp("folder")), is_output=False)
 
 
-def _log_path(run: RunFolder) -> Path:
-    return run.root / "outputs.jsonl"
+def digest_end(path: Path, n_bytes: int) -> str:
+    """Return the digest of up to `SMALL_BYTES` before position `n_bytes` of a file, or "" if it cannot be read."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        file.seek(max(0, n_bytes - SMALL_BYTES))
+        return hashlib.sha256(file.read(min(n_bytes, SMALL_BYTES))).hexdigest()[:32]
+    return ""

@@ -19,11 +19,9 @@ POLL_S = 0.1
 LIMIT_ADVICE = "Raise fs.inotify.max_user_watches and fs.inotify.max_user_instances with sysctl."
 _MODIFY = 0x2
 _CLOSE_WRITE = 0x8
-_CLOSE_READ = 0x10
 _ADDED = 0x80 | 0x100  # IN_MOVED_TO and IN_CREATE
 _CREATE = 0x100
-_MOVED_FROM = 0x40
-_REMOVED = _MOVED_FROM | 0x200  # IN_DELETE
+_REMOVED = 0x40 | 0x200  # IN_MOVED_FROM and IN_DELETE
 _OVERFLOW = 0x4000
 _EXCLUDE_UNLINKED = 0x4000000
 _IS_FOLDER = 0x40000000
@@ -31,7 +29,7 @@ _EVENT = struct.Struct("iIII")
 
 
 class Watcher:
-    """Watches the shared paths. The kernel queues an event before the write returns, so `poll` misses none.
+    """Watches the shared paths. The kernel queues an event before a write returns, but none for a memory map.
 
     Args:
         lock: Callers must hold it. A thread takes it to empty the kernel's queue.
@@ -39,7 +37,6 @@ class Watcher:
 
     Attributes:
         changed: The paths that may have changed. The caller removes those that it has handled.
-        moved_away: Those of them that were renamed, alone or with their folder.
         unclosed: The files that are still being written.
     """
 
@@ -51,7 +48,6 @@ class Watcher:
         warn: Callable[[str], None],
     ) -> None:
         self.changed: set[Path] = set()
-        self.moved_away: set[Path] = set()
         self.unclosed: set[Path] = set()
         self._paths = paths
         self._lock = lock
@@ -65,7 +61,6 @@ class Watcher:
         self._folders: dict[int, Path] = {}
         self._watches: dict[Path, int] = {}
         self._entries: dict[Path, set[str]] = {}
-        self._files: dict[int, tuple[Path, Callable[[], None]]] = {}
         for entry in self._scan_all():
             on_found(entry)
         self._closing = threading.Event()
@@ -83,17 +78,6 @@ class Watcher:
                     offset += _EVENT.size + length
                     self._handle(watch, mask, os.fsdecode(events[offset - length : offset].rstrip(b"\0")))
 
-    def watch_file(self, path: Path, on_read: Callable[[], None]) -> int:
-        """Also watch a file or a link's target for reads, and return the argument for `unwatch_file`."""
-        watch = self._add_watch(path, _CLOSE_READ | _CLOSE_WRITE)
-        self._files[watch] = (path, on_read)
-        return watch
-
-    def unwatch_file(self, watch: int) -> None:
-        """Undo `watch_file`."""
-        if self._files.pop(watch, None):
-            self._libc.inotify_rm_watch(self._descriptor, watch)
-
     def close(self) -> None:
         """Stop watching. The caller must not hold the lock."""
         self._closing.set()
@@ -110,11 +94,6 @@ class Watcher:
     def _handle(self, watch: int, mask: int, name: str) -> None:
         if mask & _OVERFLOW:
             self._rescan()
-        elif watch in self._files:
-            path, on_read = self._files[watch]
-            self.changed.add(path)
-            if mask & _CLOSE_READ:
-                on_read()
         elif name and watch in self._folders:
             self._handle_entry(self._folders[watch] / name, mask)
 
@@ -127,24 +106,22 @@ class Watcher:
             self.changed.add(path)
         if mask & _REMOVED:
             self._entries[path.parent].discard(path.name)
-            self._forget(path, is_moved=bool(mask & _MOVED_FROM))
+            self._forget(path)
         elif mask & _ADDED:
             self._entries[path.parent].add(path.name)
             if mask & _IS_FOLDER:
                 self.changed.update(map(Path, self._scan(path)))
 
-    def _forget(self, path: Path, *, is_moved: bool) -> None:
+    def _forget(self, path: Path) -> None:
         """Note that a path is gone. The entries of a moved folder have no events."""
         self.changed.add(path)
         self.unclosed.discard(path)
-        if is_moved:
-            self.moved_away.add(path)
         watch = self._watches.pop(path, -1)
         if self._folders.get(watch) == path:
             del self._folders[watch]
             self._libc.inotify_rm_watch(self._descriptor, watch)
         for name in self._entries.pop(path, ()):
-            self._forget(path / name, is_moved=is_moved)
+            self._forget(path / name)
 
     def _scan_all(self) -> Iterator[os.DirEntry[str]]:
         for folder in sorted(self._paths.watched_folders):

@@ -25,19 +25,24 @@ from trainingkit.core.received_files import is_plain_file, make_folder, new_asid
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ProgressEstimator, ignore_status
 from trainingkit.launch.hosts.offer import Offer
-from trainingkit.launch.sharing.exchange import FileExchange
+from trainingkit.launch.sharing.exchange import JoinedExchange
+from trainingkit.launch.sharing.joined_copy import JoinedCopy, find_undelivered
+from trainingkit.launch.sharing.local_copy import LOG
 from trainingkit.launch.sharing.old_checkpoints import CHECKPOINT_SUFFIXES
 from trainingkit.launch.sharing.placeholders import is_placeholder_link
+from trainingkit.launch.sharing.rollback import has_number, set_incomplete_aside
 from trainingkit.launch.sharing.same_program import positions_file, read_positions
 from trainingkit.launch.sharing.script_files import combine_digests, digest_file, list_files
 from trainingkit.launch.sharing.sent_files import PROJECT
 from trainingkit.launch.sharing.shared_data import Download, FileEntry, cached_file, file_cache
-from trainingkit.launch.sharing.versions import read_versions
+from trainingkit.launch.sharing.versions import Manifest, Stamp, Stored
 from trainingkit.launch.workers.job_reports import read_report, write_report
 from trainingkit.recovery.journal.rollback import ASIDE
 
 MIN_LINKED_BYTES = 1 << 20
 """Runs share the disk space of files of at least this size. Scripts may rewrite smaller ones, and checkpoints."""
+_RECEIVED = "received.json"
+_CACHED = "cached.json"
 _PER_RANK_NAME = re.compile(r"rank|rng|random", re.IGNORECASE)
 
 
@@ -52,13 +57,14 @@ class WorkFolder:
         self._offer = offer
         self._script = offer.script
         self._aside = new_aside(run.root / ASIDE)
-        self._record = run.root / "received.json"
+        self._record = run.root / _RECEIVED
         self._received_ns = read_report(dict[str, int], self._record) or {}
         self._files: dict[str, FileEntry] = {}
         self._local_copies: dict[str, Path] = {}
         self._project_files: list[str] = []
         self._positions = read_positions(self._root)
-        self._outputs = read_versions(run)
+        self._manifest = Manifest(run)
+        self._undelivered = find_undelivered(run, self._received_ns) if offer.exchange else set()
 
     def update(self, download: Download | None) -> list[str]:
         """Fetch the files that this host lacks, put them in place, and return the names of those under `PROJECT`.
@@ -71,6 +77,7 @@ class WorkFolder:
         require_inside([*self._script.digests, *self._offer.shared, *folders])
         with self._run.written():
             self._recover_held_files()
+            self._withdraw_undelivered()
             remote = [part for part in self._script.digests if not self._find_locally(part) or self._needs_order(part)]
         if layout.project_files:
             remote = [*self._script.digests, PROJECT]
@@ -92,6 +99,17 @@ class WorkFolder:
                 with receiving(self._root, file.name, aside=self._aside) as partial:
                     shutil.copy2(file.path, partial)
                 file.path.unlink()
+
+    def _withdraw_undelivered(self) -> None:
+        """Set aside the last start's undelivered files, if the first host has continued without them."""
+        if self._offer.exchange is None or self._offer.exchange.last_start == self._manifest.last_start:
+            return
+        for name in self._undelivered:
+            is_shard = self._manifest.last_start and has_number(name) and not LOG.search(name)
+            if not is_shard:
+                set_aside(self._root, name, self._aside)
+        set_incomplete_aside(self._run, {name: self._root / name for name in self._undelivered})
+        self._undelivered.clear()
 
     def _find_locally(self, part: str) -> bool:
         """Return whether the run or the current folder has an equal copy of a shared path, and note its files."""
@@ -130,18 +148,19 @@ class WorkFolder:
     def _is_outdated(self, name: str) -> bool:
         if not is_plain_file(self._root, name):
             return True
-        return digest_file(f"{self._root}/{name}") != self._files[name].sha256 and not self._has_newer_version(name)
-
-    def _has_newer_version(self, name: str) -> bool:
-        """Return whether the offered file came from this host, which has rewritten it since."""
-        output = self._outputs.get(name)
-        return output is not None and output.is_own and self._files[name].modified_ns in output.sent_ns
+        return name not in self._undelivered and digest_file(f"{self._root}/{name}") != self._files[name].sha256
 
     def _install(self, progress: ProgressEstimator) -> None:
         self._root.mkdir(parents=True, exist_ok=True)
-        for name, output in self._outputs.items():
-            if not output.is_own and (name in self._files or self._is_shared(name)):
+        for name, output in list(self._manifest.items()):
+            if name in self._undelivered:
+                self._received_ns.pop(name, None)
+            elif output.stamp.kind == "file" and (name in self._files or self._is_shared(name)):
                 self._received_ns[name] = output.stamp.modified_ns
+                self._manifest.put(name, Stored())
+            elif name in self._files and output.stamp.kind == "link" and (self._root / name).is_symlink():
+                (self._root / name).unlink()
+                self._manifest.put(name, Stored())
         outdated = list(filter(self._is_outdated, self._files))
         withdrawn = [name for name in self._received_ns if name not in self._files and self._is_as_received(name)]
         replaced = filter(self._is_as_received, outdated)
@@ -158,8 +177,13 @@ class WorkFolder:
         for name in (layout.subfolder, *layout.folders, *filter(self._offer.shared.get, self._offer.shared)):
             make_folder(self._root, name, aside=self._aside)
         received = {*outdated, *filter(self._is_as_received, self._files)}
+        if self._offer.exchange:
+            received = self._files.keys() - self._undelivered
         write_report(self._record, {name: self._read_modified_ns(name) for name in received})
         self._store_positions()
+        if self._offer.exchange:  # The job may have replaced or deleted the files of the last download.
+            superseded.update(read_report(list[str], self._run.root / _CACHED) or ())
+            write_report(self._run.root / _CACHED, [self._files[name].sha256 for name in self._files])
         for digest in superseded - uses.keys():  # Otherwise the cache would keep every checkpoint.
             cached_file(digest).unlink(missing_ok=True)
 
@@ -190,7 +214,7 @@ class WorkFolder:
         for part in {*self._script.digests, *self._offer.shared}:
             for file in list_files(self._root / part):
                 name = "/".join(file.path.parts[len(self._root.parts) :])
-                is_own = name not in self._files and is_plain_file(self._root, name)
+                is_own = name not in self._files and name not in self._undelivered and is_plain_file(self._root, name)
                 if is_own and not self._completes_checkpoint(name, folders):
                     set_aside(self._root, name, self._aside)
             _remove_empty_folders(self._root.resolve() / part)
@@ -230,14 +254,18 @@ class WorkFolder:
         return False
 
 
-def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | None) -> FileExchange | None:
+def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | None) -> JoinedExchange | None:
     """Start watching the shared paths in an updated working folder, if the job has any."""
     if offer.exchange is None:
         return None
     require_inside(offer.exchange.roots.keys() - {PROJECT})
     roots = {name: run.work.resolve() / name for name in offer.exchange.roots}
     max_bytes = download.max_bytes if download else math.inf
-    return FileExchange(run, ip, roots, Gate(), first=offer.exchange, max_bytes=max_bytes)
+    received = read_report(dict[str, int], run.root / _RECEIVED) or {}
+    folders = offer.script.layout.folders if offer.script else ()
+    with run.written():
+        copy = JoinedCopy(run, roots, Gate(), {name: Stamp.of(run.work / name) for name in (*received, *folders)})
+    return JoinedExchange(copy, ip, offer.exchange, max_bytes)
 
 
 def _set_attributes(path: Path, entry: FileEntry) -> None:

@@ -35,14 +35,14 @@ from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.units import format_plural
+from trainingkit.core.units import format_names, format_plural
 from trainingkit.device import find_cuda
 from trainingkit.launch import console
 from trainingkit.launch.hosts.host_group import HostGroup, require_reachable
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.script_workload import GRACE_S, ScriptWorkload
-from trainingkit.launch.sharing.exchange import FileExchange
+from trainingkit.launch.sharing.exchange import FileExchange, FirstExchange
 from trainingkit.launch.workers.ending import REJOINING
 from trainingkit.launch.workers.job_monitor import POLL_S, STOPPED, JobMonitor, restart_verdict
 from trainingkit.launch.workers.job_reports import (
@@ -99,16 +99,24 @@ class Job:
                 self._record("failed", error.problem)
 
     def train(
-        self, script: ScriptWorkload, group: HostGroup, offer: Offer, exchange: FileExchange | None = None
+        self,
+        script: ScriptWorkload,
+        group: HostGroup,
+        offer: Offer,
+        exchange: FileExchange | None = None,
+        edited: Sequence[str] = (),
     ) -> Verdict:
         """Run this host's ranks until those of all hosts have ended, and print the result.
+
+        Args:
+            edited: On the first host, the files that have changed since they were sent. No rank starts then.
 
         Returns:
             A verdict with the status `REJOINING` if the hosts should meet again.
         """
         self._has_workers = True
         try:
-            verdict = self._run_workers(script, group, offer, exchange)
+            verdict = _compare_files(group, exchange, edited) or self._run_workers(script, group, offer, exchange)
         except ClusterError as error:
             if offer.attempt >= offer.job.restarts:
                 raise
@@ -220,6 +228,17 @@ class Job:
             closing.set()
             watcher.join()
             signal.signal(STOP_SIGNAL, previous)
+
+
+def _compare_files(group: HostGroup, exchange: FileExchange | None, edited: Sequence[str]) -> Verdict | None:
+    """Return the verdict with which the hosts meet again, if the first host's files have changed while it waited."""
+    own = [format_names(list(edited), 5) if edited else "", exchange is not None]
+    (names, _), *others = parse_body(list[tuple[str, bool]], group.gather_from_all(own))
+    if isinstance(exchange, FirstExchange):
+        exchange.expect_hosts(sum(has_exchange for _, has_exchange in others))
+    if not names:
+        return None
+    return Verdict(PREEMPTED, REJOINING, f"The files are sent again, because these have changed: {names}.")
 
 
 def _describe_outputs(script: ScriptWorkload, group: HostGroup, *, is_delivered: bool) -> str:

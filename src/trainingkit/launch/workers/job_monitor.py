@@ -25,13 +25,14 @@ from trainingkit.core.exitcodes import BAD_INPUT, DONE, FAILED, PREEMPTED
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.units import format_seconds
+from trainingkit.core.units import format_names, format_seconds
 from trainingkit.launch.hosts.host_group import ABORT_DELAY_S, GATHER_S, HostGroup
 from trainingkit.launch.hosts.last_lines import lines_to_send, quote, read_tail
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.hosts.silent_hosts import SilencePolicy
 from trainingkit.launch.script_workload import GRACE_S
-from trainingkit.launch.sharing.exchange import FileExchange
+from trainingkit.launch.sharing.exchange import FileExchange, FirstExchange, JoinedExchange
+from trainingkit.launch.sharing.placeholders import ADVICE
 from trainingkit.launch.workers.ending import REJOINING
 from trainingkit.launch.workers.job_reports import (
     Activity,
@@ -103,6 +104,7 @@ class JobMonitor:
         self._exit_code = DONE
         self._network_wait_at = -math.inf
         self._failed_at = math.inf
+        self._signaled_at = math.inf
         self._is_ending_workers = False
 
     @property
@@ -139,9 +141,12 @@ class JobMonitor:
         if any(report.stops for report in self.reports):
             return Verdict(PREEMPTED, "preempted", STOPPED)
         codes = {report.exit_code for report in self.reports}
-        if codes == {DONE}:
+        has_lost_joiner = any(report.is_preempted for report in self.reports[1:])
+        if codes == {DONE} and not has_lost_joiner:
             return self._judge_delivery()
         exit_code = self._exit_code
+        if codes == {DONE}:  # The script has saved and ended early.
+            exit_code = PREEMPTED if self.own.signal or self.reports[0].signal else FAILED
         if exit_code == DONE and not codes <= {DONE, PREEMPTED}:  # Another host has failed or is lost.
             exit_code = FAILED
         cause = self._describe_cause()
@@ -164,8 +169,8 @@ class JobMonitor:
             if report.delivery_error:
                 problem = f"The script has finished, but some outputs are only on {name}: {report.delivery_error}"
                 return Verdict(FAILED, "failed", f"{problem}\nCopy them from work/ in that host's run folder.")
-            if report.wrong_read:
-                return Verdict(FAILED, "failed", f"The script's results on {name} may be wrong.\n{report.wrong_read}")
+        if isinstance(self._exchange, FirstExchange):
+            self._exchange.finish()
         return Verdict(DONE, "done", "")
 
     def _is_over(self) -> bool:
@@ -191,19 +196,22 @@ class JobMonitor:
                 self._record_failure(worker.local_rank, code)
         if self._pool.signal is not None:
             self.own.signal = self._pool.signal.name
+            self.own.is_preempted |= not self.own.has_ended and self._pool.signal != signal.SIGUSR1
         self.own.has_ended = not self._pool.running
         if self.own.has_ended and not self._is_delivering():
-            if self._exchange and self.own.exit_code is None:
-                self.own.wrong_read = self._exchange.find_wrong_read()
             self.own.exit_code = self._exit_code
         return bool(ended)
 
     def _is_delivering(self) -> bool:
-        """Send this host's outputs to the first one, and return whether to keep waiting. A failed job does not wait."""
-        is_aborted = any(report.failure or report.refusal or report.signal for report in self.reports)
-        if self._exchange is None or self._group.index == 0 or self._lost or is_aborted:
+        """Send this host's outputs to the first one, and return whether to keep waiting."""
+        if not isinstance(self._exchange, JoinedExchange) or 0 in self._lost:
             return False
-        if self.reports[0].exit_code is None:  # Its ranks may still write the same files, or delete these.
+        if any(report.signal for report in self.reports):
+            self._signaled_at = min(self._signaled_at, time.monotonic())
+            if time.monotonic() > self._signaled_at + GRACE_S:
+                return False
+            self._notify("Sending this host's outputs to the first one. To skip that, press Ctrl-C twice.")
+        elif self.reports[0].exit_code is None:  # Its ranks may still write the same files, or delete these.
             return True
         if self._delivery is None:
             self._delivery = in_background(self._exchange.deliver, name="trainingkit-outputs")
@@ -218,6 +226,12 @@ class JobMonitor:
         """Keep this host's first failure, unless a later one is its cause. Ranks exit in no particular order."""
         lines = read_report(str, self._settings.error_file(local_rank)) or ""
         is_secondary = _PEER_ERROR.search(lines) is not None
+        if self._exchange and self._exchange.unfetched and not is_secondary:
+            unfetched = sorted(self._exchange.unfetched, key=lambda name: name.rpartition("/")[2] not in lines)
+            names = format_names(list(map(repr, unfetched)), 3)
+            advice = f"Note: This host has not fetched {names}. If native code or a program opens one, {ADVICE}."
+            self._notify(advice)
+            lines = lines and f"{lines}\n{advice}"
         earlier = self.own.failure
         if earlier is not None and (is_secondary or not earlier.is_secondary):
             return

@@ -162,7 +162,7 @@ class HostReport:
         stacks: Where each running rank waits, if all of them are stuck.
         has_ended: Whether all of its workers have exited.
         file_warnings: The warnings of its `FileExchange`.
-        wrong_read: The warning for a read that got zeros instead of a file's contents.
+        is_preempted: Whether a signal has asked its workers to end.
         has_delivered, delivery_error: Whether the first host has received this host's outputs, or why it has not.
     """
 
@@ -178,7 +178,7 @@ class HostReport:
     file_warnings: list[str] = field(default_factory=list)
     has_delivered: bool = False
     delivery_error: str = ""
-    wrong_read: str = ""
+    is_preempted: bool = False
 
     @property
     def solo_speed(self) -> float:

@@ -1,0 +1,276 @@
+"""The first host's copy of the shared paths. It decides what leaves the user's folder, and what may enter it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from trainingkit.cluster.network import Address
+from trainingkit.core.gate import Gate
+from trainingkit.core.logging import print_line
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_names
+from trainingkit.launch.sharing.claims import read_claimed
+from trainingkit.launch.sharing.local_copy import LOG, MAX_WARNINGS, NATIVELY_READ, LocalCopy, Moment
+from trainingkit.launch.sharing.rollback import FIRST_HOST, History, has_number
+from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Change, Stamp, Stored
+
+SOURCE_SUFFIXES = (".py", ".ipynb", ".sh", ".yaml", ".yml", ".toml", ".cfg", ".ini", ".c", ".cpp", ".cu", ".h", ".md")
+MAX_SENT_CHECKPOINT_BYTES = 32_000
+"""Often only rank 0 uses a checkpoint, and its loaders fetch it. A barrier therefore waits for no larger one."""
+_CHECKPOINTS = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pth.tar", "model.bin", "optimizer.bin")
+
+
+class FirstCopy(LocalCopy):
+    """The original of the shared paths.
+
+    Args:
+        named: The paths that `--share` names besides the project. All of their new files are shared.
+        tracked: The files that git tracks. Like other sources, no joining host may change them.
+
+    Attributes:
+        unsent: The changes that the other hosts have yet to learn of, by name.
+    """
+
+    def __init__(
+        self,
+        run: RunFolder,
+        roots: Mapping[str, Path],
+        gate: Gate,
+        shown: Mapping[str, Stamp],
+        *,
+        named: Collection[Path] = (),
+        tracked: Collection[Path] = (),
+    ) -> None:
+        self.unsent: dict[str, Change] = {}
+        self._shown = shown
+        self._named = named
+        self._sources = set(tracked)
+        self._withheld: set[str] = set()
+        self._announced: set[str] = set()
+        claimed = read_claimed(run)
+        super().__init__(run, roots, gate, shown)
+        self.history = History(run, self.manifest)
+        with self.lock:
+            self._catch_up(claimed)
+
+    def collect(self, moment: Moment) -> None:
+        """Give each changed file that may leave this host a new version."""
+        self.poll()
+        self.history.log.append()
+        if self.claims.take_commands():  # A program's claim comes only when it ends.
+            self._watcher.changed.update(map(self.paths.path, self._withheld))
+        for name in self._take_due(moment):
+            self._record(name)
+        if moment == "barrier" and len(self._announced) < MAX_WARNINGS and (names := self._withheld - self._announced):
+            self._announced |= names
+            print_line(
+                f"Note: The script does not seem to have written {format_names(sorted(map(repr, names)), 5)}, which "
+                "stays on this host. If other ranks need it, name it or its folder with --share."
+            )
+
+    def recheck(self, names: Collection[str]) -> None:
+        """Look at shown names that may have changed before they were watched."""
+        with self.lock:
+            self._watcher.changed.update(map(self.paths.path, filter(self.paths.admits, names)))
+
+    def current(self, name: str, known: Change | None = None) -> Change:
+        """Describe a name for a host that has the `known` version, with contents if a barrier should wait for them."""
+        stored = self.manifest[name]
+        change = self.unsent.get(name) or Change(name, stored.stamp, stored.version)
+        change = change._replace(digest=stored.digest, target=self._link_target(name), offset=None)
+        if stored.stamp.kind != "file" or name in self.remote:
+            return change
+        offset = known.stamp.n_bytes if known and known.version == stored.version else 0
+        limit = MAX_SENT_CHECKPOINT_BYTES if name.endswith(_CHECKPOINTS) else SMALL_BYTES
+        if 0 <= stored.stamp.n_bytes - offset <= limit or name.endswith(NATIVELY_READ):
+            return change._replace(offset=offset)
+        return change
+
+    def prepare(self, action: str, names: list[str], clock: int) -> None:
+        """Keep what the script is about to overwrite, replace, move or delete."""
+        self.poll()
+        for name in names:
+            self._record(name)
+            stamp = self.manifest[name].stamp
+            has_room = shutil.disk_usage(self.scratch).free > 2 * stamp.n_bytes  # The next checkpoint matters more.
+            if self.history.may_need(name) and stamp.kind != "absent" and has_room:
+                self.history.keep(clock, name, self.paths.path(name), frees_name=action == "overwrite")
+            self.drop_placeholder(name, action)
+
+    def judge(self, change: Change, contents: Path | None, sender: Address, moment: Moment) -> Change:
+        """Apply a joining host's change unless it conflicts with this host's file, and return the answer.
+
+        Raises:
+            OSError: If two hosts have changed parts of one file, so that neither version is right.
+        """
+        name = change.name
+        if not self._admits(change):
+            return change._replace(answer="noted", offset=None)
+        self.poll()
+        self._record(name)
+        if change.offset is not None and contents is None and (change.offset or change.mode == "append"):
+            return change._replace(answer="deferred", offset=None)
+        with contextlib.suppress(FileExistsError, FileNotFoundError, IsADirectoryError):  # The script was faster.
+            if contents is not None and self._can_append(change):
+                return self._append(change, contents)
+            if self._accepts(change):
+                self._take(change, contents, sender)
+                return change._replace(answer="noted" if name in self.remote else "taken", offset=None)
+        if moment == "background":
+            return change._replace(answer="deferred", offset=None)
+        return self._refuse(change, contents, sender)
+
+    def close(self) -> None:
+        """Record the last changes, and leave only whole checkpoints."""
+        with self.lock:
+            self.collect("end")
+            self.history.roll_back()
+            self.claims.clear()
+        super().close()
+
+    def _inspect(self, entry: os.DirEntry[str]) -> None:
+        super()._inspect(entry)
+        if entry.name.endswith(SOURCE_SUFFIXES) and self.paths.name(Path(entry)) not in self.manifest.outputs:
+            self._sources.add(Path(entry))
+
+    def _catch_up(self, claimed: Mapping[Path, str]) -> None:
+        """Record what has changed since the last start, and since the files were shown."""
+        for path, kind in claimed.items():  # The last launcher was killed.
+            self.claims.add(kind, path)
+        self.poll()
+        outputs = set(filter(self.paths.admits, self.manifest.outputs))
+        for name in outputs:
+            stored = self.manifest[name]
+            self._store(name, stored._replace(is_own=stored.is_own and stored.stamp.kind == "folder"), is_output=False)
+            if stored.stamp.kind == "file" and not self.paths.path(name).exists():
+                self.manifest.record_start("cleared")
+        changed = {name for name in outputs if self._stamp(name) != self.manifest[name].stamp}
+        for name in sorted(changed.union(filter(None, map(self.paths.name, claimed)))):
+            self._record(name)
+        self.history.release(1)
+
+    def _record(self, name: str) -> None:
+        path = self.paths.path(name)
+        self._withheld.discard(name)
+        if not self._has_changed(name):
+            return
+        is_known = self.manifest[name].stamp.kind != "absent"
+        is_output = (is_known and name in self.manifest.outputs) or self._is_from_job(name)
+        if not (is_output or is_known or name in self._shown or self._is_named(path)):
+            if path.is_file() and not LOG.search(name):
+                self._withheld.add(name)
+            return
+        change = self._describe(name)
+        self.claims.rewritten.discard(path)
+        if not self._may_send(change):
+            if not is_known:
+                return
+            change = Change(name, Stamp(), change.version)  # The other hosts must not keep an older version.
+        is_saved = change.stamp.kind in ("file", "link") and change.mode != "append" and change.offset is None
+        if is_saved and self._is_from_job(name) and not LOG.search(name):
+            self.history.note(change.clock, name, path, FIRST_HOST)
+        stored = Stored(change.stamp, change.version, path in self.claims.created and path.is_dir(), change.digest)
+        self._store(name, stored, is_output=is_output)
+        self.unsent[name] = change
+
+    def _is_named(self, path: Path) -> bool:
+        """Return whether `--share` covers a path. It covers no hidden file but a distributed checkpoint's index."""
+        inner = [path.relative_to(root).parts for root in self._named if path.is_relative_to(root)]
+        return any(all(part == ".metadata" or not part.startswith(".") for part in parts) for parts in inner)
+
+    def _is_from_job(self, name: str) -> bool:
+        """Return whether the script has claimed a file. In a folder that it has made, native code needs no claim."""
+        path = self.paths.path(name)
+        if self.claims.find_clock(path) is not None:
+            return True
+        if any(self.manifest[str(parent)].is_own for parent in Path(name).parents) and self.plain_path(name):
+            with contextlib.suppress(OSError), open(path, "rb") as file:
+                return name.endswith(NATIVELY_READ) or b"\0" in file.read(8192)  # An editor writes text.
+        return False
+
+    def _is_private(self, name: str) -> bool:
+        return self.manifest[name].stamp.kind == "absent" and self._stamp(name).kind in ("file", "link")
+
+    def _is_current(self, change: Change) -> bool:
+        """Return whether a change has started from this host's version."""
+        stored = self.manifest[change.name]
+        has_grown = stored.stamp.kind == "file" and len(change.bases) == 1 and stored.stamp.n_bytes != change.base_bytes
+        return stored.version in change.bases and not has_grown
+
+    def _can_append(self, change: Change) -> bool:
+        name = change.name
+        if self._is_private(name) or self.paths.path(name) in self._sources or not self.plain_path(name):
+            return False
+        is_written_here = self.paths.path(name) in self._watcher.unclosed
+        if change.mode == "append":
+            return not is_written_here or self.claims.modes.get(self.paths.path(name)) != "write"
+        return bool(change.offset) and self._is_current(change)
+
+    def _append(self, change: Change, contents: Path) -> Change:
+        name = change.name
+        path = self.paths.path(name)
+        version = self.manifest[name].version or APPENDED_INPUT
+        with open(path, "ab") as file:
+            file.write(contents.read_bytes())  # One write, because the script may be appending too.
+        stamp = Stamp.of(path)
+        self._store(name, Stored(stamp, version, digest=self._digest(name, stamp)))
+        self.unsent[name] = Change(name, stamp, version)
+        if (version, stamp.n_bytes) == (change.version, change.stamp.n_bytes):
+            return change._replace(answer="taken", offset=None)
+        return self.current(name)._replace(answer="merged", offset=change.offset if version == change.version else 0)
+
+    def _accepts(self, change: Change) -> bool:
+        path = self.paths.path(change.name)
+        present = self._stamp(change.name).kind
+        if path in self._sources or path in self._watcher.unclosed or change.offset:
+            return False
+        if os.path.realpath(path.parent) != str(path.parent):
+            return change.stamp.kind == "absent"
+        if present == "folder":
+            return change.stamp.kind == "folder" or not any(path.iterdir())
+        if self._is_private(change.name):  # An earlier run without TrainingKit may have left this rank's shard.
+            return change.stamp.kind == "file" and has_number(change.name)
+        return present == "absent" or self._is_current(change)
+
+    def _take(self, change: Change, contents: Path | None, sender: Address) -> None:
+        name = change.name
+        path = self.paths.path(name)
+        is_new_folder = change.stamp.kind == "folder" and not path.exists()
+        is_output = name in self.manifest.outputs and not self._is_private(name)
+        if self.plain_path(name) and (change.needs_backup or not is_output):
+            self._keep(path, name, f"removed/{change.version}")
+        if self._stamp(name).kind != "absent":
+            self.history.keep(change.clock, name, path)
+        if change.stamp.kind in ("file", "link") and change.mode != "append" and not LOG.search(name):
+            self.history.note(change.clock, name, path, str(sender))
+        is_own = is_new_folder or (change.stamp.kind == "folder" and self.manifest[name].is_own)
+        self._install(change, contents, sender)
+        if is_own:
+            self._store(name, self.manifest[name]._replace(is_own=True))
+        self.unsent[name] = change._replace(stamp=self.manifest[name].stamp)
+
+    def _refuse(self, change: Change, contents: Path | None, sender: Address) -> Change:
+        name = change.name
+        path = self.paths.path(name)
+        stored = self.manifest[name]
+        is_equal = (stored.stamp.n_bytes, stored.digest) == (change.stamp.n_bytes, change.digest)
+        if is_equal and change.stamp.kind == stored.stamp.kind and change.stamp.n_bytes <= SMALL_BYTES:
+            return change._replace(answer="taken", version=stored.version, offset=None)
+        if contents is not None:
+            label = f"from-{sender.host}/{'latest' if name.endswith(_CHECKPOINTS) else change.version}"
+            if change.offset and (self._aside / label / name).exists():
+                with open(contents, "rb") as source, open(self._aside / label / name, "ab") as file:
+                    shutil.copyfileobj(source, file)
+            else:
+                self._keep(contents, name, label)
+        if change.mode == "update" and change.base_bytes and not is_equal and path not in self._sources:
+            raise OSError(f"Several hosts have changed parts of {name!r}. Let each rank write a file of its own.")
+        if stored.stamp.kind == "absent" and not change.offset:
+            self._warn(f"{name!r} or its folder is not shared, so the hosts' versions differ. Name it with --share.")
+        if stored.stamp.kind == "absent" and (self._is_private(name) or not change.offset):
+            return change._replace(answer="noted", offset=None)
+        return self.current(name)._replace(answer="refused", needs_backup=contents is None)

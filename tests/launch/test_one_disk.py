@@ -1,0 +1,396 @@
+"""Two or three hosts behave like one real folder, and keep the four guarantees of docs/guides/sharing.md.
+
+The launchers' file code, sockets and folders are real. The test acts as the scripts and as the user, and decides when
+the background copies run. A file counts as large above 2 kB, which keeps a sequence cheap.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import itertools
+import os
+import shutil
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+
+from support.shared_files import limited_file_size, read, write
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.status import ignore_status
+from trainingkit.launch.hosts.host_record import ScriptRecord
+from trainingkit.launch.hosts.offer import Offer
+from trainingkit.launch.sharing.connection import Connection
+from trainingkit.launch.sharing.opening import FileOpener
+from trainingkit.launch.sharing.rollback import History
+from trainingkit.launch.sharing.sent_files import SentFiles
+from trainingkit.launch.sharing.shared_data import Download
+from trainingkit.launch.sharing.versions import Manifest
+from trainingkit.launch.sharing.work_folder import WorkFolder, join_exchange
+
+SMALL_BYTES = 2000
+DOWNLOAD = Download(10**9, partial(contextlib.nullcontext, ignore_status))
+PROJECT = {"train.py": "", "model.py": "0", ".gitignore": "out\nckpt\nlocal.yaml\n", "data/a": "input", "rows.txt": ""}
+PRIVATE = ["local.yaml", "out/notes.txt", ".vscode/sftp.json"]
+SECRET = "for the user's eyes"
+HOSTS = st.integers(0, 2)
+AREAS = st.sampled_from(["out", "data"])
+NAMES = st.sampled_from(["a", "b", "d", "d/a", "e", "e/b"])
+SIZES = st.sampled_from([20, 500, 2 * SMALL_BYTES])
+
+
+class Folder:
+    """A folder in which a script works. `audit` receives the events that Python would raise."""
+
+    def __init__(self, work):
+        self.work = work
+        self.audit = lambda event, arguments: None
+
+    def make_parents(self, name):
+        for parent in reversed(Path(name).parents[:-1]):
+            self.audit("os.mkdir", (self.work / parent, 0o777, -1))
+            (self.work / parent).mkdir(exist_ok=True)
+
+    def write(self, name, text, mode="w"):
+        self.make_parents(name)
+        flags = {"w": os.O_CREAT | os.O_TRUNC, "a": os.O_CREAT | os.O_APPEND, "r+": 0}[mode]
+        self.audit("open", (self.work / name, mode, os.O_RDWR | flags))
+        with open(self.work / name, mode) as file:
+            file.write(text)
+
+    def read(self, name):
+        self.audit("open", (self.work / name, "r", os.O_RDONLY))
+        return (self.work / name).read_text()
+
+    def rename(self, source, target):
+        self.audit("os.rename", (self.work / source, self.work / target, -1, -1))
+        (self.work / source).rename(self.work / target)
+
+    def link(self, name, target):
+        self.delete(name)
+        self.make_parents(name)
+        self.audit("os.symlink", (target, self.work / name, -1))
+        (self.work / name).symlink_to(target)
+
+    def delete(self, name):
+        path = self.work / name
+        if path.is_dir() and not path.is_symlink():
+            for child in path.iterdir():
+                self.delete(f"{name}/{child.name}")
+            path.rmdir()
+        elif os.path.lexists(path):
+            self.audit("os.remove", (path, -1))
+            path.unlink()
+
+    def names(self):
+        walk = os.walk(self.work, followlinks=True)
+        names = {os.path.relpath(f"{folder}/{file}", self.work) for folder, _, files in walk for file in files}
+        return sorted(names - {".gitignore", *PRIVATE})
+
+    def contents(self):
+        files = {}
+        for name in self.names():
+            with contextlib.suppress(FileNotFoundError):  # A link may dangle.
+                files[name] = self.read(name)
+        return files
+
+
+class Host(Folder):
+    def __init__(self, disk, is_first):
+        self.disk = disk
+        self.run = RunFolder(disk / "run")
+        self.exchange = None
+        super().__init__(disk / "project" if is_first else self.run.work)
+
+    def start_worker(self):
+        with mock.patch.dict(os.environ, self.exchange.variables()):
+            self.opener = FileOpener()
+        self.audit = self.opener._audit
+        self.ask("start")
+
+    def ask(self, kind):
+        with contextlib.closing(Connection.to(self.exchange.offer.address)) as launcher:
+            launcher.request(kind)
+
+    def stop(self, is_killed=False):
+        if self.exchange is not None:
+            if is_killed:  # Only the threads and the connections end.
+                self.exchange._copy.close = self.exchange._copy._watcher.close
+            self.exchange.close()
+        self.exchange = None
+
+
+class OneDisk(RuleBasedStateMachine):
+    """Between two barriers, one host works in each area. All of them append to rows.txt, and save shards in ckpt."""
+
+    def __init__(self):
+        super().__init__()
+        self.root = Path(tempfile.mkdtemp(dir="/dev/shm"))
+        self.reference = Folder(self.root / "reference")
+        self.numbers = itertools.count(1)
+        self.hosts = []
+        self.owners = {}
+        self.saved_step = 0
+        self.safe_step = 0
+
+    @initialize(count=st.integers(2, 3), share=st.sampled_from([["."], [".", "ckpt", "data"]]), rotates=st.booleans())
+    def launch(self, count, share, rotates):
+        self.hosts = [Host(self.root / str(index), is_first=index == 0) for index in range(count)]
+        self.first, *self.joiners = self.hosts
+        self.share = share
+        self.rotates = rotates
+        for folder in (self.first, self.reference):
+            write(folder.work, PROJECT)
+        self.start()
+
+    def teardown(self):
+        try:
+            if self.hosts and not sys.exception():
+                self.finish()
+        finally:
+            for host in self.hosts:
+                host.stop()
+            shutil.rmtree(self.root)
+
+    def start(self, while_waiting=bool):
+        for host in self.hosts:
+            host.run.root.mkdir(parents=True, exist_ok=True)
+        files = SentFiles(ScriptRecord(["train.py"], str(self.first.work), self.share, is_launched=True))
+        with contextlib.closing(files.serve("127.0.0.1")) as server:
+            self.first.exchange = files.open_exchange(self.first.run, "127.0.0.1")
+            shared = {name: path.is_dir() for name, path in files.shared.items()}
+            parts = {"data": server.shared, "script": files.describe({}), "exchange": self.first.exchange.offer}
+            offer = Offer({}, "job", "id", True, shared=shared, **parts)
+            while_waiting()
+            for host in self.joiners:
+                with mock.patch.dict(os.environ, XDG_CACHE_HOME=str(host.disk / "cache")):
+                    WorkFolder(host.run, offer).update(DOWNLOAD)
+                host.exchange = join_exchange(host.run, offer, "127.0.0.1", DOWNLOAD)
+        for host in self.hosts:
+            host.start_worker()
+        self.owners.clear()
+        for host in self.hosts:
+            assert "model.py" in host.names(), "a source is missing"
+            assert host.read("model.py") == self.reference.read("model.py"), "two programs"
+        self.step()
+
+    def step(self):
+        for host in self.hosts:
+            host.opener.tick(is_step=True)
+
+    def text(self, size):
+        return f"{next(self.numbers)}.".ljust(size, "x") + "\n"
+
+    def act(self, host, area, action):
+        """Do the same on the real folder and on the area's host, also if it fails."""
+        host = self.owners.setdefault(area, self.hosts[host % len(self.hosts)])
+        results = []
+        for folder in (self.reference, host):
+            try:
+                results.append(action(folder))
+            except OSError:
+                results.append(OSError)
+        assert results[0] == results[1]
+
+    @rule(host=HOSTS, area=AREAS, name=NAMES, size=SIZES, mode=st.sampled_from(["w", "w", "a", "r+"]))
+    def write_file(self, host, area, name, size, mode):
+        self.act(host, area, partial(Folder.write, name=f"{area}/{name}", text=self.text(size), mode=mode))
+
+    @rule(host=HOSTS, area=AREAS, source=NAMES, name=NAMES)
+    def rename(self, host, area, source, name):
+        if (self.reference.work / area / name).parent.is_dir():
+            self.act(host, area, partial(Folder.rename, source=f"{area}/{source}", target=f"{area}/{name}"))
+
+    @rule(host=HOSTS, area=AREAS, name=st.sampled_from("ade"))
+    def link(self, host, area, name):
+        self.act(host, area, partial(Folder.link, name=f"{area}/latest", target=name))
+
+    @rule(host=HOSTS, area=AREAS, name=NAMES)
+    def delete(self, host, area, name):
+        self.act(host, area, partial(Folder.delete, name=f"{area}/{name}"))
+
+    @rule(hosts=st.lists(HOSTS, min_size=1, max_size=3), size=SIZES)
+    def append_rows(self, hosts, size):
+        for host in hosts:
+            row = self.text(size)
+            for folder in (self.reference, self.hosts[host % len(self.hosts)]):
+                folder.write("rows.txt", row, "a")
+
+    @rule(size=SIZES, order=st.permutations(range(3)))
+    def write_one_file_on_all_hosts(self, size, order):
+        texts = [self.text(size) for _ in self.hosts]
+        for host, text in zip(self.hosts, texts, strict=True):
+            host.write("result", text)
+        self.reference.write("result", texts[0])
+        self.barrier(order, reads=False)
+        assert set(texts) <= set(read(self.root).values()), "a conflict has lost a version"
+
+    @rule()
+    def user_edits_code(self):
+        text = self.text(5)
+        for folder in (self.first, self.reference):
+            write(folder.work, {"model.py": text})
+
+    @rule(name=st.sampled_from(PRIVATE))
+    def user_saves_private_file(self, name):
+        write(self.first.work, {name: SECRET + self.text(5)})
+
+    @rule(size=SIZES, has_barrier=st.booleans())
+    def save_checkpoint(self, size, has_barrier):
+        self.step()
+        previous = self.saved_step
+        self.saved_step = next(self.numbers)
+        folder = f"ckpt/step-{self.saved_step}" if self.rotates else "ckpt/last"
+        for rank, host in enumerate(self.hosts):
+            for place in (host, self.reference):
+                place.write(f"{folder}/shard-{rank}", str(self.saved_step).ljust(size))
+        if has_barrier or self.rotates:
+            self.barrier(range(3), reads=False)
+        for place in (self.first, self.reference):
+            place.delete(f"ckpt/step-{previous}")
+        self.step()
+
+    @rule(host=HOSTS)
+    def copy_some(self, host):
+        self.hosts[host % len(self.hosts)].exchange.copy_in_background()
+
+    @rule()
+    def copy_all(self):
+        self.step()
+        for host in (*self.joiners, self.first):
+            host.exchange.copy_in_background()
+        self.safe_step = self.saved_step
+
+    @rule(order=st.permutations(range(3)), reads=st.booleans())
+    def barrier(self, order, reads):
+        for index in order:
+            if index < len(self.hosts):
+                self.hosts[index].ask("barrier")
+        self.owners.clear()
+        self.compare(self.hosts, reads)
+
+    def compare(self, hosts, reads):
+        rows = self.first.read("rows.txt")
+        assert sorted(rows.split()) == sorted(self.reference.read("rows.txt").split()), "rows are lost or repeated"
+        expected = self.reference.contents() | {"rows.txt": rows}
+        for host in hosts:
+            for name in host.names():
+                with contextlib.suppress(OSError):
+                    assert (host.work / name).read_text() == expected.get(name), f"a native read of {name} is wrong"
+            if reads:
+                assert host.contents() == expected
+        for host in self.joiners:
+            assert SECRET not in "".join(read(host.disk).values()), "a private file has left"
+
+    @rule(edits=st.booleans())
+    def next_job(self, edits):
+        self.finish()
+        self.start(self.user_edits_code if edits else bool)
+        self.compare(self.hosts, reads=False)
+
+    def finish(self):
+        for host in self.joiners:
+            host.exchange.deliver()
+        self.first.exchange.finish()
+        for host in self.hosts:
+            host.stop()
+        self.safe_step = self.saved_step
+        self.compare([Folder(self.first.work)], reads=True)
+
+    @rule(victim=HOSTS, is_replaced=st.booleans())
+    def kill(self, victim, is_replaced):
+        victim = self.hosts[victim % len(self.hosts)]
+        for host in self.hosts:
+            host.stop(is_killed=host is victim)
+        if is_replaced and victim is not self.first:
+            shutil.rmtree(victim.disk)
+        History(self.first.run, Manifest(self.first.run)).roll_back()
+        self.check_checkpoint(Folder(self.first.work))
+        self.start()
+        self.check_checkpoint(self.first)
+        self.adopt_first_hosts_files()
+
+    def check_checkpoint(self, folder):
+        steps = [int(folder.read(name)) for name in folder.names() if name.startswith("ckpt/")]
+        self.saved_step = max(steps, default=0)
+        if self.safe_step:
+            assert self.saved_step >= self.safe_step, "a delivered checkpoint is lost"
+            assert steps.count(self.saved_step) == len(self.hosts), "the checkpoint is not whole"
+        elif steps.count(self.saved_step) < len(self.hosts):
+            self.saved_step = 0
+
+    def adopt_first_hosts_files(self):
+        """A kill may lose the latest writes. The hosts must still agree on those that remain."""
+        self.first.contents()
+        shutil.rmtree(self.reference.work)
+        shutil.copytree(self.first.work, self.reference.work, symlinks=True)
+        self.compare(self.hosts, reads=True)
+
+    @rule()
+    def barrier_on_full_disks(self):
+        try:
+            with limited_file_size(100):
+                for host in self.hosts:
+                    host.ask("barrier")
+        except OSError:
+            self.kill(1, is_replaced=False)
+        else:
+            self.compare(self.hosts, reads=False)
+            self.barrier(range(3), reads=False)
+
+
+@pytest.fixture(autouse=True)
+def cheap_sequences(monkeypatch, tmp_path):
+    for name, module in list(sys.modules.items()):
+        if name.startswith("trainingkit.launch.sharing.") and "SMALL_BYTES" in vars(module):
+            monkeypatch.setattr(module, "SMALL_BYTES", SMALL_BYTES)
+    monkeypatch.setattr("trainingkit.launch.sharing.exchange.PIECE_BYTES", SMALL_BYTES)
+    monkeypatch.setattr("trainingkit.launch.sharing.exchange.BACKGROUND_S", 10**6)
+    monkeypatch.setattr("trainingkit.launch.sharing.opening.TICK_S", -1)
+    monkeypatch.setattr("trainingkit.cluster.network.ACCEPT_POLL_S", 0.005)
+    monkeypatch.setenv("PATH", "")  # Without git, .gitignore still applies.
+    monkeypatch.chdir(tmp_path)
+
+
+SAMPLES = [
+    pytest.param(0, 20, marks=[pytest.mark.long, pytest.mark.always]),
+    *(pytest.param(number, 250, marks=pytest.mark.slow) for number in range(1, 9)),
+]
+
+
+@pytest.mark.parametrize(("number", "sequences"), SAMPLES)
+def test_hosts_behave_like_one_folder(number, sequences):
+    options = settings(
+        max_examples=sequences,
+        stateful_step_count=12,
+        deadline=None,
+        suppress_health_check=list(HealthCheck),
+        phases=[Phase.generate],
+        report_multiple_bugs=False,
+    )
+    with contextlib.redirect_stdout(io.StringIO()):
+        run_state_machine_as_test(seed(number)(OneDisk), settings=options)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rotates", [True, False])
+def test_twenty_restarts_leave_a_bounded_amount_on_each_disk(rotates):
+    shard_bytes = 10**5
+    job = OneDisk()
+    with contextlib.ExitStack() as stack:
+        stack.callback(job.teardown)
+        job.launch(2, [".", "ckpt"], rotates)
+        for restart in range(20):
+            job.save_checkpoint(shard_bytes, has_barrier=True)
+            job.copy_all()
+            job.save_checkpoint(shard_bytes, has_barrier=True)
+            job.kill(restart, is_replaced=False)
+        for host in job.hosts:  # The checkpoint, its cached download, and two incomplete ones.
+            assert sum(map(len, read(host.disk).values())) < 7 * shard_bytes
