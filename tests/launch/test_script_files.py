@@ -6,6 +6,7 @@ import json
 import re
 from dataclasses import asdict, replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from support.shared_files import read, write
 from trainingkit.cluster.channel import parse_body
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.hosts.access import introduce_host
 from trainingkit.launch.hosts.host_record import ScriptRecord
 from trainingkit.launch.hosts.invitations import InviteOptions
 from trainingkit.launch.hosts.offer import Offer
@@ -82,10 +84,11 @@ def test_local_copy_does_not_replace_consent(offer, run, capsys):
 
 
 def test_missing_packages_and_other_versions_are_named(offer, run, capsys):
-    script = replace(offer.script, packages={"absent_package": "", "transformers": "1.0"})
+    script = replace(offer.script, packages={"absent_package": ""}, releases={"transformers": "1.0"})
     with pytest.raises(ConfigError, match="lacks: absent_package"):
         receive_script(replace(offer, script=script), run, [], allow_code=True, download=DOWNLOAD)
-    assert "and the run has 1.0" in capsys.readouterr().out
+    introduce_host(Mock(), replace(offer, script=script))
+    assert "transformers==1.0" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("name", "message"), [("../x", "below its working folder"), ("data", "digest")])

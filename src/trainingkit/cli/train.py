@@ -301,7 +301,10 @@ def join(
     is RUN/work. --data and --model link a relative path on this machine into that folder.
 
     With an invitation, this machine needs no open port, so it may be behind NAT. Ctrl-C or SIGTERM then makes it leave
-    the run, and the same command joins again.
+    the run, and the same command joins again. It also tries the proxy in https_proxy or ALL_PROXY.
+
+    If only this machine can have a port, start here, with --public and no invitation. The command then prints an
+    invitation for the first machine's --invite.
 
     A run with --invite or `--hosts MIN:MAX` can be joined while it trains, through any of its machines, which keep
     training while this one starts and downloads the state.
@@ -309,6 +312,7 @@ def join(
     Examples:
       trainingkit join tk1://203.0.113.5:29400/SECRET
       trainingkit join team.invite --allow-code
+      trainingkit join --public auto
       trainingkit join team.invite --max-data 100GB
       TRAININGKIT_INVITE=tk1://203.0.113.5:29400/SECRET trainingkit join
       trainingkit join 192.168.1.10 --data /datasets/chats.jsonl --folder /scratch/my-run
@@ -339,11 +343,12 @@ def join(
         Default: a free port of this machine's address in the inviting one's private subnet, if it has one. With
         `none`, this machine accepts no connections.
     public
-        The HOST:PORT at which other machines reach --listen, if a router or a provider maps it.
+        The HOST:PORT at which other machines reach --listen, if a router or a provider maps it. With `auto`, use
+        the port of RunPod or vast.ai, or ask the router for one.
     set_
         Override a setting that may differ between machines, such as run.threads=8. May be repeated.
     """
-    target = parse_join_target(address, listen, public, new=new)
+    target = parse_join_target(address, listen, public, new=new, may_invite=True)
     max_bytes = parse_bytes(max_data, field="--max-data")
     prepare_multi_host("join")
     console.outlive_terminal("join", detach=detach)

@@ -141,6 +141,11 @@ class RunFolder:
         return self.root / "metrics"
 
     @property
+    def arrivals(self) -> Path:
+        """The file that holds the number of connected hosts that do not train yet, while there are any."""
+        return self.root / "arrivals"
+
+    @property
     def unfinished(self) -> Path:
         """The file that exists from the start of a script or an open run until its command succeeds."""
         return self.root / "unfinished"

@@ -33,7 +33,14 @@ from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.launch import console
 from trainingkit.launch.checks import announce_folder, folder_taken, has_snapshots
-from trainingkit.launch.hosts.access import Access, AlreadyTraining, InvitedAccess, first_host, joining_host
+from trainingkit.launch.hosts.access import (
+    Access,
+    AlreadyTraining,
+    InvitedAccess,
+    first_host,
+    introduce_host,
+    joining_host,
+)
 from trainingkit.launch.hosts.continuation import RUNS, begin_command, joining_folder, started_run
 from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import HostOptions, HostRecord, ScriptRecord
@@ -299,6 +306,7 @@ class _HostWithOwnCopy(JobMember):
         )
         lobby = stack.enter_context(contextlib.closing(access.connect()))
         offer = parse_body(Offer, lobby.receive_offer())
+        introduce_host(lobby, offer)
         if offer.is_open and isinstance(access, InvitedAccess) and isinstance(target, InviteOptions):
             return join_open_run(script, joining_folder(offer, target, None), access, offer, stack)
         if offer.min_hosts and not offer.refusal:

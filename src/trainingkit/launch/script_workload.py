@@ -301,8 +301,7 @@ def _list_digests(digests: dict[str, str]) -> list[str]:
 
 def require_consent(script: ScriptOffer, *, allow_code: bool) -> None:
     """Print what would run. Raise `ConfigError` without consent, or if a package is missing."""
-    installed = {name: script_files.package_version(name) for name in script.packages}
-    missing = [name for name, version in installed.items() if version is None]
+    missing = [name for name in script.packages if not script_files.is_installed(name)]
     is_file = "/" in script.command[0] or str(Path(script.layout.subfolder, script.command[0])) in script.digests
     is_installed = script.command[0] != MODULE_OPTION and not is_file
     command = script.command if is_installed else ["python", *script.command]
@@ -313,12 +312,7 @@ def require_consent(script: ScriptOffer, *, allow_code: bool) -> None:
     if script.layout.project_files:
         others = format_plural(script.layout.project_files, "more file")
         lines.append(f"This host also receives {others} from the project, which the script can read or run.")
-    lines += [
-        f"Warning: This host has {name} {installed[name]}, and the run has {version}. They may train differently."
-        for name, version in script.packages.items()
-        if installed[name] not in (None, version)
-    ]
-    lines += [f"Missing on this host: {name} {script.packages[name]}".rstrip() for name in missing]
+    lines += [f"Missing on this host: {name}" for name in missing]
     print_line(printable("\n".join(lines)))
     if not allow_code:
         raise ConfigError(
@@ -329,6 +323,6 @@ def require_consent(script: ScriptOffer, *, allow_code: bool) -> None:
     if missing:
         raise ConfigError(
             printable(f"The script imports packages that this host lacks: {', '.join(missing)}."),
-            next_step="Install them, and join again. TrainingKit installs nothing. "
+            next_step="Install them as shown above, and join again. TrainingKit installs nothing. "
             "For a package of the project itself, add `--share .` on the first host.",
         )

@@ -13,6 +13,7 @@ from typing import Literal
 from trainingkit.core import outcome, run_index
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.space_wait import describe_space_wait
+from trainingkit.core.units import format_plural
 from trainingkit.report import steptable
 from trainingkit.report.diagnosis import Diagnosis
 from trainingkit.report.hosts import HostShare, describe_hosts
@@ -106,6 +107,8 @@ def read_status(run: RunFolder) -> RunStatus:
         left_s = max(0.0, float(step_s)) * (total - step) if total else None
     names = {each.host for each in data.starts if start and each.attempt == start.attempt}
     shares, diagnosis = describe_hosts(data)
+    if state == "training":
+        message = _describe_arrivals(run, spares=sum(bool(share.reason) for share in shares))
     return RunStatus(
         folder=run.root,
         state=state,
@@ -123,6 +126,14 @@ def read_status(run: RunFolder) -> RunStatus:
         host_shares=tuple(shares),
         diagnosis=diagnosis,
     )
+
+
+def _describe_arrivals(run: RunFolder, spares: int) -> str:
+    with contextlib.suppress(OSError, ValueError):
+        count = int(run.arrivals.read_bytes()) - spares
+        if count > 0:
+            return f"Connected, and still loading: {format_plural(count, 'more host')}."
+    return ""
 
 
 def _read_job_status(run: RunFolder, pid: int | None, *, is_active: bool) -> RunStatus:

@@ -23,7 +23,7 @@ from trainingkit.cluster.network import DEFAULT_PORT, Address, connect
 from trainingkit.cluster.tunnel.invitation import Invitation
 from trainingkit.cluster.tunnel.tunnel import TunnelEvent
 from trainingkit.core.errors import ClusterError, ConfigError
-from trainingkit.core.logging import print_line
+from trainingkit.core.logging import LOG, print_line
 from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
 from trainingkit.launch.hosts.invitations import (
@@ -46,9 +46,11 @@ from trainingkit.launch.hosts.lobby import (
     Lobby,
     LobbyClient,
     LobbyClosed,
+    describe_differences,
     report_crash,
 )
 from trainingkit.launch.hosts.offer import Offer
+from trainingkit.launch.hosts.software import compare_software
 
 LOOKUP_S = 3.0
 """How long a host waits for an offer that it can do without."""
@@ -365,7 +367,9 @@ class InvitedAccess(Access):
         remind_at = time.monotonic() + LOOKUP_S + RETRY_S
         give_up_at = min(deadline, time.monotonic() + self._timeout_s)
         advice = "It may still be loading the model. A model-parallel run accepts a host only in place of a lost one."
-        if self.has_relay:
+        if self._options.own_relay:
+            advice = "Start it with the invitation above, if you have not yet."
+        elif self.has_relay:
             advice += " The run may also be over, because a relay outlasts it."
         while not self._hub_is_gone:
             for address in self._tunnel.lobbies():
@@ -439,7 +443,11 @@ class InvitedAccess(Access):
     def rejoin_command(self, member_ip: str) -> str | None:
         """Return the command that joins with the saved invitation's file, or None on the hub."""
         words = [str(self._saved or "INVITE"), *self._options.join_options]
-        if self._options.listen == NO_PORT:
+        if self._options.own_relay:
+            words[:1] = ["--public", self._options.public_text]
+            if self._options.listen:
+                words += ["--listen", str(self._options.listen)]
+        elif self._options.listen == NO_PORT:
             words += ["--listen", "none"]
         return None if self.is_hub else self._join_command(shlex.join(words))
 
@@ -452,7 +460,7 @@ class InvitedAccess(Access):
         public = ""
         if self.is_hub and self._tunnel.address is not None:  # the port that was bound, so that hosts find it again
             listen = str(Address(options.listen.host if options.listen else "", self._tunnel.address.port))
-            public = str(options.public or "")
+            public = options.public_text
         record = replace(record, share_model=options.share_model, origin=dict(options.origin or record.origin))
         record = replace(record, refuses_links=options.listen == NO_PORT)
         return replace(record, invited=True, listen=listen, public=public, share_data=options.share_data)
@@ -470,7 +478,8 @@ class InvitedAccess(Access):
     def _dial(self, address: Address, timeout_s: float) -> LobbyClient:
         timeout_s = max(timeout_s, RETRY_S)
         connection = connect(address, timeout_s=min(timeout_s, CONNECT_S))
-        return LobbyClient(address, print_line, command=self._command, timeout_s=timeout_s, tunneled=connection)
+        notify = print_line if math.isinf(timeout_s) else LOG.debug  # The user does not wait for a brief lookup.
+        return LobbyClient(address, notify, command=self._command, timeout_s=timeout_s, tunneled=connection)
 
     def _claim(self, launch_id: str) -> bool:
         """Request the hub's training lock, and return whether this launch has it."""
@@ -540,6 +549,17 @@ def first_host(
     with contextlib.closing(access):
         access.open_lobby()
         yield access
+
+
+def introduce_host(lobby: LobbyClient, offer: Offer) -> None:
+    """Tell the run that this host is loading, and both sides how its software differs from the run's."""
+    releases = offer.releases if offer.command != LAUNCH else {}
+    findings, advice = compare_software(offer.script.releases if offer.script else releases, offer.source)
+    differences = ", ".join(findings)
+    if differences:
+        print_line("\n".join([describe_differences("This host", differences), *advice]))
+    if not offer.refusal:
+        lobby.report_loading(differences, is_training=offer.is_open or bool(offer.members))
 
 
 def joining_host(

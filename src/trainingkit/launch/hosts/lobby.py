@@ -4,6 +4,7 @@ The coordinator is the host that was started with `--hosts`. Every other launche
 
     host -> coordinator    hello     the host's name and version
     coordinator -> host    offer     the version and, if both versions are equal, the recipe
+    host -> coordinator    loading   how its software differs, if it does
     host -> coordinator    ready     the model and data are loaded; or `failed`, after which the host may join again
     coordinator -> host    start     all hosts are ready, and the connection passes to a `HostGroup`
 
@@ -13,6 +14,7 @@ may need an hour to download the model. Both sides print whom they are waiting f
 
 While an elastic run is training, every host sends the offer through a `JoinServer`, so any host can be joined.
 An invited host whose workers have failed sends `crashed` there instead of a hello, with its last lines.
+`loading` also takes a connection of its own there.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from trainingkit.launch import console
 from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.last_lines import lines_to_send, quote
 
-VERSION = f"{__version__} (protocol 6)"
+VERSION = f"{__version__} (protocol 7)"
 """What hosts compare. Raise the number when hosts of the same package version can no longer train together."""
 POLL_S = 0.1
 RETRY_S = 1.0
@@ -50,6 +52,7 @@ REMINDER_S = 60.0
 MAX_STRANGERS = 64
 """The limit on connections that have not sent a hello yet. The oldest ones are closed first."""
 MAX_HELLO_BYTES = 1024
+MAX_DIFFERENCES_CHARS = 800
 MAX_CRASH_BYTES = 1 << 17
 DOCTOR = "doctor"
 """The command that diagnoses hosts, and its offer in place of a recipe."""
@@ -198,6 +201,9 @@ class Lobby:
                 if version != VERSION:
                     reason = f"it runs TrainingKit {_printable_name(version)}, and this host runs {VERSION}."
                     self._drop_host(sender, f"could not join: {reason}")
+            case (sender, "loading", [_, str(differences)]) if sender in self._names:
+                if differences:
+                    self._notify(describe_differences(self._names[sender], differences))
             case (sender, "ready", _) if sender in self._names and sender not in self._ready:
                 self._ready.append(sender)
                 self._notify(f"{self._names[sender]} is ready.")
@@ -278,6 +284,14 @@ class LobbyClient:
             )
         return offer
 
+    def report_loading(self, differences: str, *, is_training: bool) -> None:
+        """Tell the other host that this one prepares to join, and how its software differs."""
+        body = [socket.gethostname(), differences[:MAX_DIFFERENCES_CHARS]]
+        if is_training:
+            _tell_join_server(self.address, "loading", body)
+        else:
+            self._channel.send("loading", body)
+
     def report_failure(self, reason: str) -> None:
         """Tell the coordinator why this host cannot join."""
         self._channel.send("failed", reason)
@@ -350,6 +364,10 @@ class JoinServer:
         match _read_message(connection, MAX_CRASH_BYTES if is_invited else MAX_HELLO_BYTES):
             case ["hello", [str(), str(version)]]:
                 self._send_offer(connection, peer_ip, version)
+            case ["loading", [str(name), str(differences)]] if is_invited:
+                print_line(f"{_printable_name(name)} has connected. It trains once it has loaded the model and data.")
+                if differences:
+                    print_line(describe_differences(_printable_name(name), differences))
             case ["crashed", [str(name), str(lines)]] if is_invited:
                 print_line(f"The command on {_printable_name(name)} has failed. It ended with:\n{quote(lines)}")
 
@@ -364,8 +382,18 @@ class JoinServer:
 
 def report_crash(address: Address, output: str) -> None:
     """Have the `JoinServer` at `address` show the end of this host's output. Nothing happens if it is gone."""
+    _tell_join_server(address, "crashed", [socket.gethostname(), lines_to_send(output)])
+
+
+def describe_differences(host: str, differences: str) -> str:
+    """Return the warning about a host whose software differs from the run's."""
+    differences = printable(differences[:MAX_DIFFERENCES_CHARS].replace("\n", " "))
+    return f"Warning: {host} has {differences}. The hosts may train differently."
+
+
+def _tell_join_server(address: Address, kind: str, body: Any) -> None:
     with contextlib.suppress(OSError), connect(address, timeout_s=CONNECT_S) as connection:
-        connection.sendall(encode("crashed", [socket.gethostname(), lines_to_send(output)]))
+        connection.sendall(encode(kind, body))
         connection.recv(1)  # The server closes the connection once it has printed the lines.
 
 

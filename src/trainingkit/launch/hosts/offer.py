@@ -37,6 +37,7 @@ from trainingkit.core.section import check
 from trainingkit.launch.checks import folder_taken, has_snapshots
 from trainingkit.launch.hosts.host_record import ScriptLayout
 from trainingkit.launch.hosts.invitations import InviteOptions
+from trainingkit.launch.hosts.software import digest_source, find_releases
 from trainingkit.launch.sharing.opening import ExchangeOffer
 from trainingkit.launch.sharing.shared_data import (
     DATA_SETTINGS,
@@ -78,7 +79,8 @@ class ScriptOffer:
         command: The script's name and its arguments.
         settings: The values of `--set`, by dotted key.
         digests: The SHA-256 of each file or folder that is sent, by name (see `sent_files`).
-        packages: The packages that the script imports, some with their version.
+        packages: The packages that the script cannot run without. The values are empty.
+        releases: The versions of the distributions that it may use (see `software`).
         hash_seed: The PYTHONHASHSEED of all workers.
         variables: The environment variables of `--env`.
     """
@@ -90,6 +92,7 @@ class ScriptOffer:
     hash_seed: int = 0
     variables: dict[str, str] = field(default_factory=dict)
     layout: ScriptLayout = field(default_factory=ScriptLayout)
+    releases: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -115,6 +118,7 @@ class Offer:
         job, attempt: The options of `launch`, and the number of restarts so far.
         shared: The `--share` paths of `launch`, and whether each is a folder.
         exchange: How the hosts of such a job exchange what the script writes there.
+        releases, source: The first host's versions of the packages that recipes use, and of TrainingKit's source.
     """
 
     recipe: dict[str, Any]
@@ -138,6 +142,8 @@ class Offer:
     attempt: int = 0
     shared: dict[str, bool] = field(default_factory=dict)
     exchange: ExchangeOffer | None = None
+    releases: dict[str, str] = field(default_factory=find_releases)
+    source: str = field(default_factory=digest_source)
 
 
 def shared_table(recipe: Recipe) -> dict[str, Any]:

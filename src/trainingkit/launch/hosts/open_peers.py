@@ -72,12 +72,17 @@ def choose_hosts_to_ask(lobbies: Sequence[Address], last: Mapping[Address, HostS
 class Peers:
     """Serves this launcher's status from background threads, and polls the other launchers for theirs.
 
+    Args:
+        arrivals: The file in which `trainingkit status` finds the number of hosts that are still loading.
+
     Attributes:
         status: The status that this host reports.
         unknown: How many connected hosts did not answer the last `ask`, for example while they download the model.
     """
 
-    def __init__(self, access: InvitedAccess, offer: Offer, status: HostStatus) -> None:
+    def __init__(self, access: InvitedAccess, offer: Offer, status: HostStatus, arrivals: Path | None = None) -> None:
+        self._arrivals = arrivals
+        self._arriving: int | None = None
         self.status = status
         self.unknown = 0
         self._access = access
@@ -108,7 +113,19 @@ class Peers:
         self._last = unasked | {lobby: each.status for lobby, each in answers.items()}
         replies = list(answers.values())
         self.unknown = sum(self._status_ports.get(each) != 0 for each in lobbies) - len(replies)
+        joining = sum(status.state in (State.SEARCHING, State.JOINING) for status in self._last.values())
+        self._record_arriving(joining + sum(not lobby.port for lobby in lobbies))
         return replies
+
+    def _record_arriving(self, count: int) -> None:
+        if self._arrivals is None or count == self._arriving:
+            return
+        self._arriving = count
+        with contextlib.suppress(OSError):
+            if count:
+                self._arrivals.write_text(str(count), encoding="ascii")
+            else:
+                self._arrivals.unlink()
 
     def serve_result(self, run: RunFolder) -> None:
         """Let other hosts download the last and the best snapshot, and the records. Damaged files are not offered."""
@@ -132,6 +149,7 @@ class Peers:
 
     def close(self) -> None:
         """Stop answering."""
+        self._record_arriving(0)
         for server in filter(None, (self._join_server, self._status_server, self._result)):
             server.close()
 

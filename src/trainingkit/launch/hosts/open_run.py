@@ -109,7 +109,7 @@ class OpenRun:
         self._lost_at_step = math.inf
         self._awaits_members_since: float | None = None
         self._comparison = BranchComparison()
-        self._peers = Peers(access, offer, self._stored_status(State.SEARCHING))
+        self._peers = Peers(access, offer, self._stored_status(State.SEARCHING), run.arrivals if owns_folder else None)
 
     def train(self) -> Verdict:
         """Return when the run has finished, has failed on this host, or was stopped.

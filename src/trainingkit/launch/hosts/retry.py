@@ -31,9 +31,14 @@ COUNTDOWN_S = 30.0
 
 
 class Countdown:
-    """Limits the wait of a host that has nothing to continue from, and cannot tell whether its run still exists."""
+    """Limits the wait of a host that has nothing to continue from, and cannot tell whether its run still exists.
 
-    def __init__(self, limit_s: float) -> None:
+    Args:
+        hint: Another reason why nobody may answer.
+    """
+
+    def __init__(self, limit_s: float, hint: str = "") -> None:
+        self._hint = hint
         self._limit_s = limit_s
         self.restart()
 
@@ -46,10 +51,10 @@ class Countdown:
         """Show the remaining time now and then, and raise `ClusterError` once it is up."""
         now = time.monotonic()
         left_s = self._began_s + self._limit_s - now
-        problem = "No host of the run answers. It may have finished before this host could join it."
+        problem = "No host of the run answers."
         if left_s <= 0:
             raise ClusterError(
-                problem,
+                f"{problem} It may have finished before this host could join it. {self._hint}".rstrip(),
                 found=f"no answer within {format_seconds(self._limit_s)}",
                 next_step="Run `trainingkit status` on the inviting host. If the run is unfinished, repeat its command "
                 "there, check that its port is reachable, and join again. To wait for longer, add "

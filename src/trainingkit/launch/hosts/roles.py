@@ -41,11 +41,11 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
 from trainingkit.launch import console
 from trainingkit.launch.checks import announce_checks, report_changes, show_warnings
-from trainingkit.launch.hosts.access import Access, InvitedAccess, first_host, joining_host
+from trainingkit.launch.hosts.access import Access, InvitedAccess, first_host, introduce_host, joining_host
 from trainingkit.launch.hosts.continuation import joined_run, joining_folder
 from trainingkit.launch.hosts.group_start import gather_and_train, join_late, train_with_group
 from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord, ScriptRecord
-from trainingkit.launch.hosts.invitations import InviteOptions, saved_path
+from trainingkit.launch.hosts.invitations import InviteOptions, explain_private, saved_path
 from trainingkit.launch.hosts.last_lines import read_tail
 from trainingkit.launch.hosts.layout import check_or_postpone, chosen_settings
 from trainingkit.launch.hosts.lobby import LAUNCH, LobbyClient, LobbyClosed
@@ -63,6 +63,7 @@ from trainingkit.launch.hosts.offer import (
     summarize_recipe,
 )
 from trainingkit.launch.hosts.open_run import SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
+from trainingkit.launch.hosts.own_relay import join_through_own_relay
 from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown, JoinRetry, is_network_failure
 from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script, require_consent
 from trainingkit.launch.sharing.shared_data import Download
@@ -215,7 +216,13 @@ def join_run(
         download: Fetches the data that the run shares with invited hosts.
     """
     preload_workers()
-    return run_host(_JoiningHost(target, overrides, folder, allow_code=allow_code, download=download), conclude)
+
+    def join(route: Address | InviteOptions) -> int:
+        return run_host(_JoiningHost(route, overrides, folder, allow_code=allow_code, download=download), conclude)
+
+    if isinstance(target, InviteOptions) and target.invitation is None:
+        return join_through_own_relay(target, join)
+    return join(target)
 
 
 @dataclass
@@ -340,8 +347,8 @@ class _JoiningHost(JobMember):
         self._folders: dict[str, Path] = {}
         super().__init__(JoinRetry.from_overrides(overrides))
         limit = format_seconds(self._retry.limit_s)
-        print_line(f"If the network fails, this host retries for {limit}.")
-        self._has_connected = False
+        print_line(f"Once it has connected, this host retries for {limit} if the network fails.")
+        self._has_connected = bool(self._invite and self._invite.own_relay)
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         """Fetch the offer, and join what it describes: a job of `launch`, an open run, or a run with `--hosts`."""
@@ -349,8 +356,8 @@ class _JoiningHost(JobMember):
         route = replace(self._invite, needs_hub=False) if self._invite and earlier else self._target
         no_contact_s = self._retry.no_contact_s
         is_first_contact = not (earlier or self._has_connected)
-        if isinstance(route, InviteOptions) and is_first_contact:
-            route = replace(route, on_wait=Countdown(no_contact_s).tick)
+        if isinstance(route, InviteOptions) and route.invitation and is_first_contact:
+            route = replace(route, on_wait=Countdown(no_contact_s, explain_private(route.invitation)).tick)
         access = stack.enter_context(joining_host(route, timeout_s=self._retry.remaining_s))
         self._has_connected = True
         if earlier and isinstance(access, InvitedAccess) and not access.finds_run(2 * SEARCH_S):
@@ -364,6 +371,7 @@ class _JoiningHost(JobMember):
         stack.enter_context(contextlib.closing(lobby))
         offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
         print_line(f"Connected to {lobby.peer}.")
+        introduce_host(lobby, offer)
         if offer.command == LAUNCH:
             return self._join_job(access, lobby, offer)
         with _reporting_failure(lobby):
@@ -487,8 +495,12 @@ def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[Host
     invite = options.invite
     record = HostRecord.read(run)
     saved = saved_path(run.root.resolve())
-    if invite is None or not record.invited or not os.access(saved, os.R_OK):
+    if invite is None or not record.invited:
         return options, None
+    if not os.access(saved, os.R_OK):  # A finished run gets a new secret, but its port mapping still applies.
+        saved = None
+        if not record.public:
+            return options, None
     if not record.listen or (invite.invitation is not None and invite.invitation.is_relay):
         return options, saved
     listen = parse_address(record.listen, field="--listen", listening=True)

@@ -6,7 +6,6 @@ import ast
 import contextlib
 import functools
 import hashlib
-import importlib.metadata
 import importlib.util
 import itertools
 import json
@@ -22,20 +21,18 @@ from trainingkit.data.files import DataFile
 from trainingkit.launch.workers.program import Program, is_readable
 
 BLOCK_BYTES = 1 << 20
-COMPARED_PACKAGES = ("transformers", "trl", "peft", "accelerate")
-"""Their versions can change what a script trains."""
 CONFIG_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".args")
 MAX_CONFIG_BYTES = 1 << 17
 """A larger file is taken for data, and is not searched for paths."""
 _UNLISTED_FILE = re.compile(r"\.|cache-.*\.arrow$")
 
 
-def find_code(program: Program) -> tuple[list[Path], dict[str, str]]:
+def find_code(program: Program) -> tuple[list[Path], list[str]]:
     """Follow a script's import statements without running it.
 
     Returns:
         The script and the modules beside it that it imports, and the installed packages that these import
-        unconditionally, each with its `package_version`. Of an installed program, no file is returned.
+        unconditionally. Of an installed program, no file is returned.
     """
     top = program.import_root
     files: list[Path] = []
@@ -56,8 +53,7 @@ def find_code(program: Program) -> tuple[list[Path], dict[str, str]]:
                     packages.add(parts[0])
     if packages & {"transformers", "trl"}:  # the Trainer imports them itself
         packages |= {"transformers", "accelerate"}
-    versions = {name: package_version(name) for name in sorted(packages - sys.stdlib_module_names)}
-    return files, {name: version for name, version in versions.items() if version is not None}
+    return files, list(filter(is_installed, sorted(packages - sys.stdlib_module_names)))
 
 
 def _module_files(root: Path, parts: Sequence[str]) -> list[Path]:
@@ -77,12 +73,11 @@ def _find_imports(node: ast.AST, *, is_required: bool = True) -> Iterator[tuple[
         yield from _find_imports(child, is_required=is_required and not isinstance(node, ast.If | ast.Try))
 
 
-def package_version(name: str) -> str | None:
-    """Return None if a top-level package is missing, else its version if that is compared, else "". Import nothing."""
+def is_installed(name: str) -> bool:
+    """Return whether a top-level package can be imported. Import nothing."""
     with contextlib.suppress(ImportError, ValueError):
-        if name.isidentifier() and importlib.util.find_spec(name) is not None:
-            return importlib.metadata.version(name) if name in COMPARED_PACKAGES else ""
-    return None
+        return name.isidentifier() and importlib.util.find_spec(name) is not None
+    return False
 
 
 def list_files(path: Path, on_empty: Callable[[Path], None] = lambda _: None) -> list[DataFile]:

@@ -26,6 +26,7 @@ from trainingkit.core.units import format_names, format_plural
 from trainingkit.data.files import DataFile
 from trainingkit.launch.hosts.host_record import ScriptLayout, ScriptRecord
 from trainingkit.launch.hosts.offer import ScriptOffer
+from trainingkit.launch.hosts.software import find_releases
 from trainingkit.launch.sharing import project, same_program, script_files
 from trainingkit.launch.sharing.exchange import FirstExchange
 from trainingkit.launch.sharing.first_copy import FirstCopy
@@ -119,11 +120,13 @@ class SentFiles:
         if self._program.package is None and self._program.module is None:
             first = self._relative(self._name_code(self._program.path.resolve()))
         layout = self._record.received or self._describe_layout()
+        sources = {file.name: file.path for files in self._files.values() for file in files}
         return ScriptOffer(
             command=[first, *map(self._translate, arguments)],
             settings=settings,
             digests={name: self._digest_part(name) for name in self.parts},
-            packages={name: version for name, version in self._packages.items() if name not in layout.import_roots},
+            packages={name: "" for name in self._packages if name not in layout.import_roots},
+            releases=find_releases(self._packages, sources),
             hash_seed=self._record.hash_seed,
             variables={name: self._translate(value) for name, value in self._record.variables.items()},
             layout=replace(layout, project_files=len(self._files[PROJECT])),

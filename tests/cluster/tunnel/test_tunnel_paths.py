@@ -1,0 +1,197 @@
+"""The tunnel through routers, proxies and faulty paths. All of them are in labs, which have no route out."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from ranks.polling import until
+from support.homes import DEADLINE_S, FRIEND, HOME, OUTER_SUBNET, ROUTER, Machines
+from support.system import require_program
+from trainingkit.cluster.tunnel.invitation import Invitation
+from trainingkit.netlab import Lab, LabSpec, PortMapping
+
+pytestmark = pytest.mark.long
+HUB = """
+import sys
+from trainingkit.cli.host_options import parse_invite_options
+from trainingkit.cluster import network
+from trainingkit.launch.hosts.invitations import open_hub
+
+def echo(connection, _peer):
+    while data := connection.recv(1 << 20):
+        connection.sendall(data)
+
+with open_hub(parse_invite_options(None, sys.argv[1] or None, None), None, print) as tunnel:
+    network.ThreadedServer(network.listen(network.Address(tunnel.ip, 7000)), echo, name="echo")
+    print(tunnel.invitation.reveal())
+    tunnel.wait()
+"""
+JOINER = """
+import random, sys, threading, psutil
+from trainingkit.cli.host_options import parse_join_target
+from trainingkit.cluster import network
+from trainingkit.launch.hosts.invitations import join_hub
+
+options = parse_join_target(sys.argv[1], *sys.argv[3:])
+with join_hub(options.invitation, options, print, timeout_s=170) as tunnel:
+    connection = network.connect(network.Address(tunnel.state().hub_ip, 7000), timeout_s=170)
+    data = random.Random(0).randbytes(int(sys.argv[2]))
+    threading.Thread(target=connection.sendall, args=(data,)).start()
+    assert connection.makefile("rb").read(len(data)) == data
+    peers = [each.raddr for each in psutil.Process(tunnel.pid).net_connections() if each.raddr]
+    print("echoed over", sum(peer.port == 29400 for peer in peers), "connections")
+    connection.close()
+"""
+STRANGER = """
+import contextlib, os, socket, sys, time
+from trainingkit.cluster.tunnel.streams import tls_context
+
+address = sys.argv[1], 29400
+wrong = tls_context(os.urandom(32), is_server=False)
+wrong.verify_mode = 0
+for wrap in (wrong.wrap_socket, lambda connection: connection):
+    connection = socket.create_connection(address)
+    with contextlib.suppress(OSError), wrap(connection) as connection:
+        connection.sendall(b'["register",3,"127.64.0.1"]\\n')
+        assert not connection.recv(100)
+idle = [socket.create_connection(address) for _ in range(300)]
+print("refused")
+time.sleep(1000)
+"""
+UPNP = ("enable_upnp=yes", "enable_natpmp=no")
+NAT_PMP = ("enable_upnp=no", "enable_natpmp=yes")
+
+
+@pytest.fixture
+def open_lab(can_lab, tmp_path) -> Iterator[Callable[..., Machines]]:
+    require_program("nft")
+    with contextlib.ExitStack() as stack:
+        yield lambda **spec: Machines(stack.enter_context(Lab(LabSpec(disks=tmp_path / "disks", **spec))), tmp_path)
+
+
+def start_hub(machines: Machines, public: str = "", program: str = HUB):
+    process = machines.start(0, "hub", sys.executable, "-c", program, public)
+    return process, machines.expect("hub", r"(tk1://\S+)\n")[1]
+
+
+def join_command(invitation: str, size: int = 100_000) -> list[str]:
+    return [sys.executable, "-c", JOINER, invitation, str(size)]
+
+
+@pytest.mark.parametrize("settings", [UPNP, NAT_PMP], ids=["upnp", "nat-pmp"])
+def test_mapped_port_admits_only_the_friend_and_ends_with_a_killed_launcher(open_lab, settings) -> None:
+    machines = open_lab(hosts=3)
+    machines.build_home(*settings)
+    hub, invitation = start_hub(machines, "auto")
+    assert Invitation.parse(invitation).hosts == (f"{OUTER_SUBNET}.1", "192.168.1.2")
+    machines.start(FRIEND, "stranger", sys.executable, "-c", STRANGER, f"{OUTER_SUBNET}.1")
+    machines.expect("stranger", "^refused")
+    assert "echoed" in machines.run(FRIEND, *join_command(invitation))
+    assert machines.has_mapping()
+    hub.kill()
+    until(lambda: not machines.has_mapping(), deadline_s=DEADLINE_S, what="the mapping's removal")
+
+
+@pytest.mark.parametrize("settings", [UPNP, NAT_PMP], ids=["upnp", "nat-pmp"])
+def test_renewal_restores_a_lost_mapping_at_another_outer_port(open_lab, settings) -> None:
+    loses_mapping = """
+from trainingkit.cluster.tunnel import router
+
+def request_and_lose(port, request=router.request_port):
+    lease = request(port)
+    router.release(lease)
+    return lease._replace(renew_s=1)
+
+router.request_port = request_and_lose
+"""
+    machines = open_lab(hosts=3)
+    machines.build_home(*settings, "deny 29400 0.0.0.0/0 0-65535")
+    _, invitation = start_hub(machines, "auto", loses_mapping + HUB)
+    assert [candidate.port for candidate in Invitation.parse(invitation).candidates] == [29401, 29400]
+    assert "echoed" in machines.run(FRIEND, *join_command(invitation))
+
+
+@pytest.mark.parametrize("settings", [UPNP, NAT_PMP], ids=["upnp", "nat-pmp"])
+def test_cgnat_is_named_with_the_way_around_it(open_lab, settings) -> None:
+    machines = open_lab(hosts=3)
+    machines.build_home(*settings, subnet="100.64.0")
+    start_hub(machines, "auto")
+    assert "CGNAT" in machines.output("hub")
+    assert "trainingkit join --public auto" in machines.output("hub")
+    assert not machines.has_mapping()
+
+
+def test_without_the_option_no_router_is_asked_and_both_sides_name_it(open_lab) -> None:
+    machines = open_lab(hosts=3)
+    machines.build_home("enable_upnp=yes", "enable_natpmp=yes")
+    count = "type filter hook prerouting priority 0; ip saddr 192.168.1.2 counter;"
+    machines.shell(ROUTER, f"nft 'table ip watch {{ chain sent {{ {count} }}; }}'")
+    _, invitation = start_hub(machines)
+    assert "add --public auto" in machines.output("hub")
+    machines.start(FRIEND, "friend", *join_command(invitation))
+    machines.expect("friend", "only private addresses.*--public auto")
+    assert "packets 0 " in machines.shell(ROUTER, "nft list table ip watch")
+
+
+def test_joiner_with_the_hubs_private_address_does_not_take_itself_for_the_hub(open_lab) -> None:
+    machines = open_lab(nat=(0, 1), ports=(PortMapping(0, 40123, 29400),))
+    invitation = Invitation.parse(start_hub(machines, f"{machines.lab.address(0)}:40123")[1])
+    private_first = invitation.with_candidates(invitation.candidates[::-1]).reveal()
+    assert "echoed" in machines.run(1, *join_command(private_first), ":29400")
+    assert "own network" not in machines.run(1, *join_command(private_first))
+
+
+def test_joiner_uses_its_proxy_and_explains_a_refused_port(open_lab, tmp_path) -> None:
+    program = require_program("tinyproxy")
+    machines = open_lab(hosts=3)
+    config = tmp_path / "tinyproxy.conf"
+    config.write_text("Port 3128\nTimeout 600\nConnectPort 29400\nBasicAuth user hunter2\n")
+    machines.start(2, "proxy", program, "-d", "-c", str(config))
+    machines.shell(1, f"ip route add blackhole {machines.lab.address(0)}")
+    _, invitation = start_hub(machines)
+    url = f"http://user:hunter2@{machines.lab.address(2)}:3128"
+    assert "echoed over 0 connections" in machines.run(1, *join_command(invitation), ALL_PROXY=url)
+    machines.start(1, "refused", *join_command(invitation.replace(":29400", ":29401")), https_proxy=url)
+    machines.expect("refused", "https_proxy answers .403.*only port 443")
+    assert "hunter2" not in machines.output("refused")
+
+
+def test_packet_loss_adds_lanes_and_the_data_stays_in_order(open_lab) -> None:
+    machines = open_lab(delay_s=0.03, loss=0.02)
+    assert "congctl cubic" in machines.shell(0, "ip route")
+    machines.run(1, *join_command(start_hub(machines)[1], 4_000_000))
+    assert int(machines.expect("run", r"echoed over (\d+)")[1]) > 3
+
+
+@pytest.mark.parametrize("receiver", [0, 1])
+def test_path_that_drops_large_packets_is_repaired_and_named(open_lab, receiver) -> None:
+    machines = open_lab()
+    for host in machines.lab.hosts:
+        machines.shell(host, "ip link set eth0 gso_max_segs 1")
+    drop = "type filter hook input priority 0; iifname eth0 meta length > 1400 drop;"
+    machines.shell(receiver, f"nft 'table ip path {{ chain large {{ {drop} }}; }}'")
+    assert "drop large packets" in machines.run(1, *join_command(start_hub(machines)[1]))
+
+
+def test_joiners_port_is_enough_and_both_hosts_name_a_different_package(open_lab) -> None:
+    machines = open_lab(nat=(0, 1), ports=(PortMapping(1, 40123, 29400),))
+    lab = machines.lab
+    sites = [lab.disk(host).home / "site-packages" for host in lab.hosts]
+    for site, version in zip(sites, ("1.4", "2.9"), strict=True):
+        (site / "shoplib.dist-info").mkdir(parents=True)
+        (site / "shoplib.dist-info/METADATA").write_text(f"Name: shoplib\nVersion: {version}\n")
+        (site / "shoplib.py").touch()
+    (lab.disk(HOME).work / "train.py").write_text("import shoplib\nprint('RAN')")
+    command = (sys.executable, "-m", "trainingkit")
+    variables = {"RUNPOD_PUBLIC_IP": lab.address(1), "RUNPOD_TCP_PORT_29400": "40123", "PYTHONPATH": str(sites[1])}
+    rented = machines.start(1, "rented", *command, "join", "--public", "auto", "--allow-code", **variables)
+    option = machines.expect("rented", r"(--invite) (tk1://\S+)\n").groups()
+    output = machines.run(HOME, *command, "launch", "--hosts", "2", *option, "train.py", PYTHONPATH=str(sites[0]))
+    assert rented.wait(DEADLINE_S) == 0
+    assert "RAN" in machines.output("rented")
+    assert "h1 has shoplib 2.9 instead of 1.4" in output
+    assert " shoplib==1.4 " in machines.output("rented")
