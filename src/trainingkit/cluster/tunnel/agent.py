@@ -138,6 +138,7 @@ class Agent:
         self._owner = owner
         self._ip, self._local_listener = _claim_address()
         self._client_context = tls_context(bytes.fromhex(settings.secret), is_server=False)
+        self._client_context.set_alpn_protocols([MEMBER_PROTOCOL])
         self._own = Host(self._ip, direct_host=settings.direct_host, direct_port=settings.direct_port)
         self._hosts = {self._ip: self._own}
         self._launch = ""
@@ -165,10 +166,8 @@ class Agent:
         if settings.candidates:
             if not settings.needs_hub:
                 self._report_ready()
-            context = tls_context(bytes.fromhex(settings.secret), is_server=False)
-            context.set_alpn_protocols([MEMBER_PROTOCOL])
             self._hub = self._make_uplink(
-                settings.candidates, context, HUB_RETRY_S, self._on_hub_message, self._on_hub_failure
+                settings.candidates, HUB_RETRY_S, self._on_hub_message, self._on_hub_failure, seeks_hub=True
             )
             if settings.is_relay and self._hub.route.host == LOOPBACK:
                 Trunk.max_frame_bytes = BULK_BYTES  # The slow link lies beyond the relay, which cannot split frames.
@@ -431,15 +430,17 @@ class Agent:
     def _make_uplink(
         self,
         addresses: list[tuple[str, int]],
-        context: ssl.SSLContext,
         retry_s: float,
         on_message: Any,
         on_failure: Any,
+        *,
+        seeks_hub: bool = False,
     ) -> Uplink:
         return Uplink(
             self._ip,
             addresses,
-            context,
+            self._client_context,
+            seeks_hub=seeks_hub,
             retry_s=retry_s,
             on_open=self._serve_channel,
             on_message=on_message,
@@ -477,7 +478,6 @@ class Agent:
                 elif host.direct_port and host.ip not in self._uplinks:
                     self._uplinks[host.ip] = self._make_uplink(
                         [(host.direct_host, host.direct_port)],
-                        self._client_context,
                         DIRECT_RETRY_S,
                         functools.partial(self._on_direct_message, host),
                         functools.partial(self._on_direct_failure, host),
@@ -683,6 +683,8 @@ def _describe_error(error: OSError) -> str:
         return "no answer"
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
+    if error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
+        return "no route to it"
     return _ascii(error.strerror or str(error) or "the connection was closed")
 
 

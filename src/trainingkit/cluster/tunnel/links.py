@@ -40,7 +40,7 @@ PROBE_S, PROBE_HANDSHAKES = 3.0, 4
 MIN_PROBE_BYTES, MAX_PROBE_BYTES = 1500, 9000
 MTU_ADVICE = "Lower the MTU on both machines, as in `ip link set DEVICE mtu 1280`, or leave the VPN."
 MEMBER_PROTOCOL = "member"
-"""Every agent but the hub selects this name in the TLS handshake (ALPN), if a host that seeks the hub offers it."""
+"""Every agent but the hub selects this name in the TLS handshake (ALPN)."""
 _TRUNK_NUMBERS = itertools.count()
 
 
@@ -116,6 +116,7 @@ class Uplink(Link):
     Args:
         own_ip: This host's address in the tunnel.
         addresses: Where the other agent may be reached, in the order of preference.
+        seeks_hub: Whether that agent is the hub.
         retry_s: The delay after a failed attempt to connect.
         on_message: Receives `welcome`, `hosts` and `goodbye`.
         on_failure: Receives the error of each failed attempt, and a TimeoutError when the other side falls silent.
@@ -133,6 +134,7 @@ class Uplink(Link):
         addresses: Sequence[tuple[str, int]],
         context: ssl.SSLContext,
         *,
+        seeks_hub: bool,
         retry_s: float,
         on_open: OnOpen,
         on_message: Callable[[list[Any]], None],
@@ -146,6 +148,7 @@ class Uplink(Link):
         self.was_closed = False
         self._own_ip = own_ip
         self._context = context
+        self._seeks_hub = seeks_hub
         self._retry_s = retry_s
         self._on_message, self._on_failure = on_message, on_failure
         self._on_note = on_note
@@ -216,9 +219,10 @@ class Uplink(Link):
 
     async def _connect_control(self, route: Route) -> Stream:
         stream = await connect_tls(route, self._context, SEGMENT_LIMITS[-1])
-        if stream.extra_info("ssl_object").selected_alpn_protocol() == MEMBER_PROTOCOL:
-            stream.close()  # In another home, the hub's private address may belong to a member, or to this host.
-            raise OSError("a joining host answers there")
+        is_hub = stream.extra_info("ssl_object").selected_alpn_protocol() != MEMBER_PROTOCOL
+        if is_hub != self._seeks_hub:
+            stream.close()  # Another home's private address may lead to an agent in this one.
+            raise OSError("another host of the run answers there")
         return stream
 
     async def _register(self) -> tuple[Stream, list[Any]]:
