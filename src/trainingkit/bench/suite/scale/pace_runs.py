@@ -36,7 +36,7 @@ WARMUP_STEPS = 3
 SETTLING_STEPS = 14
 TIMED_STEPS, TIMED_STEPS_ALONE, TIMED_S = 12, 3, 6.0
 PRINTED = re.compile(r"speed: ([\d.]+) times")
-FORECAST = re.compile(r"Expect ([\d.]+) times")
+FORECAST = re.compile(r"([\d.]+) (?:times the speed of the fastest host|per step\))")
 SCRIPT = "train.py"
 SCRIPTS = {
     LAUNCH: f"""import torch.distributed as dist
