@@ -178,6 +178,8 @@ def separate_script(words: Sequence[str]) -> list[str]:
 
     >>> separate_script(["--nproc_per_node=2", "-m", "pkg", "--workers", "4"])
     ['--nproc-per-node=2', '--', '-m', 'pkg', '--workers', '4']
+    >>> separate_script(["-m", "--", "pkg"])
+    ['--', '-m', 'pkg']
     """
     rest = list(words)
     options: list[str] = []
@@ -188,7 +190,8 @@ def separate_script(words: Sequence[str]) -> list[str]:
     if not rest or rest[0] == "--":
         return [*options, *rest]
     if rest[0].startswith("-"):
-        return [*options, "--", MODULE_OPTION, *rest[1:]]
+        module = rest[2:] if rest[1:2] == ["--"] else rest[1:]
+        return [*options, "--", MODULE_OPTION, *module]
     script = [rest.pop(0)]
     while is_earlier_form and rest and rest[0] != "--":
         name = _option_name(rest[0])
