@@ -38,6 +38,7 @@ FREEZE_S = GRACE_S + 1.5
 LOCAL_STEPS_ERROR = 5e-4
 SAMPLE_ERROR = 3e-3
 """How far local steps, and one sample more or less, move an element of `linear.weight`. Training moves it by 0.05."""
+RESTARTED = "all ranks start from its global model"
 FINAL = "final/model.safetensors"
 LAST = f"out/checkpoint-{STEPS}/model.safetensors"
 RECIPE = f"""
@@ -234,7 +235,8 @@ class MishapRun:
         """Check that the hosts have lost few samples, and return `expected` with tolerances for that loss.
 
         A host that leaves in order loses nothing. A lost one takes its half of one period, and of the step in flight,
-        with it. The survivor's samples of those steps then count twice.
+        with it. The survivor's samples of those steps then count twice. The global model is up to a period behind. A
+        recipe's best snapshot holds it, and a lost host that finds no other one restarts from it.
         """
         results = [(final_weights(self.hosts.run(host))[1], expected.weights) for host in folders]
         checkpoints = [folder / LAST for folder in folders.values()]  # A script ends with its best weights instead.
@@ -245,12 +247,20 @@ class MishapRun:
         lost = int((-extra_uses).relu().sum(dim=1).max())
         repeated = int(extra_uses.relu().sum(dim=1).max())
         limit = self._lost_hosts * (PERIOD + 1) * (self.job.batch // 2)
-        assert max(lost, repeated) <= limit, f"{lost} samples were lost, and {repeated} counted twice"
         tolerances = dict(expected.tolerances)
-        tolerances["linear.weight"] += LOCAL_STEPS_ERROR + math.sqrt(lost + repeated) * SAMPLE_ERROR
+        # The fragments of `linear.weight` are sent in other steps than `seen`, so they may have lost other samples.
+        tolerances["linear.weight"] += LOCAL_STEPS_ERROR + math.sqrt(2 * limit) * SAMPLE_ERROR
         if lost or repeated:
             tolerances["seen"] += self._lost_hosts * one_use
-        return replace(expected, tolerances=tolerances)
+        period_samples = PERIOD * self.job.batch
+        period_errors = {"seen": one_use, "clock": PERIOD * LR, "linear.weight": period_samples**0.5 * SAMPLE_ERROR}
+        lagging = {name: tolerances[name] + error for name, error in period_errors.items()}
+        if self._lost_hosts and any(RESTARTED in self.hosts.run(host).output.read_text() for host in folders):
+            limit += period_samples
+            tolerances = lagging
+        assert max(lost, repeated) <= limit, f"{lost} samples were lost, and {repeated} counted twice"
+        is_best_streamed = self.job.best_step > EVERY
+        return replace(expected, tolerances=tolerances, best_tolerances=lagging if is_best_streamed else None)
 
     def _check_exit(self, host: int, code: int) -> None:
         self.hosts.finish(code, host)

@@ -39,6 +39,7 @@ class Expected:
         tolerances: The absolute tolerance of each weight.
         best: The step and the weights of the best snapshot, if one is kept.
         outputs: The weights in each file that a script writes, by the path in its working folder.
+        best_tolerances: Those of the best snapshot, if they differ.
     """
 
     step: int
@@ -46,6 +47,7 @@ class Expected:
     tolerances: Mapping[str, float]
     best: tuple[int, Weights] | None = None
     outputs: Mapping[str, Weights] = field(default_factory=dict)
+    best_tolerances: Mapping[str, float] | None = None
 
 
 def saved_step(run: RunFolder) -> int:
@@ -109,8 +111,8 @@ def check_workers_computed(run: RunFolder) -> int:
 def check_result(run: RunFolder, folder: Path, expected: Expected) -> None:
     """Check the final and the best weights of one host, the outputs in its working `folder`, and its steps."""
 
-    def compare(found: Weights, wanted: Weights, what: str) -> None:
-        for name, tolerance in expected.tolerances.items():
+    def compare(found: Weights, wanted: Weights, what: str, tolerances: Mapping[str, float] | None = None) -> None:
+        for name, tolerance in (tolerances or expected.tolerances).items():
             error = float((found[name] - wanted[name]).abs().max())
             assert error <= tolerance, f"{name} of {what} in {run.root} is off by {error}"
 
@@ -120,7 +122,7 @@ def check_result(run: RunFolder, folder: Path, expected: Expected) -> None:
     if expected.best is not None:
         best = best_snapshot(run.snapshots)
         assert best is not None and best[0].step == expected.best[0], f"the best snapshot in {run.root} is {best}"
-        compare(read_weights(best[0].path), expected.best[1], "the best snapshot")
+        compare(read_weights(best[0].path), expected.best[1], "the best snapshot", expected.best_tolerances)
     for name, weights in expected.outputs.items():
         compare(load_file(folder / name), weights, name)
     records = (each for path in run.metrics_folder.glob("rank-*.jsonl") for each in read_records(path)[0])

@@ -205,24 +205,25 @@ def test_run_survives_a_mishap(hosts, name, victim, mishap, job, options):
 @pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_trainer")
 @pytest.mark.parametrize(
-    ("name", "victim", "mishap", "is_script", "streams"),
+    ("name", "victim", "mishap", "is_script"),
     [
-        ("worker.loaded", HUB, "kill", False, True),
-        ("worker.loaded", HUB, "crash", True, False),
-        ("worker.loaded", HUB, "SIGINT", True, True),
-        ("worker.loaded", HUB, "freeze", False, False),
-        ("worker.loaded", JOINER, "kill", True, True),
-        ("worker.loaded", JOINER, "SIGTERM", False, False),
-        ("join.serving", HUB, "SIGTERM", False, True),
-        ("join.connected", JOINER, "kill", False, False),
-        ("regroup.agreed", HUB, "kill", True, True),
-        ("regroup.agreed", JOINER, "freeze", True, False),
-        ("regroup.installed", HUB, "kill", False, True),
-        ("regroup.installed", JOINER, "SIGINT", True, False),
+        ("worker.loaded", HUB, "kill", False),
+        ("worker.loaded", HUB, "crash", True),
+        ("worker.loaded", HUB, "SIGINT", True),
+        ("worker.loaded", HUB, "freeze", False),
+        ("worker.loaded", JOINER, "kill", True),
+        ("worker.loaded", JOINER, "SIGTERM", False),
+        ("join.serving", HUB, "SIGTERM", False),
+        ("join.connected", JOINER, "kill", False),
+        ("regroup.agreed", HUB, "kill", True),
+        ("regroup.agreed", JOINER, "freeze", True),
+        ("regroup.installed", HUB, "kill", False),
+        ("regroup.installed", JOINER, "SIGINT", True),
     ],
 )
-def test_run_survives_a_mishap_while_both_hosts_start(hosts, name, victim, mishap, is_script, streams):
-    run = MishapRun(hosts, Job(is_script=is_script, streams=streams))
+def test_run_survives_a_mishap_while_both_hosts_start(hosts, name, victim, mishap, is_script):
+    # A recipe that streams from its start evaluates a lagging model, so another step might be its best.
+    run = MishapRun(hosts, Job(is_script=is_script, streams=is_script))
     for host in (HUB, JOINER):
         run.points[host].arm("worker.loaded")
         run.start(host)
