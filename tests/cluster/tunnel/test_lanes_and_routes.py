@@ -38,6 +38,16 @@ def test_one_lane_serves_a_clean_a_local_or_a_bloated_link(link) -> None:
     assert set(settle(8, **link)) == {1}
 
 
+def test_losses_from_one_lanes_own_queue_add_no_lanes() -> None:
+    count = LaneCount()
+    for review in range(100):
+        overflows, phase = divmod(review, 11)
+        now = review * REVIEW_S
+        count.record_delay(now, 0.01 * phase)
+        count.update(now, retransmissions=overflows, round_trip_s=0.06 + 0.01 * phase, shortest_s=0.06, limit=MAX_LANES)
+        assert count.value == 1
+
+
 def test_hosts_share_the_hubs_lanes() -> None:
     assert all(1 <= (hosts - 1) * lane_limit(hosts) <= HUB_LANES for hosts in range(2, 65))
 

@@ -18,6 +18,8 @@ HUB_LANES = 64
 """The bulk lanes of all hosts together, which may share the hub's link."""
 REVIEW_S = 0.2
 LOSS_MEMORY_S = 10.0
+OVERFLOW_S = 2.0
+"""A single lane that has built half a queue within this time fills the link by itself, and causes its own losses."""
 NEARBY_S = 0.002
 """Below this round trip, one connection recovers from a loss quickly enough."""
 QUEUE_ROUND_TRIPS, MAX_QUEUE_S = 1.25, 0.1
@@ -45,6 +47,7 @@ class LaneCount:
         self._retransmissions = 0
         self._lost_at = -math.inf
         self._drained_at = math.inf
+        self._queued_at = -math.inf
         self._least_delay_s = math.inf
         self._queues_s = collections.deque([0.0], maxlen=2)  # One sample alone may have been retransmitted.
 
@@ -67,8 +70,13 @@ class LaneCount:
         self._retransmissions = retransmissions
         both_queues_s = round_trip_s - shortest_s
         queue_s = min(*self._queues_s, both_queues_s)
+        full_s = min(QUEUE_ROUND_TRIPS * shortest_s, MAX_QUEUE_S)
+        if queue_s > full_s / 2:
+            self._queued_at = now
+        if self.value == 1 and now < self._queued_at + OVERFLOW_S:
+            self._lost_at = -math.inf
         is_bloated = both_queues_s > BLOATED_S
-        if is_bloated or queue_s > min(QUEUE_ROUND_TRIPS * shortest_s, MAX_QUEUE_S):
+        if is_bloated or queue_s > full_s:
             factor = DECREASE
             if is_bloated or now > self._drained_at + DRAIN_EVERY_S:
                 factor = DRAINING_DECREASE
