@@ -1,6 +1,7 @@
 """No host harms an open run: one that would not help waits as a spare, and a faulty one is excluded."""
 
 import signal
+import sys
 
 import pytest
 
@@ -114,6 +115,21 @@ def test_host_beyond_the_batch_size_waits_and_replaces_a_lost_member(open_run):
     open_run.expect(2, f"is needed now.*has joined{TWO_STEPS}")
     finish_together(open_run, 0, 2)
     assert open_run.hosts.commands[0].stdout().count("is a spare") == 1
+
+
+@pytest.mark.long
+def test_spare_with_slow_copies_ends_without_the_result(open_run):
+    open_run.invite("batch.global=1", "snapshot.every=2", grace_s=60)
+    program = "import runpy; from trainingkit.launch.sharing import run_copies; run_copies.MAX_RESULT_COPY_S = 0; "
+    program += "runpy.run_module('trainingkit', run_name='__main__')"
+    open_run.pace(1, 0)
+    open_run.hosts.start(1, "join", open_run.invitation, "--allow-code", command=(sys.executable, "-c", program))
+    open_run.hosts.expect(1, "has copied the snapshot")
+    open_run.pace(0, 0)
+    open_run.hosts.finish(0, 0, 1, allows_idle=True)
+    output = open_run.hosts.commands[1].stdout()
+    assert "too slow to copy the result" in output and "Downloading the result" not in output
+    assert final_weights(open_run.hosts.run(0))[0] == STEPS
 
 
 @pytest.mark.long

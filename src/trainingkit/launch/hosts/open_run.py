@@ -108,6 +108,7 @@ class OpenRun:
         self._avoided_until: dict[_FailureKey, float] = {}
         self._lost_at_step = math.inf
         self._awaits_members_since: float | None = None
+        self._is_spare = False
         self._comparison = BranchComparison()
         self._peers = Peers(access, offer, self._stored_status(State.SEARCHING), run.arrivals if owns_folder else None)
 
@@ -150,6 +151,10 @@ class OpenRun:
                 return Verdict(exitcodes.PREEMPTED, "preempted", "The run was stopped while this host was joining.")
             if action != Action.FETCH:
                 return self._prepare_launch(other)
+            if self._is_spare and self._spare_copies.is_slow:
+                print_line("The run has finished on another host. This spare's link is too slow to copy the result.")
+                self._next_action = NextAction.EXIT
+                return FINISHED
             if other is not None and self._fetch(other):
                 self._next_action = NextAction.SHARE_RESULT
                 return FINISHED
@@ -337,6 +342,7 @@ class OpenRun:
         if members:
             self._peers.status = replace(max(members, key=lambda each: each.progress), host_id=self._host_id)
             self._failures.clear()
+            self._is_spare = False
             self._peers.serve_spares(self._run)
         elif workers:
             self._peers.status = replace(self._peers.status, state=workers[0].state, members=())
@@ -361,6 +367,7 @@ class OpenRun:
             self._peers.status = replace(self._peers.status, wants_snapshot=False)
             return
         offers = [served for status, served in self._replies.values() if served and status.state.is_member]
+        self._is_spare = True
         is_due = self._spare_copies.poll(offers)
         self._peers.status = replace(self._stored_status(State.JOINING), wants_snapshot=is_due)
 

@@ -32,6 +32,8 @@ from trainingkit.trainer.setup.open_data import PREPROCESSING_FOLDER
 
 SPARE_TIME_SHARE = 0.05
 """The share of its time for which a spare downloads, because that takes bandwidth from the members."""
+MAX_RESULT_COPY_S = 30.0
+"""A spare whose copies take longer does not copy the result, for which the finished hosts would have to stay."""
 SPARE_RETRY_S = 30.0
 _STATE_FILES = ("history.json", "skips.json", BRANCHES_FILE, PREPROCESSING_FOLDER)
 _RECORDS = ("metrics", "decisions.jsonl")
@@ -118,6 +120,15 @@ class SpareCopies:
         self._keep = keep
         self._download: Future[RunCopy] | None = None
         self._due_at = 0.0
+        self._began_s: float | None = None
+        self._copy_s = 0.0
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the latest copy, or the one in progress, has taken longer than `MAX_RESULT_COPY_S`."""
+        began_s = self._began_s
+        running_s = 0.0 if began_s is None else time.monotonic() - began_s
+        return max(self._copy_s, running_s) > MAX_RESULT_COPY_S
 
     def poll(self, offers: Iterable[SharedData]) -> bool:
         """Start or complete a download, without blocking. Return whether the members should serve a snapshot."""
@@ -136,11 +147,14 @@ class SpareCopies:
 
     def _fetch(self, served: SharedData) -> RunCopy:
         began_s = time.monotonic()
+        self._began_s = began_s
         missing = [key for key in served.keys if not (_holds_weights(key) and (self._run.root / key).exists())]
         try:
             return RunCopy(replace(served, keys=missing), self._run)
         finally:
-            self._due_at = began_s + (time.monotonic() - began_s) / SPARE_TIME_SHARE
+            self._copy_s = time.monotonic() - began_s
+            self._began_s = None
+            self._due_at = began_s + self._copy_s / SPARE_TIME_SHARE
 
     def _install(self, download: Future[RunCopy]) -> None:
         snapshots = self._run.snapshots
