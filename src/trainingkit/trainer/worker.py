@@ -2,7 +2,7 @@
 
 Usually it is a fork that calls `main` directly (`launch/workers/fork_server.py`).
 
-It exits with 0 even after a failure, which it reports in its outcome file. Any other code makes the elastic agent kill
+It exits with 0 even after a failure, which it reports in its outcome file. Any other code makes the worker pool kill
 the remaining workers, which is wanted only before the rendezvous, when they would wait for this one. It uses `os._exit`
 because process groups cannot be destroyed cleanly after a peer is lost.
 """

@@ -94,6 +94,7 @@ class LoopDriver(StepListener):
         self._must_align_optimizers = False
         self._boundary_passes = sync.gradients.passes
         self._local_passes = 0
+        self._may_restore_own_weights = False  # Local steps may have ended between a perturbation and its undoing.
         # These describe this rank.
         self._stepping: Optimizer | None = None
         self._unaligned: Optimizer | None = None
@@ -227,6 +228,10 @@ class LoopDriver(StepListener):
             self._overflow.before_update(optimizer)
             if self._sync.local.correction is not None:
                 self._sync.local.correction.is_paused = self._watch.is_unsynchronized
+        elif self._may_restore_own_weights:
+            self._may_restore_own_weights = False
+            self._exchange_statuses()
+            self._realign()
         elif self._steps is Steps.LOCAL and optimizer not in self._optimizers and not self._is_reviewed:
             self._align_resumed_state(optimizer)
 
@@ -268,7 +273,8 @@ class LoopDriver(StepListener):
         self._is_reviewed = False
 
     def _between_synchronous_passes(self) -> None:
-        if self.has_diverged and (Trait.UNEQUAL_SETTINGS in self._traits or self._agree_on_writes()):
+        keeps_diverging = not self._traits.isdisjoint((Trait.UNEQUAL_SETTINGS, Trait.WRITES_WEIGHTS))
+        if self.has_diverged and (keeps_diverging or self._agree_on_writes()):
             self._exchange_statuses()
             self._realign()
         if self._is_refused or not self._watch.is_complete or self._sync.gradients.unfreeze_watcher.find_unfrozen():
@@ -350,6 +356,7 @@ class LoopDriver(StepListener):
             self._align_written()
         if find_obstacle(self._traits, Steps.LOCAL):
             self._refuse()
+            self._may_restore_own_weights = self._traits - {Trait.SEVERAL_EXCHANGES} == {Trait.WRITES_WEIGHTS}
         elif self._sync.gradients.unfreeze_watcher.find_unfrozen():
             self._end_mode()
         elif self._policy is not None:

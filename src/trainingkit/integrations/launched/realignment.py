@@ -32,12 +32,10 @@ def align_written_weights(named: Named, digest_before: str, group: dist.ProcessG
         digest_before: The digest of the weights before the write. If it differs too, as on unequal hardware, small
             differences are left alone. They would otherwise be sent in every step.
     """
-    own = summarize(named)
-    if same_on_all_ranks(combined_digest([tensor_digest(own.values)]), group):
-        return
     if same_on_all_ranks(digest_before, group):
         align_tensors(named, group)
         return
+    own = summarize(named)
     first = own._replace(values=own.values.to("cpu", copy=True))
     dist.broadcast(first.values, group_src=0, group=group)
     flags = []
