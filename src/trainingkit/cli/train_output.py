@@ -30,7 +30,7 @@ from trainingkit.launch.checks import show_warnings
 from trainingkit.launch.extension import extension_command
 from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
 from trainingkit.launch.hosts.layout import check_with_layout
-from trainingkit.launch.workers.ending import DEPARTED
+from trainingkit.launch.workers.ending import DEPARTED, FINISHED_ELSEWHERE
 from trainingkit.launch.workers.supervisor import RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
@@ -43,22 +43,10 @@ MIN_FREE_BYTES = 100_000
 @ignore_stop_signals()
 def conclude(run: RunFolder, verdict: Verdict) -> int:
     """Print the result and the next command, write the HTML report, and return the exit code."""
-    from trainingkit.report.page import print_run_and_report, write_and_print_path
+    from trainingkit.report.page import write_and_print_path
 
-    script = ScriptRecord.read(run)
     if verdict.exit_code == exitcodes.DONE:
-        with contextlib.suppress(OSError):
-            run.unfinished.unlink()
-    if verdict.exit_code == exitcodes.DONE and script is not None:  # its kit has printed the report's path
-        _print_script_result(run, Path(script.folder))
-        return verdict.exit_code
-    if verdict.exit_code == exitcodes.DONE:
-        for line in itertools.chain(sample_lines(run), answer_lines(run), traffic_lines(run)):
-            print_line(line)
-        print_line(f"Next: {command_after_training(run)}")
-        if command := extension_command(run):
-            print_line(printable(f"Train longer: {command}"))
-        print_run_and_report(run)
+        _conclude_finished(run, verdict)
         return verdict.exit_code
     if verdict.status == SAVED_ELSEWHERE:
         sys.stderr.write(f"error: {verdict.message}\n")
@@ -84,6 +72,26 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
     if script is None:
         write_and_print_path(run)
     return verdict.exit_code
+
+
+def _conclude_finished(run: RunFolder, verdict: Verdict) -> None:
+    from trainingkit.report.page import print_run_and_report
+
+    if verdict == FINISHED_ELSEWHERE:
+        print_line(verdict.message)
+        return
+    with contextlib.suppress(OSError):
+        run.unfinished.unlink()
+    script = ScriptRecord.read(run)
+    if script is not None:  # its kit has printed the report's path
+        _print_script_result(run, Path(script.folder))
+        return
+    for line in itertools.chain(sample_lines(run), answer_lines(run), traffic_lines(run)):
+        print_line(line)
+    print_line(f"Next: {command_after_training(run)}")
+    if command := extension_command(run):
+        print_line(printable(f"Train longer: {command}"))
+    print_run_and_report(run)
 
 
 def _print_script_result(run: RunFolder, folder: Path) -> None:

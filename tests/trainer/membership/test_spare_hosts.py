@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from support.elastic_runs import INT4, changes, final_weights
+from support.elastic_runs import DEADLINE_S, INT4, changes, final_weights
 from support.open_runs import STEPS, TWO_STEPS
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
@@ -119,16 +119,17 @@ def test_host_beyond_the_batch_size_waits_and_replaces_a_lost_member(open_run):
 
 @pytest.mark.long
 def test_spare_with_slow_copies_ends_without_the_result(open_run):
-    open_run.invite("batch.global=1", "snapshot.every=2", grace_s=60)
+    open_run.invite("batch.global=1", "balance=[1]", "snapshot.every=10", grace_s=60)
     program = "import runpy; from trainingkit.launch.sharing import run_copies; run_copies.MAX_RESULT_COPY_S = 0; "
     program += "runpy.run_module('trainingkit', run_name='__main__')"
     open_run.pace(1, 0)
     open_run.hosts.start(1, "join", open_run.invitation, "--allow-code", command=(sys.executable, "-c", program))
     open_run.hosts.expect(1, "has copied the snapshot")
     open_run.pace(0, 0)
-    open_run.hosts.finish(0, 0, 1, allows_idle=True)
+    open_run.hosts.finish(0, 0, allows_idle=True)
+    assert open_run.hosts.commands[1].wait(DEADLINE_S).code == 0
     output = open_run.hosts.commands[1].stdout()
-    assert "too slow to copy the result" in output and "Downloading the result" not in output
+    assert "too slow to copy the result" in output and "Downloading the result" not in output and "Next:" not in output
     assert final_weights(open_run.hosts.run(0))[0] == STEPS
 
 

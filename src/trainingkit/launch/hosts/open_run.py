@@ -45,7 +45,7 @@ from trainingkit.launch.hosts.open_peers import Peers, Reply, fetch_result
 from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown
 from trainingkit.launch.sharing.run_copies import SpareCopies, remove_interrupted_copies, stored_step
 from trainingkit.launch.workers.elastic import ElasticJob, Interruption, ReadStatuses
-from trainingkit.launch.workers.ending import FINISHED, Attempt, NextAction
+from trainingkit.launch.workers.ending import FINISHED, FINISHED_ELSEWHERE, Attempt, NextAction
 from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.supervisor import Supervisor
 from trainingkit.launch.workload import Workload
@@ -152,9 +152,8 @@ class OpenRun:
             if action != Action.FETCH:
                 return self._prepare_launch(other)
             if self._is_spare and self._spare_copies.is_slow:
-                print_line("The run has finished on another host. This spare's link is too slow to copy the result.")
                 self._next_action = NextAction.EXIT
-                return FINISHED
+                return FINISHED_ELSEWHERE
             if other is not None and self._fetch(other):
                 self._next_action = NextAction.SHARE_RESULT
                 return FINISHED

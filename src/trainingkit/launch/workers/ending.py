@@ -18,6 +18,9 @@ REJOINING = "rejoining"
 DEPARTED = "departed"
 """The status of a verdict for a host that has left a run, which continues on the others."""
 FINISHED = Verdict(exitcodes.DONE, "done", "")
+FINISHED_ELSEWHERE = Verdict(
+    exitcodes.DONE, "done", "The run has finished on another host. This spare's link is too slow to copy the result."
+)
 STOPS_ALL_HOSTS = "SIGUSR1"
 
 
