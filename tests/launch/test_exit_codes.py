@@ -1,0 +1,78 @@
+"""Every kind of run ends with its released exit code after a signal or a crash, and leaves no process behind."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+
+import psutil
+import pytest
+
+from ranks import until
+from ranks.cli import orphans
+from support.elastic_runs import DEADLINE_S, ENDLESS, Hosts, settings
+from support.shared_files import write
+
+ATTACHED = """
+import time, torch, trainingkit as tk
+
+model = torch.nn.Linear(1, 1)
+settings = {"run": {"steps": 100000, "tune": False}, "sync": {"codec": "none"}, "balance": "off"}
+with tk.attach(model, torch.optim.SGD(model.parameters(), lr=0.001), settings) as kit:
+    data = torch.ones(4096, 1)
+    sampler = torch.utils.data.DistributedSampler(data, kit.world_size, kit.rank)
+    for batch in kit.batches(torch.utils.data.DataLoader(data, sampler=sampler)):
+        kit.step(lambda model, batch: model(batch).square().mean(), batch)
+        print("step", kit.step_number, flush=True)
+        time.sleep(0.05)
+"""
+PLAIN = "import signal; print('step 3', flush=True); signal.pause()"
+RECIPE = ["train", "job.toml", *settings(*ENDLESS, "run.restarts=0")]
+LISTEN = ["--listen", "127.0.0.1:0"]
+KINDS = {
+    "fixed": ([*RECIPE, "--workers", "2"], 75),
+    "job": (["launch", "--nproc-per-node", "2", "plain.py"], 1),
+    "elastic": ([*RECIPE, "--workers", "1:2"], 75),
+    "open": ([*RECIPE, "--invite", *LISTEN], 75),
+    "group": ([*RECIPE, "--hosts", "2", *LISTEN], 75),
+    "script": (["train", "attached.py", "--workers", "2"], 75),
+    "range": (["launch", "--hosts", "2:3", "--start-wait", "1s", *LISTEN, "attached.py"], 0),
+}
+"""The first host's command, and its exit code after a signal. `launch` passes on how its script has ended."""
+EVENTS = [
+    pytest.param(signal.SIGTERM, marks=pytest.mark.long, id="SIGTERM"),
+    *(pytest.param(signal.Signals[name], marks=pytest.mark.slow, id=name) for name in ("SIGINT", "SIGUSR1")),
+    pytest.param(None, marks=pytest.mark.slow, id="crash"),
+]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("number", EVENTS)
+def test_exit_code(tmp_path, kind, number):
+    words, signaled_code = KINDS[kind]
+    for host in ("h0", "h1"):
+        write(tmp_path / host, {"attached.py": ATTACHED, "plain.py": PLAIN})
+    with contextlib.ExitStack() as stack:
+        hosts = Hosts(tmp_path, stack)
+        command = hosts.start(0, *words)
+        if "--hosts" in words:
+            address = hosts.expect(0, r"join (127\S+)\s")[1]
+            joins = ["join", address, "--allow-code"] if kind == "group" else ["launch", "--join", address, words[-1]]
+            hosts.start(1, *joins)
+        hosts.expect(0, r"step +3")
+        if number is None:
+            for worker in find_workers(command):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    worker.kill()
+        else:
+            command.process.send_signal(number)
+        assert command.wait(DEADLINE_S).code == (signaled_code if number else 1), hosts.output()
+        until(lambda: not orphans(command.marker), deadline_s=DEADLINE_S, what="the end of all processes")
+
+
+def find_workers(command):
+    helpers = ("console_tee", "tunnel", "tk-fork-server")
+    children = psutil.Process(command.process.pid).children()
+    return [
+        child for child in children if not any(name in " ".join([child.name(), *child.cmdline()]) for name in helpers)
+    ]
