@@ -10,6 +10,7 @@ import contextlib
 import io
 import itertools
 import os
+import random
 import shutil
 import sys
 import tempfile
@@ -18,9 +19,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from hypothesis import HealthCheck, Phase, seed, settings
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from support.shared_files import limited_file_size, read, write
 from trainingkit.core.runfolder import RunFolder
@@ -40,10 +38,25 @@ DOWNLOAD = Download(10**9, partial(contextlib.nullcontext, ignore_status))
 PROJECT = {"train.py": "", "model.py": "0", ".gitignore": "out\nckpt\nlocal.yaml\n", "data/a": "input", "rows.txt": ""}
 PRIVATE = ["local.yaml", "out/notes.txt", ".vscode/sftp.json"]
 SECRET = "for the user's eyes"
-HOSTS = st.integers(0, 2)
-AREAS = st.sampled_from(["out", "data"])
-NAMES = st.sampled_from(["a", "b", "d", "d/a", "e", "e/b"])
-SIZES = st.sampled_from([20, 500, 2 * SMALL_BYTES])
+HOSTS = range(3)
+AREAS = ["out", "data"]
+NAMES = ["a", "b", "d", "d/a", "e", "e/b"]
+SIZES = [20, 500, 2 * SMALL_BYTES]
+BOTH = [False, True]
+ORDERS = list(itertools.permutations(HOSTS))
+SAVE = list(itertools.product(SIZES[1:], BOTH, [[], [0], [1], [1, 0]]))
+SAVES = list(itertools.product(SAVE, repeat=3))
+RULES = {}
+
+
+def rule(**choices):
+    """Let sequences call a method, with one of the choices for each argument."""
+
+    def register(method):
+        RULES[method.__name__] = choices
+        return method
+
+    return register
 
 
 class Folder:
@@ -91,7 +104,7 @@ class Folder:
 
     def names(self):
         walk = os.walk(self.work, followlinks=True)
-        names = {os.path.relpath(f"{folder}/{file}", self.work) for folder, _, files in walk for file in files}
+        names = {f"{folder}/{file}".removeprefix(f"{self.work}/") for folder, _, files in walk for file in files}
         return sorted(names - {".gitignore", *PRIVATE})
 
     def contents(self):
@@ -127,11 +140,10 @@ class Host(Folder):
         self.exchange = None
 
 
-class OneDisk(RuleBasedStateMachine):
+class OneDisk:
     """Between two barriers, one host works in each area. All of them append to rows.txt, and save shards in ckpt."""
 
     def __init__(self):
-        super().__init__()
         self.root = Path(tempfile.mkdtemp(dir="/dev/shm"))
         self.reference = Folder(self.root / "reference")
         self.numbers = itertools.count(1)
@@ -140,7 +152,6 @@ class OneDisk(RuleBasedStateMachine):
         self.saved_step = 0
         self.safe_step = 0
 
-    @initialize(count=st.integers(2, 3), share=st.sampled_from([["."], [".", "ckpt", "data"]]), rotates=st.booleans())
     def launch(self, count, share, rotates):
         self.hosts = [Host(self.root / str(index), is_first=index == 0) for index in range(count)]
         self.first, *self.joiners = self.hosts
@@ -150,14 +161,10 @@ class OneDisk(RuleBasedStateMachine):
             write(folder.work, PROJECT)
         self.start()
 
-    def teardown(self):
-        try:
-            if self.hosts and not sys.exception():
-                self.finish()
-        finally:
-            for host in self.hosts:
-                host.stop()
-            shutil.rmtree(self.root)
+    def close(self):
+        for host in self.hosts:
+            host.stop()
+        shutil.rmtree(self.root)
 
     def start(self, while_waiting=bool):
         for host in self.hosts:
@@ -199,7 +206,7 @@ class OneDisk(RuleBasedStateMachine):
                 results.append(OSError)
         assert results[0] == results[1]
 
-    @rule(host=HOSTS, area=AREAS, name=NAMES, size=SIZES, mode=st.sampled_from(["w", "w", "a", "r+"]))
+    @rule(host=HOSTS, area=AREAS, name=NAMES, size=SIZES, mode=["w", "w", "a", "r+"])
     def write_file(self, host, area, name, size, mode):
         self.act(host, area, partial(Folder.write, name=f"{area}/{name}", text=self.text(size), mode=mode))
 
@@ -208,7 +215,7 @@ class OneDisk(RuleBasedStateMachine):
         if (self.reference.work / area / name).parent.is_dir():
             self.act(host, area, partial(Folder.rename, source=f"{area}/{source}", target=f"{area}/{name}"))
 
-    @rule(host=HOSTS, area=AREAS, name=st.sampled_from("ade"))
+    @rule(host=HOSTS, area=AREAS, name="ade")
     def link(self, host, area, name):
         self.act(host, area, partial(Folder.link, name=f"{area}/latest", target=name))
 
@@ -216,14 +223,14 @@ class OneDisk(RuleBasedStateMachine):
     def delete(self, host, area, name):
         self.act(host, area, partial(Folder.delete, name=f"{area}/{name}"))
 
-    @rule(hosts=st.lists(HOSTS, min_size=1, max_size=3), size=SIZES)
+    @rule(hosts=[[0], [1], [1, 1], [2, 0], [0, 1, 2]], size=SIZES)
     def append_rows(self, hosts, size):
         for host in hosts:
             row = self.text(size)
             for folder in (self.reference, self.hosts[host % len(self.hosts)]):
                 folder.write("rows.txt", row, "a")
 
-    @rule(size=SIZES, order=st.permutations(range(3)))
+    @rule(size=SIZES, order=ORDERS)
     def write_one_file_on_all_hosts(self, size, order):
         texts = [self.text(size) for _ in self.hosts]
         for host, text in zip(self.hosts, texts, strict=True):
@@ -238,11 +245,11 @@ class OneDisk(RuleBasedStateMachine):
         for folder in (self.first, self.reference):
             write(folder.work, {"model.py": text})
 
-    @rule(name=st.sampled_from(PRIVATE))
+    @rule(name=PRIVATE)
     def user_saves_private_file(self, name):
         write(self.first.work, {name: SECRET + self.text(5)})
 
-    @rule(size=SIZES, has_barrier=st.booleans())
+    @rule(size=SIZES, has_barrier=BOTH)
     def save_checkpoint(self, size, has_barrier):
         self.step()
         previous = self.saved_step
@@ -257,6 +264,16 @@ class OneDisk(RuleBasedStateMachine):
             place.delete(f"ckpt/step-{previous}")
         self.step()
 
+    @rule(saves=SAVES, count=[1, 2, 3], victim=HOSTS, is_replaced=BOTH)
+    def save_until_killed(self, saves, count, victim, is_replaced):
+        self.save_checkpoint(500, has_barrier=False)
+        self.copy_all()
+        for size, has_barrier, copying_hosts in saves[:count]:
+            self.save_checkpoint(size, has_barrier)
+            for host in copying_hosts:
+                self.copy_some(host)
+        self.kill(victim, is_replaced)
+
     @rule(host=HOSTS)
     def copy_some(self, host):
         self.hosts[host % len(self.hosts)].exchange.copy_in_background()
@@ -268,7 +285,7 @@ class OneDisk(RuleBasedStateMachine):
             host.exchange.copy_in_background()
         self.safe_step = self.saved_step
 
-    @rule(order=st.permutations(range(3)), reads=st.booleans())
+    @rule(order=ORDERS, reads=BOTH)
     def barrier(self, order, reads):
         for index in order:
             if index < len(self.hosts):
@@ -286,10 +303,10 @@ class OneDisk(RuleBasedStateMachine):
                     assert (host.work / name).read_text() == expected.get(name), f"a native read of {name} is wrong"
             if reads:
                 assert host.contents() == expected
-        for host in self.joiners:
-            assert SECRET not in "".join(read(host.disk).values()), "a private file has left"
+        leaked = [name for host in self.joiners for name in PRIVATE if os.path.lexists(host.work / name)]
+        assert not leaked, "a private file has left"
 
-    @rule(edits=st.booleans())
+    @rule(edits=BOTH)
     def next_job(self, edits):
         self.finish()
         self.start(self.user_edits_code if edits else bool)
@@ -303,8 +320,9 @@ class OneDisk(RuleBasedStateMachine):
             host.stop()
         self.safe_step = self.saved_step
         self.compare([Folder(self.first.work)], reads=True)
+        assert not any(SECRET in text for host in self.joiners for text in read(host.disk).values())
 
-    @rule(victim=HOSTS, is_replaced=st.booleans())
+    @rule(victim=HOSTS, is_replaced=BOTH)
     def kill(self, victim, is_replaced):
         victim = self.hosts[victim % len(self.hosts)]
         for host in self.hosts:
@@ -359,6 +377,22 @@ def cheap_sequences(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
 
+def run_sequence(seed):
+    draw = random.Random(seed).choice
+    options = {"count": draw([2, 2, 3]), "share": draw([["."], [".", "ckpt", "data"]]), "rotates": draw(BOTH)}
+    calls = [("launch", options)]
+    names = [*RULES, *["write_file"] * 6, *["barrier", "rename"] * 3]
+    for name in (draw(names) for _ in range(14)):
+        calls.append((name, {key: draw(values) for key, values in RULES[name].items()}))
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.closing(OneDisk()) as job:
+        for done, (name, arguments) in enumerate([*calls, ("finish", {})], 1):
+            try:
+                getattr(job, name)(**arguments)
+            except Exception as error:
+                error.add_note("\n".join([f"Sequence {seed}:", *map(str, calls[:done])]))
+                raise
+
+
 SAMPLES = [
     pytest.param(0, 20, marks=[pytest.mark.long, pytest.mark.always]),
     *(pytest.param(number, 250, marks=pytest.mark.slow) for number in range(1, 9)),
@@ -367,25 +401,15 @@ SAMPLES = [
 
 @pytest.mark.parametrize(("number", "sequences"), SAMPLES)
 def test_hosts_behave_like_one_folder(number, sequences):
-    options = settings(
-        max_examples=sequences,
-        stateful_step_count=12,
-        deadline=None,
-        suppress_health_check=list(HealthCheck),
-        phases=[Phase.generate],
-        report_multiple_bugs=False,
-    )
-    with contextlib.redirect_stdout(io.StringIO()):
-        run_state_machine_as_test(seed(number)(OneDisk), settings=options)
+    for index in range(sequences):
+        run_sequence(1000 * number + index)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("rotates", [True, False])
 def test_twenty_restarts_leave_a_bounded_amount_on_each_disk(rotates):
     shard_bytes = 10**5
-    job = OneDisk()
-    with contextlib.ExitStack() as stack:
-        stack.callback(job.teardown)
+    with contextlib.closing(OneDisk()) as job:
         job.launch(2, [".", "ckpt"], rotates)
         for restart in range(20):
             job.save_checkpoint(shard_bytes, has_barrier=True)

@@ -533,6 +533,23 @@ def test_project_shares_what_the_script_writes_but_not_what_the_user_saves(hosts
     assert "'notes', which stays on this host" in capsys.readouterr().out
 
 
+def test_private_file_stays_although_the_script_maps_it_or_runs_a_service(hosts):
+    write(hosts[0].work, {"ignored": "private"})
+    first, second = start(hosts, is_project=True)
+    first.execute("""
+import numpy
+from trainingkit.launch.sharing.opening import FileOpener
+numpy.memmap("ignored")
+opener = FileOpener()
+on_exit = opener.prepare_command(["service"], None)
+os.mknod("saved by the user")
+opener.tick(is_step=True)
+on_exit()
+barrier()
+""")
+    assert read(second.work) == {}
+
+
 def test_open_memory_map_crosses_each_barrier(hosts):
     first, second = start(hosts, is_project=True)
     first.execute(f"""

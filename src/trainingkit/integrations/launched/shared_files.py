@@ -85,7 +85,10 @@ def fetch_when_opened(undo: contextlib.ExitStack) -> None:
     _follow_programs(opener, undo)
 
     def count_step(*_: object) -> None:
-        if not (torch.compiler.is_compiling() or is_initializing_optimizer()):
+        if torch.compiler.is_compiling():
+            uncompiled: Any = torch.compiler.disable(opener.tick)
+            uncompiled(is_step=True)
+        elif not is_initializing_optimizer():
             opener.tick(is_step=True)
 
     def count_collective(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:

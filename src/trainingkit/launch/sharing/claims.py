@@ -30,8 +30,12 @@ _CLAIM = TypeAdapter(tuple[str, str, int])
 
 def read_claimed(run: RunFolder) -> dict[Path, str]:
     """Return the paths that the last start has written, each with its last kind of claim."""
-    claims = read_lines(run.root / CLAIMS, _CLAIM)
-    return {Path(path): kind for kind, path, _ in claims if kind in ("write", "append", "update")}
+    claimed = {}
+    for kind, path, _ in read_lines(run.root / CLAIMS, _CLAIM):
+        if kind in ("write", "append", "mkdir"):
+            claimed[Path(path)] = kind
+    moved = [path for path, kind in claimed.items() if kind == "write" and not path.is_symlink()]
+    return {entry: "write" for folder in moved for entry in folder.rglob("*")} | claimed
 
 
 class Claims:

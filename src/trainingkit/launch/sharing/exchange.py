@@ -224,6 +224,8 @@ class FileExchange(abc.ABC, Generic[Copy]):
 
     def _fetch_moved(self) -> None:
         """Fetch the files whose placeholders another program has moved, before their holder deletes the old names."""
+        if not self._copy.remote:
+            return
         with self._locked() as copy:
             names = set(copy.find_moved().values())
         self._fetch(names)

@@ -53,6 +53,7 @@ class FirstCopy(LocalCopy):
         self._announced: set[str] = set()
         claimed = read_claimed(run)
         super().__init__(run, roots, gate, shown)
+        self._began_ns = self.scratch.stat().st_mtime_ns
         self.history = History(run, self.manifest)
         with self.lock:
             self._catch_up(claimed)
@@ -99,6 +100,8 @@ class FirstCopy(LocalCopy):
             has_room = shutil.disk_usage(self.scratch).free > 2 * stamp.n_bytes  # The next checkpoint matters more.
             if self.history.may_need(name) and stamp.kind != "absent" and has_room:
                 self.history.keep(clock, name, self.paths.path(name), frees_name=action == "overwrite")
+                if action in ("overwrite", "replace") and not LOG.search(name):
+                    self.history.note(clock, name, self.paths.path(name), FIRST_HOST)
             self.drop_placeholder(name, action)
 
     def judge(self, change: Change, contents: Path | None, sender: Address, moment: Moment) -> Change:
@@ -186,7 +189,8 @@ class FirstCopy(LocalCopy):
         """Return whether the script has claimed a file. In a folder that it has made, native code needs no claim."""
         path = self.paths.path(name)
         if self.claims.find_clock(path) is not None:
-            return True
+            is_only_opened = self.claims.modes.get(path) in ("native", "update") and path not in self.claims.rewritten
+            return not is_only_opened or Stamp.of(path).modified_ns > self._began_ns
         if any(self.manifest[str(parent)].is_own for parent in Path(name).parents) and self.plain_path(name):
             with contextlib.suppress(OSError), open(path, "rb") as file:
                 return name.endswith(NATIVELY_READ) or b"\0" in file.read(8192)  # An editor writes text.

@@ -10,21 +10,24 @@ from pathlib import Path
 
 from trainingkit.cluster.network import Address
 from trainingkit.core.gate import Gate
-from trainingkit.core.received_files import is_plain_file, make_folder, new_aside
+from trainingkit.core.received_files import make_folder, new_aside
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.sharing.claims import read_claimed
 from trainingkit.launch.sharing.local_copy import LOG, NATIVELY_READ, LocalCopy, Moment, in_order
+from trainingkit.launch.sharing.placeholders import is_placeholder_link
 from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Change, Manifest, Stamp, Stored
 
 
 def find_undelivered(run: RunFolder, received: Collection[str]) -> set[str]:
-    """Return the files that the last start has written on a joining host, and that the first host may lack."""
+    """Return the names that the last start has written on a joining host, and that the first host may lack."""
     manifest = Manifest(run)
     work = run.work.resolve()
     claimed = {str(path.relative_to(work)) for path in read_claimed(run) if path.is_relative_to(work)}
     names = manifest.keys() | claimed.difference(received)
-    stamps = {name: Stamp.of(work / name) for name in names if is_plain_file(work, name)}
-    return {name for name, stamp in stamps.items() if manifest[name].is_own or stamp != manifest[name].stamp}
+    reachable = (name for name in names if (work / name).parent.resolve() == (work / name).parent)
+    stamps = {name: Stamp.of(work / name) for name in reachable if not is_placeholder_link(work / name)}
+    present = (name for name, stamp in stamps.items() if stamp.kind != "absent")
+    return {name for name in present if manifest[name].is_own or stamps[name] != manifest[name].stamp}
 
 
 class JoinedCopy(LocalCopy):
@@ -39,13 +42,14 @@ class JoinedCopy(LocalCopy):
         self._proposed: dict[str, Change] = {}
         self._noted_at: dict[str, int] = {}
         for path in map(self.paths.path, self._unsettled):
-            self.claims.add("append" if claimed.get(path) == "append" else "write", path)
+            self._claim_again(path, claimed.get(path))
         for name in filter(self.paths.admits, self.manifest.outputs - undelivered):
             if self._stamp(name) != self.manifest[name].stamp:
                 self.manifest.put(name, Stored(self._stamp(name)))
 
     def collect(self, moment: Moment) -> bool:
         """Find the changes to propose, and return whether there are any."""
+        self.poll()
         self._due.update(filter(self._has_changed, self._take_due(moment)))
         if moment == "background":  # A file that keeps growing would never arrive.
             growing = (name for name in self._due if self.manifest[name].is_own)
@@ -120,8 +124,14 @@ class JoinedCopy(LocalCopy):
         with self.lock:
             self.collect("end")
             for path in map(self.paths.path, self._due | self._proposed.keys()):
-                self.claims.add("append" if self.claims.modes.get(path) == "append" else "write", path)
+                self._claim_again(path, self.claims.modes.get(path))
         super().close()
+
+    def _claim_again(self, path: Path, mode: str | None) -> None:
+        if Stamp.of(path).kind == "folder":
+            self.claims.add("mkdir", path)
+        else:
+            self.claims.add("append" if mode == "append" else "write", path)
 
     def _take_answer(self, answer: Change, own: Change, contents: Path | None) -> bool:
         """Record what has become of a proposal, and return whether the first host's version must replace it."""

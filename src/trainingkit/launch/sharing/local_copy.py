@@ -79,8 +79,10 @@ class LocalCopy:
 
     def find_moved(self) -> dict[Path, str]:
         """Return the placeholders that another program has moved or copied, each with its original name."""
+        if not self.remote:
+            return {}
         self.poll()
-        links = {path: Placeholder.at(path) for path in self._watcher.changed} if self.remote else {}
+        links = {path: Placeholder.at(path) for path in self._watcher.changed}
         names = {self.manifest[name].version: name for name in self.remote} if any(links.values()) else {}
         origins = {path: names[link.version] for path, link in links.items() if link and link.version in names}
         return {path: name for path, name in origins.items() if self.paths.name(path) not in (name, None)}
@@ -131,7 +133,9 @@ class LocalCopy:
             Path(entry).unlink()
 
     def _take_due(self, moment: Moment) -> list[str]:
-        """Return the names that may have changed, and that are sent at this moment."""
+        """Return the names that may have changed, and that are sent at this moment. Call `poll` first."""
+        if not (self._watcher.changed or self.claims.mapped or moment == "end"):
+            return []
         moved = self.find_moved()
         due = self._watcher.changed - moved.keys() - set(map(self.paths.path, moved.values()))
         if moment in ("background", "broadcast"):

@@ -106,10 +106,11 @@ class FileOpener:
             self._ask("read", _absolute(_follow_links(path)))
         for path in effects.deleted:
             self._ask("delete", _absolute(path))
+        clock = self._clock
         began_ns = time.clock_gettime_ns(_FILE_TIMES_CLOCK)
 
         def claim_writes() -> None:
-            if effects.may_write:
+            if effects.may_write and clock == self._clock:  # A service may run for as long as the job.
                 append_line(self._log, ["command", f"{began_ns} {time.time_ns()}", self._clock])
 
         return claim_writes
@@ -158,8 +159,9 @@ class FileOpener:
         holds_root = any(root.startswith(f"{path}/") for root in self._roots)
         if not ((holds_root or self._is_shared(path)) and os.path.lexists(path)):
             return
-        # The script may still save after its launcher has ended.
-        with contextlib.suppress(ConnectionError), contextlib.closing(Connection.to(self._address)) as launcher:
+        # The script must still be able to save after its launcher has ended.
+        harmless = ConnectionError if action in ("read", "move") else OSError
+        with contextlib.suppress(harmless), contextlib.closing(Connection.to(self._address)) as launcher:
             launcher.request("prepare", action, path, self._clock)
 
 

@@ -8,6 +8,7 @@ recognized by their pattern, which is their name without its numbers.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 import shutil
@@ -103,12 +104,16 @@ class History:
 
     def release(self, passed: float) -> None:
         """Delete what was kept before a clock that all hosts have reached, as far as the successors have arrived."""
-        released = []
-        for clock in sorted(self._events):
-            if clock >= passed or self._find_missing(clock):
-                break
-            self._find_short(clock)
-            released += self._events.pop(clock).values()
+        arrived = itertools.takewhile(
+            lambda clock: clock < passed and not self._find_missing(clock), sorted(self._events)
+        )
+        clocks = list(arrived)
+        short = {clock: {_pattern(event.name) for event in self._find_short(clock)} for clock in clocks}
+        later = (event for clock, events in self._events.items() if clock not in short for event in events.values())
+        awaited = {_pattern(event.name) for event in later if event.writer != FIRST_HOST} if clocks else set()
+        while clocks and short[clocks[-1]] & awaited:  # A host has overwritten its shard before it was sent.
+            clocks.pop()
+        released = [event for clock in clocks for event in self._events.pop(clock).values()]
         for event in released:
             if event.backup:
                 (self._folder / event.backup).unlink(missing_ok=True)
@@ -122,10 +127,14 @@ class History:
         for clock, events in sorted(self._events.items()):
             missing = self._find_missing(clock)
             shards = self._find_short(clock) + [event for event in missing if _has_other_parts(event, events.values())]
+            sharded = {_pattern(name) for name, event in events.items() if event.writer not in ("", FIRST_HOST)}
+            if lacking and lacking <= sharded and not shards:  # A later checkpoint is whole.
+                lacking.clear()
+                undone.clear()
             lacking.update(_pattern(event.name) for event in shards)
             families = {_family(event.name) for event in shards}
             for name, event in events.items():
-                if _family(name) in families or (lacking and _is_bookkeeping(event)):
+                if _family(name) in families or _pattern(name) in lacking or (lacking and _is_bookkeeping(event)):
                     undone.setdefault(name, event)
                 elif event in missing and self._writer_counts.get(_pattern(name), 1) > 1:
                     self._set_backup_aside(event)  # It would not fit the other shards.

@@ -106,9 +106,12 @@ class WorkFolder:
             return
         for name in self._undelivered:
             is_shard = self._manifest.last_start and has_number(name) and not LOG.search(name)
-            if not is_shard:
+            if not is_shard and is_plain_file(self._root, name):
                 set_aside(self._root, name, self._aside)
         set_incomplete_aside(self._run, {name: self._root / name for name in self._undelivered})
+        for name in sorted(self._undelivered, reverse=True):
+            with contextlib.suppress(OSError):
+                (self._root / name).rmdir()
         self._undelivered.clear()
 
     def _find_locally(self, part: str) -> bool:
