@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
 import warnings
 from unittest import mock
@@ -11,25 +10,11 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
-from torch.distributed.launcher import api
 
 from ranks import Context, Pool
 from trainingkit.cluster.groups import connecting_within, new_group
-from trainingkit.compat.distributed import launch_config, set_group_timeout
+from trainingkit.compat.distributed import set_group_timeout
 from trainingkit.core.errors import PeerLost
-
-
-@dataclasses.dataclass
-class LaunchConfig211:
-    """Imitates the `LaunchConfig` of PyTorch 2.11, which has no `shutdown_timeout`."""
-
-    min_nodes: int
-
-
-def test_launch_config_omits_an_unsupported_shutdown_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert launch_config(shutdown_timeout=7, min_nodes=1, max_nodes=1, nproc_per_node=1).shutdown_timeout == 7
-    monkeypatch.setattr(api, "LaunchConfig", LaunchConfig211)
-    assert launch_config(shutdown_timeout=7, min_nodes=1) == LaunchConfig211(1)
 
 
 def test_the_public_timeout_setter_is_preferred(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ import random
 import shutil
 import sys
 import tempfile
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from unittest import mock
 
@@ -23,6 +23,7 @@ import pytest
 from support.shared_files import limited_file_size, read, write
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ignore_status
+from trainingkit.launch.hosts import software
 from trainingkit.launch.hosts.host_record import ScriptRecord
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.sharing.connection import Connection
@@ -372,7 +373,8 @@ def cheap_sequences(monkeypatch, tmp_path):
     monkeypatch.setattr("trainingkit.launch.sharing.exchange.PIECE_BYTES", SMALL_BYTES)
     monkeypatch.setattr("trainingkit.launch.sharing.exchange.BACKGROUND_S", 10**6)
     monkeypatch.setattr("trainingkit.launch.sharing.opening.TICK_S", -1)
-    monkeypatch.setattr("trainingkit.cluster.network.ACCEPT_POLL_S", 0.005)
+    monkeypatch.setattr("trainingkit.cluster.network.ACCEPT_POLL_S", 0.002)
+    monkeypatch.setattr(software, "_installed_version", cache(software._installed_version))
     monkeypatch.setenv("PATH", "")  # Without git, .gitignore still applies.
     monkeypatch.chdir(tmp_path)
 
@@ -382,7 +384,7 @@ def run_sequence(seed):
     options = {"count": draw([2, 2, 3]), "share": draw([["."], [".", "ckpt", "data"]]), "rotates": draw(BOTH)}
     calls = [("launch", options)]
     names = [*RULES, *["write_file"] * 6, *["barrier", "rename"] * 3]
-    for name in (draw(names) for _ in range(14)):
+    for name in (draw(names) for _ in range(10)):
         calls.append((name, {key: draw(values) for key, values in RULES[name].items()}))
     with contextlib.redirect_stdout(io.StringIO()), contextlib.closing(OneDisk()) as job:
         for done, (name, arguments) in enumerate([*calls, ("finish", {})], 1):

@@ -6,7 +6,6 @@ TrainingKit supports PyTorch 2.8 and later, so some wrappers have a fallback for
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import datetime
 import functools
 import subprocess
@@ -27,7 +26,6 @@ from torch._C._distributed_c10d import (
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
     from torch.distributed.device_mesh import DeviceMesh
-    from torch.distributed.launcher.api import LaunchConfig
 
 __all__ = ["AllreduceOptions", "PrefixStore", "ProcessGroupGloo", "Store", "TCPStore", "Work"]
 """The classes have public names in `torch.distributed`, which type checkers do not find."""
@@ -280,19 +278,6 @@ def nccl_group_call(backends: Sequence[Any]) -> Iterator[None]:
             backend._group_start()
             stack.callback(backend._group_end)
         yield
-
-
-def launch_config(*, shutdown_timeout: int, **settings: Any) -> LaunchConfig:
-    """Build the `LaunchConfig` of an elastic launch.
-
-    Args:
-        shutdown_timeout: Seconds between a signal and SIGKILL. PyTorch 2.11 ignores it and always waits 30 s.
-    """
-    from torch.distributed.launcher.api import LaunchConfig
-
-    if any(field.name == "shutdown_timeout" for field in dataclasses.fields(LaunchConfig)):
-        settings["shutdown_timeout"] = shutdown_timeout
-    return LaunchConfig(**settings)
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
 """Record how each rank ended, and combine the outcomes into one verdict.
 
-A failed worker writes an outcome file and exits with 0, because the elastic agent treats any other code as a crash. The
+A failed worker writes an outcome file and exits with 0, because the worker pool treats any other code as a crash. The
 command line reads the files to choose its message and exit code.
 """
 

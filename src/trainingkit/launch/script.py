@@ -144,7 +144,7 @@ def start_job(record: ScriptRecord, hosts: HostOptions | None, options: JobOptio
     script = ScriptWorkload(record)
     if not options.restarts:
         require_shared_paths(record)
-    offer = Offer({}, _name_job(script), uuid.uuid4().hex, True, command=LAUNCH, job=options)
+    offer = Offer({}, _name_job(script), uuid.uuid4().hex, kind="job", resuming=True, command=LAUNCH, job=options)
     with Job(RUNS / offer.run_name) as job:
         with job.run.written():
             History(job.run, Manifest(job.run)).roll_back()  # The last launcher may have been killed.
@@ -248,7 +248,8 @@ class _FirstJobHost(Host):
 def coordinate_range(record: ScriptRecord, hosts: HostOptions, options: JobOptions, start_s: float) -> int:
     """Wait for the hosts of `--hosts MIN:MAX`, run a script as this host's ranks, and return the exit code."""
     script = ScriptWorkload(record)
-    offer = Offer({}, script.name, uuid.uuid4().hex, True, hosts.min_hosts, hosts.count, command=LAUNCH, job=options)
+    offer = Offer({}, script.name, uuid.uuid4().hex, kind="range", resuming=True, command=LAUNCH, job=options)
+    offer = replace(offer, min_hosts=hosts.min_hosts, max_hosts=hosts.count)
     with _inviting(script, hosts) as access:
         try:
             group = access.wait_for_hosts(hosts.count, asdict(offer), min_hosts=hosts.min_hosts, last_call_s=start_s)
@@ -309,7 +310,7 @@ class _HostWithOwnCopy(JobMember):
         introduce_host(lobby, offer)
         if offer.is_open and isinstance(access, InvitedAccess) and isinstance(target, InviteOptions):
             return join_open_run(script, joining_folder(offer, target, None), access, offer, stack)
-        if offer.min_hosts and not offer.refusal:
+        if offer.kind == "range" and not offer.refusal:
             console.refuse_to_detach("A job with a range of hosts has no run folder")
             group = HostGroup.alone(lobby.local_ip) if offer.members else lobby.wait_for_start()
             raise SystemExit(_run_range(script, access, group, offer))

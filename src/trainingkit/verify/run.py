@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.config.local_settings import as_overrides, flatten
@@ -200,8 +199,7 @@ class Verification:
         self._notify(f"Starting the {mode} run on {recipe.workers} worker{'s' * (recipe.workers > 1)} ...")
         run.create()
         save_recipe(run, recipe)
-        # The elastic agent makes a temporary folder and never removes it.
-        with run.locked(shared=True), mock.patch.object(tempfile, "tempdir", str(run.root)):
+        with run.locked(shared=True):
             launched = launch(
                 ("-m", WORKER_MODULE, str(run.root), mode),
                 workers=recipe.workers,

@@ -11,7 +11,7 @@ import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.network import Address
@@ -70,6 +70,15 @@ _PATH_OPTIONS = {
     "model.path": "--model ",
 }
 
+RunKind = Literal["group", "open", "job", "range"]
+"""How the hosts of a run start, and what happens when one is lost.
+
+    group   `train --hosts`: They meet in a lobby. With `max_hosts`, a majority continues.
+    open    `--invite` alone: The first host starts at once, and any host continues. `launch_id` identifies the run.
+    job     `launch --hosts N`: All ranks start and end together.
+    range   `launch --hosts MIN:MAX`: They meet once, and the script's kit handles those that come and go.
+"""
+
 
 @dataclass(frozen=True)
 class ScriptOffer:
@@ -109,7 +118,6 @@ class Offer:
         command: The command of the first host. The offer of "launch" has no recipe.
         data: Where an invited host can download the data and the model, if the run shares them.
         seen_as: In a running job's offer, the address from which the joining host's connection has arrived.
-        is_open: Whether this is an open run whose hosts may train apart. `launch_id` is then the ID of the run.
         fingerprint, status_port: In an open run, what must be equal on all hosts, and this host's status port.
         split_snapshots: The times of the snapshots of which a joining host must bring a part, if it must.
         worker_counts: While a run waits for a lost stage, the numbers of workers that a joining host may have.
@@ -131,7 +139,7 @@ class Offer:
     command: str = "train"
     data: SharedData | None = None
     seen_as: str = ""
-    is_open: bool = False
+    kind: RunKind = "group"
     fingerprint: dict[str, Any] = field(default_factory=dict)
     status_port: int = 0
     split_snapshots: list[float] = field(default_factory=list)
@@ -144,6 +152,11 @@ class Offer:
     exchange: ExchangeOffer | None = None
     releases: dict[str, str] = field(default_factory=find_releases)
     source: str = field(default_factory=digest_source)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the hosts may train apart."""
+        return self.kind == "open"
 
 
 def shared_table(recipe: Recipe) -> dict[str, Any]:

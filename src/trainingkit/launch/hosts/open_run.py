@@ -510,7 +510,9 @@ def open_offer(run: RunFolder, *, resuming: bool) -> Offer:
         run_id = record.launch_id
     else:
         run_id = uuid.uuid4().hex
-    return Offer({}, record.run_name or run.root.name, run_id, True, 1, OPEN_RUN_HOSTS, is_open=True)
+    return Offer(
+        {}, record.run_name or run.root.name, run_id, kind="open", resuming=True, min_hosts=1, max_hosts=OPEN_RUN_HOSTS
+    )
 
 
 def check_open_run(run: RunFolder, offer: Offer, fingerprint: dict[str, Any]) -> None:

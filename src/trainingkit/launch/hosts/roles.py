@@ -48,7 +48,7 @@ from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, Ho
 from trainingkit.launch.hosts.invitations import InviteOptions, explain_private, saved_path
 from trainingkit.launch.hosts.last_lines import read_tail
 from trainingkit.launch.hosts.layout import check_or_postpone, chosen_settings
-from trainingkit.launch.hosts.lobby import LAUNCH, LobbyClient, LobbyClosed
+from trainingkit.launch.hosts.lobby import LobbyClient, LobbyClosed
 from trainingkit.launch.hosts.lost_stage import StageWait, check_own_shards, check_worker_count, with_requirements
 from trainingkit.launch.hosts.offer import (
     Offer,
@@ -372,7 +372,7 @@ class _JoiningHost(JobMember):
         offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
         print_line(f"Connected to {lobby.peer}.")
         introduce_host(lobby, offer)
-        if offer.command == LAUNCH:
+        if offer.kind == "job":
             return self._join_job(access, lobby, offer)
         with _reporting_failure(lobby):
             if offer.run_name not in self._folders:

@@ -30,7 +30,6 @@ from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.workers.pool import Worker, WorkerPool, describe_exit
 from trainingkit.launch.workers.script_worker import FIXED_HOSTS
 
-POLL_S = 0.1
 HUB_POLL_S = 1.0
 SHARED_MEMORY = "/dev/shm"
 LEAVE_NOTICE = (
@@ -139,23 +138,21 @@ class ElasticJob:
                 in_memory = stack.enter_context(tempfile.TemporaryDirectory(prefix="tk-reports-", dir=SHARED_MEMORY))
                 self._elastic = replace(self._elastic, memory_reports=in_memory)
             pool.is_loading = True
-            for local_rank in range(pool.size):
-                pool.start(local_rank, self._elastic.environment())
-            while pool.running:
-                time.sleep(POLL_S)
-                if self._read_members(pool.running):
+            for ended in pool.supervise(self._elastic.environment()):
+                workers = [*pool.running, *ended]
+                if self._read_members(workers):
                     on_change()
                     self._next_hub_poll = 0.0
-                self.refusal = self.refusal or self._elastic.read_report(pool.running[0].process.pid, FIXED_HOSTS) or ""
+                self.refusal = self.refusal or self._elastic.read_report(workers[0].process.pid, FIXED_HOSTS) or ""
                 pool.is_loading = not (self.members or self.refusal)
-                leaves = self.other_ip and self._elastic.read_report(pool.running[0].process.pid, LEAVES)
+                leaves = self.other_ip and self._elastic.read_report(workers[0].process.pid, LEAVES)
                 pool.leave_notice = LEAVE_NOTICE if leaves else ""
-                if fatal is None and self._stop_to_rejoin(pool):
+                if fatal is None and pool.running and self._stop_to_rejoin(pool):
                     fatal = WorkerResults()
                 if not self.members and should_kill():
                     pool.stop(signal.SIGKILL)
                     fatal = fatal or WorkerResults()
-                for worker in pool.poll():
+                for worker in ended:
                     self.departure = self._elastic.read_report(worker.process.pid, LEFT) or self.departure
                     self.exclusion = self._elastic.read_report(worker.process.pid, EXCLUDED) or self.exclusion
                     result = self._read_result(worker, pool.first_rank + worker.local_rank)

@@ -117,13 +117,11 @@ class JobMonitor:
     def watch(self) -> Iterator[HostReport]:
         """Start the workers, and yield this host's report regularly until the start is over on all hosts."""
         self._pool.hold_signals(self._would_interrupt_save)
-        for local_rank in range(self._pool.size):
-            self._pool.start(local_rank, self._exchange.variables() if self._exchange else {})
+        variables = self._exchange.variables() if self._exchange else {}
         report_at = 0.0
-        while not self._is_over():
-            time.sleep(POLL_S)
-            has_news = self._poll_workers()
-            if has_news or not self._pool.running or time.monotonic() > report_at:
+        for ended in self._pool.supervise(variables, lambda: not self._is_over()):
+            self._note_exits(ended)
+            if ended or not self._pool.running or time.monotonic() > report_at:
                 report_at = time.monotonic() + REPORT_S
                 self._observe_tunnel()
                 self._update_own_report()
@@ -183,11 +181,9 @@ class JobMonitor:
     def _is_ending(self) -> bool:
         return bool(self._lost) or self._pool.signal is not None or any(report.ends_job for report in self.reports)
 
-    def _poll_workers(self) -> bool:
-        """Note the workers that have ended, and return whether there were any."""
+    def _note_exits(self, ended: Sequence[Worker]) -> None:
         if self._is_ending():
             self._detect_saves()
-        ended = self._pool.poll()
         for worker in ended:
             code = worker.process.poll()
             if code != DONE and self._exit_code in (DONE, PREEMPTED):
@@ -200,7 +196,6 @@ class JobMonitor:
         self.own.has_ended = not self._pool.running
         if self.own.has_ended and not self._is_delivering():
             self.own.exit_code = self._exit_code
-        return bool(ended)
 
     def _is_delivering(self) -> bool:
         """Send this host's outputs to the first one, and return whether to keep waiting."""

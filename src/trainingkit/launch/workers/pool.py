@@ -1,19 +1,19 @@
 """Start this host's worker processes, forward signals to them, and make sure that all of them exit.
 
-A `WorkerPool` runs its workers in one of two ways. `run_together` hands them to torchrun's elastic agent, which sets
-them up as ranks and ends all of them when one dies. In a multi-host run, each host has an independent agent
-(docs/design/hosts.md). The workers of an elastic run must outlive each other, so they are started one
-by one with `start`, through the agent's subprocess handler.
+`WorkerPool.supervise` is the polling loop of every kind of run. The kinds differ only in what follows a worker's exit:
 
-Either way, the pool adds OMP_NUM_THREADS, sockets bound to one address, the fork server, an immediate exit on a second
-signal, and the cleanup of leftover processes.
+    `run_together`   All ranks end when one dies.
+    `elastic`        The others continue, and a replacement may start.
+    `job_monitor`    The others may finish a save, and all hosts decide together.
+
+The pool adds OMP_NUM_THREADS, sockets bound to one address, the fork server, an immediate exit on a second signal, and
+the cleanup of leftover processes.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import os
 import signal
 import sys
@@ -32,21 +32,22 @@ from trainingkit.cluster.interface import LOOPBACK, interface_variables
 from trainingkit.cluster.machine import DEFAULT_THREADS
 from trainingkit.cluster.network import serve_store
 from trainingkit.cluster.rank import HOST_SLOT, OWN_LAUNCH, HostSlot
-from trainingkit.compat.distributed import launch_config
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import print_line
 from trainingkit.launch import console
 from trainingkit.launch.workers.fork_server import forked_workers
 
-POLL_S = 0.25
+POLL_S = 0.1
+CRASH_GRACE_S = 30.0
+"""How long the other ranks of `run_together` get to end after a crash."""
 REAP_S = 5.0
 REPEAT_S = 0.5
 """A SIGTERM within this time of the first signal is a duplicate, as `timeout` sends, and not a second request."""
 BAR_LINES = 3
 """The height of a worker's progress bar, whose second line wraps in a terminal of 80 columns."""
 AGENT_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
-"""The signals that are forwarded, besides SIGINT. While torchrun's agent runs, it handles them."""
+"""The signals that are forwarded, besides SIGINT."""
 
 
 @dataclass(frozen=True)
@@ -64,15 +65,23 @@ class LaunchResult:
 
 @dataclass(frozen=True)
 class Worker:
-    """A process that `WorkerPool.start` has started. Its local rank selects its GPU."""
+    """A process that `WorkerPool.start` has started. Its local rank selects its GPU.
+
+    Args:
+        signals_children: Whether signals go to its whole process group.
+    """
 
     local_rank: int
     process: Any
+    signals_children: bool = False
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal, unless the process has ended."""
         with contextlib.suppress(ProcessLookupError):
-            self.process.send_signal(number)
+            if self.signals_children and self.process.poll() is None:
+                os.killpg(self.process.pid, number)
+            else:
+                self.process.send_signal(number)
 
 
 class WorkerPool:
@@ -88,12 +97,12 @@ class WorkerPool:
         grace_s: Seconds between forwarding a signal and SIGKILL.
         slot: This host's part in a multi-host or elastic run. Workers must call `apply_host_slot`. Without a slot,
             they listen on loopback only.
-        variables, folder: Further environment variables, and the working folder, of the workers from `start`.
+        variables, folder: Further environment variables, and the working folder, of the workers.
         on_interrupt: Called when the first Ctrl-C is forwarded.
-        needs_time: While it returns True, the grace period of the workers from `start` is renewed.
+        needs_time: While it returns True, the grace period is renewed.
 
     Attributes:
-        running: The workers from `start` that `poll` has not returned yet.
+        running: The workers that `poll` has not returned yet.
         signal: The first signal that was forwarded to them, if any.
         leave_notice: What to print instead of calling `on_interrupt`, if SIGTERM and Ctrl-C make this host leave.
         is_loading: Whether the workers have nothing to save yet. They then get SIGTERM for Ctrl-C, because a
@@ -130,7 +139,7 @@ class WorkerPool:
         self._kill_at = float("inf")
         self._must_hold: Callable[[Worker, signal.Signals], bool] | None = None
         self._held: list[tuple[Worker, signal.Signals]] = []
-        self._agent_is_running = False
+        self._runs_together = False
         ignores_hangup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN  # set by `console` or by nohup
         self._signals = [number for number in AGENT_SIGNALS if number != signal.SIGHUP or not ignores_hangup]
         self._cleanup = contextlib.ExitStack()
@@ -141,7 +150,7 @@ class WorkerPool:
             for context in (self._environment, reap_children(), forked_workers()):
                 stack.enter_context(context)
             if threading.current_thread() is threading.main_thread():
-                for number in (signal.SIGINT, *self._signals):  # this also removes the handlers that the agent leaves
+                for number in (signal.SIGINT, *self._signals):
                     stack.callback(signal.signal, number, signal.signal(number, self._forward_signal))
             self._cleanup = stack.pop_all()
         return self
@@ -149,62 +158,52 @@ class WorkerPool:
     def __exit__(self, *_error: object) -> None:
         self._cleanup.close()
 
+    def supervise(self, environment: Mapping[str, str], is_busy: Callable[[], bool] = bool) -> Iterator[list[Worker]]:
+        """Start all workers, and regularly yield those that have exited, until none runs and `is_busy` is false."""
+        for local_rank in range(self.size):
+            self.start(local_rank, environment)
+        while self.running or is_busy():
+            time.sleep(POLL_S)
+            yield self.poll()
+
     def run_together(self, should_kill: Callable[[], bool]) -> LaunchResult:
-        """Run all workers under torchrun's agent, until they have ended or one of them has crashed.
+        """Run all workers with torchrun's variables, until they have ended or one of them has crashed.
 
         Args:
-            should_kill: Polled from another thread. Once it is true, the workers are killed, and no crash is reported.
-
-        Raises:
-            ClusterError: If the agent cannot start.
+            should_kill: Once it is true, the workers are killed, and no crash is reported.
         """
-        from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException
-        from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
-        from torch.distributed.launcher.api import elastic_launch
-
-        for name in list(logging.root.manager.loggerDict):  # the agent's warnings duplicate ours
-            if name.startswith("torch.distributed.elastic"):  # each of its modules sets its own level
-                logging.getLogger(name).setLevel(logging.CRITICAL)
-        store = serve_store(LOOPBACK)  # the agent reuses it instead of listening on all addresses
-        config = launch_config(
-            min_nodes=1,
-            max_nodes=1,
-            nproc_per_node=self.size,
-            run_id=uuid.uuid4().hex,
-            rdzv_backend="static",
-            rdzv_endpoint=f"{LOOPBACK}:{store.port}",
-            rdzv_configs={"rank": 0},
-            local_addr=LOOPBACK,
-            max_restarts=0,
-            monitor_interval=0.1,
-            logs_specs=DefaultLogsSpecs(),
-            shutdown_timeout=max(1, round(self._grace_s)),
-            signals_to_handle=",".join(number.name for number in self._signals),
-        )
-        with _kill_when(should_kill) as killed:
-            try:
-                self._agent_is_running = True
-                if self.signal is None:
-                    elastic_launch(config, sys.executable)(*self._arguments)
-            except ChildFailedError as error:
-                rank, failure = error.get_first_failure()
-                crashed = {self.first_rank + rank: describe_exit(failure.exitcode)}
-                return LaunchResult({} if killed.is_set() else crashed)
-            except SignalException as error:
-                return LaunchResult(signal=error.sigval)
-            except (RuntimeError, OSError, ValueError) as error:
-                raise ClusterError(
-                    f"The workers could not be started: {error}",
-                    field="workers",
-                    found=str(self.size),
-                    next_step="Try --workers 1, which needs no launcher.",
-                ) from error
-            finally:
-                self._agent_is_running = False
-        return LaunchResult(signal=self.signal)
+        if self.signal is not None:
+            return LaunchResult(signal=self.signal)
+        self._runs_together = True
+        store = serve_store(LOOPBACK)
+        environment = {
+            "WORLD_SIZE": str(self.size),
+            "GROUP_RANK": "0",
+            "GROUP_WORLD_SIZE": "1",
+            "MASTER_ADDR": LOOPBACK,
+            "MASTER_PORT": str(store.port),
+            "TORCHELASTIC_RUN_ID": uuid.uuid4().hex,
+            "TORCHELASTIC_RESTART_COUNT": "0",
+            "TORCHELASTIC_MAX_RESTARTS": "0",
+            "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1"),
+        }
+        crashed: dict[int, str] = {}
+        crashed_at = float("inf")
+        is_killed = False
+        for ended in self.supervise(environment):
+            for worker in ended:
+                if (code := worker.process.poll()) and not crashed and self.signal is None:
+                    crashed[self.first_rank + worker.local_rank] = describe_exit(code)
+                    crashed_at = time.monotonic()
+                    for other in self.running:
+                        other.send_signal(signal.SIGTERM)
+            is_killed = is_killed or (bool(self.running) and should_kill())
+            if is_killed or time.monotonic() > crashed_at + CRASH_GRACE_S:
+                self.stop(signal.SIGKILL)
+        return LaunchResult({} if is_killed or self.signal else crashed, self.signal)
 
     def start(self, local_rank: int, environment: Mapping[str, str]) -> None:
-        """Start one worker, in a session of its own."""
+        """Start one worker, in a session of its own. Raise `ClusterError` if that fails."""
         from torch.distributed.elastic.multiprocessing.subprocess_handler import get_subprocess_handler
 
         variables = {
@@ -214,10 +213,22 @@ class WorkerPool:
             **self._variables,
             **environment,
         }
-        failpoint("worker.spawn")
-        with contextlib.chdir(self._folder) if self._folder else contextlib.nullcontext():
-            handler = get_subprocess_handler(sys.executable, ("-u", *self._arguments), variables, "", "", local_rank)
-        self.running.append(Worker(local_rank, handler.proc))
+        if self._runs_together:
+            variables["RANK"] = str(local_rank)
+        else:
+            failpoint("worker.spawn")
+        arguments = ("-u", *self._arguments)
+        try:
+            with contextlib.chdir(self._folder) if self._folder else contextlib.nullcontext():
+                handler = get_subprocess_handler(sys.executable, arguments, variables, "", "", local_rank)
+        except OSError as error:
+            raise ClusterError(
+                f"The workers could not be started: {error}",
+                field="workers",
+                found=str(self.size),
+                next_step="Try --workers 1, which needs no launcher.",
+            ) from error
+        self.running.append(Worker(local_rank, handler.proc, self._runs_together))
         if self.signal is not None:  # It arrived before this worker existed, which has nothing to save.
             handler.proc.send_signal(signal.SIGKILL)
 
@@ -267,10 +278,6 @@ class WorkerPool:
             signal.signal(signal.SIGINT, _on_second_interrupt)
             if not self.is_loading:
                 self._on_interrupt()
-        if self._agent_is_running:
-            from torch.distributed.elastic.multiprocessing import SignalException
-
-            raise SignalException("interrupted", sigval=received)  # the agent then signals its workers
         self.signal = self.signal or received
         self.stop(signal.SIGTERM if self.is_loading and received == signal.SIGINT else received)
 
@@ -329,28 +336,6 @@ def _worker_environment(threads: int, slot: HostSlot | None) -> Iterator[None]:
     finally:
         os.environ.clear()
         os.environ.update(before)
-
-
-@contextlib.contextmanager
-def _kill_when(condition: Callable[[], bool]) -> Iterator[threading.Event]:
-    """Poll `condition` in a thread and kill the workers once it holds. The yielded event records that it did."""
-    killed = threading.Event()
-    finished = threading.Event()
-    before = {child.pid for child in psutil.Process().children(recursive=True)}
-
-    def poll() -> None:
-        while not finished.wait(POLL_S):
-            if condition():
-                killed.set()
-                _kill_children(except_pids=before)
-
-    thread = threading.Thread(target=poll, name="trainingkit-launch", daemon=True)
-    thread.start()
-    try:
-        yield killed
-    finally:
-        finished.set()
-        thread.join()
 
 
 def _kill_children(*, except_pids: Container[int] = ()) -> list[psutil.Process]:

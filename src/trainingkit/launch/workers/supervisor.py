@@ -267,7 +267,7 @@ class Supervisor:
 
         Args:
             needs_store: Whether the coordinator serves the store at which the workers meet. Otherwise they meet at the
-                store of their agent, or join a run that is already training.
+                store of their pool, or join a run that is already training.
         """
         config = self._config
         group = self._group
