@@ -69,7 +69,7 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
             f"  logs:      {short_path(run.root)}/logs/",
         ]
         sys.stderr.write("\n".join(lines) + "\n")
-    if script is None:
+    if ScriptRecord.read(run) is None:
         write_and_print_path(run)
     return verdict.exit_code
 

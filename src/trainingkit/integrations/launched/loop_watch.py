@@ -228,7 +228,7 @@ class LoopWatch:
                 continue
             self._inspected.add(frame.f_code)
             names = " ".join(name for code in self._inspected for name in (*code.co_names, *code.co_varnames))
-            if AVERAGE_NAME.search(names) and DECISION_NAME.search(names) and "broadcast_object_list" not in names:
+            if AVERAGE_NAME.search(names) and DECISION_NAME.search(names) and "broadcast_object" not in names:
                 self.traits.add(Trait.DECIDES_ON_AVERAGE)
             with contextlib.suppress(OSError, SyntaxError, TypeError):  # The source is not available.
                 if compares_gradients(inspect.getsource(frame)):
