@@ -420,3 +420,48 @@ def test_twenty_restarts_leave_a_bounded_amount_on_each_disk(rotates):
             job.kill(restart, is_replaced=False)
         for host in job.hosts:  # The checkpoint, its cached download, and two incomplete ones.
             assert sum(map(len, read(host.disk).values())) < 7 * shard_bytes
+
+
+@pytest.fixture
+def saved_job():
+    with contextlib.closing(OneDisk()) as job:
+        job.launch(2, ["."], rotates=False)
+        job.save_checkpoint(2 * SMALL_BYTES, has_barrier=True)
+        job.copy_all()
+        yield job
+
+
+def test_shard_without_room_for_a_backup_does_not_stay_beside_older_ones(saved_job):
+    with mock.patch.object(shutil, "disk_usage", return_value=mock.Mock(free=0)):
+        saved_job.save_checkpoint(2 * SMALL_BYTES, has_barrier=True)
+    saved_job.first.stop()
+    assert list(read(saved_job.first.work / "ckpt")) == ["last/shard-1"]
+
+
+def test_previous_shards_outlast_a_rank_that_dies_while_it_saves(saved_job):
+    whole = read(saved_job.first.work / "ckpt")
+    for rank, host in enumerate(saved_job.hosts):
+        host.write(f"ckpt/last/shard-{rank}", "truncated")
+    saved_job.joiners[0].exchange.deliver()
+    saved_job.first.stop()
+    assert read(saved_job.first.run.root / "aside/previous/ckpt") == whole
+
+
+def test_lost_predictions_do_not_undo_a_checkpoint(saved_job):
+    saved_job.first.write("out/model.pt", "weights")
+    for rank, host in enumerate(saved_job.hosts):
+        host.write(f"out/preds_{rank}.npy", saved_job.text(2 * SMALL_BYTES))
+        host.ask("barrier")
+    saved_job.first.stop()
+    assert read(saved_job.first.work)["out/model.pt"] == "weights"
+
+
+def test_rollback_spares_what_the_user_has_saved_since_a_kill(saved_job):
+    first = saved_job.first
+    saved_job.save_checkpoint(2 * SMALL_BYTES, has_barrier=True)
+    first.stop(is_killed=True)
+    history = History(first.run, Manifest(first.run))
+    os.utime(history.log.path, (0, 0))
+    write(first.work, {"ckpt/last/shard-0": "later"})
+    history.roll_back()
+    assert read(first.work)["ckpt/last/shard-0"] == "later"

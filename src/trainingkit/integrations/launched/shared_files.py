@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import itertools
 import multiprocessing.spawn
 import os
 import subprocess
@@ -106,8 +107,8 @@ def _follow_native_code(opener: FileOpener, undo: contextlib.ExitStack) -> None:
     def prepare(modes: str, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         paths = [value for value in arguments[:2] if isinstance(value, str | os.PathLike)]
         paths += [keywords[key] for key in ("f", "filename", "name", "path", "where", "dest") if key in keywords]
-        for mode in modes.split() if paths else ():
-            opener.prepare(paths[-1] if original.__name__ == "save" else paths[0], mode)
+        for path, mode in itertools.product(paths[-1:] if original.__name__ == "save" else paths[:1], modes.split()):
+            opener.prepare(path, mode)
         return original(*arguments, **keywords)
 
     def patch(functions: Mapping[str, str], module: Any) -> None:

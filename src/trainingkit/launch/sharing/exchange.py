@@ -23,6 +23,7 @@ import errno
 import json
 import math
 import socket
+import sys
 import threading
 import time
 import uuid
@@ -50,6 +51,8 @@ from trainingkit.launch.sharing.versions import SMALL_BYTES, Change, Stamp, Stor
 
 BACKGROUND_S = 0.5
 PIECE_BYTES = 1 << 20
+MAX_OVERHEAD = 1.1
+"""If a host sends more than this per byte of a piece, training is using the link too."""
 YIELD_FACTOR = 4
 """After a piece that has shared the link with training, a background copy pauses this many times as long."""
 MAX_START_BYTES = 16 << 20
@@ -132,7 +135,7 @@ class FileExchange(abc.ABC, Generic[Copy]):
         pause_s = BACKGROUND_S
         while not self._closing.wait(pause_s):
             pause_s = min(2 * pause_s, 60.0)
-            with contextlib.suppress(OSError, ValueError):  # A barrier or the delivery reports what lasts.
+            with contextlib.suppress(OSError, ValueError):  # A barrier or the delivery reports persistent errors.
                 self.copy_in_background()
                 pause_s = BACKGROUND_S
 
@@ -273,7 +276,7 @@ class FileExchange(abc.ABC, Generic[Copy]):
         sent_before = math.inf
         while True:
             began_at = time.monotonic()
-            limit = 1 << 62 if self._urgent.is_set() else offset + PIECE_BYTES
+            limit = sys.maxsize if self._urgent.is_set() else offset + PIECE_BYTES
             connection.request("fetch", name, offset, limit)
             stamp, sent_bytes = connection.read(_PIECE)
             self._check_size(stamp)
@@ -284,7 +287,7 @@ class FileExchange(abc.ABC, Generic[Copy]):
             connection.await_answer()
             if limit >= stamp.n_bytes:
                 return stamp
-            if sent_bytes - sent_before > 1.1 * PIECE_BYTES:
+            if sent_bytes - sent_before > MAX_OVERHEAD * PIECE_BYTES:
                 self._urgent.wait(YIELD_FACTOR * (time.monotonic() - began_at))
             wanted = stamp
             offset = limit
@@ -423,7 +426,7 @@ class FirstExchange(FileExchange[FirstCopy]):
                 changes = [copy.current(name, peer.known.get(name)) for name in unsent]
             self._push(peer, [change for change in changes if change.differs_from(peer.known.get(change.name))])
         with self._locked() as copy:
-            copy.unsent = {name: change for name, change in copy.unsent.items() if change is not unsent.get(name)}
+            copy.mark_sent(unsent)
 
     def _push(self, peer: _Peer, changes: list[Change], kind: str = "changes") -> list[str]:
         """Send changes, and return the names for which the host now has placeholders."""
@@ -444,7 +447,7 @@ class FirstExchange(FileExchange[FirstCopy]):
             judged = []
             for change, contents in self._receive_changes(peer.connection):
                 with self._locked() as copy:
-                    judged.append((change, copy.judge(change, contents, address, moment)))
+                    judged.append((change, copy.resolve_proposal(change, contents, address, moment)))
             peer.connection.await_answer()
             answers = [self._accept_if_equal(peer, change, answer) for change, answer in judged]
             self._push(peer, answers)
@@ -482,8 +485,7 @@ class JoinedExchange(FileExchange[JoinedCopy]):
     def copy_in_background(self) -> None:
         """Propose the closed files. Before the ranks have met, each host may still be preparing its own data."""
         with self._locked() as copy:
-            copy.poll()
-            clock = copy.claims.clock
+            clock = copy.find_passed()
         if clock:
             self._publish("background")
         if clock > self._passed:
@@ -493,8 +495,11 @@ class JoinedExchange(FileExchange[JoinedCopy]):
 
     def deliver(self, moment: Moment = "end") -> None:
         """Give the first host all that this host has written. Raise OSError if that fails."""
-        if self._requests is not None:
+        if self._requests is None:
+            return
+        try:
             self._publish(moment)
+        finally:
             with self._using(Connection.to(self._first.address)) as connection:
                 connection.request("collect", self.offer.address.port)
 
@@ -531,6 +536,7 @@ class JoinedExchange(FileExchange[JoinedCopy]):
                     self._requests.request("sync", self.offer.address.port, moment)
                 except OSError as error:
                     self._failure = error  # The hosts' files may differ from now on.
+                    self._copy.warnings.append(f"This host's outputs are no longer copied: {error}")
                     raise
 
     def _propose(self, connection: Connection) -> None:

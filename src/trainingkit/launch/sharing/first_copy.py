@@ -14,14 +14,13 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names
 from trainingkit.launch.sharing.claims import read_claimed
-from trainingkit.launch.sharing.local_copy import LOG, MAX_WARNINGS, NATIVELY_READ, LocalCopy, Moment
+from trainingkit.launch.sharing.local_copy import CHECKPOINTS, LOG, MAX_WARNINGS, NATIVELY_READ, LocalCopy, Moment
 from trainingkit.launch.sharing.rollback import FIRST_HOST, History, has_number
 from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Change, Stamp, Stored
 
 SOURCE_SUFFIXES = (".py", ".ipynb", ".sh", ".yaml", ".yml", ".toml", ".cfg", ".ini", ".c", ".cpp", ".cu", ".h", ".md")
 MAX_SENT_CHECKPOINT_BYTES = 32_000
 """Often only rank 0 uses a checkpoint, and its loaders fetch it. A barrier therefore waits for no larger one."""
-_CHECKPOINTS = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pth.tar", "model.bin", "optimizer.bin")
 
 
 class FirstCopy(LocalCopy):
@@ -86,10 +85,14 @@ class FirstCopy(LocalCopy):
         if stored.stamp.kind != "file" or name in self.remote:
             return change
         offset = known.stamp.n_bytes if known and known.version == stored.version else 0
-        limit = MAX_SENT_CHECKPOINT_BYTES if name.endswith(_CHECKPOINTS) else SMALL_BYTES
+        limit = MAX_SENT_CHECKPOINT_BYTES if name.endswith(CHECKPOINTS) else SMALL_BYTES
         if 0 <= stored.stamp.n_bytes - offset <= limit or name.endswith(NATIVELY_READ):
             return change._replace(offset=offset)
         return change
+
+    def mark_sent(self, sent: Mapping[str, Change]) -> None:
+        """Remove changes from `unsent`, unless newer ones have replaced them."""
+        self.unsent = {name: change for name, change in self.unsent.items() if change is not sent.get(name)}
 
     def prepare(self, action: str, names: list[str], clock: int) -> None:
         """Keep what the script is about to overwrite, replace, move or delete."""
@@ -104,7 +107,7 @@ class FirstCopy(LocalCopy):
                     self.history.note(clock, name, self.paths.path(name), FIRST_HOST)
             self.drop_placeholder(name, action)
 
-    def judge(self, change: Change, contents: Path | None, sender: Address, moment: Moment) -> Change:
+    def resolve_proposal(self, change: Change, contents: Path | None, sender: Address, moment: Moment) -> Change:
         """Apply a joining host's change unless it conflicts with this host's file, and return the answer.
 
         Raises:
@@ -265,7 +268,7 @@ class FirstCopy(LocalCopy):
         if is_equal and change.stamp.kind == stored.stamp.kind and change.stamp.n_bytes <= SMALL_BYTES:
             return change._replace(answer="taken", version=stored.version, offset=None)
         if contents is not None:
-            label = f"from-{sender.host}/{'latest' if name.endswith(_CHECKPOINTS) else change.version}"
+            label = f"from-{sender.host}/{'latest' if name.endswith(CHECKPOINTS) else change.version}"
             if change.offset and (self._aside / label / name).exists():
                 with open(contents, "rb") as source, open(self._aside / label / name, "ab") as file:
                     shutil.copyfileobj(source, file)

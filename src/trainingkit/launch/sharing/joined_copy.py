@@ -13,7 +13,7 @@ from trainingkit.core.gate import Gate
 from trainingkit.core.received_files import make_folder, new_aside
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.sharing.claims import read_claimed
-from trainingkit.launch.sharing.local_copy import LOG, NATIVELY_READ, LocalCopy, Moment, in_order
+from trainingkit.launch.sharing.local_copy import CHECKPOINTS, LOG, NATIVELY_READ, LocalCopy, Moment, in_order
 from trainingkit.launch.sharing.placeholders import is_placeholder_link
 from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Change, Manifest, Stamp, Stored
 
@@ -74,6 +74,12 @@ class JoinedCopy(LocalCopy):
         self._unsettled -= self._due
         self._due.clear()
         return in_order(list(self._proposed.values()))
+
+    def find_passed(self) -> int:
+        """Return the clock before which all checkpoints are closed. A thread may save while training continues."""
+        self.poll()
+        saving = [path for path in self._watcher.unclosed if path.name.endswith(CHECKPOINTS)]
+        return min([self.claims.clock, *filter(None, map(self.claims.find_clock, saving))])
 
     def is_needed(self, name: str, clock: int) -> bool:
         """Return whether the first host has yet to receive a file of an earlier checkpoint."""

@@ -31,6 +31,7 @@ from trainingkit.recovery.journal.rollback import ASIDE
 
 NATIVELY_READ = (".arrow", ".parquet", ".feather", ".h5", ".hdf5", ".mdb", ".model", "tokenizer.json", ".so")
 """Libraries open these without Python, so they are sent at any size."""
+CHECKPOINTS = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pth.tar", "model.bin", "optimizer.bin")
 MAX_WARNINGS = 10
 LOG = re.compile(r"\.log$|tfevents[^/]*$")
 

@@ -127,7 +127,9 @@ class FileOpener:
             self.prepare(f"/proc/self/fd/{subject}", "map")
         elif event == "sqlite3.connect":
             database = os.fsdecode(subject).removeprefix("file:").partition("?")[0]
-            for file in (database, f"{database}-wal") if database else ():
+            if not database:
+                return
+            for file in (database, f"{database}-wal"):
                 self.prepare(file, "native")
                 self.prepare(file, "map")
         elif event == "os.mkdir":

@@ -34,6 +34,10 @@ FIRST_HOST = "first"
 KEPT_INCOMPLETE = 2
 MAX_POINTER_BYTES = 256
 """A file of this size may name the latest checkpoint."""
+MAX_SAVE_NS = 600 * 10**9
+"""A file that is this much newer than the log does not come from the job."""
+_RESULT = re.compile(r"(pred|sample(?!r)|result|eval|metric)[^/]*$|\.(png|jpg|gif|mp4|wav|csv)$")
+"""No checkpoint is incomplete without these."""
 _OPTIONAL_SHARD = re.compile(r"rng_state|random_states")
 """The Trainer and Accelerate resume without these."""
 
@@ -127,6 +131,7 @@ class History:
         for clock, events in sorted(self._events.items()):
             missing = self._find_missing(clock)
             shards = self._find_short(clock) + [event for event in missing if _has_other_parts(event, events.values())]
+            shards = [event for event in shards if not _RESULT.search(event.name)]
             sharded = {_pattern(name) for name, event in events.items() if event.writer not in ("", FIRST_HOST)}
             if lacking and lacking <= sharded and not shards:  # A later checkpoint is whole.
                 lacking.clear()
@@ -141,14 +146,36 @@ class History:
                     undone.setdefault(name, event._replace(before=Stored(), backup=""))
                 elif event in missing:
                     undone.setdefault(name, event)
+        logged_ns = Stamp.of(self.log.path).modified_ns
+        own_files = (Path(event.path) for event in undone.values() if event.writer == FIRST_HOST)
+        if any(Stamp.of(path).modified_ns > logged_ns + MAX_SAVE_NS for path in own_files):
+            undone.clear()  # The user has continued without this launcher.
+        for name, event in undone.items():
+            if _pattern(name) in lacking and not event.backup:  # It must not load beside the older shards.
+                undone[name] = event._replace(before=Stored())
         if lacking:
             self._manifest.record_start("rolled back")
             names = format_names(sorted(map(repr, lacking)), 3)
-            print_line(f"Note: The newest checkpoint lacks a part of {names}, so the files before it are restored.")
+            print_line(f"Note: The last checkpoint lacks a part of {names}, so the job does not resume from it.")
         self._undo([event for event in undone.values() if self._can_undo(event)])
+        self._keep_previous_shards()
         self._events.clear()
         self.log.path.unlink(missing_ok=True)
         shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _keep_previous_shards(self) -> None:
+        """Keep the shards that the last save has replaced, because a rank may have died within its file."""
+        events = (event for _, at_clock in sorted(self._events.items()) for event in at_clock.values())
+        shards = [event for event in events if event.backup and self._writer_counts.get(_pattern(event.name), 1) > 1]
+        backups = {event.name: self._folder / event.backup for event in shards}
+        if not (backups and all(path.exists() for path in backups.values())):
+            return
+        folder = self._run.root / ASIDE / "previous"
+        shutil.rmtree(folder, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            for name, backup in backups.items():
+                duplicate(backup, folder, name)
+            print_line(f"Note: If the last save was interrupted, use the earlier shards in {short_path(folder)}.")
 
     def _can_undo(self, event: _Event) -> bool:
         if event.backup:
@@ -170,9 +197,11 @@ class History:
 
     def _find_missing(self, clock: int) -> list[_Event]:
         """Return the files of a clock that are still on their writers' hosts."""
-        later = [events for other, events in self._events.items() if other > clock]
+        later = [
+            {name for name in events if events[name].backup} for other, events in self._events.items() if other > clock
+        ]
         remote = [event for event in self._events[clock].values() if is_placeholder_link(event.path)]
-        return [event for event in remote if not any(event.name in each and each[event.name].backup for each in later)]
+        return [event for event in remote if not any(event.name in names for names in later)]
 
     def _find_short(self, clock: int) -> list[_Event]:
         """Return the shards of a clock that fewer hosts have written than before, and learn from the others."""
