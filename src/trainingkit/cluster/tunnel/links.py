@@ -275,7 +275,7 @@ class Uplink(Link):
                 express, bulk = await self._dial_first_lanes(route, segment_bytes)
             except TimeoutError:
                 continue
-            if segment_bytes:
+            if segment_bytes and not route.proxy:
                 self._on_note(f"Note: {problem}, so the run sends at most {segment_bytes} bytes in each.")
             key = (self._own_ip, next(_TRUNK_NUMBERS))
             express.send("lane", *key, False)

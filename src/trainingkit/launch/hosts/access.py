@@ -27,6 +27,7 @@ from trainingkit.core.logging import LOG, print_line
 from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
 from trainingkit.launch.hosts.invitations import (
+    AUTO,
     NO_PORT,
     InviteOptions,
     describe_joining,
@@ -460,7 +461,8 @@ class InvitedAccess(Access):
         public = ""
         if self.is_hub and self._tunnel.address is not None:  # the port that was bound, so that hosts find it again
             listen = str(Address(options.listen.host if options.listen else "", self._tunnel.address.port))
-            public = options.public_text
+            if options.public != AUTO:  # Only a command that has the option may ask a router.
+                public = options.public_text
         record = replace(record, share_model=options.share_model, origin=dict(options.origin or record.origin))
         record = replace(record, refuses_links=options.listen == NO_PORT)
         return replace(record, invited=True, listen=listen, public=public, share_data=options.share_data)

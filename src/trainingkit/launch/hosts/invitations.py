@@ -40,7 +40,10 @@ AUTO = Address("auto", DEFAULT_PORT)
 """The value of `--public auto`, with which a host asks its router for a port."""
 NEARBY_ANSWER_S = 3.0
 """A hub in the same network has usually answered by then."""
-OTHER_SIDE_ADVICE = "run `trainingkit join --public auto` there, without an invitation, and follow what it prints."
+OTHER_SIDE_ADVICE = (
+    "run `trainingkit join --public auto` there, without an invitation, and follow what it prints. "
+    "For a script, add --allow-code."
+)
 
 
 @dataclass(frozen=True)

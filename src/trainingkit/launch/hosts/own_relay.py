@@ -28,7 +28,10 @@ POLL_S = 0.1
 def join_through_own_relay(options: InviteOptions, join: Callable[[InviteOptions], int]) -> int:
     """Print an invitation, call `join` with it, and return its exit code. It is reused until a run has finished."""
     saved = saved_path(f"join {options.listen}")
-    with contextlib.closing(open_hub(options, read_saved(saved), _show_event, relay=True)) as relay:
+    earlier = None if options.new else read_saved(saved)
+    if earlier is not None:
+        print_line("Using the invitation of an unfinished earlier command again. For a new secret, add --new.")
+    with contextlib.closing(open_hub(options, earlier, _show_event, relay=True)) as relay:
         save_invitation(saved, relay.invitation)
         print_line(
             "On the machine that has the data or the script, run `trainingkit train` or `launch` with this in place "

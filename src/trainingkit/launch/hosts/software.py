@@ -11,7 +11,6 @@ import functools
 import hashlib
 import importlib.metadata
 import importlib.util
-import json
 import re
 import shlex
 import sys
@@ -22,7 +21,7 @@ from typing import NamedTuple
 
 RECIPE_PACKAGES = ("torch", "transformers", "tokenizers", "peft")
 UNPUBLISHED = "+source"
-"""Ends the version of a package that was installed from a repository or in editable mode, which no index has."""
+"""Ends the version of a package that was installed from a path or a URL. An index may have a namesake."""
 _TORCH_FAMILY = re.compile(r"torch(vision|audio)?|(pytorch-)?triton(-\w+)?|nvidia-.*-cu\d+")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _VERSION = re.compile(r"[0-9][A-Za-z0-9.!+_-]{0,99}")
@@ -110,8 +109,8 @@ def _format_install_command(requirements: list[str]) -> str:
 def _installed_version(name: str) -> str:
     with contextlib.suppress(ImportError, ValueError):
         distribution = importlib.metadata.distribution(name)
-        origin = json.loads(distribution.read_text("direct_url.json") or "{}")
-        is_unpublished = "vcs_info" in origin or origin.get("dir_info", {}).get("editable")
+        is_from_conda = (distribution.read_text("INSTALLER") or "").strip() == "conda"
+        is_unpublished = distribution.read_text("direct_url.json") is not None and not is_from_conda
         return (distribution.version or "") + (UNPUBLISHED if is_unpublished else "")
     return ""
 
