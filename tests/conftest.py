@@ -25,6 +25,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Keep tests off the Hub unless `-m hub` selects those that need it, and restore SIGINT."""
     if config.option.markexpr != "hub":
         os.environ["HF_HUB_OFFLINE"] = "1"
+        for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+            del os.environ[name]  # A joining host would dial the developer's proxy.
     # A shell ignores SIGINT in background jobs, and child processes would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -36,8 +36,9 @@ MAX_LATENCY_SHARE = 0.2
 GROWTH_ENOUGH_S = 0.35
 """A transfer this long is not dominated by TCP's slow start or a token bucket's burst."""
 DISTANT_S = 0.02
-DISTANT_ENOUGH_BYTES, DISTANT_ENOUGH_S = 512 << 10, 1.0
-"""Above that latency, slow start or one lost packet can take as long. A transfer then needs this size or this time."""
+DISTANT_ENOUGH_BYTES = 512 << 10
+DISTANT_ENOUGH_S = 1.0
+"""Above that latency, slow start or one lost packet can dominate a transfer. It then needs this size or this time."""
 MAX_GROWTH = 8.0
 
 ISLAND_SWEEPS = 3

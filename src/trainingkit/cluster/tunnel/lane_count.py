@@ -22,7 +22,8 @@ OVERFLOW_S = 2.0
 """A single lane that has built half a queue within this time fills the link by itself, and causes its own losses."""
 NEARBY_S = 0.002
 """Below this round trip, one connection recovers from a loss quickly enough."""
-QUEUE_ROUND_TRIPS, MAX_QUEUE_S = 1.25, 0.1
+QUEUE_ROUND_TRIPS = 1.25
+MAX_QUEUE_S = 0.1
 """A link is full when its queue adds this many round trips, or this time."""
 BLOATED_S = 0.5
 """It also counts as full when the queues of both directions add this much, because measurements then arrive late."""

@@ -35,7 +35,8 @@ PROXY_KEEPALIVE_S = 20.0
 """Proxies close connections that carry no data, whatever TCP's own keepalive does."""
 SEGMENT_LIMITS = (0, 1200, 536)
 """The TCP payloads to try if a path silently drops large packets: any, and what every IPv6 and IPv4 path carries."""
-PROBE_S, PROBE_HANDSHAKES = 3.0, 4
+PROBE_S = 3.0
+PROBE_HANDSHAKES = 4
 """A full packet must return within this time, plus this multiple of the time that the handshake took."""
 MIN_PROBE_BYTES, MAX_PROBE_BYTES = 1500, 9000
 MTU_ADVICE = "Lower the MTU on both machines, as in `ip link set DEVICE mtu 1280`, or leave the VPN."

@@ -31,7 +31,9 @@ _MAP_REQUEST = struct.Struct("!xB2xHHI")
 """The operation, the inner and outer ports, and the lease."""
 _MAP_REPLY = struct.Struct("!2xH6xHI")
 """The result code, the outer port and the lease."""
-_MAP_TCP, _REPLY_FLAG, _NETWORK_FAILURE = 2, 128, 3
+_MAP_TCP = 2
+_REPLY_FLAG = 128
+_NETWORK_FAILURE = 3
 
 
 class RouterError(Exception):
@@ -103,7 +105,9 @@ def _map_by_nat_pmp(inner_port: int, outer_port: int) -> Lease:
 
 def _ask_gateway(request: bytes, reply: struct.Struct) -> tuple[Any, ...]:
     gateway = default_gateway()
-    for wait_s in NAT_PMP_WAITS_S if gateway else ():
+    if not gateway:
+        raise RouterError("The router does not answer.")
+    for wait_s in NAT_PMP_WAITS_S:
         with contextlib.suppress(OSError, struct.error), socket.socket(type=socket.SOCK_DGRAM) as connection:
             connection.settimeout(wait_s)
             connection.connect((gateway, NAT_PMP_PORT))
