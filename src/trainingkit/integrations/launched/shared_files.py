@@ -40,7 +40,7 @@ NATIVE_OPENERS = {
     "cv2": {"imread": "read", "imwrite": "write"},
 }
 """Functions that open a path without Python, with their kinds of claims. Others fail to open an unfetched file."""
-_CLOCKED_COLLECTIVES = ("barrier", "monitored_barrier", "all_reduce", "broadcast_object_list")
+_CLOCKED_COLLECTIVES = ("barrier", "monitored_barrier", "all_reduce")
 
 
 def send_at_barriers(undo: contextlib.ExitStack) -> None:
@@ -98,6 +98,10 @@ def fetch_when_opened(undo: contextlib.ExitStack) -> None:
             opener.tick(is_step=False)
         return result
 
+    def count_saves(checkpoint: Any) -> None:
+        undo.enter_context(wrapped(checkpoint, "save", count_collective))
+
+    undo.enter_context(after_import("torch.distributed.checkpoint", count_saves))
     undo.enter_context(register_optimizer_step_pre_hook(count_step))
     for name in _CLOCKED_COLLECTIVES:
         undo.enter_context(wrapped(dist, name, count_collective))
