@@ -162,7 +162,10 @@ class JoinedCopy(LocalCopy):
         """Return whether a name needs no update. Files are compared only at the start."""
         if change.stamp.kind == "link" or (change.stamp.kind == "file" and (change.bases or change.answer)):
             return False
-        if self._stamp(change.name) != change.stamp:
+        has_own_rows = (
+            change.name in self._unsettled and self.claims.modes.get(self.paths.path(change.name)) == "append"
+        )
+        if has_own_rows or self._stamp(change.name) != change.stamp:
             return False
         return not change.digest or self._digest(change.name, change.stamp) == change.digest
 
