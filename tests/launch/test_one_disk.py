@@ -465,3 +465,8 @@ def test_rollback_spares_what_the_user_has_saved_since_a_kill(saved_job):
     write(first.work, {"ckpt/last/shard-0": "later"})
     history.roll_back()
     assert read(first.work)["ckpt/last/shard-0"] == "later"
+
+
+@pytest.mark.parametrize("seed", [3075, 5093, 5210], ids=["equal appends", "recreated input", "failed rename"])
+def test_rare_sequence_holds(seed):
+    run_sequence(seed)

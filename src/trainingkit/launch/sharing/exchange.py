@@ -570,4 +570,4 @@ class JoinedExchange(FileExchange[JoinedCopy]):
                 self.deliver("background")
         with self._locked() as copy:
             for name in names:
-                copy.drop_placeholder(name, action)
+                copy.expect_change(name, action)

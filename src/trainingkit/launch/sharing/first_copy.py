@@ -105,7 +105,7 @@ class FirstCopy(LocalCopy):
                 self.history.keep(clock, name, self.paths.path(name), frees_name=action == "overwrite")
                 if action in ("overwrite", "replace") and not LOG.search(name):
                     self.history.note(clock, name, self.paths.path(name), FIRST_HOST)
-            self.drop_placeholder(name, action)
+            self.expect_change(name, action)
 
     def resolve_proposal(self, change: Change, contents: Path | None, sender: Address, moment: Moment) -> Change:
         """Apply a joining host's change unless it conflicts with this host's file, and return the answer.

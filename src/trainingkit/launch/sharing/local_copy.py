@@ -101,8 +101,12 @@ class LocalCopy:
             stored = stored._replace(stamp=self._replace(name, contents))
         self._store(name, stored)
 
-    def drop_placeholder(self, name: str, action: str) -> None:
-        """Forget a placeholder that the script is about to overwrite, replace or delete."""
+    def expect_change(self, name: str, action: str) -> None:
+        """Prepare for the script to overwrite, replace, move or delete a name."""
+        if action in ("move", "delete"):  # A new file there does not continue this one.
+            self.claims.rewritten.add(self.paths.path(name))
+        if action == "replace":  # The rename may still fail.
+            return
         if self.remote.pop(name, None) and action == "overwrite":
             self.paths.path(name).unlink(missing_ok=True)
 
