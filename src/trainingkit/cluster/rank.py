@@ -90,7 +90,7 @@ class HostSlot:
 
 
 def apply_host_slot() -> None:
-    """In a multi-host run, replace the elastic agent's per-host rank variables with the global values."""
+    """In a multi-host run, replace the launcher's per-host rank variables with the global values."""
     if HOST_SLOT in os.environ:
         slot = HostSlot(**json.loads(os.environ.pop(HOST_SLOT)))
         os.environ.update(

@@ -36,8 +36,8 @@ MAX_LATENCY_SHARE = 0.2
 GROWTH_ENOUGH_S = 0.35
 """A transfer this long is not dominated by TCP's slow start or a token bucket's burst."""
 DISTANT_S = 0.02
-DISTANT_ENOUGH_BYTES = 512 << 10
-DISTANT_ENOUGH_S = 1.0
+DISTANT_ENOUGH_BYTES = 256 << 10
+DISTANT_ENOUGH_S = 0.7
 """Above that latency, slow start or one lost packet can dominate a transfer. It then needs this size or this time."""
 MAX_GROWTH = 8.0
 
@@ -151,8 +151,8 @@ def measure_growing_all_reduces(
     while True:
         total_s = min_over_ranks(time_s(size))
         seconds = max(total_s - latency_s, total_s / 4)
-        is_doubtful = latency_s > DISTANT_S and size < DISTANT_ENOUGH_BYTES and seconds >= GROWTH_ENOUGH_S
-        enough_s = DISTANT_ENOUGH_S if is_doubtful else GROWTH_ENOUGH_S
+        may_be_slow_start = latency_s > DISTANT_S and size < DISTANT_ENOUGH_BYTES and seconds >= GROWTH_ENOUGH_S
+        enough_s = DISTANT_ENOUGH_S if may_be_slow_start else GROWTH_ENOUGH_S
         if seconds >= enough_s or size >= max_bytes:
             return size, min(total_s, (1.0 + MAX_LATENCY_SHARE) * seconds), latency_s
         size = min(max_bytes, round(size * min(MAX_GROWTH, 1.5 * enough_s / seconds)))
