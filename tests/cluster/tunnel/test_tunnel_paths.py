@@ -121,7 +121,7 @@ def test_cgnat_is_named_with_the_way_around_it(open_lab, settings) -> None:
     machines.build_home(*settings, subnet="100.64.0")
     start_hub(machines, "auto")
     assert "CGNAT" in machines.output("hub")
-    assert "trainingkit join --public auto" in machines.output("hub")
+    assert "`join --public auto" in machines.output("hub")
     assert not machines.has_mapping()
 
 

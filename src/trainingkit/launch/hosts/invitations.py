@@ -41,7 +41,7 @@ AUTO = Address("auto", DEFAULT_PORT)
 NEARBY_ANSWER_S = 3.0
 """A hub in the same network has usually answered by then."""
 OTHER_SIDE_ADVICE = (
-    "run `trainingkit join --public auto` there, without an invitation, and follow what it prints. "
+    "run the command `join --public auto` there, without an invitation, and follow what it prints. "
     "For a script, add --allow-code."
 )
 
