@@ -120,11 +120,11 @@ def pace() -> str:
     for stored in result.rows:
         row = Row(stored["run"])
         printed = "-" if stored["stayed_out"] or stored["printed"] is None else f"{stored['printed']:.2f}"
+        advised = f"{stored['advised']:.1f}" if stored["advised"] else "-"
+        figures = f"{stored['job_s']:.0f} s", f"{stored['speedup']:.2f}", printed, advised
         outcome = "The joiner stays out" if stored["stayed_out"] else f"`{stored['level']}`"
-        if "join_share" in stored:
-            outcome += f"; the join costs {stored['join_cost_s']:.0f} s ({stored['join_share']:.1%})"
-        lines.append((row.job.title, ENTRIES[row.entry], row.setup.title, f"{stored['speedup']:.2f}", printed, outcome))
-    header = ("Job", "Entry point", "Hosts", "Speedup", "Printed", "Level")
+        lines.append((row.job.title, ENTRIES[row.entry], row.setup_title, *figures, outcome))
+    header = ("Job", "Entry point", "Setup", "Time", "Speedup", "Printed", "Advised", "Level")
     return f"{table(header, lines)}\n\n{_summarize_checks(result.checks)}"
 
 

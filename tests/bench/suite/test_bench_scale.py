@@ -14,6 +14,7 @@ from trainingkit.bench.suite.scale.job import MESSAGE_BYTES, WEAK_HOSTS, Job
 from trainingkit.bench.suite.scale.pace_jobs import Row
 from trainingkit.bench.suite.scale.stand_in import LEARNING_RATE, StandIn
 from trainingkit.bench.suite.scale.summary import summarize_runs
+from trainingkit.core.errors import ConfigError
 
 HIDDEN_INT4 = {"codec": "all|int4(block=64)", "hidden": True}
 
@@ -89,24 +90,33 @@ def test_a_run_that_exceeds_the_limit_is_reported_beside_the_stored_runs(tmp_pat
 
 
 def test_pace_rows_are_compared_with_the_measured_single_host() -> None:
-    def timed(step_s: float, printed: float | None = None, **more: Any) -> dict[str, Any]:
-        return {"step_s": step_s, "printed": printed, "stayed_out": False, "since_join_s": [], **more}
+    def timed(job_s: float, printed: float | None = None, **more: Any) -> dict[str, Any]:
+        return {"job_s": job_s, "printed": printed, "advised": printed, "stayed_out": False, **more}
 
     stages = {
-        "sdxl-launch-alone": timed(1.5),
-        "sdxl-launch-equal": timed(2.0, 1.5),  # Each rank has a whole batch.
-        "nanogpt-launch-alone": timed(5.0),
-        "nanogpt-launch-equal": timed(2.5, 1.0),  # The ranks divide one batch.
-        "bert-trainer-alone": timed(1.0),
-        "bert-trainer-late": timed(1.0, stayed_out=True, since_join_s=[0, 1, 62, 62.5]),
+        "qlora8b-recipe-alone": timed(360),
+        "qlora8b-recipe-equal": timed(240, 1.5),
+        "rank16-recipe-varied+late": timed(180, 1.0, advised=2.0),
+        "qlora8b-recipe-2and2+alone": timed(180),
+        "qlora8b-recipe-2and1": timed(120, 1.5, advised=1.8),
+        "bert-trainer-alone": timed(90),
+        "bert-trainer-late": timed(100, stayed_out=True),
+        "sdxl-launch-alone4": {"step_s": 1.0},  # An earlier release stored this.
     }
     assert failed_checks({"pace": ({"part": "pace"}, stages)}) == pytest.approx(
         {
-            "speedup@sdxl-launch-equal": 1.5,
-            "printed_error@nanogpt-launch-equal": 0.5,
-            "join_share@bert-trainer-late": 0.1,
+            "speedup@qlora8b-recipe-equal": 1.5,
+            "printed_error@rank16-recipe-varied+late": 0.5,
+            "advised_error@qlora8b-recipe-2and1": 0.2,
+            "speedup@bert-trainer-late": 0.9,
         }
     )
+
+
+@pytest.mark.parametrize("name", ["qlora8b", "qlora8b-recipe-late+vaired", "sdxl-launch-late"])
+def test_an_impossible_row_is_refused(name: str) -> None:
+    with pytest.raises(ConfigError, match="--rows"):
+        Row(name)
 
 
 def test_the_stand_in_learns_from_noisy_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +138,7 @@ def test_the_stand_in_learns_from_noisy_gradients(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.long
 @pytest.mark.usefixtures("can_lab")
 def test_a_pace_row_is_measured_beside_its_single_host(tmp_path: Path) -> None:
-    options = "--parts pace --rows sdxl-launch-equal --json pace.json"
+    options = "--parts pace --rows lora1b-launch-equal --job-steps 8 --json pace.json"
     run_cli(["bench", "scale", *options.split()], cwd=tmp_path, deadline_s=600)
     (row,) = read(tmp_path / "pace.json").rows
-    assert row["speedup"] > 0 and row["level"] and not row["stayed_out"]
+    assert row["speedup"] > 0 and row["advised"] > 1 and row["level"] and not row["stayed_out"]

@@ -8,7 +8,7 @@ Examples:
   trainingkit bench scale --json scale.json
   trainingkit bench scale --parts fixed --networks home-hub --hosts 4,8
   trainingkit bench scale --parts loss
-  trainingkit bench scale --parts pace --rows qlora8b-recipe-equal,sdxl-launch-unequal
+  trainingkit bench scale --parts pace --rows qlora8b-recipe-equal,rank16-trainer-varied+late
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
+import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
@@ -39,7 +40,7 @@ from trainingkit.bench.suite.scale.job import (
     WEAK_HOSTS,
     Job,
 )
-from trainingkit.bench.suite.scale.pace_jobs import ALL_ROWS, ROWS, Row
+from trainingkit.bench.suite.scale.pace_jobs import GOALS, Row
 from trainingkit.bench.suite.scale.summary import Measured, summarize_runs
 from trainingkit.bench.workers import TimeLimit, create_log_folder
 from trainingkit.core.status import Status
@@ -63,13 +64,16 @@ class ScaleSettings(Settings):
 
     parts: tuple[Annotated[str, one_of((*PARTS, PACE))], ...] = Field(default=PARTS, min_length=1)
     """fixed: speed with hidden int4. defaults: speed with "auto". loss: the final loss of eight hosts, one of which is
-    killed. pace: typical GPU jobs at 20 Mbit/s and 60 ms, against one host."""
-    rows: tuple[Annotated[str, one_of(ALL_ROWS)], ...] | None = Field(default=None, min_length=1)
-    """The rows of the part pace, as JOB-ENTRY-SETUP. Jobs: qlora8b, lora1b, bert, sdxl, resnet50, nanogpt, and
-    fullsize, which is qlora8b without scaling. Entries: recipe, trainer, launch. Setups: equal, unequal, four, relay,
-    far, late, lossy. Default: the manual's table."""
-    parallel: int = Field(default=3, ge=1, le=16)
-    """How many of those rows run at the same time."""
+    killed. pace: whole GPU jobs at 20 Mbit/s and 60 ms, against one host."""
+    rows: tuple[str, ...] | None = Field(default=None, min_length=1)
+    """The rows of the part pace, as JOB-ENTRY-SETUP. Jobs: qlora8b, rank16, rank32, lora1b, full500m, bert, sdxl,
+    resnet50, nanogpt, and fullsize, which is qlora8b without scaling. Entries: recipe, trainer, launch. Setups, which +
+    combines: equal, unequal, four, 2and1, 2and2, relay, far, overseas, lossy, late, varied, logs. The setup alone
+    measures a stored single host again. Default: the manual's table."""
+    job_steps: int | None = Field(default=None, ge=5, le=ENDLESS)
+    """The length of each of those jobs. Default: the job's own, usually 200."""
+    parallel: int = Field(default=1, ge=1, le=16)
+    """How many of those rows run at the same time. Single hosts always do."""
     networks: tuple[Annotated[str, one_of(NETWORKS)], ...] = Field(default=NETWORKS, min_length=1)
     """lan; fast-hub: homes behind NAT with a fast hub; home-hub: homes, the hub among them, and two fast hosts."""
     hosts: tuple[Annotated[int, Field(ge=2, le=32)], ...] = Field(default=(2, 4, 8, 16), min_length=1)
@@ -89,6 +93,11 @@ class ScaleSettings(Settings):
     folder: Path | None = None
     """Keep the hosts' logs and records in this new folder."""
 
+    @field_validator("rows")
+    @classmethod
+    def _require_rows(cls, rows: tuple[str, ...] | None) -> tuple[str, ...] | None:
+        return rows and tuple(Row(name).name for name in rows)
+
     @field_validator("source")
     @classmethod
     def _require_package(cls, source: Path | None) -> Path | None:
@@ -105,7 +114,7 @@ def measure(settings: ScaleSettings, context: Context) -> tuple[Measured, TimeLi
     if PACE in settings.parts:
         settings.refuse_unused({"source": "does not apply to the part pace"})
     else:
-        settings.refuse_unused(dict.fromkeys(("rows", "parallel"), "needs --parts pace"))
+        settings.refuse_unused(dict.fromkeys(("rows", "job_steps", "parallel"), "needs --parts pace"))
     if settings.parts == (PACE,):
         unused = ("networks", "hosts", "weak", "work", "steps")
         settings.refuse_unused(dict.fromkeys(unused, "does not apply to the part pace"))
@@ -194,24 +203,23 @@ def _measure_loss(settings: ScaleSettings, context: Context, machines: Machines)
 
 
 def _measure_pace(settings: ScaleSettings, context: Context, machines: Machines) -> None:
-    """Time the single hosts, and then the rows. Runs start in groups, so that imports do not disturb timed steps."""
+    """Time the single hosts that are not stored yet, and then the rows."""
     from trainingkit.bench.suite.scale.pace_runs import open_row
 
     store = context.store
-    store.begin(PACE, {"part": PACE}, "")
-    rows = list(dict.fromkeys(settings.rows or ROWS))
-    baselines = [
-        name
-        for name in dict.fromkeys(Row(row).baseline for row in rows)
-        if not store.is_current(PACE, name) or "failure" in store.cases[PACE][name]
-    ]
-    size = settings.parallel
-    groups = [names[first : first + size] for names in (baselines, rows) for first in range(0, len(names), size)]
+    store.begin(PACE, {"part": PACE, "job_steps": settings.job_steps or "default"}, "")
+    selected = [Row(name) for name in dict.fromkeys(settings.rows or GOALS)]
+    rows = [row.name for row in selected if row.hosts > 1]
+    stored = {name for name, stage in store.cases[PACE].items() if "job_s" in stage}
+    baselines = {row.baseline for row in selected if row.hosts == 1 or row.baseline not in stored}
+    groups = [sorted(baselines)] if baselines else []
+    groups += [rows[first : first + settings.parallel] for first in range(0, len(rows), settings.parallel)]
+    starting = threading.Lock()
     for number, group in enumerate(groups):
         context.show(Status(PACE, number / len(groups), text=", ".join(group)))
-        with ThreadPoolExecutor(size) as pool, contextlib.ExitStack() as labs:
-            runs = {name: labs.enter_context(open_row(Row(name), machines)) for name in group}
-            started = {pool.submit(run.measure): name for name, run in runs.items()}
+        with ThreadPoolExecutor(len(group)) as pool, contextlib.ExitStack() as labs:
+            runs = {name: labs.enter_context(open_row(Row(name, settings.job_steps), machines)) for name in group}
+            started = {pool.submit(run.measure, starting): name for name, run in runs.items()}
             for future in as_completed(started):
                 store.add(PACE, started[future], future.result())
                 runs[started[future]].lab.close()

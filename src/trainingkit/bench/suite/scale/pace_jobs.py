@@ -1,4 +1,4 @@
-"""The rows of `bench scale --parts pace`: typical GPU jobs with default settings on home links.
+"""The rows of `bench scale --parts pace`: whole GPU jobs with default settings on home links.
 
 A stand-in has fewer parameters than its job. The links and the buckets shrink by the same factor, so that a message
 takes the same fraction of a step. docs/benchmarks/scale.md gives the sources of the step times.
@@ -9,18 +9,24 @@ from __future__ import annotations
 import dataclasses
 import math
 from dataclasses import dataclass
+from typing import Any
 
+from trainingkit.bench.benchmark import require_choice
 from trainingkit.bench.launcher import DIRECT, HUB, RELAY, lab_spec
 from trainingkit.bench.suite.scale.job import FAST_BPS, HOME_DOWN_BPS, HOME_UP_BPS
+from trainingkit.core.errors import ConfigError
 from trainingkit.netlab import LabSpec
 
-RECIPE_ENTRY, TRAINER, LAUNCH = "recipe", "trainer", "launch"
+RECIPE_ENTRY, TRAINER, LAUNCH = ENTRIES = ("recipe", "trainer", "launch")
 BATCH = 16
-JOB_S = 600.0
-"""The length of each job on one host. A run is ended as soon as its steady steps have been timed."""
-ROUND_TRIP_S = 0.06
-ROW_VARIABLE, FOLDER_VARIABLE = "TRAININGKIT_PACE_ROW", "TRAININGKIT_PACE_FOLDER"
-START_FILE, STEPS_FILE = "start", "steps"
+EVALUATE_EVERY = 50
+"""The steps between evaluations and between checkpoints, as in the recipe `finetune`."""
+HELD_OUT = 64
+ROW_VARIABLE = "TRAININGKIT_PACE_ROW"
+STEPS_VARIABLE = "TRAININGKIT_PACE_STEPS"
+FOLDER_VARIABLE = "TRAININGKIT_PACE_FOLDER"
+START_FILE = "start"
+PASSES_FILE = "passes"
 
 
 @dataclass(frozen=True)
@@ -31,18 +37,19 @@ class GpuJob:
         parameters, vectors, channels: The job's trainable elements, those in vectors, and its BatchNorm channels.
         step_s: The seconds that one GPU computes for `BATCH` samples.
         shape: The number, rows and columns of the stand-in's matrices.
-        dilation: The simulated seconds per second of the job. It shortens long steps, and lets the CPU keep up.
-        micro_batches: The passes per step, which the ranks of a DDP script divide among them if there are several.
+        steps: The length of the job.
+        same_alone: Another job that takes equally long on one host, and whose measurement this one shares.
     """
 
     title: str
     parameters: int
     step_s: float
     shape: tuple[int, int, int]
-    dilation: float
+    steps: int = 200
+    is_lora: bool = False
+    same_alone: str = ""
     vectors: int = 0
     channels: int = 0
-    micro_batches: int = 1
 
     @property
     def shrink(self) -> float:
@@ -51,97 +58,130 @@ class GpuJob:
 
 
 JOBS = {
-    "qlora8b": GpuJob("8B QLoRA", 21_000_000, 1.7, (48, 8, 6144), 0.8),
-    "fullsize": GpuJob("8B QLoRA at full size", 21_000_000, 1.7, (107, 32, 6144), 1.0),
-    "lora1b": GpuJob("1B LoRA", 6_300_000, 0.67, (24, 8, 8192), 1.25),
-    "bert": GpuJob("BERT-base", 108_000_000, 0.125, (4, 1088, 1088), 1.25, vectors=122_000),
-    "sdxl": GpuJob("SDXL LoRA", 27_000_000, 1.2, (48, 8, 6144), 0.6),
-    "resnet50": GpuJob("ResNet-50", 25_600_000, 0.42, (5, 800, 800), 1.25, channels=26_560),
-    "nanogpt": GpuJob("nanoGPT", 124_000_000, 4.6, (3, 1240, 1240), 0.4, vectors=19_000, micro_batches=40),
+    "qlora8b": GpuJob("8B QLoRA", 21_000_000, 1.7, (24, 8, 6144), is_lora=True),
+    "rank16": GpuJob("8B QLoRA, rank 16", 42_000_000, 1.7, (24, 16, 4096), is_lora=True, same_alone="qlora8b"),
+    "rank32": GpuJob("8B QLoRA, rank 32", 84_000_000, 1.7, (16, 32, 4096), is_lora=True, same_alone="qlora8b"),
+    "fullsize": GpuJob("8B QLoRA at full size", 21_000_000, 1.7, (107, 32, 6144), is_lora=True),
+    "lora1b": GpuJob("1B LoRA", 6_300_000, 0.67, (12, 8, 8192), is_lora=True),
+    "full500m": GpuJob("0.5B, all weights", 500_000_000, 5.0, (6, 1240, 1240), steps=100),
+    "bert": GpuJob("BERT-base", 108_000_000, 0.125, (4, 1088, 1088), steps=1000, vectors=122_000),
+    "sdxl": GpuJob("SDXL LoRA", 27_000_000, 1.2, (24, 8, 6144), is_lora=True),
+    "resnet50": GpuJob("ResNet-50", 25_600_000, 0.42, (5, 800, 800), steps=500, channels=26_560),
+    "nanogpt": GpuJob("nanoGPT", 124_000_000, 4.6, (2, 1240, 1240), steps=100),
 }
 
 
 @dataclass(frozen=True)
 class Setup:
-    """The hosts of a row.
+    """The hosts of a row, and the habits of its job.
 
     Attributes:
         slowdowns: Each host's time per sample, relative to the job's GPU.
         round_trip_s: Between any two machines. A message through a relay takes two such hops.
         is_late: Whether the second host starts after the first one has taken some steps.
         loss: The share of packets that are lost. Only a job at full size shows its cost, which does not scale.
+        workers: The GPUs of the first host, and those of each other host.
+        spread: The sigma of the samples' log-normal lengths, which load balancing cannot see.
+        log_every: The steps between a script's log entries. For each, a DDP script reduces its loss.
     """
 
-    title: str
     slowdowns: tuple[int, ...] = (1, 1)
     route: str = HUB
-    round_trip_s: float = ROUND_TRIP_S
+    round_trip_s: float = 0.06
     batch: int = BATCH
     is_late: bool = False
     loss: float = 0.0
+    workers: tuple[int, int] = (1, 1)
+    spread: float = 0.0
+    log_every: int = 10
 
 
-SETUPS = {
-    "equal": Setup("two equal"),
-    "unequal": Setup("one 3 times slower", (1, 3)),
-    "four": Setup("four equal, 4 times the batch", (1, 1, 1, 1), DIRECT, batch=4 * BATCH),
-    "relay": Setup("two equal, through a relay", route=RELAY),
-    "far": Setup("two equal, 150 ms", round_trip_s=0.15),
-    "lossy": Setup("two equal, 0.3% loss", loss=0.003),
-    "late": Setup("two equal, one joins late", is_late=True),
-    "alone": Setup("one", (1,)),
-    "alone4": Setup("one, 4 times the batch", (1,), batch=4 * BATCH),
+SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
+    "equal": ("two equal hosts", {}),
+    "unequal": ("one host 3 times slower", {"slowdowns": (1, 3)}),
+    "four": ("four hosts, 4 times the batch", {"slowdowns": (1, 1, 1, 1), "route": DIRECT, "batch": 4 * BATCH}),
+    "2and1": ("2+1 GPUs", {"workers": (2, 1)}),
+    "2and2": ("2+2 GPUs", {"workers": (2, 2)}),
+    "relay": ("through a relay", {"route": RELAY}),
+    "far": ("150 ms", {"round_trip_s": 0.15}),
+    "overseas": ("200 ms", {"round_trip_s": 0.2}),
+    "lossy": ("0.3% loss", {"loss": 0.003}),
+    "late": ("a late join", {"is_late": True}),
+    "varied": ("unequal lengths", {"spread": 0.6}),
+    "logs": ("a log in every step", {"log_every": 1}),
+    "alone": ("one host", {"slowdowns": (1,), "route": HUB}),
 }
-ROWS = (
-    *(f"qlora8b-recipe-{setup}" for setup in ("equal", "relay", "far", "unequal", "four")),
-    *(f"{job}-{setup}" for job in ("lora1b-recipe", "lora1b-trainer") for setup in ("equal", "unequal")),
-    *("qlora8b-trainer-equal", "qlora8b-trainer-unequal", "bert-trainer-equal"),
-    *(f"{job}-launch-{setup}" for setup in ("equal", "unequal") for job in ("sdxl", "resnet50", "nanogpt")),
-    *("qlora8b-recipe-late", "lora1b-trainer-late", "bert-trainer-late"),
-)
-"""The default rows. Neighbors run at the same time, so they have similar lengths."""
-ALL_ROWS = tuple(
-    f"{job}-{entry}-{name}"
-    for job in JOBS
-    for entry in (RECIPE_ENTRY, TRAINER, LAUNCH)
-    for name, setup in SETUPS.items()
-    if len(setup.slowdowns) > 1 and not (entry == LAUNCH and setup.is_late)
-)
+"""The title of each variation, and the fields of `Setup` that it changes. A row may combine several with "+"."""
+GOALS = {
+    "qlora8b-recipe-equal": 1.75,
+    "qlora8b-trainer-equal": 1.75,
+    "qlora8b-recipe-varied+late": 1.55,
+    "qlora8b-trainer-varied+logs": 1.55,
+    "rank16-recipe-varied+late": 1.5,
+    "rank32-trainer-varied+late+logs": 1.3,
+    "qlora8b-recipe-unequal": 1.15,
+    "qlora8b-recipe-2and1": 1.35,
+    "qlora8b-recipe-2and2": 1.6,
+    "full500m-trainer-equal": 1.3,
+    "nanogpt-launch-equal": 1.7,
+    "lora1b-launch-overseas+logs": None,
+}
+"""The default rows, with the speedup that each should reach."""
 
 
 class Row:
-    """One run, whose name has the form JOB-ENTRY-SETUP."""
+    """One run, whose name has the form JOB-ENTRY-SETUP. `steps` replaces the job's own length.
 
-    def __init__(self, name: str) -> None:
-        job, self.entry, setup = name.split("-")
-        self.name = name
-        self.job = JOBS[job]
-        self.setup = SETUPS[setup]
+    Raises:
+        ConfigError: If the name describes no run.
+    """
+
+    def __init__(self, name: str, steps: int | None = None) -> None:
+        if name.count("-") != 2:
+            raise ConfigError(
+                "A row's name must have three parts.",
+                field="--rows",
+                found=name,
+                next_step="Write JOB-ENTRY-SETUP, as in qlora8b-recipe-varied+late.",
+            )
+        job, entry, setups = name.split("-")
+        self._job_name = require_choice(job, JOBS, "--rows")
+        self.entry = require_choice(entry, ENTRIES, "--rows")
+        variations = [require_choice(setup, SETUPS, "--rows") for setup in setups.split("+")]
+        self.name = f"{self._job_name}-{self.entry}-{'+'.join(variations)}"
+        self.job = JOBS[self._job_name]
+        self.steps = steps or self.job.steps
+        self.setup = Setup()
+        for variation in variations:
+            self.setup = dataclasses.replace(self.setup, **SETUPS[variation][1])
+        self.setup_title = ", ".join(SETUPS[variation][0] for variation in variations)
         self.hosts = len(self.setup.slowdowns)
+        if self.entry == LAUNCH and self.setup.is_late:
+            raise ConfigError(
+                "No host can join late under launch.", field="--rows", found=name, next_step="Remove 'late'."
+            )
 
     @property
     def baseline(self) -> str:
-        """The name of the same run on the fastest host alone."""
-        return f"{self.name.rpartition('-')[0]}-{'alone' if self.setup.batch == BATCH else 'alone4'}"
+        """The name of the run on the first host alone. Lengths and logs do not change its time, so rows share it."""
+        variations = ["alone"]
+        if self.setup.batch != BATCH:
+            variations.insert(0, "four")
+        if self.workers(0) > 1:
+            variations.insert(0, "2and2")
+        return f"{self.job.same_alone or self._job_name}-{self.entry}-{'+'.join(variations)}"
 
-    @property
-    def samples(self) -> int:
-        """The samples of a step, summed over all hosts."""
-        grows = self.entry == LAUNCH and self.job.micro_batches == 1
-        return self.setup.batch * (self.hosts if grows else 1)
-
-    @property
-    def steps(self) -> int:
-        """The steps that one host takes in `JOB_S`."""
-        return round(JOB_S / self.job.step_s * BATCH / self.setup.batch)
+    def workers(self, host: int) -> int:
+        """Return the number of a host's GPUs."""
+        return self.setup.workers[min(host, 1)]
 
     def lab_spec(self) -> LabSpec:
         """Describe the homes, and a relay with a fast link if the row has one."""
 
         def rates(home_bps: float) -> tuple[str, ...]:
             full = [home_bps] * self.hosts + ([FAST_BPS] if self.setup.route == RELAY else [])
-            return tuple(f"{rate_bps / self.job.shrink / self.job.dilation:.0f}bit" for rate_bps in full)
+            return tuple(f"{rate_bps / self.job.shrink:.0f}bit" for rate_bps in full)
 
-        delay_s = self.setup.round_trip_s * self.job.dilation / 2
+        delay_s = self.setup.round_trip_s / 2
         spec = lab_spec(self.setup.route, rates(HOME_DOWN_BPS), delay_s=delay_s)
         return dataclasses.replace(spec, uploads=rates(HOME_UP_BPS), loss=self.setup.loss)

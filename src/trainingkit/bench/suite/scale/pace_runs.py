@@ -1,42 +1,55 @@
-"""Run one row of `pace_jobs` with the commands that a user would type, and time its steady steps."""
+"""Run one row of `pace_jobs` with the commands that a user would type, and time the whole job.
+
+The clock starts when the hosts that are present have built their models, and stops when the first host's command exits.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import math
+import itertools
 import re
+import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from trainingkit.bench.launcher import RECIPE, RELAY, RUN_FOLDER, TRAININGKIT, Hang
 from trainingkit.bench.suite.scale import stand_in
+from trainingkit.bench.suite.scale.job import HOME_UP_BPS
 from trainingkit.bench.suite.scale.pace_jobs import (
+    BATCH,
+    EVALUATE_EVERY,
     FOLDER_VARIABLE,
+    HELD_OUT,
     LAUNCH,
+    PASSES_FILE,
     ROW_VARIABLE,
     START_FILE,
-    STEPS_FILE,
+    STEPS_VARIABLE,
     TRAINER,
     Row,
 )
 from trainingkit.bench.suite.scale.runs import Machines, ObservedRun, read_cpu_ticks
 from trainingkit.core import toml
-from trainingkit.core.records import StartRecord, StepRecord
+from trainingkit.core.records import StartRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.workers.job_reports import JobStatus
 from trainingkit.netlab import Lab
-from trainingkit.netlab.network import ETHERNET_FRAME_BYTES, HOST_FRAMES, burst_bytes
+from trainingkit.netlab.network import burst_bytes
 from trainingkit.netlab.spec import DEVICE
 from trainingkit.sync.footprint import bucket_size_mb
 
-WARMUP_STEPS = 3
-"""The steps that are not timed after a start, or after a change of the level or the members."""
-SETTLING_STEPS = 14
-TIMED_STEPS, TIMED_STEPS_ALONE, TIMED_S = 12, 3, 6.0
+LATE_PASSES = 3
+"""A late host's command starts after this many passes of the first host."""
+MIN_PAUSE_S = 2.0
+MAX_SLOWDOWN = 4
+"""A run fails if it takes this many times as long as one host's steps, beyond the time limit."""
+MIN_BURST_BYTES = 3200
+QUEUE_BYTES = 70_000
 PRINTED = re.compile(r"speed: ([\d.]+) times")
-FORECAST = re.compile(r"([\d.]+) (?:times the speed of the fastest host|per step\))")
+ADVISED = re.compile(r"about ([\d.]+) times")
 SCRIPT = "train.py"
 SCRIPTS = {
     LAUNCH: f"""import torch.distributed as dist
@@ -48,7 +61,11 @@ train_with_ddp()
     TRAINER: f"""from transformers import Trainer, TrainingArguments
 from {stand_in.__name__} import build_data, build_model, trainer_arguments
 
-Trainer(build_model(), TrainingArguments("out", **trainer_arguments()), train_dataset=build_data()[0]).train()
+model = build_model()
+train, held_out = build_data()
+trainer = Trainer(model, TrainingArguments("out", **trainer_arguments()), train_dataset=train, eval_dataset=held_out)
+trainer.train()
+trainer.save_model()
 """,
 }
 
@@ -67,33 +84,46 @@ class PaceRun(ObservedRun):
 
     def __init__(self, lab: Lab, folder: Path, row: Row, machines: Machines) -> None:
         env = {**machines.env, ROW_VARIABLE: row.name, FOLDER_VARIABLE: str(folder), "HF_HUB_OFFLINE": "1"}
+        env[STEPS_VARIABLE] = str(row.steps)
         super().__init__(lab, folder, row.setup.route, env)
         self.alive = {0}
         self._row = row
         self._machines = machines
 
-    def measure(self) -> dict[str, Any]:
-        """Return the measurements in the job's own seconds, or the reason for a failure."""
+    def measure(self, starting: contextlib.AbstractContextManager[Any]) -> dict[str, Any]:
+        """Return the measurements, or the reason for a failure.
+
+        Args:
+            starting: A lock that is held until training has begun, because two starts would compete for the CPU.
+        """
+        row = self._row
+        limit_s = self._machines.limit_s + MAX_SLOWDOWN * row.steps * row.job.step_s * row.setup.batch / BATCH
         try:
-            if self._row.job.shrink > 1:
-                self._shrink_bursts()
-            self._start_first_host()
-            before_join = self._add_joiners()
-            steady, cpu = self._time_steady_steps()
+            with starting:
+                advised = _ask_for_advice(row) if row.hosts > 1 else None
+                began_s = self._start_hosts()
+            ticks = read_cpu_ticks()
+            self.until(lambda: self.processes[0].poll() == 0, "end of the job", deadline_s=limit_s)
         except Hang as error:
             return {"failure": str(error)}
-        dilation = self._row.job.dilation
+        ended_s = time.monotonic()
+        busy, total = (after - before for before, after in zip(ticks, read_cpu_ticks(), strict=True))
+        passes = self._read_passes()
+        gaps = [after[0] - sum(before) for before, after in itertools.pairwise(passes)]
         output = " ".join(self.output(0).split())
         level, members = self._read_state()
-        since_join = self._step_times()[before_join - 1 :] if before_join else []
         return {
-            "step_s": (steady[-1] - steady[0]) / (len(steady) - 1) / dilation,
+            "job_s": ended_s - began_s,
             "printed": next(map(float, reversed(PRINTED.findall(output))), None),
-            "forecast": next(map(float, reversed(FORECAST.findall(output))), None),
+            "advised": advised,
             "level": level,
-            "stayed_out": members < self._row.hosts,
-            "cpu": cpu,
-            "since_join_s": [round((time_s - since_join[0]) / dilation, 3) for time_s in since_join],
+            "stayed_out": row.hosts > 1 and members <= row.workers(0),
+            "start_s": passes[0][0] - began_s,
+            "waits_s": sum(gap for gap in gaps if gap < MIN_PAUSE_S),
+            "pauses_s": sum(gap for gap in gaps if gap >= MIN_PAUSE_S),
+            "end_s": ended_s - sum(passes[-1]),
+            "sent_bytes": round(self.lab.counters(0).sent_bytes * row.job.shrink),
+            "cpu": busy / max(1, total),
         }
 
     def _shrink_bursts(self) -> None:
@@ -102,7 +132,8 @@ class PaceRun(ObservedRun):
             rate_bps = self.lab.spec.upload_bps[host]
             assert rate_bps is not None
             burst = burst_bytes(rate_bps)
-            limits = f"burst {burst / self._row.job.shrink:.0f} limit {HOST_FRAMES * ETHERNET_FRAME_BYTES}"
+            scaled = max(MIN_BURST_BYTES, round(burst / self._row.job.shrink))
+            limits = f"burst {scaled} limit {max(QUEUE_BYTES, rate_bps // 80)}"  # At least 100 ms.
             command = f"tc qdisc change dev {DEVICE} handle {burst // 1000:x}: tbf rate {rate_bps}bit {limits}"
             if self.lab.run(host, command.split()).wait():
                 raise Hang(f"`{command}` failed")
@@ -116,9 +147,9 @@ class PaceRun(ObservedRun):
         else:
             bucket_mb = 0.999 * bucket_size_mb(row.job.parameters) / row.job.shrink  # Rounding must not merge buckets.
             words = ["train", name, "--set", f"run.folder={RUN_FOLDER}", "--set", f"sync.bucket_mb={bucket_mb}"]
-        command = self._machines.fork([*TRAININGKIT, *words])
+        command = [*TRAININGKIT, *words, "--workers", str(row.workers(0))]
         script = ["--", name] if row.entry == LAUNCH else []
-        if row.hosts == 1 and row.entry == LAUNCH:
+        if row.hosts == 1:
             self.start(0, [*command, *script])
         elif row.setup.route == RELAY:
             self._start_hub([*TRAININGKIT, "relay"])
@@ -126,77 +157,68 @@ class PaceRun(ObservedRun):
         else:
             self._start_hub([*command, "--invite"], script)
 
-    def _add_joiners(self) -> int:
-        """Start the other hosts, and wait until each trains or stays out. Return the steps taken before they start."""
-        joiners = range(1, self._row.hosts)
+    def _start_hosts(self) -> float:
+        """Start all commands, wait for the first steps, and return the time at which the job began."""
+        row = self._row
         limit_s = self._machines.limit_s
-        if self._row.setup.is_late:
-            (self._folder / START_FILE).touch()
-            self.until(lambda: len(self._step_times()) > WARMUP_STEPS, "first steps", deadline_s=limit_s)
-        steps = len(self._step_times())
-        for host in joiners:
-            self.start(host, self._machines.fork([*TRAININGKIT, "join", "--allow-code"]), invited=True)
+        if row.job.shrink > 1:
+            self._shrink_bursts()
+        self._start_first_host()
+        if not row.setup.is_late:
+            self._start_joiners()
+        built = [self._folder / self.lab.name(host) for host in self.alive]
+        self.until(lambda: all(path.exists() for path in built), "model on all hosts", deadline_s=limit_s)
+        (self._folder / START_FILE).touch()
+        began_s = time.monotonic()
+        self.until(lambda: len(self._read_passes()) > LATE_PASSES, "first steps", deadline_s=limit_s)
+        if row.setup.is_late:
+            self._start_joiners()
+        return began_s
+
+    def _start_joiners(self) -> None:
+        for host in range(1, self._row.hosts):
+            workers = str(self._row.workers(host))
+            self.start(host, [*TRAININGKIT, "join", "--allow-code", "--workers", workers], invited=True)
             self.alive.add(host)
 
-        def is_ready(host: int) -> bool:
-            return (self._folder / self.lab.name(host)).exists() or self._has_joined(host)
-
-        self.until(lambda: all(map(is_ready, joiners)), "model on all hosts", deadline_s=limit_s)
-        (self._folder / START_FILE).touch()
-        if self._row.entry != LAUNCH:
-            self.until(lambda: all(map(self._has_joined, joiners)), "join of all hosts", deadline_s=limit_s)
-        return steps
-
-    def _time_steady_steps(self) -> tuple[list[float], float]:
-        """Return the ends of steps with a constant level and constant members, and the CPU's load meanwhile."""
-        is_alone = self._row.hosts == 1
-        first = len(self._step_times()) + (WARMUP_STEPS if is_alone else SETTLING_STEPS)
-        state = self._read_state()
-        ticks = read_cpu_ticks()
-
-        def find_window() -> list[float]:
-            nonlocal first, state, ticks
-            times = self._step_times()
-            if (latest := self._read_state()) != state:
-                state = latest
-                first = max(first, len(times) + WARMUP_STEPS)
-            if len(times) < first:
-                ticks = read_cpu_ticks()
-                return []
-            # These levels send in only some steps, so the window must hold whole periods.
-            period = math.prod(map(int, re.findall(r"(?:every|hidden)\((\d+)", state[0])))
-            count = (len(times) - first) // period * period
-            window = times[first - 1 : first + count]
-            has_enough = count >= (TIMED_STEPS_ALONE if is_alone else TIMED_STEPS)
-            return window if has_enough and window[-1] - window[0] >= TIMED_S else []
-
-        window = self.until(find_window, "steady steps", deadline_s=self._machines.limit_s)
-        busy, total = (after - before for before, after in zip(ticks, read_cpu_ticks(), strict=True))
-        return window, busy / max(1, total)
-
-    def _step_times(self) -> list[float]:
-        path = self._folder / STEPS_FILE
-        if path.exists():
-            return list(map(float, path.read_text(encoding="ascii").split()))
-        return [step.time_s for step in self._of_kind(StepRecord) if step.committed]
+    def _read_passes(self) -> list[list[float]]:
+        """Return the start and the duration of each training pass of the first worker."""
+        path = self._folder / PASSES_FILE
+        lines = path.read_text(encoding="ascii").splitlines() if path.exists() else []
+        return [list(map(float, line.split())) for line in lines]
 
     def _read_state(self) -> tuple[str, int]:
-        """Return the level and the number of hosts that train."""
-        if self._row.entry == LAUNCH:
+        """Return the last level, and the number of workers that trained at the end."""
+        row = self._row
+        if row.entry == LAUNCH:
             statuses = (JobStatus.read(RunFolder(path)) for path in self.lab.disk(0).work.glob("runs/*"))
-            return "".join(status.summary.get("codec", "") for status in statuses if status), self._row.hosts
-        starts = self._of_kind(StartRecord)
-        members = starts[-1].world_size if starts else 1
+            level = "".join(status.summary.get("codec", "") for status in statuses if status)
+            return level, sum(map(row.workers, range(row.hosts)))
+        members = self._of_kind(StartRecord)[-1].world_size
         return str(self.level) if members > 1 else "none", members
+
+
+def _ask_for_advice(row: Row) -> float | None:
+    """Return the gain that `trainingkit advise` predicts for the job at full size, or None if it predicts none."""
+    step_s = row.job.step_s * row.setup.batch / BATCH
+    times = [f"{step_s * slowdown / row.workers(host)}s" for host, slowdown in enumerate(row.setup.slowdowns)]
+    command = [*TRAININGKIT, "advise", "--params", str(row.job.parameters), "--step-alone", *times]
+    command += ["--link", f"{HOME_UP_BPS:.0f}bit", "--ping", f"{row.setup.round_trip_s}s"]
+    if row.job.is_lora:
+        command.append("--lora")
+    answer = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    gain = ADVISED.search(answer.partition("\n")[0])
+    return float(gain[1]) if gain else None
 
 
 def _format_recipe(row: Row) -> str:
     recipe = {
-        "workers": 1,
         "run": {"steps": row.steps, "device": "cpu", "tune": False},
-        "model": {"kind": "pretrained-python", "ref": f"{stand_in.__name__}:build_model"},
+        "model": {"kind": "python", "ref": f"{stand_in.__name__}:build_model"},
         "data": {"kind": "python", "ref": f"{stand_in.__name__}:build_data"},
-        "batch": {"global": row.samples},
+        "batch": {"global": row.setup.batch},
         "optimizer": {"kind": "adamw", "lr": stand_in.LEARNING_RATE},
+        "eval": {"every": EVALUATE_EVERY, "samples": HELD_OUT},
+        "snapshot": {"every": EVALUATE_EVERY, "keep_best": True},
     }
     return toml.dump(recipe)

@@ -16,10 +16,13 @@ from torch import Tensor, nn
 
 from trainingkit.bench.suite.scale.pace_jobs import (
     BATCH,
+    EVALUATE_EVERY,
     FOLDER_VARIABLE,
+    HELD_OUT,
+    PASSES_FILE,
     ROW_VARIABLE,
     START_FILE,
-    STEPS_FILE,
+    STEPS_VARIABLE,
     TRAINER,
     Row,
 )
@@ -31,6 +34,7 @@ LABEL_NOISE = 0.1
 LEARNING_RATE = 1e-4
 FORWARD_SHARE = 1 / 3
 DDP_BUCKET_MB = 25
+MICRO_BATCHES = 4
 
 
 class StandIn(nn.Module):
@@ -38,9 +42,12 @@ class StandIn(nn.Module):
 
     The inputs have a power-law spectrum, and each sample has its own inputs and noise. Gradients therefore differ
     between ranks and steps, and the loss falls slowly. The model sleeps until deadlines, which absorbs its CPU time.
+
+    Args:
+        passes: A file that receives the start and the duration of each training pass.
     """
 
-    def __init__(self, row: Row, host: int) -> None:
+    def __init__(self, row: Row, host: int, passes: Path | None = None) -> None:
         super().__init__()
         job = row.job
         count, rows, columns = job.shape
@@ -50,17 +57,21 @@ class StandIn(nn.Module):
         self.matrices = nn.ParameterList(0.02 * randn(rows, columns) for _ in range(count))
         self._noise = randn(2, 2 * SAMPLES * TOKENS)
         self._spectrum = torch.arange(1.0, columns + 1).rsqrt()[randn(columns).argsort()]
-        self._sample_s = job.step_s * job.dilation * row.setup.slowdowns[host] / BATCH
-        # With accumulation, only the last backward pass can overlap with the exchange.
-        self._backward_share = (1 - FORWARD_SHARE) / max(1, job.micro_batches // row.hosts)
+        lengths = np.random.default_rng(0).lognormal(0, row.setup.spread, SAMPLES)
+        self._sample_seconds = lengths / lengths.mean() * job.step_s * row.setup.slowdowns[host] / BATCH
+        self._passes = passes
         self._returns_tuple = row.entry == TRAINER
 
     def forward(self, labels: Tensor) -> Tensor | tuple[Tensor]:
         """Return the mean loss of the samples with the numbers `labels`."""
         began_s = time.monotonic()
+        seconds = float(self._sample_seconds[labels.numpy()].sum())
+        if self._passes is not None and torch.is_grad_enabled():
+            with self._passes.open("a", encoding="ascii") as file:
+                file.write(f"{began_s} {seconds}\n")
 
         def sleep_until(share: float, _gradient: Tensor | None = None) -> None:
-            time.sleep(max(0.0, began_s + share * len(labels) * self._sample_s - time.monotonic()))
+            time.sleep(max(0.0, began_s + share * seconds - time.monotonic()))
 
         def draw(source: int, width: int) -> Tensor:
             starts = TOKENS * labels.view(-1, 1) + torch.arange(TOKENS)
@@ -78,46 +89,69 @@ class StandIn(nn.Module):
         for number, matrix in enumerate(self.matrices):
             loss = loss + nn.functional.mse_loss(nn.functional.linear(inputs, matrix), targets[number])
             if loss.requires_grad:
-                loss.register_hook(functools.partial(sleep_until, 1 - self._backward_share * number / count))
-        if loss.requires_grad:
-            sleep_until(FORWARD_SHARE)
+                loss.register_hook(functools.partial(sleep_until, 1 - (1 - FORWARD_SHARE) * number / count))
+        sleep_until(FORWARD_SHARE)
         return (loss,) if self._returns_tuple else loss
 
 
+def _read_row() -> Row:
+    return Row(os.environ[ROW_VARIABLE], int(os.environ[STEPS_VARIABLE]))
+
+
 def build_model() -> StandIn:
-    """Build this host's model, and wait until the benchmark lets the hosts start."""
+    """Build this host's model. A worker then waits until the benchmark starts its clock."""
     folder = Path(os.environ[FOLDER_VARIABLE])
     host = socket.gethostname()
+    is_first = host == "h0" and os.environ.get("LOCAL_RANK", "0") == "0"
+    model = StandIn(_read_row(), int(host.removeprefix("h")), folder / PASSES_FILE if is_first else None)
     (folder / host).touch()
     while not (folder / START_FILE).exists():
-        time.sleep(0.1)
-    return StandIn(Row(os.environ[ROW_VARIABLE]), int(host.removeprefix("h")))
+        time.sleep(0.05)
+    return model
 
 
 def build_data() -> tuple[Any, Any]:
     """Return the training and validation samples."""
     samples = [{"labels": np.array(number)} for number in range(SAMPLES)]
-    return samples[BATCH:], samples[:BATCH]
+    return samples[HELD_OUT:], samples[:HELD_OUT]
 
 
 def trainer_arguments() -> dict[str, Any]:
     """Return the `TrainingArguments` of the Trainer script."""
-    row = Row(os.environ[ROW_VARIABLE])
-    job = {"per_device_train_batch_size": row.samples, "max_steps": row.steps, "learning_rate": LEARNING_RATE}
-    return job | {"use_cpu": True, "report_to": "none", "save_strategy": "no", "disable_tqdm": True}
+    row = _read_row()
+    return {
+        "per_device_train_batch_size": row.setup.batch // MICRO_BATCHES,
+        "gradient_accumulation_steps": MICRO_BATCHES,
+        "max_steps": row.steps,
+        "learning_rate": LEARNING_RATE,
+        "eval_strategy": "steps",
+        "eval_steps": EVALUATE_EVERY,
+        "save_steps": EVALUATE_EVERY,
+        "logging_steps": row.setup.log_every,
+        "prediction_loss_only": True,
+        "use_cpu": True,
+        "report_to": "none",
+        "disable_tqdm": True,
+    }
 
 
 def train_with_ddp() -> None:
-    """Run a plain DDP loop on the default group. Rank 0 writes down the time at which each step ends."""
-    row = Row(os.environ[ROW_VARIABLE])
+    """Run a plain DDP loop with logs, evaluations and checkpoints on the default group."""
+    row = _read_row()
     model = nn.parallel.DistributedDataParallel(build_model(), bucket_cap_mb=DDP_BUCKET_MB / row.job.shrink)
     optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
-    torch.manual_seed(dist.get_rank())
-    for _ in range(row.steps):
-        model(torch.randint(SAMPLES, (row.samples // row.hosts,))).backward()
+    own = slice(dist.get_rank(), None, dist.get_world_size())
+    torch.manual_seed(0)
+    for step in range(1, row.steps + 1):
+        loss = model(torch.randint(HELD_OUT, SAMPLES, (row.setup.batch,))[own])
+        loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        if dist.get_rank() == 0:
-            with Path(os.environ[FOLDER_VARIABLE], STEPS_FILE).open("a", encoding="ascii") as file:
-                file.write(f"{time.time()}\n")
+        if step % row.setup.log_every == 0:
+            dist.all_reduce(loss.detach())
+        if step % EVALUATE_EVERY == 0:
+            with torch.no_grad():
+                dist.all_reduce(model.module(torch.arange(HELD_OUT)[own]))
+            if dist.get_rank() == 0:
+                torch.save(model.module.state_dict(), "model.pt")
     dist.destroy_process_group()

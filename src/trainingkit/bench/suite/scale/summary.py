@@ -18,7 +18,7 @@ from trainingkit.bench.suite.scale.job import (
     WEAK_HOSTS,
     Job,
 )
-from trainingkit.bench.suite.scale.pace_jobs import ALL_ROWS, JOB_S, LAUNCH, Row
+from trainingkit.bench.suite.scale.pace_jobs import GOALS, LAUNCH, Row
 from trainingkit.codec import parse
 from trainingkit.codec.size import matrix_bytes
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
@@ -37,11 +37,11 @@ NOTES = [
     "join_per_state is the most that a joining host received until its admission, divided by the size of the state.",
 ]
 PACE_NOTES = [
-    "speedup is the samples per second in steady steps, divided by those of the fastest host in a run of its own.",
-    "join_cost_s is the furthest that the run fell behind that host, and join_share its share of a ten-minute job.",
+    "speedup is the time of the whole job on the first host alone, divided by job_s.",
+    "start_s precedes the first pass, and end_s follows the last. pauses_s sums the gaps of 2 s or more between "
+    "passes, and waits_s the shorter ones.",
 ]
-SPEEDUP_GOALS = {"equal": ">= 1.7", "unequal": ">= 1.15", "four": ">= 3"}
-NO_SLOWDOWN = ">= 0.95"
+NO_SLOWDOWN = 0.95
 
 
 def summarize_runs(runs: Measured) -> Result:
@@ -111,30 +111,25 @@ def _speed_checks(case: str, rows: list[dict[str, Any]], *, is_fixed: bool) -> l
 
 
 def _pace_rows(stages: Stages) -> list[dict[str, Any]]:
+    jobs = {name: stage for name, stage in stages.items() if "job_s" in stage}  # Earlier releases timed only steps.
     rows = []
-    for row in map(Row, ALL_ROWS):
-        if row.name not in stages or row.baseline not in stages:
-            continue
-        stage = dict(stages[row.name])
-        alone_s = stages[row.baseline]["step_s"] * row.samples / Row(row.baseline).samples
-        if times := stage.pop("since_join_s"):
-            stage["join_cost_s"] = max(time_s - steps * alone_s for steps, time_s in enumerate(times))
-            stage["join_share"] = stage["join_cost_s"] / JOB_S
-        rows.append({"run": row.name, "speedup": alone_s / stage["step_s"], "alone_s": alone_s, **stage})
+    for row in map(Row, dict.fromkeys([*GOALS, *jobs])):
+        if row.hosts > 1 and row.name in jobs and row.baseline in jobs:
+            stage = jobs[row.name]
+            alone_s = jobs[row.baseline]["job_s"]
+            rows.append({"run": row.name, "speedup": alone_s / stage["job_s"], "alone_s": alone_s, **stage})
     return rows
 
 
 def _pace_checks(row: dict[str, Any]) -> list[Check]:
     name = row["run"]
-    job, entry, setup = name.split("-")
     checks = []
-    if entry != LAUNCH or setup != "unequal":  # `launch` can neither balance the hosts nor leave one out.
-        goal = NO_SLOWDOWN if job == "bert" else SPEEDUP_GOALS.get(setup, NO_SLOWDOWN)
-        checks.append(_check(f"speedup@{name}", row["speedup"], goal))
+    # `launch` can neither balance the hosts nor leave one out.
+    if goal := GOALS.get(name, None if Row(name).entry == LAUNCH else NO_SLOWDOWN):
+        checks.append(_check(f"speedup@{name}", row["speedup"], f">= {goal}"))
     if not row["stayed_out"]:
         checks.append(_check(f"printed_error@{name}", abs((row["printed"] or 0) / row["speedup"] - 1), "<= 0.15"))
-    if "join_share" in row:
-        checks.append(_check(f"join_share@{name}", row["join_share"], "<= 0.05"))
+    checks.append(_check(f"advised_error@{name}", abs((row["advised"] or 1) / row["speedup"] - 1), "<= 0.15"))
     return checks
 
 

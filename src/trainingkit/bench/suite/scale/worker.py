@@ -15,7 +15,6 @@ from torch import nn
 from trainingkit.codec import Codec
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.launch.workers.fork_server import TRANSFORMERS_MODULES, WORKER_MODULE, import_without_cuda
-from trainingkit.models.kinds.python import PythonSection
 from trainingkit.models.registry import MODELS, ModelSection
 
 
@@ -38,14 +37,6 @@ class WaitingSection(ModelSection):
     def parameter_count(self, info: DataInfo) -> int:
         """Count the elements of the three matrices."""
         return sum(rows * columns for rows, columns in self.shapes)
-
-
-class PretrainedPythonSection(PythonSection):
-    """Settings of a model from Python code that stands in for a pretrained one."""
-
-    def is_pretrained(self) -> bool:
-        """Return True, so that "auto" applies its rules for fine-tuning."""
-        return True
 
 
 class WaitingModel(nn.Module):
@@ -72,7 +63,6 @@ class WaitingModel(nn.Module):
 def preload(*codecs: str) -> None:
     """Register the model, import what `train` and `join` import, and compile the kernels of `codecs`."""
     MODELS.register("waiting")(WaitingSection)
-    MODELS.register("pretrained-python")(PretrainedPythonSection)
     import_without_cuda([*TRANSFORMERS_MODULES, "peft", WORKER_MODULE])
     torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports the compiler
     for module in ("cli.train", "launch.start", "launch.hosts.roles", "launch.hosts.open_run", "trainer.trainer"):
