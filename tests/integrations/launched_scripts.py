@@ -324,6 +324,23 @@ if __name__ == "__main__":
 """,
 }
 
+HOST_REPLICAS = """
+dist.init_process_group("gloo")
+model = DDP(network())
+optimizer = torch.optim.AdamW(model.parameters())
+train(model, optimizer, range(12))
+ranks = (0, 1) if RANK < 2 else (2,)
+oracle = network()
+oracle.load_state_dict(model.module.state_dict())
+oracle(torch.cat([batch(12, rank) for rank in ranks])).square().mean().backward()
+optimizer.zero_grad()
+model(batch(12)).square().mean().backward()
+torch.testing.assert_close([each.grad for each in model.parameters()], [each.grad for each in oracle.parameters()])
+optimizer.step()
+show(flat(model).sum().item())
+dist.destroy_process_group()
+"""
+
 ON_GPUS = """
 if "SIMULATED_CUDA_LIBRARY" in os.environ:  # The simulated GPU lacks SyncBatchNorm's kernels. These suit this model.
     def gather_stats(x, means, scales, *_):

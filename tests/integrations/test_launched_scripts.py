@@ -111,6 +111,14 @@ def test_ddp_is_compressed_unless_the_script_handles_its_gradients(job, loops):
         assert notice in job.output(0)
 
 
+@pytest.mark.long
+def test_local_steps_use_the_mean_gradient_of_their_host(job):
+    job.run(scripts.HOST_REPLICAS, "--workers", "2", "--codec", "stream(3)|all|int4(block=64)")
+    first, neighbor, remote = job.finish()
+    assert first == neighbor != remote
+    assert len({re.search(r"\S+ kB of gradients instead of .*", job.output(host))[0] for host in (0, 1)}) == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", scripts.FRAMEWORKS)
 def test_framework_splits_the_data_among_unequal_hosts(job, name):

@@ -54,16 +54,23 @@ class ExchangePlan:
     Args:
         algorithm: `RING` for DDP's all-reduce, or the registered name of an exchange.
         owners: The ranks that each sum one shard, in the order of the shards. It is empty for `RING` and `GATHER`.
+        by_host: Whether each host is one replica, whose first rank sends its compressed message. N then counts hosts.
     """
 
     topology: Topology
     algorithm: str
     owners: tuple[int, ...] = ()
+    by_host: bool = False
+
+    @cached_property
+    def senders(self) -> Topology:
+        """The topology of the ranks that send messages."""
+        return self.topology.first_ranks_only() if self.by_host and self.algorithm != RING else self.topology
 
     @property
     def has_few_owners(self) -> bool:
         """Whether some ranks own shards and others do not."""
-        return 0 < len(self.owners) < self.topology.ranks
+        return 0 < len(self.owners) < self.senders.ranks
 
     @property
     def trips(self) -> int:
@@ -74,7 +81,7 @@ class ExchangePlan:
     @property
     def messages_per_rank(self) -> float:
         """The messages that a rank addresses to others. With few owners, this is for a rank that owns no shard."""
-        ranks = self.topology.ranks
+        ranks = self.senders.ranks
         if self.algorithm == GATHER:
             return ranks - 1.0
         if self.algorithm == HIERARCHICAL:
@@ -107,7 +114,7 @@ class ExchangePlan:
 
     @cached_property
     def _phases(self) -> list[list[LinkLoad]]:
-        topology, ranks = self.topology, self.topology.ranks
+        topology, ranks = self.senders, self.senders.ranks
         if self.algorithm == RING:
             return [_ring_loads(topology, 2 * (ranks - 1) / ranks)]
         if self.algorithm == GATHER:
@@ -130,6 +137,7 @@ def plan_exchange(
     compressed: bool = True,
     low_rank: bool = False,
     has_islands: bool = False,
+    by_host: bool = False,
     shard_two_ranks: bool = False,
     choose_owners: bool = True,
 ) -> ExchangePlan:
@@ -141,18 +149,20 @@ def plan_exchange(
     Args:
         compressed: False for DDP's all-reduce.
         has_islands: Whether the ranks form equal groups with fast links, which the hierarchical exchange needs.
+        by_host: See `ExchangePlan`.
         shard_two_ranks: Use the sharded exchange for two ranks too. Its result is one message instead of two, which
             halves what a worker must download to catch up.
         choose_owners: Let only reachable hosts with good links own shards. Otherwise every rank owns one.
     """
-    everyone = tuple(range(topology.ranks))
+    senders = topology.first_ranks_only() if by_host else topology
+    everyone = tuple(sorted(rank for host in senders.hosts for rank in host.ranks))
     if not compressed:
-        return ExchangePlan(topology, RING)
+        return ExchangePlan(topology, RING, by_host=by_host)
     if has_islands and not low_rank:
         return ExchangePlan(topology, HIERARCHICAL, everyone)
     if low_rank or (len(everyone) == 2 and not shard_two_ranks):
-        return ExchangePlan(topology, GATHER)
-    plan = ExchangePlan(topology, SHARDED, everyone)
+        return ExchangePlan(topology, GATHER, by_host=by_host)
+    plan = ExchangePlan(topology, SHARDED, everyone, by_host)
     training_hosts = sum(bool(host.ranks) for host in topology.hosts)
     if choose_owners and topology.hub is not None and training_hosts >= MIN_HOSTS_FOR_OWNERS:
         return _choose_owners(plan)
@@ -198,21 +208,23 @@ class Traffic:
         plan = plan_exchange(
             topology,
             compressed=algorithm != RING,
-            low_rank=algorithm == GATHER and self.plan.topology.ranks > 2,
+            low_rank=algorithm == GATHER and self.plan.senders.ranks > 2,
             has_islands=algorithm == HIERARCHICAL,
+            by_host=self.plan.by_host,
             choose_owners=self.choose_owners,
         )
         return replace(self, plan=plan)
 
     def to_table(self) -> dict[str, Any]:
         """Convert to the JSON values that `from_table` reads."""
-        return vars(self) | {"plan": [self.plan.topology.to_table(), self.plan.algorithm, list(self.plan.owners)]}
+        plan = self.plan
+        return vars(self) | {"plan": [plan.topology.to_table(), plan.algorithm, list(plan.owners), plan.by_host]}
 
     @staticmethod
     def from_table(table: Mapping[str, Any]) -> Traffic:
         """Read the result of `to_table`."""
-        topology, algorithm, owners = table["plan"]
-        plan = ExchangePlan(Topology.from_table(topology), algorithm, tuple(owners))
+        topology, algorithm, owners, *by_host = table["plan"]  # Earlier releases stored three values.
+        plan = ExchangePlan(Topology.from_table(topology), algorithm, tuple(owners), any(by_host))
         return replace(Traffic(**table), plan=plan)
 
 

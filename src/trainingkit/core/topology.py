@@ -62,6 +62,10 @@ class Topology:
         """The lowest known upload rate of a host that trains, or None if no rate is known."""
         return min((host.upload for host in self.hosts if host.ranks and host.upload), default=None)
 
+    def first_ranks_only(self) -> Topology:
+        """Return the topology with only the first rank of each host. These ranks keep their numbers."""
+        return replace(self, hosts=tuple(replace(host, ranks=host.ranks[:1]) for host in self.hosts))
+
     def host_of(self, rank: int) -> int:
         """Return the index of a rank's host."""
         return next(index for index, host in enumerate(self.hosts) if rank in host.ranks)

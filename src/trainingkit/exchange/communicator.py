@@ -64,9 +64,15 @@ class Communicator:
         meter: Times every collective.
         owners: The ranks that were chosen to own shards, in order. By default every rank owns one.
         gathers: Whether `all_gather` will be used, for which the hub may need a connection.
+
+    Attributes:
+        replica_ranks: The number of ranks for which one message stands (`exchange.host_communicator`).
+        uses_link: Whether this rank is the one that sends it.
     """
 
     owners: tuple[int, ...] | None = None
+    replica_ranks = 1
+    uses_link = True
 
     def __init__(
         self,
@@ -131,6 +137,9 @@ class Communicator:
         if self._meter is not None and timed_bytes:
             self._meter.watch(work, timed_bytes, begin_s)
         return work
+
+    def share_result(self, rows: torch.Tensor) -> None:
+        """Give a round's uint8 result to the other ranks of this replica. By default there are none."""
 
     def _swap(self, received: torch.Tensor, *, own: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Send `sent` to the only peer, and fill the rows of `received` with its message and with `own`."""

@@ -23,6 +23,7 @@ from trainingkit.codec.size import is_low_rank
 from trainingkit.compat.ddp import ddp_process_group, has_comm_hook
 from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import ClusterError, ConfigError
+from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.core.logging import LOG
 from trainingkit.core.topology import Topology
 from trainingkit.core.units import format_names
@@ -104,6 +105,7 @@ def build_sync(
     shard_two_ranks: bool = False,
     topology: Topology | None = None,
     choose_owners: bool = True,
+    host_replicas: bool = False,
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
 
@@ -126,6 +128,7 @@ def build_sync(
         embeddings: Also compress embeddings and the output head. By default, only "auto" does.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
         shard_two_ranks, topology, choose_owners: See `core.exchange_plan.plan_exchange`.
+        host_replicas: See `set_up_exchange`. The loop must then call `average_in_host` in local steps.
 
     Raises:
         ConfigError: If the model is not wrapped in DDP, has sparse gradients or already has a communication hook, or if
@@ -175,6 +178,8 @@ def build_sync(
         shard_two_ranks=shard_two_ranks,
         topology=topology,
         choose_owners=choose_owners,
+        host_replicas=host_replicas,
+        device=model_device(model),
     )
     builder = _CompressionBuilder(
         model,
@@ -196,7 +201,7 @@ def build_sync(
     may_stream = optimizer is not None and any(level.streams for level in mode.policy.levels)
     # Hidden and local steps never run together, so they share one group for their small messages.
     group = new_group(ranks, timeout_s) if may_hide or may_stream else None
-    sync = Synchronizer(mode, [] if optimizer is None else [optimizer], group)
+    sync = Synchronizer(mode, [] if optimizer is None else [optimizer], group, mode.replica)
     if may_hide and group is not None:
         sync.allow_hiding(group, prefix if hidden else None)
     if sync.may_switch and auto.for_script:
@@ -276,6 +281,11 @@ class _CompressionBuilder:
         with detect_lost_peers():
             plan = self._exchange.plan
             network = probe_network(group, control, gradient_bytes, model_device(ddp), self.auto.link, plan)
+        islands = self._exchange.islands
+        if plan.by_host:
+            network = replace(network, senders=tuple(ranks[0] for ranks in islands.groups))
+        elif plan.algorithm == HIERARCHICAL:
+            network = replace(network, ranks_per_link=islands.size)
         costs = estimate_costs(
             ddp.module,
             control,
@@ -395,6 +405,7 @@ class _CompressionBuilder:
                 residuals=self.residuals,
                 resumed=ResumedBuckets(ddp_process_group(ddp)) if resumes_buckets else None,
                 max_lead=int(self.hides_in_script),
+                replica=setup.replica,
             )
         except RuntimeError as error:
             raise ConfigError(

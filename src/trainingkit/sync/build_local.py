@@ -27,10 +27,17 @@ from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import AUTO_EXCHANGE, EverySpec, Stream, parse_every
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import SingleProcess
+from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.local_steps.fragment import AllAgree, assign_layers, build_fragments, decide_alone
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, build_correction
 from trainingkit.sync.modes.local import LocalMode
-from trainingkit.sync.parameters import compressed_names, trainable_by_name, trainable_elements, unsupported_names
+from trainingkit.sync.parameters import (
+    compressed_names,
+    sparse_names,
+    trainable_by_name,
+    trainable_elements,
+    unsupported_names,
+)
 from trainingkit.sync.section import AUTO_ISLANDS, IslandChoice
 from trainingkit.sync.synchronizer import Synchronizer
 from trainingkit.sync.transport import (
@@ -66,6 +73,7 @@ def build_local_steps(
     residuals: str = "auto",
     topology: Topology | None = None,
     choose_owners: bool = True,
+    host_replicas: bool = False,
 ) -> Sync:
     """Build a synchronizer for local steps, starting from rank 0's weights. All ranks must call this.
 
@@ -82,6 +90,7 @@ def build_local_steps(
         embeddings: Equivalent to `embeddings=true` in the codec string.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
         topology, choose_owners: See `core.exchange_plan.plan_exchange`.
+        host_replicas: See `set_up_exchange`. The loop must then call `average_in_host` in every step.
 
     Raises:
         ConfigError: If the optimizer is missing, the codec string or a dtype is unsupported, the model has fewer layers
@@ -107,11 +116,19 @@ def build_local_steps(
         align_model(inner, group, buffers=True)
         if isinstance(model, DistributedDataParallel):
             skip_constant_buffers(model)
-        set_up = partial(set_up_exchange, choice=islands, meter=None, topology=topology, choose_owners=choose_owners)
+        set_up = partial(
+            set_up_exchange,
+            choice=islands,
+            meter=None,
+            topology=topology,
+            choose_owners=choose_owners,
+            host_replicas=host_replicas and not sparse_names(inner),
+            device=model_device(inner),
+        )
         wire = _build_transport(
             spec, inner, group, timeout_s=timeout_s, set_up=set_up, tuner=tuner, residuals=residuals
         )
-        correction = build_correction(spec, [optimizer], named.values(), group, timeout_s)
+        correction = build_correction(spec, [optimizer], named.values(), group, timeout_s, wire.replica)
     bucket_bytes = round(1e6 * bucket_size_mb(trainable_elements(inner), bucket_mb))
     return assemble_sync(
         model,
@@ -150,7 +167,7 @@ def assemble_sync(
     """
     fragments = build_fragments(named, spec.every, wire, bucket_bytes=bucket_bytes, all_agree=all_agree)
     local = LocalMode(model, [optimizer], spec, fragments, wire, ranks=ranks, correction=correction)
-    return Synchronizer(local, [optimizer])
+    return Synchronizer(local, [optimizer], replica=wire and wire.replica)
 
 
 def build_for_script(
@@ -188,7 +205,9 @@ def _build_transport(
     matrices = Codec(spec.codec or DENSE_CODEC)
     exempt = Codec(exempt_codec(spec))
     compile_on_one_rank((matrices, exempt), group, tuner=tuner, device=codec_device(model, residuals))
-    exchange, communicators, network = _connect_ranks(spec.every.exchange, group, timeout_s=timeout_s, set_up=set_up)
+    exchange, communicators, network, replica = _connect_ranks(
+        spec.every.exchange, group, timeout_s=timeout_s, set_up=set_up
+    )
     queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
     placement = StatePlacement(model, residuals, exchange, communicators)
@@ -205,16 +224,17 @@ def _build_transport(
         device=device,
         notices=placement.take_notices(),
         offload=offload,
+        replica=replica,
     )
 
 
 def _connect_ranks(
     exchange: str, group: dist.ProcessGroup, *, timeout_s: float, set_up: Callable[..., ExchangeSetup]
-) -> tuple[str, list[Communicator], dict[str, Any]]:
-    """Return the exchange's name, communicators and network details. Only "auto" takes islands into account."""
+) -> tuple[str, list[Communicator], dict[str, Any], HostReplica | None]:
+    """Return the exchange's name, communicators, network details and host replica. Only "auto" uses islands."""
     if exchange == AUTO_EXCHANGE:
         setup = set_up(group, timeout_s=timeout_s)
-        return setup.exchange, setup.communicators, dict(setup.describe())
+        return setup.exchange, setup.communicators, dict(setup.describe()), setup.replica
     kind = EXCHANGES.get(exchange, field="every.exchange")
     flat = Islands.flat(dist.get_world_size(group))
     if not kind.fits(flat):
@@ -226,7 +246,7 @@ def _connect_ranks(
             next_step="Remove exchange= from the codec string.",
         )
     ranks = dist.get_process_group_ranks(group)
-    return exchange, [Communicator(new_group(ranks, timeout_s)) for _ in kind.groups(flat)], {}
+    return exchange, [Communicator(new_group(ranks, timeout_s)) for _ in kind.groups(flat)], {}, None
 
 
 def _check_arguments(

@@ -122,6 +122,18 @@ class LoopHooks:
             values = norms(list(gradients.values()))
         return dict(zip(gradients, values, strict=True)), math.sqrt(plain_sum(norm * norm for norm in values))
 
+    @property
+    def has_neighbors(self) -> bool:
+        """Whether other ranks of this host take the same local and hidden steps (`sync.host_replica`)."""
+        return False
+
+    def average_in_host(self, scale: float = 1.0) -> None:
+        """Average the gradients of such a step, which have this loss scale. All ranks of the host must call this."""
+
+    def any_in_host(self, condition: bool) -> bool:
+        """Return whether a condition holds on this rank or a neighbor. All ranks of the host must call this."""
+        return condition
+
     def before_unhooked_update(self) -> None:
         """Do the work of the optimizer's step pre-hooks now, for an update that changes weights before they run."""
 

@@ -114,4 +114,5 @@ def apply_round(
 
 def _make_stub_communicators(ranks: int, owners: int) -> list[Communicator]:
     """Return stand-ins for the communicators of an exchange. Decoding reads only their sizes."""
-    return [cast(Communicator, SimpleNamespace(rank=0, world_size=ranks, owners=tuple(range(owners))))] * 2
+    stub = SimpleNamespace(rank=0, world_size=ranks, owners=tuple(range(owners)), uses_link=True)
+    return [cast(Communicator, stub)] * 2

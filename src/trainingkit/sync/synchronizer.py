@@ -35,6 +35,8 @@ from trainingkit.sync.driver.hidden_hooks import HiddenHooks
 from trainingkit.sync.driver.local_hooks import LocalHooks
 from trainingkit.sync.every import EverySpec, Hidden, Stream, parse_every
 from trainingkit.sync.gradients.residuals import on_host
+from trainingkit.sync.host_replica import HostReplica
+from trainingkit.sync.host_state import align_host_optimizers, merge_host_states
 from trainingkit.sync.local_steps.fragment import build_fragments, group_into_buckets
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, corrects_lr
 from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
@@ -60,6 +62,7 @@ class Synchronizer(Sync):
         base_mode: The mode that owns the communicators.
         optimizers: The model's optimizers, if they are known yet (`bind_optimizers`).
         correction_group: A Gloo group that is idle during local steps, if the policy may start `stream`.
+        replica: This host's ranks, if each host is one replica.
 
     Attributes:
         local: The local mode while it is active, otherwise None.
@@ -71,6 +74,7 @@ class Synchronizer(Sync):
         base_mode: SynchronousMode | LocalMode,
         optimizers: Sequence[Optimizer] = (),
         correction_group: dist.ProcessGroup | None = None,
+        replica: HostReplica | None = None,
     ) -> None:
         super().__init__(base_mode.module, ranks=base_mode.ranks)
         self.local = base_mode if isinstance(base_mode, LocalMode) else None
@@ -81,6 +85,8 @@ class Synchronizer(Sync):
         self._optimizers = optimizers
         self._named = {} if self._synchronous is None else trainable_by_name(self._synchronous.ddp.module)
         self._correction_group = correction_group
+        self._replica = replica
+        self._host_weight: float | None = None
         self._round_timer: RoundTimer | None = None
         self._in_hidden_step = False
         self._is_launched = False
@@ -228,6 +234,21 @@ class Synchronizer(Sync):
         """Return the context for one forward and backward pass. Only a synchronous step's `last` one sends."""
         return self._step_mode.micro_batch(last=last)
 
+    @property
+    def has_neighbors(self) -> bool:
+        """Whether this rank forms one replica with other ranks of its host."""
+        return self._replica is not None and self._replica.ranks > 1
+
+    def average_in_host(self, scale: float = 1.0) -> None:
+        """Average a local or hidden step's gradients within this host. See `LoopHooks.average_in_host`."""
+        if self._replica is not None and self.has_neighbors:
+            named = self._named if self._is_launched else trainable_by_name(self.module)
+            self._host_weight = self._replica.average_gradients(list(named.values()), self.weight, scale)
+
+    def any_in_host(self, condition: bool) -> bool:
+        """Return whether a condition holds on any rank of this replica."""
+        return condition if self._replica is None else self._replica.on_any_rank(condition)
+
     def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
         """Clip the gradients like `Sync.clip`. A script's hidden steps use the same limit for their trial step."""
         if self._hidden_hooks:
@@ -256,7 +277,9 @@ class Synchronizer(Sync):
 
     def _end_step(self, *, taken: bool) -> SyncStats:
         began_s = time.perf_counter()
-        stats = self._step_mode.end_step(taken=taken, weight=self.weight)
+        weight = self.weight if self._host_weight is None else self._host_weight
+        self._host_weight = None
+        stats = self._step_mode.end_step(taken=taken, weight=weight)
         if not self._policy_sees_steps:
             return stats
         if self.local is not None:
@@ -427,7 +450,7 @@ class Synchronizer(Sync):
             correction = None
         elif correction is None:
             assert self._correction_group is not None
-            correction = LrCorrection(self._optimizers, self._named.values(), self._correction_group)
+            correction = LrCorrection(self._optimizers, self._named.values(), self._correction_group, self._replica)
         local = LocalMode(
             ddp,
             self._optimizers,
@@ -576,6 +599,8 @@ class Synchronizer(Sync):
         Raises:
             CheckpointError: If the state belongs to a different model.
         """
+        if self._replica is not None:
+            state_dict = self._equalize_in_host(state_dict, self._replica)
         if not self.may_switch:
             self._active_mode.restore(state_dict)
             return
@@ -593,6 +618,13 @@ class Synchronizer(Sync):
             self._start_local_steps(parse_every(state_dict["spec"]))
             self._active_mode.restore({name: value for name, value in state_dict.items() if name != GRADIENTS_KEY})
         self.switch_mode()
+
+    def _equalize_in_host(self, state_dict: dict[str, Any], replica: HostReplica) -> dict[str, Any]:
+        with detect_lost_peers():
+            if is_local_steps(state_dict):
+                for optimizer in self._optimizers:
+                    align_host_optimizers(optimizer, trainable_by_name(self.module), replica)
+            return merge_host_states(state_dict, replica)
 
     def salvage(self) -> dict[str, Any]:
         """Close all modes after a rank was lost, and recover their state. See `LoopHooks.salvage`."""

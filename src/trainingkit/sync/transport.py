@@ -24,18 +24,21 @@ from torch import nn
 from trainingkit.cluster.backends import GLOO, WITH_NCCL, backends_in_use, check_nccl
 from trainingkit.cluster.groups import is_reconnecting, new_group
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands
-from trainingkit.cluster.machine import available_memory
+from trainingkit.cluster.machine import available_memory, host_key
+from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.probe.collectives import probe_islands
+from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.codec import Codec
 from trainingkit.codec.loading import load_kernels
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exchange_plan import HIERARCHICAL, ExchangePlan, plan_exchange
 from trainingkit.core.logging import LOG
-from trainingkit.core.topology import Topology
+from trainingkit.core.topology import Host, Topology
 from trainingkit.core.units import format_bytes
 from trainingkit.device import allocated_bytes, is_gpu, reserved_bytes, unreserved_bytes
 from trainingkit.exchange.communicator import Communicator
+from trainingkit.exchange.host_communicator import HostCommunicator
 from trainingkit.exchange.messages import BATCH_ELEMENTS
 from trainingkit.exchange.parts import HOST
 from trainingkit.exchange.queue import OrderedQueue
@@ -43,8 +46,9 @@ from trainingkit.exchange.registry import EXCHANGES
 from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.sync.control import max_over_ranks, next_group_key
 from trainingkit.sync.footprint import MAX_BUCKET_MB, device_bytes_per_parameter
+from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.parameters import trainable_elements
-from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
+from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
 from trainingkit.tuning import Tuner
 
 EXEMPT_CODEC = "all|bf16"
@@ -82,8 +86,9 @@ class ExchangeSetup:
     Args:
         exchange: The algorithm's registered name.
         plan: The plan on the hosts' topology, or on direct and equal links if that is not known.
-        islands: The islands. A flat exchange has a single island with all ranks.
+        islands: The islands. Without any, all ranks form a single one.
         reason: A sentence for the user that explains the choice of islands.
+        replica: This host's ranks, if each host is one replica.
     """
 
     exchange: str
@@ -91,11 +96,16 @@ class ExchangeSetup:
     islands: Islands
     reason: str
     plan: ExchangePlan
+    replica: HostReplica | None = None
 
     def describe(self) -> dict[str, object]:
         """Return the islands, the reason for them and any chosen owners, for the report and the decision log."""
-        owners = {"owners": list(self.plan.owners)} if self.plan.has_few_owners else {}
-        return {"islands": [list(group) for group in self.islands.groups], "islands_reason": self.reason, **owners}
+        return {
+            "islands": [list(group) for group in self.islands.groups],
+            "islands_reason": self.reason,
+            **({"owners": list(self.plan.owners)} if self.plan.has_few_owners else {}),
+            **({"host_replicas": True} if self.plan.by_host else {}),
+        }
 
 
 @dataclass(frozen=True)
@@ -110,6 +120,7 @@ class RoundTransport:
         device: Where the codec runs.
         notices: Messages about that choice, which the first step reports.
         offload: Whether the global weights and the residuals are kept on the host instead of on `device`.
+        replica: This host's ranks, if each host is one replica.
     """
 
     matrices: Codec
@@ -123,6 +134,7 @@ class RoundTransport:
     device: torch.device = HOST
     notices: tuple[str, ...] = ()
     offload: bool = False
+    replica: HostReplica | None = None
 
     @property
     def names(self) -> tuple[str, str, str]:
@@ -145,6 +157,8 @@ def set_up_exchange(
     shard_two_ranks: bool = False,
     topology: Topology | None = None,
     choose_owners: bool = True,
+    host_replicas: bool = False,
+    device: torch.device = HOST,
 ) -> ExchangeSetup:
     """Find the islands, choose the exchange and create its communicators. All ranks must call this.
 
@@ -155,17 +169,32 @@ def set_up_exchange(
         low_rank: Whether a codec sends low-rank factors. They cannot be sharded, so every rank gathers them all.
         shard_two_ranks, choose_owners: See `plan_exchange`.
         topology: The invited hosts of the group's ranks.
+        host_replicas: Whether "auto" makes each host one replica (`sync.host_replica`), if the hosts are the islands.
+        device: Where the ranks of such a host average their gradients.
 
     Raises:
         ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
     choose_owners = choose_owners and topology is not None and topology.slowest_upload is not None
-    if low_rank:
+    is_invited = topology is not None or active_agent() is not None
+    hosts = _group_by_host(group, topology) if choice == AUTO_ISLANDS and (is_invited or host_replicas) else None
+    if hosts is not None and (is_invited or len(hosts.groups) == 2) and (host_replicas or not low_rank):
+        detected = DetectedIslands(hosts, "each host is an island")
+    elif is_invited and choice == AUTO_ISLANDS:
+        detected = DetectedIslands(Islands.flat(group.size()), "no ranks of an invited host share a message")
+    elif low_rank:
         detected = _require_flat_topology(group, choice)
-    elif topology is not None and choose_owners and choice == AUTO_ISLANDS:
-        detected = _islands_of_hosts(topology)
     else:
         detected = choose_islands(group, choice, timeout_s=timeout_s)
+    if host_replicas and hosts is not None and detected.islands == hosts:
+        plan = plan_exchange(
+            topology or Topology(tuple(Host(f"rank {ranks[0]}", ranks) for ranks in hosts.groups)),
+            low_rank=low_rank,
+            by_host=True,
+            shard_two_ranks=shard_two_ranks,
+            choose_owners=choose_owners,
+        )
+        return _connect_hosts(group, hosts, plan, device, timeout_s=timeout_s, meter=meter)
     plan = plan_exchange(
         topology or Topology.flat(detected.islands.ranks),
         low_rank=low_rank,
@@ -228,12 +257,50 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
         dist.destroy_process_group(measuring)
 
 
-def _islands_of_hosts(topology: Topology) -> DetectedIslands:
-    """Make each invited host an island. Measuring all pairs would load the hub with the square of their number."""
-    groups = [host.ranks for host in topology.hosts if host.ranks]
-    if len(groups) == topology.ranks:
-        return DetectedIslands(Islands.flat(topology.ranks), "each invited host has one rank")
-    return DetectedIslands(Islands.from_groups(groups), "each invited host is an island")
+def prefers_host_replicas(codec: str) -> bool:
+    """Return whether compression implies a slow link. On a fast one, a host's ranks should divide the codec's work."""
+    return codec == AUTO_CODEC or active_agent() is not None
+
+
+def _group_by_host(group: dist.ProcessGroup, topology: Topology | None) -> Islands | None:
+    """Return the ranks of each host, or None if there is only one host, or one rank on each."""
+    if group.size() <= 2:
+        return None
+    if topology is None:
+        agent = active_agent()
+        keys = all_gather_json(host_key() if agent is None else agent.ip, group)
+    else:
+        keys = [topology.host_of(rank) for rank in range(topology.ranks)]
+    hosts = Islands.from_groups([rank for rank, own in enumerate(keys) if own == key] for key in set(keys))
+    return hosts if 1 < len(hosts.groups) < hosts.ranks else None
+
+
+def _connect_hosts(
+    group: dist.ProcessGroup,
+    hosts: Islands,
+    plan: ExchangePlan,
+    device: torch.device,
+    *,
+    timeout_s: float,
+    meter: WireMeter | None,
+) -> ExchangeSetup:
+    """Create a flat exchange in which each host is one replica."""
+    kind = EXCHANGES.get(plan.algorithm)
+    host, local_rank = hosts.place(group.rank())
+    senders = [ranks[0] for ranks in hosts.groups]
+    owners = tuple(map(senders.index, plan.owners))
+    communicators: list[Communicator] = []
+    for number in range(len(kind.groups(Islands.flat(len(senders))))):
+        link = None
+        if local_rank == 0:
+            between = _new_subgroup(group, [senders], timeout_s, on_device=False)
+            link = Communicator(between, meter, gathers=number == 0 or not plan.has_few_owners)
+        neighbors = Communicator(_new_subgroup(group, hosts.groups, timeout_s, on_device=False), gathers=False)
+        communicators.append(HostCommunicator(link, neighbors, host=host, hosts=len(senders), owners=owners))
+    inside = _new_subgroup(group, hosts.groups, timeout_s, on_device=len(hosts.groups[host]) > 1)
+    replica = HostReplica(inside, device, hosts=len(senders), owns_shard=kind.role(communicators).owned is not None)
+    reason = "the ranks of each host average their gradients exactly, and send one message"
+    return ExchangeSetup(plan.algorithm, communicators, hosts, reason, plan, replica)
 
 
 def _require_flat_topology(group: dist.ProcessGroup, choice: IslandChoice) -> DetectedIslands:
@@ -243,7 +310,7 @@ def _require_flat_topology(group: dist.ProcessGroup, choice: IslandChoice) -> De
             field=ISLANDS_FIELD,
             found=str(choice),
             expected=f"{AUTO_ISLANDS!r} or {NO_ISLANDS!r}",
-            next_step="Remove the setting. To send one message per host, shard the model within each host.",
+            next_step="Remove the setting. Invited hosts then send one message each.",
         )
     return DetectedIslands(Islands.flat(dist.get_world_size(group)), "every rank gathers all low-rank factors")
 

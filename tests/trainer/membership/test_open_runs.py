@@ -11,16 +11,21 @@ import pytest
 
 from ranks.cli import orphans
 from support.elastic_runs import (
+    DEADLINE_S,
     INT4,
     changes,
+    check_replicas,
+    records_of,
     settings,
 )
 from support.open_runs import INVITATION, STEPS, TWO_STEPS
 from trainingkit.cluster.membership.states import Action, HostStatus, State, choose_action, resolve_tie
 from trainingkit.cluster.network import Address
 from trainingkit.config.recipe import load_recipe
+from trainingkit.core.records import StartRecord
 from trainingkit.launch.hosts.host_record import HostOptions
 from trainingkit.launch.hosts.open_run import with_majority_rule
+from trainingkit.report.rundata import read_run
 
 RELAY = 9
 
@@ -56,6 +61,33 @@ def test_healed_network_partition_keeps_the_side_with_more_steps(open_run, loser
     open_run.expect(loser, f"set aside.*has joined{TWO_STEPS}")
     open_run.finish(0, 1, is_lossless=loser == 0)
     assert list(open_run.hosts.run(loser).root.glob("aside/branch-*/snapshots/step-*"))
+
+
+@pytest.mark.parametrize(
+    "codec", [pytest.param(f"stream(3)|{INT4}", marks=pytest.mark.long), pytest.param(INT4, marks=pytest.mark.slow)]
+)
+def test_hosts_with_several_workers_send_one_message_through_a_loss_and_a_return(open_run, codec):
+    open_run.invite("workers=2", f"sync.codec={codec}", "run.steps=100000", "balance=auto", grace_s=20)
+    open_run.expect(0, TWO_STEPS)
+    open_run.join(1, "--workers", "1")
+    open_run.kill(1)
+    open_run.expect(0, f"2 workers continue{TWO_STEPS}")
+    open_run.join(1, "--workers", "2")
+    open_run.hosts.expect(0, f"(?s)4 workers{TWO_STEPS}")
+    open_run.start(2, "stop", str(open_run.hosts.run(0).root))
+    for host in (0, 1, 2):
+        open_run.hosts.commands[host].wait(DEADLINE_S)
+
+    runs = [open_run.hosts.run(host) for host in (0, 1)]
+    check_replicas(runs)
+    starts = [start for start in records_of(runs[0], StartRecord) if start.world_size > 2]
+    assert {str(start.sync["islands"]) for start in starts} == {"[[0, 1], [2]]", "[[0, 1], [2, 3]]"}
+    shared = {start.attempt for start in starts}
+    ranks = [rank for run in runs for rank in read_run(run).ranks]
+    steps = [(rank.rank, step) for rank in ranks for step in rank.steps if step.attempt in shared]
+    assert {rank for rank, step in steps if step.wire_bytes} == {0, 2}
+    norms = {(step.attempt, step.step, rank // 2, step.grad_norm) for rank, step in steps}
+    assert len(norms) == len({key[:3] for key in norms})
 
 
 @pytest.mark.long

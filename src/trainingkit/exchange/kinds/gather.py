@@ -63,12 +63,13 @@ class GatherRound(Round):
         with self._clock.stage("encode"):
             self._received = messages.new_messages(self.parts, communicator.world_size)
             own = self._received[communicator.rank]
-            messages.encode(self.parts, own.unsqueeze(0), weight=self._weight())
+            messages.encode(self.parts, own.unsqueeze(0), weight=communicator.replica_ranks * self._weight())
         self._sending = PendingWork(communicator.all_gather(self._received, own))
 
     def _receive_and_decode(self) -> None:
         assert self._sending is not None
         with self._clock.stage("wire"):
             self._sending.wait()
+            self._communicators[0].share_result(self._received)
         with self._clock.stage("decode"):
             self.decode_result(self._received)

@@ -38,7 +38,8 @@ class ShardedRound(Round):
         rank, ranks, owners = communicators[0].rank, communicators[0].world_size, _list_owners(communicators[0])
         if rank not in owners:
             return Role(shards=len(owners), owned=None, copies=len(owners), trips=2)
-        return Role(shards=len(owners), owned=owners.index(rank), copies=len(owners) + ranks - 2, trips=2)
+        owned = owners.index(rank) if communicators[0].uses_link else None
+        return Role(shards=len(owners), owned=owned, copies=len(owners) + ranks - 2, trips=2)
 
     def _set_up(self) -> None:
         first = self._communicators[0]
@@ -76,7 +77,7 @@ class ShardedRound(Round):
     def _encode(self) -> torch.Tensor:
         with self._clock.stage("encode"):
             sent = messages.new_messages(self.parts, len(self._owners))
-            messages.encode(self.parts, sent, weight=self._weight())
+            messages.encode(self.parts, sent, weight=self._communicators[0].replica_ranks * self._weight())
         self._has_weight = messages.read_header(sent[0])[1] != 0
         return sent
 
@@ -121,6 +122,7 @@ class ShardedRound(Round):
         assert self._replying is not None
         with self._clock.stage("wire"):
             self._replying.wait()
+            self._communicators[1].share_result(self._replies)
         with self._clock.stage("decode"):
             self.decode_result(self._replies)
 

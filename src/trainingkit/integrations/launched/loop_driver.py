@@ -188,6 +188,7 @@ class LoopDriver(StepListener):
     @torch.no_grad()
     def _after_local_backward(self) -> None:
         self._run_overdue_round()
+        self._sync.average_in_host()
         self._overflow.zero_nonfinite_gradients()
         self._local_passes += 1
         if self._local_passes % self.passes_per_step == 0:

@@ -52,7 +52,7 @@ from trainingkit.sync.script.drift import DriftCheck
 from trainingkit.sync.script.loop_checks import ExchangeCheck
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
-from trainingkit.sync.transport import SPARE_GPU
+from trainingkit.sync.transport import SPARE_GPU, prefers_host_replicas
 from trainingkit.trainer.state.rng import preserved_random_state
 
 OWN_HOOK = "Note: The script has its own communication hook, so `launch` passes its gradients on unchanged."
@@ -345,7 +345,8 @@ class _Replica:
                 prefix = f"{AUTO_CODEC}: " if isinstance(policy, AutoPolicy) else ""
                 totals.codec = f"{prefix}{self.sync.local.spec}"
             totals.sent_bytes = stats["sent_bytes"]
-            totals.plain_bytes = (stats["steps"] + self._extra_local_passes) * self._exchange_bytes
+            if self.sync.gradients.uses_link:
+                totals.plain_bytes = (stats["steps"] + self._extra_local_passes) * self._exchange_bytes
             totals.link_rate = link.bytes_per_s if link else 0.0
         elif not self._has_own_hook():
             # A script that calls `torch.autograd.backward` is observed only at its steps.
@@ -415,6 +416,7 @@ def _compress(ddp: DistributedDataParallel, setting: str) -> Synchronizer | None
         embeddings=True if "embeddings" in flags or (spec and spec.every.embeddings) else None,
         auto=AutoSettings(for_script=True, watches_loop=True, always_compresses=gradient_codec != codec),
         residuals=SPARE_GPU,
+        host_replicas=prefers_host_replicas(codec),
     )
     if not isinstance(sync, Synchronizer):
         sync.close()

@@ -435,7 +435,7 @@ class AutoPolicy(Policy):
     @property
     def _hosts(self) -> list[float]:
         """Each host's seconds for a whole batch. Until two hosts have been timed, the ranks count as equal hosts."""
-        ranks = self._network.ranks
+        ranks = self._network.replicas
         return self._batch_seconds if len(self._batch_seconds) > 1 else [ranks * self._window.compute_s] * ranks
 
     def _forecast(self, link: Link, *, local_steps: bool = True) -> Decision:
@@ -456,7 +456,7 @@ class AutoPolicy(Policy):
 
     def _forecast_levels(self, levels: Sequence[Level], link: Link) -> Decision:
         job = self._describe_job(levels)
-        return forecast_hosts(job, self._hosts, link, ranks=self._network.ranks, current=self.level)
+        return forecast_hosts(job, self._hosts, link, ranks=self._network.replicas, current=self.level)
 
     def _choose_before_local_steps(self) -> Decision:
         """Choose a gradient level. If local steps will probably follow, avoid the memory of normalization."""
@@ -539,7 +539,7 @@ class AutoPolicy(Policy):
                 text += f" to the same loss ({decision.speedup:.2f} per step)"
             if self._gain < 1.0:
                 job = self._describe_job(self.allowed_levels())
-                remedy = find_remedy(job, self._hosts, link, ranks=self._network.ranks)
+                remedy = find_remedy(job, self._hosts, link, ranks=self._network.replicas)
                 text += f". One host alone would be faster. {remedy}"
         return f"{cause}; {text}" if cause else text
 

@@ -39,12 +39,21 @@ class Network:
         plain_bytes: Bytes that each rank sends in an uncompressed exchange, stretched if a hub forwards them.
         link: The measured link, or None if all ranks are on one host.
         plan: The compressed exchange, if each host's link has been measured.
+        senders: The ranks that send compressed messages, if each host is one replica.
+        ranks_per_link: The number of ranks that each send one shard of their island's message.
     """
 
     hosts: tuple[int, ...] = (0,)
     plain_bytes: float = 0.0
     link: Link | None = None
     plan: ExchangePlan | None = None
+    senders: tuple[int, ...] = ()
+    ranks_per_link: int = 1
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas, which are ranks or hosts."""
+        return len(self.senders) or self.ranks
 
     @property
     def ranks(self) -> int:
@@ -63,12 +72,12 @@ class Network:
     def route(self, level: Level, load: ExchangeLoad) -> ExchangeLoad:
         """Return a level's traffic with the delays and the busiest link of its exchange on this network."""
         if self.plan is None:
-            return load
+            return load if level.codec == PLAIN else replace(load, stretch=self.ranks_per_link * load.stretch)
         plan, ring = self.plan, plan_exchange(self.plan.topology, compressed=False)
         if level.codec == PLAIN:
             plan = ring
         elif level.low_rank and plan.algorithm != HIERARCHICAL:
-            plan = plan_exchange(plan.topology, low_rank=True)
+            plan = plan_exchange(plan.topology, low_rank=True, by_host=plan.by_host)
         stretch = _stretch(plan, len(load.bucket_bytes))
         return replace(load, trips=plan.trips, stretch=stretch, ddp_trips=ring.trips)
 
@@ -88,7 +97,8 @@ class Network:
         highest = self.link_rate(load, max(rates))
         if self.plan is None or not level.low_rank or highest <= known.bytes_per_s:
             return highest
-        return max(known.bytes_per_s, self.link_rate(load, min(rates)))
+        lowest = min([rates[rank] for rank in self.senders] or rates)
+        return max(known.bytes_per_s, self.link_rate(load, lowest))
 
 
 def probe_network(

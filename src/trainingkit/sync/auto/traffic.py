@@ -29,7 +29,7 @@ def forecast_step_s(traffic: Traffic, compute_s: float, *, is_uniform: bool = Fa
 
 def equivalent_link(traffic: Traffic) -> Link | None:
     """Return the equal, direct links on which an exchange would take as long, or None if it uses no measured link."""
-    topology = traffic.plan.topology
+    topology = traffic.plan.senders
     byte_s = traffic.plan.transfer_s(1.0, traffic.buckets)
     if topology.slowest_upload is None or topology.ranks < 2 or not byte_s:
         return None

@@ -41,6 +41,7 @@ from trainingkit.sync.auto.quality_floor import ErrorMeter
 from trainingkit.sync.gradients.bucket_parts import BucketPart
 from trainingkit.sync.gradients.buckets import Bucket, Buckets, BucketShape
 from trainingkit.sync.gradients.spikes import SpikeDetector
+from trainingkit.sync.host_replica import HostReplica, PendingMean
 from trainingkit.sync.protocols import BucketMessages, BucketTap
 from trainingkit.sync.script.drift import rank_and_host
 
@@ -56,6 +57,7 @@ class _InFlightBucket:
     buffer: torch.Tensor
     scale: Callable[[], float]
     future: Future[torch.Tensor]
+    host_mean: PendingMean | None
 
 
 class CompressedBuckets:
@@ -64,8 +66,10 @@ class CompressedBuckets:
     Args:
         queue: Runs the stages of each exchange, in the same order on all ranks.
         formats: Chooses the codec for each bucket's matrices.
+        replica: The ranks of this host, if they average each bucket before it is encoded.
 
     Attributes:
+        encoded_weight: This rank's weight for the bucket that is being encoded, or the mean weight of `replica`.
         open: The buckets sent so far in this step.
         finite: False if a result contained NaN or Inf.
         error_meter: Measures the residuals of factorized matrices, if the policy watches them.
@@ -80,7 +84,11 @@ class CompressedBuckets:
         timer: StepTimer,
         clock: StageClock,
         formats: BucketFormats,
+        replica: HostReplica | None = None,
     ) -> None:
+        self.encoded_weight = 1.0
+        self._weight = 1.0
+        self._replica = replica if replica is not None and replica.ranks > 1 else None
         self.open: list[Bucket] = []
         self.finite = True
         self.spikes = SpikeDetector()
@@ -96,8 +104,9 @@ class CompressedBuckets:
         self._step = 0
         self._rank_and_host = rank_and_host()
 
-    def begin(self, step: int, level: Level) -> None:
-        """Start the exchange of the zero-based `step` at the given compression level."""
+    def begin(self, step: int, level: Level, weight: float) -> None:
+        """Start the exchange of the zero-based `step`, with a compression level and this rank's weight."""
+        self._weight = weight
         self._step, self._level = step, level
         if level.codec != PLAIN:
             self._buckets.use(level)
@@ -107,7 +116,8 @@ class CompressedBuckets:
         bucket = self._buckets.get_or_create(shape)
         codec = self._formats.codec(bucket.id, self._level)
         round_ = bucket.round(self._level, self._buckets.owner, codec)
-        sent = _InFlightBucket(shape, codec, bucket, round_, buffer, scale, create_bucket_future(buffer))
+        host_mean = None if self._replica is None else self._replica.start_mean(buffer, self._weight)
+        sent = _InFlightBucket(shape, codec, bucket, round_, buffer, scale, create_bucket_future(buffer), host_mean)
         self.open.append(bucket)
         self._wait_for_other_gpu(buffer)
         first = first_stage(round_, partial(self._read_bucket, sent), partial(self._after_encode, sent), buffer.device)
@@ -138,6 +148,8 @@ class CompressedBuckets:
             Event(self._buckets.device).synchronize()
 
     def _read_bucket(self, in_flight: _InFlightBucket) -> None:
+        host_mean = in_flight.host_mean
+        self.encoded_weight = self._weight if host_mean is None else host_mean.finish(in_flight.buffer)
         with self._clock.stage("encode"):
             for part in in_flight.bucket.parts:
                 part.take(in_flight.buffer, 1.0 / in_flight.scale())

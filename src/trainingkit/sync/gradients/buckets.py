@@ -283,7 +283,7 @@ class Buckets:
         self._log_normalise_mismatch(state)
 
     def _scheme_of(self, level: Level | None) -> _Scheme:
-        """Return how buckets are split and exchanged at `level`. With islands, matrices are never factorized."""
+        """Return how buckets are split and exchanged at `level`. A hierarchical exchange never factorizes."""
         name, communicators, low_rank = self._codecs.exchange, self._communicators, None
         if level is not None and level.low_rank and name != HIERARCHICAL:
             name = plan_flat_exchange(communicators[0].world_size, low_rank=True).algorithm
@@ -297,7 +297,8 @@ class Buckets:
             sent = tuple(ring_bytes(shape.element_bytes * sum(shape.sizes.values()), ranks) for shape in shapes)
             return ExchangeLoad(sent, 1, 0.0)
         scheme = self._scheme_of(level)
-        has_few_owners = scheme.low_rank is None and 0 < len(scheme.communicators[0].owners or ()) < ranks
+        first = scheme.communicators[0]
+        has_few_owners = scheme.low_rank is None and 0 < len(first.owners or ()) < first.world_size
         copies = scheme.role.shards if has_few_owners else scheme.role.copies
         sent = tuple(float(copies * self._message_bytes(shape, level, scheme)) for shape in shapes)
         if not level.local_steps:

@@ -25,6 +25,7 @@ from trainingkit.cluster.groups import new_group
 from trainingkit.sync.control import ControlSum
 from trainingkit.sync.every import EverySpec, Stream
 from trainingkit.sync.hooks import before_update_hook, call_uncompiled
+from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.parameters import read_norms
 
 MAX_FACTOR = 2.0
@@ -60,6 +61,7 @@ class LrCorrection:
     Args:
         parameters: The parameters that this model's sync rounds cover.
         group: A dedicated Gloo group of the synchronized ranks.
+        replica: This host's ranks, if each host is one replica. They must all report their mean weight.
 
     Attributes:
         is_paused: Whether this rank takes steps that no other rank shares, which need no correction.
@@ -67,7 +69,13 @@ class LrCorrection:
 
     _installed: ClassVar[weakref.WeakSet[LrCorrection]] = weakref.WeakSet()
 
-    def __init__(self, optimizers: Sequence[Optimizer], parameters: Iterable[Tensor], group: dist.ProcessGroup) -> None:
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        parameters: Iterable[Tensor],
+        group: dist.ProcessGroup,
+        replica: HostReplica | None = None,
+    ) -> None:
         self.is_paused = False
         self._parameters = set(parameters)
         self._optimizers = optimizers
@@ -75,7 +83,9 @@ class LrCorrection:
         self._total = ControlSum(group, width=1)
         self._is_summing = False
         self._recent_weight = 0.0
-        self._share = 1 / self._ranks
+        self._replica_ranks = 1 if replica is None else replica.ranks
+        self._equal_share = 1 / (self._ranks if replica is None else replica.hosts)
+        self._share = self._equal_share
         self._next_share = self._share
         self._reported_factor = 0.0
         self._own_settings: list[tuple[Group, Group]] = []
@@ -134,9 +144,10 @@ class LrCorrection:
         is_new = abs(factor - self._reported_factor) > REPORTED_CHANGE * factor
         if is_new and any(map(_normalizing_groups, self._optimizers)):
             self._reported_factor = factor
+            replica = "rank" if self._replica_ranks == 1 else "host"
             notify(
-                f"This rank computes {self._share:.0%} of the batch, so its local steps use up to {factor:.2f} times "
-                "the learning rate. Schedules and logs keep their values."
+                f"This {replica} computes {self._share:.0%} of the batch, so its local steps use up to {factor:.2f} "
+                "times the learning rate. Schedules and logs keep their values."
             )
 
     def state_dict(self) -> dict[str, Any]:
@@ -155,7 +166,7 @@ class LrCorrection:
         if self._is_summing:
             self._is_summing = False
             (total,) = self._total.finish()
-            self._next_share = self._recent_weight / total if total else 1 / self._ranks
+            self._next_share = self._replica_ranks * self._recent_weight / total if total else self._equal_share
 
     def _restore_settings(self, *_: object) -> None:
         for group, own in self._own_settings:
@@ -174,11 +185,12 @@ def build_correction(
     parameters: Iterable[Tensor],
     group: dist.ProcessGroup,
     timeout_s: float,
+    replica: HostReplica | None = None,
 ) -> LrCorrection | None:
     """Return the correction, if the codec asks for one. All ranks of `group` must call this."""
     if not corrects_lr(spec):
         return None
-    return LrCorrection(optimizers, parameters, new_group(dist.get_process_group_ranks(group), timeout_s))
+    return LrCorrection(optimizers, parameters, new_group(dist.get_process_group_ranks(group), timeout_s), replica)
 
 
 def _normalizing_groups(optimizer: Optimizer) -> list[Group]:

@@ -43,6 +43,7 @@ from trainingkit.sync.gradients.residuals import extract_residuals
 from trainingkit.sync.gradients.resumed_buckets import ResumedBuckets
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import register_bucket_hook
+from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.parameters import (
     compressed_names,
@@ -75,6 +76,7 @@ class SynchronousMode(Mode):
         residuals: Where residuals are kept if the model is on a GPU (see `sync.transport`).
         resumed: Lets a script's DDP resume with the buckets of its checkpoint, and without uncompressed steps.
         max_lead: The number of steps by which one rank can run ahead of another when the replicas are compared.
+        replica: This host's ranks, if each host is one replica.
 
     Attributes:
         weight: This rank's weight in the mean. Equal weights give DDP's mean. A residual is sent with the next step's
@@ -105,6 +107,7 @@ class SynchronousMode(Mode):
         residuals: str = "auto",
         resumed: ResumedBuckets | None = None,
         max_lead: int = 0,
+        replica: HostReplica | None = None,
     ) -> None:
         register_bucket_hook(ddp, self._on_bucket)
         self.ranks = dist.get_world_size(ddp_process_group(ddp))
@@ -112,6 +115,7 @@ class SynchronousMode(Mode):
         self.scaler: Any = None
         self._after_bypass: Callable[[], None] | None = None
         self.ddp = ddp
+        self.replica = replica
         self.steps = 0
         self.passes = 0
         self.policy = policy
@@ -144,7 +148,7 @@ class SynchronousMode(Mode):
             communicators,
             compressed,
             clock=self._clock,
-            weight=lambda: self._sent_weight,
+            weight=lambda: self._compressed_buckets.encoded_weight,
             normalise=normalise,
             shapes=self._shapes,
         )
@@ -158,7 +162,9 @@ class SynchronousMode(Mode):
         self.counted_bytes = 0
         self._backward_id = -1
         self._queue = OrderedQueue("exchange", stages=max(STAGES, len(communicators) + 1), device=model_device(ddp))
-        self._compressed_buckets = CompressedBuckets(self._buckets, self._queue, self.timer, self._clock, formats)
+        self._compressed_buckets = CompressedBuckets(
+            self._buckets, self._queue, self.timer, self._clock, formats, replica
+        )
 
     @property
     def tap(self) -> BucketTap | None:
@@ -177,6 +183,11 @@ class SynchronousMode(Mode):
         """
         has_fp32_vectors = self._codecs.exempt is self._codecs.matrices.get(FP32_CODEC)
         return None if has_fp32_vectors or self._codecs.exchange == HIERARCHICAL else self
+
+    @property
+    def uses_link(self) -> bool:
+        """Whether this rank sends messages itself, instead of leaving that to the first rank of its host."""
+        return self._communicators[0].uses_link
 
     @property
     def module(self) -> DistributedDataParallel:
@@ -342,7 +353,7 @@ class SynchronousMode(Mode):
         self._has_residuals = True
         self._plain_reference = 0.0
         self._choose_device()
-        self._compressed_buckets.begin(self.steps - 1, self.level)
+        self._compressed_buckets.begin(self.steps - 1, self.level, self._sent_weight)
         return [self._compressed_buckets.send(flat, shape, scale=lambda: 1.0) for shape, flat in buckets]
 
     def count_bytes_in_flight(self, known: dict[tuple[Level, bool], int]) -> int:
@@ -353,7 +364,7 @@ class SynchronousMode(Mode):
         """
         key = (self.level, self._embeddings)
         if key not in known:
-            known[key] = self._buckets.sent_bytes(self._policy_feed.shapes, self.level)
+            known[key] = self._buckets.sent_bytes(self._policy_feed.shapes, self.level) if self.uses_link else 0
         self.counted_bytes += known[key]
         return known[key]
 
@@ -386,6 +397,7 @@ class SynchronousMode(Mode):
             device=placement.device,
             notices=self._placement.take_notices(),
             offload=placement.offload,
+            replica=self.replica,
         )
 
     wire = lend_transport  # the released name
@@ -508,7 +520,7 @@ class SynchronousMode(Mode):
         else:
             self._plain_reference = 0.0
             self._choose_device()
-        self._compressed_buckets.begin(self.steps, self.level)
+        self._compressed_buckets.begin(self.steps, self.level, self._sent_weight)
 
     def _choose_device(self) -> None:
         """Place the codec and its state just before a compressed exchange, when least memory is free."""
@@ -576,6 +588,8 @@ class SynchronousMode(Mode):
         self._open_step = False
 
     def _total_sent_bytes(self) -> int:
+        if not self.uses_link:  # A ring leaves each host once, so its first rank also counts uncompressed steps.
+            return 0
         return self._plain.sent_bytes + sum(each.sent_bytes for each in self._communicators)
 
 

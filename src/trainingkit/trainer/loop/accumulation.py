@@ -158,18 +158,33 @@ class Accumulator:
             source.recover()
 
     def exchange(self) -> None:
-        """Average the accumulated gradient over the ranks, unless backward has done that or `Sync.commit` will."""
-        if self.totals.is_exchanged:
-            return
+        """Average the accumulated gradient over the ranks, or in a local or hidden step over those of this replica."""
+        if not self.totals.is_exchanged:
+            self._exchange_accumulated()
+        if self.kind.is_local and self._sync.has_neighbors:
+            self._measure_own_norm()
+            scaler = self._state.scaler
+            with self.clock.phase("stall"):
+                self._sync.average_in_host(1.0 if scaler is None else scaler.get_scale())
+
+    @property
+    def has_own_gradient(self) -> bool:
+        """Whether `exchange` leaves this rank the gradient that it has computed."""
+        return self.kind.is_local and not self._sync.has_neighbors
+
+    def _measure_own_norm(self) -> None:
+        if self._own_norm is not None:
+            for parameter in self._state.model.parameters():
+                self._own_norm.add(parameter)
+
+    def _exchange_accumulated(self) -> None:
         with detect_lost_peers():
             self.set_rank_weight()
             self.start_control(self.totals.losses)
             self.weighting.scale_accumulated()
             if self.kind.is_local:
                 return
-            if self._own_norm is not None:
-                for parameter in self._state.model.parameters():
-                    self._own_norm.add(parameter)
+            self._measure_own_norm()
             if isinstance(self._sync.module, StepDDP):
                 with self.clock.phase("stall"), self._sync.micro_batch(last=True):
                     self._sync.module.exchange()
@@ -230,7 +245,7 @@ class Accumulator:
 
     def start_reading_norm(self, loss_scale: float) -> HostCopy | None:
         """Start copying the norm of this rank's mean gradient to the host, if the exchange has overwritten that."""
-        if self._own_norm is None or self.kind.is_local:
+        if self._own_norm is None or self.has_own_gradient:
             return None
         return HostCopy(self._own_norm.take(self._session.device) / (loss_scale * self.weighting.rank_share))
 

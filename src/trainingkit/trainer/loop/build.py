@@ -39,6 +39,8 @@ from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
 from trainingkit.sync.parameters import parameter_names, trainable_elements
+from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
+from trainingkit.sync.transport import prefers_host_replicas
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
@@ -232,13 +234,16 @@ def make_sync(
         return SingleProcess(model)  # also for a part of a model that has nothing to train
     # Under a memory budget, the GPU's free memory is not available for residuals.
     residuals = "host" if section.residuals == "auto" and config.memory.budget is not None else section.residuals
+    host_replicas = all_agree is None and section.islands == AUTO_ISLANDS and prefers_host_replicas(section.codec)
+    needs_all_messages = host_replicas and config.journal.steps != JOURNAL_OFF  # It stores one message per rank.
     common: dict[str, Any] = {
         "warmup_steps": section.warmup_steps,
         "timeout_s": section.timeout_s,
         "normalise": section.normalise,
         "residuals": residuals,
         "adaptive": section.adaptive,
-        "islands": section.islands,
+        "islands": NO_ISLANDS if needs_all_messages else section.islands,
+        "host_replicas": host_replicas,
         "tuner": session.tuner,
         "topology": topology,
         "choose_owners": may_choose_owners(config),
@@ -267,7 +272,7 @@ def make_sync(
                 ddp, section.codec, embeddings=section.embeddings, optimizer=switching, auto=auto, **common
             )
     facts = sync.describe()
-    if session.world_size >= MIN_RANKS_FOR_ISLANDS and "islands" in facts:  # fewer ranks leave no choice of islands
+    if "host_replicas" in facts or (session.world_size >= MIN_RANKS_FOR_ISLANDS and "islands" in facts):
         session.record_decision(0, "islands", facts["islands"], facts["islands_reason"])
     return sync
 

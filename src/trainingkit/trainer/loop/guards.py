@@ -92,7 +92,7 @@ class StepGuard:
 
     All ranks must reach the same verdict, so a guard decides on reduced values only. It may run collectives, except
     in a local step, where the verdict applies to this rank alone and must be `Commit` or `Skip`. Only `FaultGuard`
-    communicates in local steps, and only in those that all ranks have agreed on.
+    communicates between hosts in local steps, and only in those that all ranks have agreed on.
     """
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
@@ -420,6 +420,20 @@ class RepeatedSpikeGuard(StepGuard):
         is_last = self._detector.count_skip() == MAX_CONSECUTIVE_SPIKES
         if is_last and self._rollback.plan(is_local_step=attempt.is_local):
             return Rollback(verdict.reason)
+        return verdict
+
+
+class NeighborGuard(StepGuard):
+    """Makes the ranks of a host that is one replica skip the same local steps. It follows all other guards."""
+
+    def __init__(self, sync: Sync) -> None:
+        self._sync = sync
+
+    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
+        """Turn a commit into a skip if a neighbor does not commit."""
+        commits = isinstance(verdict, Commit)
+        if attempt.is_local and self._sync.any_in_host(not commits) and commits:
+            return Skip("another worker of this host has rejected the step")
         return verdict
 
 

@@ -31,7 +31,7 @@ from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, start_probe
 from trainingkit.trainer.loop.accumulation import Accumulator, GradientSource
 from trainingkit.trainer.loop.faults import FaultGuard
-from trainingkit.trainer.loop.guards import COMMIT, Retry, StepGuard, Verdict
+from trainingkit.trainer.loop.guards import COMMIT, NeighborGuard, Retry, StepGuard, Verdict
 from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loop.loss_source import LossSource
 from trainingkit.trainer.loop.step_kinds import HiddenStep, LocalStep, SynchronousStep
@@ -100,6 +100,8 @@ class StepEngine:
         self._buffers = buffers
         self._collectives = collectives
         self._guards = guards if faults is None else [*guards, faults]
+        if sync.has_neighbors:
+            self._guards = [*self._guards, NeighborGuard(sync)]
         self._stop = stop
         self._checkpointer = checkpointer
         self._journal = journal
@@ -189,7 +191,7 @@ class StepEngine:
             loss = mean_loss(totals.losses, totals.denominators)
         else:
             loss, totals.tokens = readback.wait()
-        self._session.check_peers(exchanged=not self._accumulator.kind.is_local)
+        self._session.check_peers(exchanged=not self._accumulator.has_own_gradient)
         attempt = Attempt(
             step=state.step + 1,
             loss=loss,

@@ -80,6 +80,7 @@ def describe_traffic(state: TrainState, sync: Sync, topology: Topology) -> Traff
         compressed=level.codec != PLAIN or level.local_steps,
         low_rank=level.low_rank,
         has_islands=details.get("exchange") == HIERARCHICAL,
+        by_host=details.get("host_replicas", False),
         shard_two_ranks=state.shard_two_ranks,
         choose_owners=is_measured and may_choose_owners(state.config),
     )

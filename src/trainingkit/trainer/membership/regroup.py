@@ -41,6 +41,7 @@ from trainingkit.cluster.membership.roster import Member, Roster
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.network import Address, connect_store
 from trainingkit.cluster.transfer import send_bytes, send_tensors
+from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.distributed import PrefixStore, TCPStore
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.background import in_background
@@ -512,6 +513,8 @@ def resize_state(
 
 def _may_have_islands(ranks: int, last: RunHandover) -> bool:
     """Return whether to look for groups of ranks with fast links (islands) again after the world size changed."""
+    if active_agent() is not None:  # Invited hosts are islands without a probe.
+        return True
     is_divisible = any(ranks % size == 0 for size in range(2, ranks))
     is_new_size = ranks > last.world_size and ranks not in last.flat_sizes
     return last.has_islands or (is_divisible and is_new_size)

@@ -245,7 +245,7 @@ def _forecast_s(traffic: Traffic, job: Job | None, compute_s: float) -> float:
     link = equivalent_link(traffic)
     if job is None or link is None:
         return forecast_step_s(traffic, compute_s)
-    ranks = traffic.plan.topology.ranks
+    ranks = traffic.plan.senders.ranks
     decision = forecast_hosts(job, [ranks * compute_s] * ranks, link)
     return decision.alone_s / decision.gain
 
