@@ -31,7 +31,7 @@ def load_recipe_codec(codec: str, *, normalise: bool = False) -> RecipeCodec:
         ("none", False, LADDER[0]),
         ("all|int4", False, Level(START_CODEC)),
         ("all|int2(block=256)", True, Level("all|int2(block=256)", normalise=True)),
-        ("stream(4)", False, Level(START_CODEC, every=4, tau=1, streams=True)),
+        ("stream(4, tau=3, keep=0.5)", False, Level(START_CODEC, every=4, tau=3, streams=True, keep=0.5)),
     ],
 )
 def test_recipe_codec_is_matched_to_an_auto_level(codec: str, normalise: bool, level: Level) -> None:
@@ -88,7 +88,7 @@ def test_byte_estimate_follows_the_recipe_codec() -> None:
 
 
 def test_recipe_codec_is_listed_and_kept_if_faster() -> None:
-    facts = estimate_inputs(StatedWorkload(params=10_000_000, step_s=1.0, ranks=RANKS, link=Link(1e5)), LADDER)
+    facts = estimate_inputs(StatedWorkload(params=10_000_000, step_s=1.0, ranks=RANKS, link=Link(1e4)), LADDER)
     before = advise(facts.situation)
     own = load_recipe_codec("every(8, tau=8)|all|int2").index_in(LADDER)
     levels = (*LADDER, Level("all|int2(block=256)", every=8, tau=8))

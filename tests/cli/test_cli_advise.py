@@ -55,7 +55,7 @@ def test_first_line_gives_the_gain_that_the_pace_benchmark_measures(command: Com
     ("options", "verdict", "remedy"),
     [
         ("--params 108e6 --step-alone 0.125s", "would not help, so `train --invite` keeps it out", "a link of"),
-        ("--params 500e6 --step-alone 3.5s", "helps only with ", "name that codec"),
+        ("--params 500e6 --step-alone 2s", "helps only with ", "name that codec"),
         ("--params 21e6 --lora --step-alone 1.7s 170s", "2 workers would be no faster", "speeds differ too much"),
         ("--params 108e6 --step-alone 0.125s --ranks 4", "4 workers would be no faster", "gradient accumulation"),
     ],

@@ -15,6 +15,8 @@ from trainingkit.sync.modes.local import LocalMode
 
 SEEDS = 500
 SEEDS_PER_TEST = 20
+SPARSE_CODEC = "topk(0.125, chunk=32)|int2"
+"""The models are smaller than a chunk of "auto", which would send all of their values."""
 KNOWN_FAULTS = {
     "one_optimizer_for_two_wrappers": Traits(wrappers="two"),
     "reloaded_checkpoint": Traits(habits={"rollback": 12}),
@@ -45,12 +47,14 @@ def train_both_ways(context, traits, codec, has_equal_data):
     return plain, ours | {"notices": " ".join(notices), "local_steps": len(local_steps)}
 
 
-def check_loop(pool, traits, *, ranks=2, is_auto=False):
+def check_loop(pool, traits, *, ranks=2, is_auto=False, is_sparse=False):
     """Compare a loop with plain DDP, and return whether most of its steps were local ones."""
-    exact = pool.run(train_both_ways, ranks, traits, f"stream({traits.period},correct_lr=false)|none", True)
+    settings = "4, tau=3, keep=0.5" if is_sparse else traits.period
+    codec = f"stream({settings})|{SPARSE_CODEC if is_sparse else 'all|int4'}"
+    exact = pool.run(train_both_ways, ranks, traits, f"stream({settings},correct_lr=false)|none", True)
     for plain, ours in exact:
         torch.testing.assert_close(ours["weights"], plain["weights"], rtol=0, atol=1e-4)
-    unequal = pool.run(train_both_ways, ranks, traits, "auto" if is_auto else f"stream({traits.period})", False)
+    unequal = pool.run(train_both_ways, ranks, traits, "auto" if is_auto else codec, False)
     _, first = unequal[0]
     for plain, ours in unequal:
         assert ours["settings"] == plain["settings"]
@@ -63,7 +67,9 @@ def check_loop(pool, traits, *, ranks=2, is_auto=False):
 def check_seed(pool, seed):
     traits = Traits.draw(seed)
     try:
-        return check_loop(pool, traits, ranks=3 if seed % 10 == 9 else 2, is_auto=seed % 4 == 3)
+        return check_loop(
+            pool, traits, ranks=3 if seed % 10 == 9 else 2, is_auto=seed % 4 == 3, is_sparse=seed % 4 == 1
+        )
     except Exception as error:
         error.add_note(f"Seed {seed}: {traits}")
         raise

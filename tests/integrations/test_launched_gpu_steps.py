@@ -13,6 +13,7 @@ from trainingkit.sync import transport
 
 MATRICES = 448
 STEPS = 8
+SPARSE = "stream(4, tau=3, keep=0.5)|topk(0.125)|int2"
 
 
 class Adapters(nn.ModuleList):
@@ -20,13 +21,13 @@ class Adapters(nn.ModuleList):
         return (torch.cat(list(self.parameters())) * inputs).sum()
 
 
-def stream(context, kind, period, algorithm):
+def stream(context, kind, codec, algorithm):
     """Return the weights, an evaluation, the waits per step, and the bytes per parameter that streaming has added."""
     device = device_of(context, kind)
     torch.manual_seed(0)
     module = Adapters(nn.Linear(64, 4, bias=False) for _ in range(MATRICES)).to(device)
     inputs = torch.randn(3, 64).to(device)
-    with pytest.MonkeyPatch.context() as patch, launched(f"stream({period})"):
+    with pytest.MonkeyPatch.context() as patch, launched(codec):
         patch.setattr(transport, "unreserved_bytes", lambda _: 20_000_000)
         model = DistributedDataParallel(module)
         optimizer = algorithm(module.parameters(), 0.125)
@@ -50,9 +51,9 @@ def stream(context, kind, period, algorithm):
 
 
 @pytest.mark.gpu(2, simulated=True)
-@pytest.mark.parametrize("period", [6, 16])
-def test_streamed_step_waits_at_most_eight_times_and_holds_no_copy(pool, period):
-    first, second = pool.run(stream, 2, "cuda", period, torch.optim.AdamW)
+@pytest.mark.parametrize("codec", ["stream(6)", "stream(16)", SPARSE])
+def test_streamed_step_waits_at_most_eight_times_and_holds_no_copy(pool, codec):
+    first, second = pool.run(stream, 2, "cuda", codec, torch.optim.AdamW)
     _, loss, waits, added_bytes = first
     assert loss == second[1]
     assert 0 < waits <= 8
@@ -60,9 +61,10 @@ def test_streamed_step_waits_at_most_eight_times_and_holds_no_copy(pool, period)
 
 
 @pytest.mark.gpu(2, simulated=True)
-def test_offloaded_rounds_give_the_weights_of_a_cpu(pool):
-    on_gpu, _ = pool.run(stream, 2, "cuda", 3, torch.optim.SGD)
-    on_cpu, _ = pool.run(stream, 2, "cpu", 3, torch.optim.SGD)
+@pytest.mark.parametrize("codec", ["stream(3)", SPARSE])
+def test_offloaded_rounds_give_the_weights_of_a_cpu(pool, codec):
+    on_gpu, _ = pool.run(stream, 2, "cuda", codec, torch.optim.SGD)
+    on_cpu, _ = pool.run(stream, 2, "cpu", codec, torch.optim.SGD)
     assert torch.equal(on_gpu[0], on_cpu[0])
 
 

@@ -72,6 +72,7 @@ def case(name: str, ranks: int, codec: str, **options: Any) -> Any:
         case("local-steps-on-host", 2, DILOCO, residuals="host"),
         case("local-steps-on-islands", 4, DILOCO, islands=ISLANDS),
         case("streaming", 3, "stream(3)"),
+        case("sparse streaming", 2, "stream(4, tau=3, keep=0.5)|topk(0.125, chunk=256)|int2"),
     ],
 )
 def test_compressed_sync_matches_on_gpu_and_cpu(pool: Pool, ranks: int, codec: str, options: dict[str, Any]) -> None:

@@ -211,5 +211,5 @@ def read_recipe_codec(section: SyncSection) -> RecipeCodec | None:
     every, codec = spec.every, DENSE_CODEC if spec.codec is None else str(spec.codec)
     level = Level(codec, every=every.steps, tau=every.lag * every.fragments)
     if streams(section.codec):
-        level = Level(codec, every=every.steps, tau=every.lag, streams=True)
+        level = Level(codec, every=every.steps, tau=every.lag, streams=True, keep=every.kept_fraction)
     return RecipeCodec(section.codec, level, spec, section.compresses_embeddings) if level.local_steps else None

@@ -50,7 +50,7 @@ from trainingkit.sync.auto.policy import (
 )
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import RowExchange, detect_lost_peers
-from trainingkit.sync.every import FP32_CODEC, Hidden, parse_hidden, split_hidden, streams
+from trainingkit.sync.every import FINAL_CODEC, FP32_CODEC, Hidden, parse_hidden, split_hidden, streams
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 from trainingkit.sync.gradients.resumed_buckets import REBUILD_STEPS, ResumedBuckets
@@ -327,6 +327,8 @@ class _CompressionBuilder:
         self._compiled.add((level.codec, level.normalise))
         levels = [level, Level(START_CODEC)] if level.normalise and self.codec == AUTO_CODEC else [level]  # its warm-up
         codecs = [self._codecs[name] for name in self._codec_names(levels)]
+        if level.keep and level.density < 1.0:
+            codecs.append(Codec(FINAL_CODEC))
         if trainable_by_name(self.ddp).keys() - compressed_names(self.ddp, with_embeddings=bool(self.embeddings)):
             codecs.append(self._exempt_codec)
         group = ddp_process_group(self.ddp)

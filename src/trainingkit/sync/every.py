@@ -40,6 +40,8 @@ HIDDEN = "hidden"
 DENSE = "none"
 FP32_CODEC = "all|fp32"
 DEFAULT_CODEC = "all|int4"
+FINAL_CODEC = "all|int2(block=256)"
+"""Replaces a sparse codec in the final round of streaming, which must send all progress that the ranks have kept."""
 BOOLEANS = {"true": True, "false": False}
 AUTO_EXCHANGE = "auto"
 """Chooses the exchange algorithm from the number of ranks and their islands."""
@@ -76,6 +78,11 @@ class Every(Section):
     def lag(self) -> int:
         """Steps from the start of a sync round until it is applied."""
         return self.steps if self.delay else self.tau
+
+    @property
+    def kept_fraction(self) -> float:
+        """The fraction of a round's unsent progress that stays in the rank's weights, instead of in its residuals."""
+        return 0.0
 
     @property
     def is_mean(self) -> bool:
@@ -115,19 +122,31 @@ class StreamArguments(Section):
     Args:
         steps: H. Each step sends one H-th of the weights.
         correct_lr: Raise the learning rate of Adam and Muon for the rank's smaller batch (`local_steps.lr_correction`).
+        tau: Steps between sending a fragment and applying its mean. The ranks may be this many steps apart.
+        keep: The fraction of the progress that the codec did not send which stays in the rank's weights.
     """
 
     steps: int = Field(ge=1, le=1024)
     correct_lr: bool = True
+    tau: int = Field(default=1, ge=1)
+    keep: float = Field(default=0.0, ge=0, le=1)
 
 
 class Stream(Every):
     """The settings of `stream(H)`, which is `every(H, fragments=H, tau=1)` with three differences.
 
     The fragments have equal sizes, the codec applies to all parameters, and the learning rate is corrected.
+    See `StreamArguments` for its settings.
     """
 
+    tau: int = 1
     correct_lr: bool = True
+    keep: float = 0.0
+
+    @property
+    def kept_fraction(self) -> float:
+        """The setting `keep`."""
+        return self.keep
 
 
 @dataclass(frozen=True)
@@ -281,7 +300,24 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
 
 def _parse_stream(text: str, field: str) -> Stream:
     given = _parse_prefix(StreamArguments, text, field)
-    return Stream(steps=given.steps, fragments=given.steps, tau=1, embeddings=True, correct_lr=given.correct_lr)
+    if given.tau > given.steps:
+        raise ConfigError(
+            "A fragment must be applied before it is sent again.",
+            field=f"{field}.{STREAM}.tau",
+            found=given.tau,
+            expected=f"at most {given.steps}, the period",
+            next_step="Lower tau, or raise the period.",
+        )
+    return Stream(fragments=given.steps, embeddings=True, **given.model_dump())
+
+
+def is_sparse_stream(every: Every, codec: Spec | None) -> bool:
+    """Return whether the ranks send only their largest changes, and keep a part of the others in their weights.
+
+    Training then makes up for the other part, which is in the residuals. Adding all residuals at once would overshoot,
+    so a merge averages only the ranks' weights, in a final round with `FINAL_CODEC`.
+    """
+    return every.kept_fraction > 0 and codec is not None and codec.selection.indexed
 
 
 @PRESETS.register("local-sgd")

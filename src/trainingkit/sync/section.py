@@ -81,7 +81,7 @@ class SyncSection(Section):
         default=None,
         gt=0,
         le=1,
-        description="with 'auto': minimum fraction of elements sent; only levels of earlier releases are sparse",
+        description="with 'auto': minimum fraction of elements in a message until 200 stable steps; default: any",
     )
     max_every: int | None = Field(
         default=None,

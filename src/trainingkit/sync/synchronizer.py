@@ -297,6 +297,7 @@ class Synchronizer(Sync):
         if self._round_timer is not None:
             self._round_timer.add(float(self.weight), spent_s, self.gradients.take_transfers())
             ends_round = isinstance(every, Stream) or local.steps % every.steps == 0 or policy.is_starting
+            ends_round = ends_round and policy.gathers_timings(self.gradients.steps + 1)
             known = policy.transfer_link
             measurement = self._round_timer.measurement(ends_round=ends_round, committed=taken, known=known)
         self.gradients.record_local_step(measurement, self._list_bucket_sizes)

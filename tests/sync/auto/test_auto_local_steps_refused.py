@@ -94,7 +94,7 @@ def test_auto_uses_local_steps_with_mergeable_optimizers(pool: Pool, tmp_path: P
     assert one["whole"]["apart"] == other["whole"]["apart"] == [True] * STEPS
     assert [change.level for change in one["changes"]] == [
         Level(START_CODEC),
-        Level(START_CODEC, every=4, tau=1, streams=True),
+        Level(START_CODEC, every=4, tau=3, streams=True, keep=0.5),
     ]
     assert one["again"] == one["whole"] and not one["state"]["together"]
 

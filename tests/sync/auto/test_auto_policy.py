@@ -128,23 +128,23 @@ def test_gradients_are_never_sparse_and_a_lossy_level_says_so() -> None:
 
 
 def test_level_is_chosen_for_the_balanced_step_until_balancing_has_had_its_time() -> None:
-    job = Job(0.2, SMOLLM2_LORA, slowness=[1, 3], settings=AutoSettings(balances=True)).run(10)
-    assert job.used[-1] == Job(0.2, SMOLLM2_LORA, compute_s=18.0).run(10).used[-1]
+    job = Job(0.1, SMOLLM2_LORA, slowness=[1, 3], settings=AutoSettings(balances=True)).run(10)
+    assert job.used[-1] == Job(0.1, SMOLLM2_LORA, compute_s=18.0).run(10).used[-1]
     assert parse_predicted_speedup(job) == pytest.approx(4 / 3, rel=0.05)
-    assert job.run(30).used[-1].every < job.used[9].every
+    assert job.run(30).used[-1].bits_per_step > job.used[9].bits_per_step
     assert parse_predicted_speedup(job) < 2 / 3 + 0.02
 
 
-def test_longest_periods_are_taken_only_if_they_beat_one_host() -> None:
-    assert Job(0.03, SMOLLM2_LORA).run(10).used[-1].every == 32
-    assert Job(0.05, SMOLLM2_LORA, error=5.0).run(80).used[-1].every == 24
-    assert Job(0.003, SMOLLM2_LORA).run(10).used[-1].every == 12
+def test_smallest_messages_are_taken_only_if_they_beat_one_host() -> None:
+    assert Job(0.03, SMOLLM2_LORA).run(10).used[-1].density == 1 / 16
+    assert Job(0.05, SMOLLM2_LORA, error=5.0).run(80).used[-1].density == 1 / 16
+    assert Job(0.003, SMOLLM2_LORA).run(10).used[-1].density == 1 / 8
 
 
-def test_shorter_steps_lengthen_the_period() -> None:
+def test_shorter_steps_shrink_the_message() -> None:
     job = Job(0.3, SMOLLM2_LORA).run(20)
     job.compute_s /= 2
-    assert job.run(20).used[-1].every > job.used[19].every
+    assert job.run(20).used[-1].bits_per_step < job.used[19].bits_per_step
     assert job.policy.changes[-1].reason.startswith("the compute time has changed")
 
 

@@ -44,7 +44,7 @@ def choose(
         (SMOLLM2_LORA, 2, 10, "all|int8(block=64)"),
         (SMOLLM2_LORA, 2, 100, "none"),
         (DISTILGPT2, 2, 2.5, "hidden|lowrank(rank=48)|int4(block=64)"),
-        (DISTILGPT2, 4, 2.5, "stream(24)|all|int4(block=64)"),
+        (DISTILGPT2, 4, 2.5, "stream(4, tau=3, keep=0.5)|topk(density=0.0625, chunk=4096)|int2(block=256)"),
         (DISTILGPT2, 2, 10, "hidden|lowrank(rank=48)|int4(block=64)"),
         (DISTILGPT2, 2, 10_000, "none"),
     ],
@@ -67,7 +67,7 @@ def test_accuracy_is_given_up_only_if_no_accurate_exchange_fits_well_into_a_step
             (each.sent_bytes / rate + 0.02 for each in loads if each.code_s < job["compute_s"] / 10), default=1e9
         )
 
-    assert level.density == 1.0
+    assert level.density == 1.0 or level.streams
     if not is_accurate(level):
         assert shortest_wire_s([each for each in all_levels(1) if is_accurate(each)]) > 0.85 * job["compute_s"]
 
@@ -115,15 +115,16 @@ def test_auto_avoids_exchange_overlap_if_the_extra_optimizer_step_is_slow() -> N
 
 
 def test_lora_streams_and_takes_int2_only_without_local_steps() -> None:
-    assert choose(SMOLLM2_LORA, 2, 0.6).level == stream_level(2)
+    assert choose(SMOLLM2_LORA, 2, 0.6).level.setting == "stream(4, tau=3, keep=0.5)|all|int4(block=64)"
+    assert choose(SMOLLM2_LORA, 2, 0.6, max_every=2).level == stream_level(2)
     assert choose(SMOLLM2_LORA, 2, 0.6, max_every=1).level == Level(INT2, normalise=True, hidden=True)
 
 
 def test_requesting_local_steps_lowers_the_speedup_threshold() -> None:
     rates = [0.05 + mbit / 1000 for mbit in range(50)]
-    usual = [choose(SMOLLM2_LORA, 2, mbit).level.every for mbit in rates]
-    preferred = [choose(SMOLLM2_LORA, 2, mbit, prefers_local_steps=True).level.every for mbit in rates]
-    assert preferred != usual and all(map(int.__ge__, preferred, usual))
+    usual = [choose(SMOLLM2_LORA, 2, mbit).level.bits_per_step for mbit in rates]
+    preferred = [choose(SMOLLM2_LORA, 2, mbit, prefers_local_steps=True).level.bits_per_step for mbit in rates]
+    assert preferred != usual and all(map(float.__le__, preferred, usual))
 
 
 def test_every_level_wins_somewhere() -> None:

@@ -65,6 +65,7 @@ TEXTS = [
     f"every(4, fragments=2, delay=1)|{TOPK}",
     "every(3)|none",
     "stream(4)",
+    "stream(4, tau=3, keep=0.5)",
 ]
 
 

@@ -14,10 +14,11 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.local_steps.slices import find_slice, split_evenly
-from trainingkit.sync.local_steps.state import final_model
+from trainingkit.sync.local_steps.state import apply_pending_rounds, final_model, redistribute
 from trainingkit.sync.replay import apply_round
 
 H, STEPS, LR, DECAY = 3, 8, 1e-3, 0.5
+SPARSE = "stream(4, tau=3, keep=0.5)|topk(0.0625)|int2"
 
 
 def flat(model):
@@ -28,14 +29,19 @@ def adamw(model, lr=LR):
     return torch.optim.AdamW(model.parameters(), lr=lr, weight_decay=DECAY, eps=1e-4)
 
 
-@pytest.mark.parametrize("text", ["stream(6)", "stream(4, correct_lr=false)|all|int8", "stream(1)|none"])
+@pytest.mark.parametrize(
+    "text", ["stream(6)", "stream(4, correct_lr=false)|all|int8", "stream(1)|none", "stream(4, tau=3, keep=0.5)"]
+)
 def test_codec_string_round_trips(text):
     spec = parse_every(text)
     assert parse_every(str(spec)) == spec
     assert str(spec).startswith(text)
 
 
-@pytest.mark.parametrize("text", ["stream", "stream(0)", "stream(4, tau=2)", "stream(4)|lowrank(8)|int4"])
+@pytest.mark.parametrize(
+    "text",
+    ["stream", "stream(0)", "stream(4, tau=5)", "stream(4, keep=2)", "stream(4, delay=1)", "stream(4)|lowrank(8)|int4"],
+)
 def test_invalid_settings_are_refused(text):
     with pytest.raises(ConfigError, match="stream"):
         parse_every(text)
@@ -129,10 +135,10 @@ def test_correction_spares_sgd_and_rates_that_are_already_high(pool):
     assert pool.run(first_step_ratios, 2)[0] == expected
 
 
-def resume_and_replay(context):
+def resume_and_replay(context, codec):
     model = new_model()
     optimizer = adamw(model)
-    with local_steps(context, model, optimizer, f"stream({H})") as sync:
+    with local_steps(context, model, optimizer, codec) as sync:
         sync.weight = 1.0 + context.rank
         replayed = sync.state_dict()["agreed"]
         rounds = sync.round_messages
@@ -140,20 +146,23 @@ def resume_and_replay(context):
         run_steps(sync, optimizer, context, range(4))
         saved = on_host((sync.state_dict(), optimizer.state_dict()), copy=True)
         run_steps(sync, optimizer, context, range(4, STEPS))
+        trained = flat(model)
+        sync.settle()
         torch.testing.assert_close(replayed["parameters"], sync.state_dict()["agreed"]["parameters"], rtol=0, atol=0)
     resumed = new_model(seed=2)
     optimizer = adamw(resumed)
-    with local_steps(context, resumed, optimizer, f"stream({H})") as sync:
+    with local_steps(context, resumed, optimizer, codec) as sync:
         sync.weight = 1.0 + context.rank
         sync.load_state_dict(saved[0])
         optimizer.load_state_dict(saved[1])
         run_steps(sync, optimizer, context, range(4, STEPS))
-    return torch.equal(flat(resumed), flat(model))
+    return torch.equal(flat(resumed), trained)
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
-def test_cut_parameters_resume_and_replay_bitwise(pool, ranks):
-    assert all(pool.run(resume_and_replay, ranks))
+@pytest.mark.parametrize("codec", [f"stream({H})", SPARSE])
+def test_cut_parameters_resume_and_replay_bitwise(pool, ranks, codec):
+    assert all(pool.run(resume_and_replay, ranks, codec))
 
 
 def convert_and_write(context):
@@ -177,3 +186,111 @@ def convert_and_write(context):
 def test_other_fragments_lose_no_progress_and_written_weights_win(pool):
     (first, settled), (second, *_) = pool.run(convert_and_write, 2)
     torch.testing.assert_close(final_model([first, second]), settled)
+
+
+VALUES = 1024
+EXACT_TOPK = "stream(4, tau=3, keep=0.5)|topk(0.0625, chunk=256)|fp32"
+
+
+def change(rank, step):
+    return torch.randn(VALUES, generator=torch.Generator().manual_seed(100 * rank + step))
+
+
+def new_vector(dtype=torch.float32):
+    model = nn.ParameterList([torch.zeros(VALUES, dtype=dtype)])
+    return model, torch.optim.SGD(model.parameters(), 1.0)
+
+
+def move(sync, optimizer, by):
+    (weight,) = optimizer.param_groups[0]["params"]
+    sync.begin()
+    weight.grad = -by.to(weight.dtype)
+    optimizer.step()
+    sync.commit()
+
+
+def simulate_kept_progress(shares, steps):
+    """Send the 16 largest of a fragment's 256 values. A rank then holds the shared weights plus half of its rest."""
+    shared = torch.zeros(4, 256)
+    unsent = torch.zeros(len(shares), 4, 256)
+    local = torch.zeros_like(unsent)
+    arriving = {}
+    for step in range(1, steps + 1):
+        changes = torch.stack([change(rank, step) for rank in range(len(shares))]).view_as(local)
+        local += changes
+        unsent += changes
+        if step in arriving:
+            fragment, mean, rest = arriving[step]
+            shared[fragment] += mean
+            local[:, fragment] = shared[fragment] + unsent[:, fragment] - rest / 2
+        values = unsent[:, step % 4]
+        sent = values * (values.abs() >= values.abs().topk(16).values[:, -1:])
+        values -= sent
+        arriving[step + 3] = step % 4, torch.tensor(shares) @ sent, values.clone()
+    return local.flatten(1)
+
+
+def keep_progress(context, codec, shares, steps):
+    model, optimizer = new_vector()
+    with local_steps(context, model, optimizer, codec) as sync:
+        sync.weight = shares[context.rank]
+        for step in range(1, steps + 1):
+            move(sync, optimizer, change(context.rank, step))
+        own = flat(model)
+        state = sync.state_dict()
+        sync.settle()
+        return own, flat(model), state, sync.state_dict()
+
+
+def test_kept_progress_equals_plain_pytorch(pool):
+    shares = (0.75, 0.25)
+    results = pool.run(keep_progress, 2, EXACT_TOPK, shares, 14)
+    torch.testing.assert_close(torch.stack([own for own, *_ in results]), simulate_kept_progress(shares, 14))
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_sparse_streaming_merges_into_the_mean_of_the_ranks_weights(pool, ranks):
+    codec = "stream(4, tau=3, keep=0.5)|topk(0.0078125, chunk=256)|int2"
+    _, settled, before, after = zip(*pool.run(keep_progress, ranks, codec, [1.0] * ranks, 9), strict=True)
+    mean = sum(apply_pending_rounds(state)["local"]["0"] for state in before) / ranks
+    torch.testing.assert_close(redistribute(before, alone=False)["local"]["0"], mean)
+    torch.testing.assert_close(final_model(before)["0"], mean)
+    torch.testing.assert_close(final_model(after)["0"], mean)
+    assert all(torch.equal(weights, settled[0]) for weights in settled)
+    assert (settled[0] - mean).norm() < 0.65 * mean.norm() < (before[0]["agreed"]["parameters"]["0"] - mean).norm()
+
+
+def move_once_in_bf16(context):
+    model, optimizer = new_vector(torch.bfloat16)
+    model[0].data.fill_(1.0)
+    with local_steps(context, model, optimizer, EXACT_TOPK) as sync:
+        for step in range(72):
+            move(sync, optimizer, torch.full((VALUES,), 0.0 if step else 2**-7))
+    return flat(model).unique().tolist()
+
+
+def test_progress_of_one_bf16_unit_survives_until_it_is_sent(pool):
+    assert pool.run(move_once_in_bf16, 2) == [[1 + 2**-7]] * 2
+
+
+def prune_shared_weights(context, rests):
+    model, optimizer = new_vector()
+    model[0].data.fill_(100.0)
+    with local_steps(context, model, optimizer, EXACT_TOPK) as sync:
+        for step in range(9):
+            move(sync, optimizer, change(context.rank, step))
+        if rests:
+            sync.rest()
+        with sync.shared_weights():
+            model[0].data[::3] = 0.0
+        for _ in range(9):
+            move(sync, optimizer, torch.zeros(VALUES))
+        sync.settle()
+    return flat(model)
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("rests", [False, True])
+def test_unsent_progress_does_not_revive_pruned_weights(pool, ranks, rests):
+    for weights in pool.run(prune_shared_weights, ranks, rests):
+        assert not weights[::3].any() and weights[1::3].all()

@@ -56,6 +56,7 @@ def read_event_texts(folder: Path, kind: str) -> list[str]:
         (f"every(6, fragments=3, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|{INT4}", 3),
         ("every(3, delay=1)|none", 2),
         ("stream(3)", 2),
+        ("stream(4, tau=3, keep=0.5)|topk(0.125, chunk=32)|int2", 2),
     ],
 )
 @pytest.mark.long_variants

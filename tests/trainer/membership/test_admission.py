@@ -36,9 +36,9 @@ def test_a_second_host_that_needs_a_long_period_is_admitted():
     assert judge_joiner(LORA, alone(0.4), HOME, pause_s=12) is None
 
 
-def test_a_second_host_that_needs_more_than_the_longest_period_is_told_which_codec_to_name():
-    spare = judge_joiner(LORA, alone(0.15), HOME, pause_s=12)
-    assert spare and "stream(64)" in spare.reason
+def test_a_second_host_too_fast_for_the_smallest_message_is_told_what_would_help():
+    spare = judge_joiner(LORA, alone(0.04), HOME, pause_s=12)
+    assert spare and "gradient accumulation" in spare.reason
 
 
 def test_a_run_that_is_nearly_over_does_not_pause_for_a_joiner():

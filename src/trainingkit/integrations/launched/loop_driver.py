@@ -130,8 +130,11 @@ class LoopDriver(StepListener):
             self._sync.rest()
         if self._sync.local is not None:
             every = self._sync.local.spec.every
+            missing = f"up to {every.steps + every.lag - 1} local steps of the others"
+            if every.kept_fraction:
+                missing += ", and the small changes that were not sent yet"
             self._notify(
-                f"Note: A rank's final weights lack up to {every.steps + every.lag - 1} local steps of the others, "
+                f"Note: A rank's final weights lack {missing}, "
                 'because `launch` cannot know which step is the last. To merge every step, use --codec "all|int4".'
             )
 
@@ -348,7 +351,7 @@ class LoopDriver(StepListener):
         self.has_diverged = True
         self._notify(
             f"The ranks now take local steps with {self._sync.local.spec}. Each trains and saves its own weights, "
-            'which get the progress of the others within a period. To merge every step, use --codec "all|int4".'
+            'which get the progress of the others as it arrives. To merge every step, use --codec "all|int4".'
         )
 
     def _between_local_passes(self) -> None:

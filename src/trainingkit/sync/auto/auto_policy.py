@@ -6,6 +6,7 @@
     later              if the link, the ranks, the compute time, the trainable parameters or the allowed levels change
 
 The ranks gather their measurements asynchronously, so a change lags by one step, except after step 1.
+Where streaming lets the ranks be several steps apart, they gather them once in that many steps.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from trainingkit.sync.auto.forecast import ASSUMED_OVERLAP, ComputeWindow, Excha
 from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
     MAX_EVERY,
-    MAX_FIXED_PERIOD,
     PLAIN,
     RELEASED_MAX_EVERY,
     RELEASED_MAX_RATIO,
@@ -62,8 +62,8 @@ BALANCING_STEPS = 2 * RECENT_STEPS
 """For this many steps, decisions assume the shares that load balancing aims at. Later they use the measured ones."""
 GAIN_TOLERANCE = 0.1
 """Within `BALANCING_STEPS`, a predicted speedup is reported again if it has changed by this fraction."""
-MAX_PERIOD_WITHOUT_GAIN = 12
-"""If one host alone would be faster anyway, a longer period is not worth its risk to quality."""
+MIN_BITS_WITHOUT_GAIN = 0.2
+"""If one host alone would be faster anyway, fewer bits per value and step are not worth their risk to quality."""
 MAX_MERGE_STEPS = 20
 MERGE_BYTES_RATIO = 1.5
 """Ending local steps sends this multiple of an uncompressed exchange, and may take `MAX_MERGE_STEPS` at most."""
@@ -204,6 +204,11 @@ class AutoPolicy(Policy):
         if self._unrecorded:
             self._record(LevelChange(step - 1, self._schedule.latest, self._unrecorded))
             self._unrecorded = ""
+        self._has_skipped_step |= not measurement.committed
+        if not self.gathers_timings(step):
+            return
+        measurement = replace(measurement, committed=float(not self._has_skipped_step))
+        self._has_skipped_step = False
         waits = self._awaits_first_step
         if waits:
             self._rows_exchange.start(measurement.row())
@@ -216,6 +221,14 @@ class AutoPolicy(Policy):
         if not waits:
             self._rows_exchange.start(measurement.row())
 
+    def gathers_timings(self, step: int) -> bool:
+        """Return whether the ranks exchange their measurements after `step` steps."""
+        return bool(self._pending_refusal) or step % self._steps_per_measurement == 0
+
+    @property
+    def _steps_per_measurement(self) -> int:
+        return self.level.steps_per_measurement if self._checked and self._history.steps else 1
+
     def choose(self, link: Link, *, local_steps: bool = True) -> Choice:
         """Return the best level for `link` without applying it. If `local_steps` is false, exclude local steps."""
         return self._forecast(link, local_steps=local_steps).choice
@@ -224,11 +237,12 @@ class AutoPolicy(Policy):
         """Return the levels that the settings, the loop and the floor on quality allow now."""
         settings = self._settings
         limits = {} if self._limits_lifted else self._limits()
-        default = MAX_FIXED_PERIOD if settings.switches_once else MAX_EVERY
+        default = MAX_EVERY
         if self._from_first_release:
             default = 1 if settings.for_script else RELEASED_MAX_EVERY
         local_steps = local_steps and settings.may_take_local_steps and not self._no_local_steps
-        levels = all_levels((settings.max_every or default) if local_steps else 1, embeddings=self.embeddings)
+        max_every = (settings.max_every or default) if local_steps else 1
+        levels = all_levels(max_every, embeddings=self.embeddings, saves_shared_weights=settings.switches_once)
         levels = [level for level in levels if level in self.levels and self._floor.allows(level)]
         return [level for level in levels if within_limits(level, **limits)]
 
@@ -287,13 +301,16 @@ class AutoPolicy(Policy):
         self._batch_seconds: list[float] = []
         self._floor = QualityFloor()
         self._monitor = LinkMonitor(self._network.link or ONE_HOST_LINK)
+        self._blocked_s = 0.0
         self._code_scale = 1.0
         self._code_scales: list[float] = []
         self._awaits_first_step = self.slow_link
+        self._awaits_warm_step = False
         self._checked = self._network.link is None
         self._from_first_release = self._limits_lifted = self._no_local_steps = False
         self._may_grow_batch = True
         self._stable_steps = 0
+        self._has_skipped_step = False
         self._decided_bytes = self._network.plain_bytes
         self._gain: float | None = None
         self._has_reported = False
@@ -361,8 +378,9 @@ class AutoPolicy(Policy):
     def _observe(self, step: int, ranks: Sequence[Measurement]) -> None:
         """Record one step's measurements, and choose the compression level again if necessary."""
         combined = combine_measurements(ranks)
-        self._stable_steps = self._stable_steps + self.level.accumulate if combined.committed else 0
-        is_timed = self._history.add(ranks)
+        steps = self._steps_per_measurement
+        self._stable_steps = self._stable_steps + steps * self.level.accumulate if combined.committed else 0
+        is_timed = self._history.add(ranks, steps)
         if self._history.steps and (cause := self._floor.observe(self.level, combined.error)):
             self._decide(step, cause)
         if not is_timed:
@@ -380,7 +398,7 @@ class AutoPolicy(Policy):
         if is_check:
             self._checked, self._code_scale = True, statistics.median_low(self._code_scales or [self._code_scale])
             self._monitor.refine()
-        if cause or is_check:
+        if cause or is_check or self._awaits_warm_step:
             self._decide(step, cause)
 
     def _detect_change(self, combined: Measurement, rates: Sequence[float]) -> str:
@@ -399,10 +417,12 @@ class AutoPolicy(Policy):
         if self._stable_steps >= STABLE_STEPS and not self._limits_lifted and any(self._limits().values()):
             self._limits_lifted = True
             return f"the compression limits have expired after {STABLE_STEPS} stable steps"
-        if self._network.link is not None and self._history.steps % RECENT_STEPS == 0:
+        if self._network.link is not None and self._history.steps % RECENT_STEPS < self._steps_per_measurement:
             compute_s = self._expected_window().compute_s
             if _differ_significantly(compute_s, self._window.compute_s, COMPUTE_FACTOR):
                 return "the compute time has changed"
+            if abs(self._history.blocked_s() - self._blocked_s) > GAIN_TOLERANCE * (compute_s + self._blocked_s):
+                return "the time in the script's own collectives has changed"
         return ""
 
     def _expected_window(self) -> ComputeWindow:
@@ -430,6 +450,7 @@ class AutoPolicy(Policy):
             finetuning=self._costs.finetuning,
             pretraining=pretraining,
             prefers_local_steps=self._settings.max_every is not None,
+            blocked_s=self._blocked_s,
         )
 
     @property
@@ -449,8 +470,8 @@ class AutoPolicy(Policy):
         if self.level.local_steps and not self._no_local_steps and merge_s > MAX_MERGE_STEPS * self._window.compute_s:
             allowed = [level for level in allowed if level.local_steps] or [self.level]
         best = self._forecast_levels(allowed, link)
-        if best.gain < 1.0 and best.choice.level.streams and best.choice.level.every > MAX_PERIOD_WITHOUT_GAIN:
-            milder = [level for level in allowed if level.every <= MAX_PERIOD_WITHOUT_GAIN]
+        if best.gain < 1.0 and best.choice.level.streams and best.choice.level.bits_per_step < MIN_BITS_WITHOUT_GAIN:
+            milder = [level for level in allowed if not level.streams or level.bits_per_step >= MIN_BITS_WITHOUT_GAIN]
             return self._forecast_levels(milder or allowed, link)
         return best
 
@@ -479,11 +500,14 @@ class AutoPolicy(Policy):
         share = min(1.0, MAX_COLD_FACTOR * self._window.compute_s / window.compute_s) if is_cold else 1.0
         self._window = replace(window.scaled(share), shared=self._settings.shared)
         self._batch_seconds = [share * batch_s for batch_s in self._history.batch_seconds(self._network.hosts)]
+        self._blocked_s = self._history.blocked_s()
         current = self.level
         decision = self._forecast(self.link)
         # Local steps that cannot be changed later must not rest on the first step.
         is_too_early = self._awaits_review or (self._settings.switches_once and not self._checked)
-        is_provisional = is_too_early and decision.choice.level.local_steps
+        # Ending them may take minutes, so they do not rest on a guess about the warm-up either.
+        self._awaits_warm_step = share < 1.0 and decision.choice.level.local_steps and not current.local_steps
+        is_provisional = self._awaits_warm_step or (is_too_early and decision.choice.level.local_steps)
         refusal = ""
         if is_provisional:
             decision = self._choose_before_local_steps()
@@ -526,6 +550,8 @@ class AutoPolicy(Policy):
         if level.codec != PLAIN:
             text += f" (uncompressed: {format_seconds(self._decided_bytes / link.bytes_per_s)})"
         text += f" and a step computes for {format_seconds(self._window.compute_s)}"
+        if self._blocked_s > GAIN_TOLERANCE * self._window.compute_s:
+            text += f". The script's own collectives, such as reducing the loss, add {format_seconds(self._blocked_s)}"
         if level.accumulate > 1:
             text += f". Each update combines the batches of {level.accumulate} steps"
         is_from_scratch = self._settings.pretraining is not None and not self._costs.finetuning

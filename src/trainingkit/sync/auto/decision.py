@@ -14,14 +14,12 @@ from trainingkit.core.plainsum import plain_sum
 from trainingkit.core.units import format_rate
 from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.forecast import ASSUMED_OVERLAP, ComputeWindow, ExchangeLoad, Forecast, Link
-from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, is_watched, stream_level
+from trainingkit.sync.auto.levels import PLAIN, Level, is_watched
 from trainingkit.sync.auto.rule import SLACK, Choice, choose_level
 
 USEFUL_GAIN = 1.1
 """A remedy must reach the same quality this many times as soon as the fastest host alone."""
 REMEDY_FACTORS = (2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 128, 256, 512, 1024)
-NAMED_PERIODS = (16, 32, 64)
-"""The periods of `stream` that a remedy may name, although "auto" does not take them."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +36,7 @@ class Job:
         overlap: The fraction of the compute time during which buckets become ready.
         shared, byte_s: See `ComputeWindow`.
         finetuning, pretraining, prefers_local_steps: See `choose_level`.
+        blocked_s: The seconds of a step in the script's own collectives, which one host alone would not need.
     """
 
     loads: Callable[[int], Mapping[Level, ExchangeLoad]]
@@ -52,6 +51,7 @@ class Job:
     finetuning: bool = False
     pretraining: Pretraining | None = None
     prefers_local_steps: bool = False
+    blocked_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -142,6 +142,8 @@ def forecast_hosts(
             pretraining=job.pretraining and replace(job.pretraining, ranks=ranks),
         )
     step_s = choice.step_s + job.update_s / choice.level.accumulate
+    if len(hosts) > 1:
+        step_s += job.blocked_s
     return Decision(tuple(range(len(hosts))), shares, choice, step_s, samples * min(hosts) + job.update_s)
 
 
@@ -159,26 +161,11 @@ def find_remedy(job: Job, hosts: Sequence[float], link: Link, *, ranks: int | No
         if gains([factor * sample_s for sample_s in hosts], link.bytes_per_s):
             remedies.append(f"{factor} times the samples per step (gradient accumulation)")
             break
-    if period := _find_named_period(job, hosts, link, ranks or len(hosts)):
-        remedies.append(f"the codec 'stream({period})', which may learn less")
     if remedies:
         return "The hosts would gain with " + ", or with ".join(remedies)
     if gains([REMEDY_FACTORS[-1] * sample_s for sample_s in hosts], float("inf")):
         return "The link is far too slow for this many trainable parameters"
     return "A faster link would not help, because the hosts' speeds differ too much for their shares of the batch"
-
-
-def _find_named_period(job: Job, hosts: Sequence[float], link: Link, ranks: int) -> int | None:
-    """Return the shortest period of `stream` that takes steps faster than one host, if the loop can stream."""
-    loads = job.loads(ranks)
-    if Level(START_CODEC) not in loads or not any(level.streams for level in loads):
-        return None
-    for period in NAMED_PERIODS:
-        only = {stream_level(period): replace(loads[Level(START_CODEC)], every=period, lag=1)}
-        named = replace(job, loads=lambda _ranks, only=only: only, pretraining=None)
-        if stream_level(period) not in loads and forecast_hosts(named, hosts, link).speedup >= USEFUL_GAIN:
-            return period
-    return None
 
 
 def _divide_batch(job: Job, hosts: Sequence[float]) -> tuple[float, ...]:

@@ -9,12 +9,30 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from trainingkit.sync.auto.forecast import DRAINED_SHARE, ExchangeLoad
 from trainingkit.sync.auto.levels import MAX_EVERY, MIN_ACCURATE_RANK, START_CODEC, Level
 
-STREAMING, PER_STREAMED_STEP = 0.04, 0.005
-"""The typical cost of streaming, and of each step of its period."""
+
+class StreamingCost(NamedTuple):
+    """The extra steps of streaming with at least `bits` per value and step, for the median and the worst task."""
+
+    bits: float
+    median: float
+    worst: float
+
+
+STREAMING_COSTS = (
+    StreamingCost(1.0, 0.05, 0.26),
+    StreamingCost(0.5, 0.06, 0.27),
+    StreamingCost(0.2, 0.08, 0.28),
+    StreamingCost(0.12, 0.10, 0.29),
+    StreamingCost(0.07, 0.14, 0.30),
+    StreamingCost(0.06, 0.17, 0.35),
+    StreamingCost(0.0, 0.25, 0.50),
+)
+"""Rounded from `trainingkit bench streaming`. Recipes that train from scratch are charged the worst task's cost."""
 LOW_RANK = 0.05
 """The typical cost of a rank below `MIN_ACCURATE_RANK` is this, times the ratio of the two ranks."""
 PER_HALVING, PER_SPARSE_HALVING = 0.2, 0.35
@@ -22,7 +40,7 @@ PER_HALVING, PER_SPARSE_HALVING = 0.2, 0.35
 
 HIDING = 0.25
 LOCAL_STEPS, PER_LOCAL_STEP = 0.19, 0.04
-"""The cost of hiding, and of local steps with their period, on two ranks with Muon."""
+"""The cost of hiding, and of whole sync rounds with their period, on two ranks with Muon."""
 LONG_RUN_HIDING = 0.07
 """The cost of hiding in a long run with a large batch, on two ranks with Muon. Two such runs gave 2% and 11%."""
 SHORT_RUN_UPDATES, LONG_RUN_UPDATES = 700, 1000
@@ -53,9 +71,9 @@ def typical_extra_steps(level: Level) -> float:
     """
     if level.low_rank:
         return LOW_RANK * MIN_ACCURATE_RANK / level.rank if level.rank < MIN_ACCURATE_RANK else 0.0
-    compression = max(1.0, level.ratio / Level(START_CODEC).ratio)
     if level.streams:
-        return STREAMING + PER_STREAMED_STEP * level.every + PER_HALVING * _log2(compression)
+        return _streaming_cost(level).median
+    compression = max(1.0, level.ratio / Level(START_CODEC).ratio)
     is_sparse_gradient = level.density < 1.0 and not level.local_steps
     return (PER_SPARSE_HALVING if is_sparse_gradient else PER_HALVING) * _log2(level.every * compression)
 
@@ -88,6 +106,8 @@ class Pretraining:
 
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
+        if level.streams:  # Four ranks lose over twice as much as two.
+            return max(1, self.ranks - 1) * _streaming_cost(level).worst
         staleness = 0.0
         if level.is_stale:
             staleness = self._hiding_cost(level)
@@ -119,6 +139,10 @@ class Pretraining:
         if not (level.low_rank and int4 in loads and own and own.sent_bytes):
             return level.ratio / int4.ratio
         return loads[int4].sent_bytes / own.sent_bytes * self.ranks / 2  # Factors are gathered instead of reduced.
+
+
+def _streaming_cost(level: Level) -> StreamingCost:
+    return next(cost for cost in STREAMING_COSTS if level.bits_per_step >= cost.bits)
 
 
 def _log2(value: float) -> float:

@@ -20,9 +20,10 @@ With local steps, a round overlaps with `lag` steps, and its cost is spread over
     exposed   = max(0, trips x latency + stretch x sent / rate + tail - lag x spent) / H
     step      = spent + exposed
 
-Streaming sends one H-th of a round in each step, and has one step for it:
+Streaming sends one H-th of a round in each step, and has `lag` steps for it:
 
-    exposed   = max(0, trips x latency + (stretch x sent / rate + code) / H + buffers / rate - FIT_SHARE x spent)
+    link      = stretch x sent / rate / H + buffers / rate
+    exposed   = max(0, max(link, (trips x latency + link + code / H) / lag) - FIT_SHARE x spent)
 
 `window` runs from the start of forward to the last gradient, and `hide` from the first bucket to the last. The stolen
 time lengthens both. `shared` is 1 in a run, where the codec competes with training for the CPU or the GPU. `byte` is
@@ -201,9 +202,10 @@ def _local_step_s(window: ComputeWindow, load: ExchangeLoad) -> float:
 
 def _forecast_streaming(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
     spent_s = _local_step_s(window, load)
-    fragment_s = load.trips * link.latency_s + (load.transfer_s(link) + load.code_s) / load.every
-    fragment_s += load.buffer_bytes / link.bytes_per_s
-    exposed_s = max(0.0, fragment_s - window.fit_share * spent_s)
+    link_s = load.transfer_s(link) / load.every + load.buffer_bytes / link.bytes_per_s
+    fragment_s = load.trips * link.latency_s + link_s + load.code_s / load.every
+    needed_s = max(link_s, fragment_s / max(1, load.lag))
+    exposed_s = max(0.0, needed_s - window.fit_share * spent_s)
     return Forecast(spent_s + exposed_s, exposed_s)
 
 

@@ -19,7 +19,17 @@ from trainingkit.codec import parse
 from trainingkit.codec.size import is_low_rank, matrix_bytes
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.every import EverySpec, Hidden, Lookahead, Stream, parse_hidden, split_hidden
+from trainingkit.sync.every import (
+    FINAL_CODEC,
+    EverySpec,
+    Hidden,
+    Lookahead,
+    Stream,
+    is_sparse_stream,
+    parse_every,
+    parse_hidden,
+    split_hidden,
+)
 
 PLAIN = "none"
 """The codec string for DDP's uncompressed all-reduce."""
@@ -28,8 +38,6 @@ START_CODEC = "all|int4(block=64)"
 SAMPLE_SIDE = 1024
 MAX_EVERY = 32
 """The default limit on local steps."""
-MAX_FIXED_PERIOD = 8
-"""The longest period of streaming that "auto" takes if it cannot change the period later."""
 MIN_ACCURATE_RANK = 48
 """The lowest rank that kept 99% of the loss improvement in docs/benchmarks/quality.md."""
 
@@ -55,6 +63,7 @@ class Level:
         hidden: Exchange the gradients during the next step.
         accumulate, lookahead: The settings of a hidden exchange (`sync.every.Hidden`).
         streams: Send one `every`-th of the weights in each step, instead of all of them once per period.
+        keep: The fraction of unsent progress that streaming leaves in a rank's weights.
     """
 
     codec: str
@@ -65,12 +74,16 @@ class Level:
     accumulate: int = 1
     lookahead: Lookahead = "trial"
     streams: bool = False
+    keep: float = 0.0
 
     @staticmethod
     def from_local_steps(spec: EverySpec) -> Level:
         """Return the level of an `every` or `stream` codec."""
         every = spec.every
-        return Level(str(spec.codec or PLAIN), every=every.steps, tau=every.lag, streams=isinstance(every, Stream))
+        streams = isinstance(every, Stream)
+        return Level(
+            str(spec.codec or PLAIN), every=every.steps, tau=every.lag, streams=streams, keep=every.kept_fraction
+        )
 
     @staticmethod
     def from_codec(text: str, *, normalise: bool = False) -> Level:
@@ -81,7 +94,9 @@ class Level:
 
     def __str__(self) -> str:
         if self.streams:
-            return f"stream({self.every})|{self.codec}"
+            delay = f", tau={self.tau}" if self.tau > 1 else ""
+            keep = f", keep={self.keep}" if self.keep else ""
+            return f"stream({self.every}{delay}{keep})|{self.codec}"
         if self.local_steps:
             delay = f", tau={self.tau}" if self.tau else ""
             return f"every({self.every}{delay})|{self.codec}"
@@ -125,6 +140,24 @@ class Level:
     def steps_per_message(self) -> int:
         """The number of steps after which the traffic repeats."""
         return 1 if self.streams else self.period
+
+    @property
+    def steps_per_measurement(self) -> int:
+        """The steps between two exchanges of the ranks' timings. More frequent ones would keep the ranks in step."""
+        return max(1, self.tau) if self.streams else 1
+
+    @property
+    def bits_per_step(self) -> float:
+        """The bits that a rank encodes per value and step."""
+        return 32.0 / self.ratio / self.period
+
+    @property
+    def final_bytes_per_value(self) -> float:
+        """The size of the message that merges the replicas after the last local step."""
+        if not self.local_steps:
+            return 0.0
+        is_replaced = is_sparse_stream(parse_every(str(self)).every, parse(self.codec))
+        return 4.0 / (Level(FINAL_CODEC) if is_replaced else self).ratio
 
     @property
     def synchronous(self) -> Level:
@@ -175,6 +208,15 @@ def stream_level(period: int) -> Level:
     return Level(START_CODEC, every=period, tau=1, streams=True)
 
 
+def delayed_level(codec: str, period: int = 4) -> Level:
+    """Return the level that applies a fragment three steps later, and keeps half of the unsent progress."""
+    return Level(codec, every=period, tau=3, streams=True, keep=0.5)
+
+
+def _largest_values(one_in: int) -> str:
+    return f"topk(density={1 / one_in}, chunk=4096)|int2(block=256)"
+
+
 def _low_rank_levels(*ranks: int) -> list[Level]:
     return [Level(f"lowrank(rank={rank})|int4(block=64)") for rank in ranks]
 
@@ -190,7 +232,15 @@ LEVELS = (
 )
 """The gradient levels, mildest first. Normalization costs memory, so only the coarsest format has it."""
 
-LOCAL_STEP_LEVELS = tuple(stream_level(period) for period in (2, 4, 6, 8, 12, 16, 24, 32))
+DENSE_STREAM_LEVELS = tuple(stream_level(period) for period in (2, 4, 6, 8))
+"""Streaming whose shared weights are at most a period old. It serves runs that cannot take the next levels."""
+LOCAL_STEP_LEVELS = (
+    delayed_level(START_CODEC),
+    delayed_level(INT2),
+    *(delayed_level(_largest_values(one_in)) for one_in in (8, 16, 32)),
+    delayed_level(_largest_values(16), period=8),
+)
+"""From 1.06 down to 0.064 bits per value and step. The longer period halves the codec's time."""
 
 WHOLE_ROUND_LEVELS = (Level(START_CODEC, every=2, tau=1), Level(START_CODEC, every=4, tau=1))
 """The local steps of a run whose embeddings must stay in bf16, since `stream` compresses every parameter."""
@@ -207,6 +257,7 @@ RETIRED_LEVELS = (
     Level(TOP_12, every=16, tau=1),
     Level(TOP_5, every=16, tau=1),
     Level(TOP_5, every=32, tau=1),
+    *(stream_level(period) for period in (12, 16, 24, 32)),
 )
 """The levels that only earlier releases chose. A resumed run keeps such a level until its next decision."""
 
@@ -235,19 +286,26 @@ JOURNAL_CODECS = sorted({level.codec for level in _RELEASED_LEVELS} - {PLAIN})
 """Identifies "auto" in a journal. Each recorded message names its own codec, so new levels need no entry."""
 
 
-def all_levels(max_every: int | None = None, *, embeddings: bool = True) -> tuple[Level, ...]:
+def all_levels(
+    max_every: int | None = None, *, embeddings: bool = True, saves_shared_weights: bool = False
+) -> tuple[Level, ...]:
     """Return the levels of "auto" with a period of at most `max_every`, least lossy first.
 
     Args:
         embeddings: Whether embeddings and the output head may be compressed.
+        saves_shared_weights: Whether the loop saves the shared weights, which would lack the progress that ranks keep.
     """
-    local_steps = LOCAL_STEP_LEVELS if embeddings else WHOLE_ROUND_LEVELS
+    local_steps = LOCAL_STEP_LEVELS
+    if not embeddings:
+        local_steps = WHOLE_ROUND_LEVELS
+    elif saves_shared_weights or (max_every or MAX_EVERY) < LOCAL_STEP_LEVELS[0].every:
+        local_steps = DENSE_STREAM_LEVELS
     return tuple(level for level in (*LEVELS, *local_steps) if level.every <= (max_every or MAX_EVERY))
 
 
 def stored_levels(max_every: int | None = None) -> tuple[Level, ...]:
     """Return the levels with a period of at most `max_every` that a state of version 2 or later may name."""
-    levels = (*all_levels(), *WHOLE_ROUND_LEVELS, *RETIRED_LEVELS)
+    levels = (*all_levels(), *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS, *RETIRED_LEVELS)
     return tuple(level for level in levels if level.every <= (max_every or MAX_EVERY))
 
 
@@ -326,6 +384,7 @@ def write_change(path: Path, change: LevelChange) -> None:
     level = change.level
     local_steps = {"every": level.every, "tau": level.tau} if level.local_steps else {}
     local_steps |= {"streams": True} if level.streams else {}
+    local_steps |= {"keep": level.keep} if level.keep else {}
     flags = {name: True for name in ("embeddings", "slow_link") if getattr(change, name)}
     hidden = {"hidden": True, **level.prefix.model_dump(exclude_defaults=True)} if level.hidden else {}
     value = {"codec": level.codec, "normalise": level.normalise, **local_steps, **hidden, **flags}
@@ -377,6 +436,7 @@ def _parse_change(row: dict[str, Any], path: Path) -> LevelChange:
         level = Level(str(value["codec"]), bool(value["normalise"]), every, tau, hidden=bool(value.get("hidden")))
         prefix = Hidden(**{key: value[key] for key in Hidden.model_fields if key in value})
         level = replace(level, accumulate=prefix.steps, lookahead=prefix.lookahead, streams=bool(value.get("streams")))
+        level = replace(level, keep=float(value.get("keep", 0.0)))
         embeddings, slow_link = bool(value.get("embeddings")), bool(value.get("slow_link"))
         return LevelChange(int(row["step"]), level, str(row.get("reason", "")), embeddings, slow_link)
     except (KeyError, TypeError, ValueError) as error:
@@ -419,6 +479,7 @@ class LevelSchedule:
             [step, level.codec, level.normalise, level.every, level.tau, level.hidden]
             + ([level.accumulate, level.lookahead] if level.prefix != Hidden() or level.streams else [])
             + ([True] if level.streams else [])
+            + ([level.keep] if level.keep else [])
             for step, level in self._changes[begin:]
         ]
 
@@ -441,8 +502,9 @@ def _parse_level(row: Sequence[Any]) -> Level:
     every, tau = row[3:5] or (1, 0)
     accumulate, lookahead = row[6:8] or (1, "trial")
     (streams,) = row[8:9] or (False,)
+    (keep,) = row[9:10] or (0.0,)
     level = Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), accumulate, lookahead)
-    return replace(level, streams=streams)
+    return replace(level, streams=streams, keep=keep)
 
 
 def is_watched(level: Level) -> bool:

@@ -15,6 +15,7 @@ transfers, and takes the upper quartile of the rates (weighted by bytes) and the
 from __future__ import annotations
 
 import math
+import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -32,6 +33,7 @@ from trainingkit.device import Clock, device_clock
 from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.hooks import ModuleHook, call_uncompiled
+from trainingkit.sync.script.waits import WaitClock
 
 UNKNOWN = -1.0
 """Marks a value that a rank could not measure. Measured values are not negative."""
@@ -56,6 +58,7 @@ class Measurement:
         tokens: This rank's weight in the mean, which the trainer sets to its labeled tokens.
         committed: 1.0 if the step was applied.
         error: The level's relative error, in the steps that end a measurement of it (`quality_floor`).
+        blocked_s: Time in a script's own collectives, which no compression level shortens.
     """
 
     window_s: float = UNKNOWN
@@ -67,6 +70,7 @@ class Measurement:
     tokens: float = UNKNOWN
     committed: float = 1.0
     error: float = UNKNOWN
+    blocked_s: float = 0.0
 
     def row(self) -> list[float]:
         """Return the fields as a list, for sending."""
@@ -98,6 +102,7 @@ def combine_measurements(ranks: Sequence[Measurement]) -> Measurement:
         tokens=plain_sum(known("tokens")),
         committed=min(rank.committed for rank in ranks),
         error=max(rank.error for rank in ranks),
+        blocked_s=min(rank.blocked_s for rank in ranks),
     )
 
 
@@ -169,6 +174,29 @@ def _estimate_rate(busy: Sequence[Transfer], latency_s: float) -> float:
     return rates[-1][0]
 
 
+class _ScriptWaits:
+    """Separates a script's own collectives from its computation and from the exchange."""
+
+    def __init__(self) -> None:
+        self._read_at_s: float | None = None
+        self._waited_s = 0.0
+
+    def add_to(self, timings: Measurement, steps: int) -> Measurement:
+        """Return the mean timings of the `steps` since the previous call, with `blocked_s` if a script is timed."""
+        clock = WaitClock.current()
+        if clock is None:
+            return timings
+        began_s = self._read_at_s
+        self._read_at_s = time.perf_counter()
+        waited_s = clock.read_seconds() - self._waited_s
+        self._waited_s += waited_s
+        if began_s is None or timings.window_s <= 0:
+            return timings
+        busy_s = (self._read_at_s - began_s - waited_s) / steps
+        window_s = min(timings.window_s, busy_s) if busy_s > 0 else timings.window_s  # A forward pass may wait too.
+        return replace(timings, window_s=window_s, blocked_s=max(0.0, waited_s / steps - timings.exposed_s))
+
+
 @dataclass
 class _StepMarks:
     """The timestamps (events on a GPU) recorded during one step.
@@ -212,6 +240,7 @@ class StepTimer:
         self._hook = module.register_forward_pre_hook(ModuleHook(self._on_forward))
         self._next_began: Any = None
         self._unread: deque[_StepMarks] = deque()
+        self._script_waits = _ScriptWaits()
         self.reset()
 
     @property
@@ -285,7 +314,7 @@ class StepTimer:
         while self._unread and (finished := self._timings(self._unread[0], known)) is not None:
             timings = finished
             self._unread.popleft()
-        return replace(timings, committed=float(committed))
+        return replace(self._script_waits.add_to(timings, marks.steps), committed=float(committed))
 
     def close(self) -> None:
         """Remove the forward hook."""
@@ -349,6 +378,8 @@ class RoundTimer:
         self._sums = _RoundTotals()
         self._began: Any = None
         self._last_gradient: Any = None
+        self._busy_until_s = -math.inf
+        self._script_waits = _ScriptWaits()
 
     def mark_forward(self) -> None:
         """Record that a forward pass begins."""
@@ -385,8 +416,8 @@ class RoundTimer:
         sums, self._sums = self._sums, _RoundTotals()
         if not sums.steps:
             return step
-        link = fit_link(sums.transfers, known)
-        return replace(
+        link = fit_link(self._without_queueing(sums.transfers, known), known)
+        timings = replace(
             step,
             window_s=sums.window_s / sums.steps,
             exposed_s=sums.exposed_s / sums.steps,
@@ -394,6 +425,16 @@ class RoundTimer:
             rate=link.bytes_per_s if link is not None else UNKNOWN,
             latency_s=link.latency_s if link is not None else UNKNOWN,
         )
+        return self._script_waits.add_to(timings, sums.steps)
+
+    def _without_queueing(self, transfers: Sequence[Transfer], known: Link | None) -> list[Transfer]:
+        """Remove the time that transfers have waited behind those of the previous measurement."""
+        free_s = self._busy_until_s - (known.latency_s if known else 0.0)
+        self._busy_until_s = max((transfer.end_s for transfer in transfers), default=self._busy_until_s)
+        return [
+            transfer._replace(begin_s=free_s) if transfer.begin_s < free_s < transfer.end_s else transfer
+            for transfer in transfers
+        ]
 
     def close(self) -> None:
         """Remove the hooks."""

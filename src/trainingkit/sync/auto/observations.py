@@ -39,15 +39,15 @@ class StepHistory:
         self.steps = 0
         self._rows: deque[Sequence[Measurement]] = deque(maxlen=RECENT_STEPS)
 
-    def add(self, ranks: Sequence[Measurement]) -> bool:
-        """Record one step's measurements in rank order, and return whether they include timings."""
+    def add(self, ranks: Sequence[Measurement], steps: int = 1) -> bool:
+        """Record the ranks' mean measurements of `steps` steps, and return whether they include timings."""
         step = combine_measurements(ranks)
         if not (step.window_s > 0 and step.tokens > 0):
             return False
         if self.steps == 1:
             self._rows.clear()
-        self._rows.append(ranks)
-        self.steps += 1
+        self._rows.extend([ranks] * steps)
+        self.steps += steps
         return True
 
     def window(self) -> ComputeWindow:
@@ -57,6 +57,10 @@ class StepHistory:
         compute_s = tokens * statistics.median_low(step.window_s / step.tokens for step in steps)
         shares = [min(1.0, step.hide_s / step.window_s) for step in steps if step.hide_s != UNKNOWN]
         return ComputeWindow(compute_s, compute_s * statistics.median_low(shares or [ASSUMED_OVERLAP]), 1.0)
+
+    def blocked_s(self) -> float:
+        """Return the seconds that a typical step spends in the script's own collectives."""
+        return statistics.median_low([combine_measurements(ranks).blocked_s for ranks in self._rows] or [0.0])
 
     def batch_seconds(self, hosts: Sequence[int]) -> list[float]:
         """Return the seconds in which each busy host alone would compute a step. `hosts` names each rank's host."""

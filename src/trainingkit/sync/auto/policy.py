@@ -89,6 +89,10 @@ class Policy:
             load: Predicts the traffic at one of `levels`. It is None while the bucket layout is unknown.
         """
 
+    def gathers_timings(self, step: int) -> bool:
+        """Return whether `step_done` uses the timings that it gets after `step` steps."""
+        return True
+
     def listen(self, on_change: Callable[[LevelChange], None]) -> None:
         """Set a callback that every rank runs before a level change takes effect."""
 

@@ -169,7 +169,7 @@ def quality_note(level: Level) -> str:
     """Return a sentence, without its period, on what a level may cost in quality, or "" if no cost is known."""
     if is_accurate(level):
         return ""
-    if level.streams and level.ratio <= _INT4_RATIO:
+    if level.streams and (level.keep or level.ratio <= _INT4_RATIO):
         return "Streaming can learn less per step than plain DDP, mainly from scratch or at a high learning rate"
     return "This level can learn less per step than plain DDP. The codec 'all|int4' is accurate, but slower"
 

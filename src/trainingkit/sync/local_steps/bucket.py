@@ -6,23 +6,30 @@ both with error feedback. Elements are in row-major order.
 A round takes effect only if all of its buckets are finite, so their means and new residuals must wait for the last
 one. A bucket either stores them meanwhile, or keeps only its messages and computes them again.
 
+A sparse codec leaves most of the progress in the residuals, where it no longer affects training. `stream(H, keep=f)`
+therefore returns the fraction f of each new residual to the rank's weights. The next round finds it there again.
+
 If the state is on the host and the model on a GPU, a bucket crosses the bus in one copy, however many slices it has.
 """
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 
 import torch
 
+from trainingkit.codec import Codec
+from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.device import HostCopy, to_device
+from trainingkit.exchange.messages import total_bytes
 from trainingkit.exchange.parts import HOST, Part
 from trainingkit.exchange.queue import first_stage
 from trainingkit.exchange.registry import EXCHANGES, Replayable, Round
 from trainingkit.kernels import new_flag
-from trainingkit.sync.every import Every, Stream
+from trainingkit.sync.every import FINAL_CODEC, Every, Stream, is_sparse_stream
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
 from trainingkit.sync.local_steps.slices import (
@@ -49,7 +56,8 @@ class ModelBucket:
         global_weights: The global model's weights.
         delta: The difference global - local when a round starts, and its mean over ranks afterwards. It is None
             between rounds, and whenever it can be recomputed.
-        launched: The local weights when a delayed round started, or None if there is no such round in flight.
+        launched: The local weights when a delayed round started, or None if there is no such round in flight. Once the
+            round has been received, they exclude the progress that the rank keeps.
         momentum: The outer optimizer's momentum, or None.
         parts: The elements grouped by codec, with their residuals.
     """
@@ -84,8 +92,12 @@ class ModelBucket:
         self.parts: list[BucketPart] = []
         self._round: Round | None = None
         self._future: Future[None] | None = None
+        self._rounds: list[Round] = []  # The final round has its own entry if it uses another codec.
+        self._kept_fraction = 0.0  # of the round in flight
+        self._is_committed = True
         if wire is not None:
-            self._round = self._build_exchange_round(wire, weight)
+            self._rounds = self._build_exchange_rounds(wire, weight)
+            self._round = self._rounds[0]
         self._recomputes = recomputes and self.is_replayable
         # The hierarchical exchange keeps inherited residuals in both buffers (`InheritedResiduals`).
         self._freeable_residuals = [part.residuals for part in self.parts] if self.is_replayable else []
@@ -139,10 +151,17 @@ class ModelBucket:
         if self.delta is not None:
             self.delta.zero_()
 
-    def launch(self) -> None:
-        """Start averaging the update in the background."""
-        if self._wire is None or self._round is None:
+    def launch(self, *, is_final: bool = False) -> None:
+        """Start averaging the update in the background. After a final round, the rank keeps no progress."""
+        if self._wire is None:
             return
+        self._round = self._rounds[-1] if is_final else self._rounds[0]
+        self._kept_fraction = 0.0 if is_final else self._every.kept_fraction
+        if self._wire.exchange == HIERARCHICAL:  # Its residuals are those of a whole island's sum.
+            self._kept_fraction /= self._wire.communicators[0].world_size
+        if is_final and is_sparse_stream(self._every, self._wire.matrices.spec):
+            self.forget_residuals()
+        self._is_committed = False
         if not self._recomputes:
             for residuals in self._freeable_residuals:
                 residuals.allocate_pending(self._wire.device)
@@ -179,8 +198,38 @@ class ModelBucket:
             part.commit(counted=self._round.counted, rank=self._wire.owner)
             if self._every.decay != 1.0:
                 self._decay_residuals(part)
+        self._is_committed = True
+        if self._overwritten is not None:
+            self._forget_overwritten_progress(self._overwritten)
+        if self._kept_fraction and self.parts:
+            self._keep_unsent_progress()
         for residuals in self._freeable_residuals:
             residuals.release_pending()
+
+    def _keep_unsent_progress(self) -> None:
+        """Move a fraction of the new residuals into `launched`, so that `apply` leaves it in the local weights."""
+        assert self.launched is not None
+        (part,) = self.parts
+        unsent = part.residuals.own[: len(self.launched)]
+        kept = unsent * self._kept_fraction
+        for key, piece in self.slices.items():
+            dtype = piece.parameter.dtype
+            if dtype != torch.float32:  # What the weights cannot represent must stay in the residuals.
+                span = self.spans[key]
+                shared = self.global_weights[span]
+                kept[span] = shared.to(dtype).float() - (shared - kept[span]).to(dtype).float()
+        unsent.sub_(kept)
+        self.launched.add_(kept)
+
+    def _forget_overwritten_progress(self, mask: torch.Tensor) -> None:
+        """Zero the masked residuals, if they hold whole steps and not just rounding errors."""
+        if self._wire is None or not self._every.kept_fraction:
+            return
+        (part,) = self.parts
+        part.residuals.own[: len(mask)].masked_fill_(mask, 0.0)
+        if part.residuals.reply is not None:
+            owned = mask[self._wire.owner * part.layout.shard :][: part.layout.shard]
+            part.residuals.reply[: len(owned)].masked_fill_(owned, 0.0)
 
     def mean(self) -> torch.Tensor:
         """Return the mean difference of the sync round that has been received."""
@@ -197,6 +246,7 @@ class ModelBucket:
         self.delta = None
         self.launched = None
         self._overwritten = None
+        self._is_committed = True
         for residuals in self._freeable_residuals:
             residuals.release_pending()
         if self._round is not None:
@@ -263,6 +313,8 @@ class ModelBucket:
         if self.launched is not None:
             torch.where(mask, written, self.launched, out=self.launched)
             self._overwritten = mask if self._overwritten is None else self._overwritten | mask
+        if self._is_committed:
+            self._forget_overwritten_progress(mask)
         for copy, span in zip(own, self.spans.values(), strict=True):
             copy.copy_(torch.where(mask[span].view(copy.shape), written[span].view(copy.shape), copy))
 
@@ -362,11 +414,12 @@ class ModelBucket:
             self._mean_is_finite = all_finite([mean])  # this also waits for the side stream
 
     def _decode_mean(self, rows: torch.Tensor) -> torch.Tensor:
-        assert isinstance(self._round, Replayable)
+        round_ = self._rounds[0] if rows.shape[1] == total_bytes(self._rounds[0].parts) else self._rounds[-1]
+        assert isinstance(round_, Replayable)
         mean = torch.empty_like(self.global_weights)
         for part in self.parts:
             part.stage(mean, 1.0)
-        self._round.decode_result(rows)
+        round_.decode_result(rows)
         for part in self.parts:
             part.put(mean, 1.0)
         return mean
@@ -383,11 +436,12 @@ class ModelBucket:
                 self._decayed += residual.abs().sum().double() * (1.0 - self._every.decay)
                 residual.mul_(self._every.decay)
 
-    def _build_exchange_round(self, wire: RoundTransport, weight: Callable[[], float]) -> Round:
+    def _build_exchange_rounds(self, wire: RoundTransport, weight: Callable[[], float]) -> list[Round]:
         kind = EXCHANGES.get(wire.exchange)
         role = kind.role(wire.communicators)
         compressed = set(self.slices) if isinstance(self._every, Stream) else wire.compressed
         segments = split_bucket(list(self.slices), self.sizes, compressed)
+        final_codec = Codec(FINAL_CODEC) if is_sparse_stream(self._every, wire.matrices.spec) else None
         coded: list[Part] = []
         for codec, members in zip((wire.matrices, wire.exempt), segments, strict=True):
             if any(each.elements for each in members):
@@ -395,14 +449,19 @@ class ModelBucket:
                 part = BucketPart(
                     members,
                     owners=role.shards,
-                    granule=codec.granule,
+                    granule=math.lcm(codec.granule, (final_codec or codec).granule),
                     owners_reply=owners_reply,
                     device=wire.device,
                     offload=wire.offload,
                 )
                 self.parts.append(part)
                 coded.append(part.with_codec(codec))
-        return kind(coded, wire.communicators, weight, wire.clock)
+        rounds = [kind(coded, wire.communicators, weight, wire.clock)]
+        if final_codec is not None:
+            dense = [part.with_codec(final_codec) for part in self.parts]
+            if total_bytes(dense) > total_bytes(coded):
+                rounds.append(kind(dense, wire.communicators, weight, wire.clock))
+        return rounds
 
 
 def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:

@@ -117,8 +117,13 @@ class Fragment:
         """Whether the sync round in flight is to be applied now."""
         return self.in_flight and self.since >= self._every.lag
 
-    def launch(self) -> bool:
-        """Start a sync round.
+    def count_kept_progress(self) -> None:
+        """Before a final round, count the progress that earlier rounds have left in the weights, if they leave any."""
+        if self._every.kept_fraction:
+            self.count(self.weight)
+
+    def launch(self, *, is_final: bool = False) -> bool:
+        """Start a sync round. See `ModelBucket.launch` for `is_final`.
 
         Returns:
             False if this rank's update had NaN or Inf. The rank is then reset to the global model, with weight zero.
@@ -138,7 +143,7 @@ class Fragment:
         self._received = False
         self.loaded = False
         for bucket in self.buckets:
-            bucket.launch()
+            bucket.launch(is_final=is_final)
         return finite
 
     def receive(self) -> bool:

@@ -53,7 +53,7 @@ def correction_factor(share: float) -> float:
 class LrCorrection:
     """Measures this rank's share of the batch, and applies its correction in hooks of the optimizers.
 
-    The ranks' weights are summed in the background and read one step later, so no step waits for them.
+    The ranks' weights are summed in the background and read at the next exchange, so no step waits for them.
 
     An optimizer that trains several models is corrected once. A parameter group is corrected only if sync rounds
     cover all its trainable parameters, because the gradients of the others do not come from a smaller batch.
@@ -81,7 +81,7 @@ class LrCorrection:
         self._optimizers = optimizers
         self._ranks = group.size()
         self._total = ControlSum(group, width=1)
-        self._is_summing = False
+        self._sent_weight: float | None = None
         self._recent_weight = 0.0
         self._replica_ranks = 1 if replica is None else replica.ranks
         self._equal_share = 1 / (self._ranks if replica is None else replica.hosts)
@@ -133,13 +133,18 @@ class LrCorrection:
             self._own_settings.append((group, {name: group[name] for name in corrected}))
             group.update(corrected)
 
-    def step_done(self, weight: float, notify: Callable[[str], None]) -> None:
-        """Count this rank's weight in a step, and announce a new factor. All ranks must call this."""
-        self._receive_share()
-        self._share = self._next_share
+    def step_done(self, weight: float, notify: Callable[[str], None], *, exchanges: bool = True) -> None:
+        """Count this rank's weight in a step, and announce a new factor. All ranks must call this.
+
+        Args:
+            exchanges: Whether to read the previous sum and start the next one. It must be equal on all ranks.
+        """
         self._recent_weight = SHARE_DECAY * self._recent_weight + weight
-        self._total.start([self._recent_weight])
-        self._is_summing = True
+        if exchanges:
+            self._receive_share()
+            self._share = self._next_share
+            self._total.start([self._recent_weight])
+            self._sent_weight = self._recent_weight
         factor = correction_factor(self._share)
         is_new = abs(factor - self._reported_factor) > REPORTED_CHANGE * factor
         if is_new and any(map(_normalizing_groups, self._optimizers)):
@@ -163,10 +168,11 @@ class LrCorrection:
             self._share, self._next_share = state_dict["shares"]
 
     def _receive_share(self) -> None:
-        if self._is_summing:
-            self._is_summing = False
+        if self._sent_weight is not None:
+            own = self._sent_weight
+            self._sent_weight = None
             (total,) = self._total.finish()
-            self._next_share = self._replica_ranks * self._recent_weight / total if total else self._equal_share
+            self._next_share = self._replica_ranks * own / total if total else self._equal_share
 
     def _restore_settings(self, *_: object) -> None:
         for group, own in self._own_settings:

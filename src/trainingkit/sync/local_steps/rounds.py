@@ -191,6 +191,8 @@ class Rounds:
         merged = any(fragment.in_flight or fragment.since > 0 for fragment in self.fragments)
         for fragment in self.fragments:
             self._wait_and_apply(fragment)
+            if merged:
+                fragment.count_kept_progress()
             self._run_final_round(fragment)
         self.reset_counters()
         self.copy_global_to_local()
@@ -199,7 +201,8 @@ class Rounds:
     def salvage(self) -> list[dict[str, Any]]:
         """Apply the sync rounds whose results have arrived. Cancel the others, and return their descriptions."""
         abandoned = []
-        for number, fragment in enumerate(self.fragments):
+        oldest_first = sorted(enumerate(self.fragments), key=lambda numbered: -numbered[1].since)
+        for number, fragment in oldest_first:
             try:
                 self._wait_and_apply(fragment)
             except (PeerLost, RuntimeError):
@@ -235,7 +238,7 @@ class Rounds:
         for _ in range(FINAL_ROUND_ATTEMPTS):
             if not fragment.since:
                 return
-            self._launch_round(fragment)
+            self._launch_round(fragment, is_final=True)
             self._wait_and_apply(fragment)
         if fragment.since:
             self._costs.report(
@@ -244,7 +247,7 @@ class Rounds:
                 "The learning rate may be too high."
             )
 
-    def _launch_round(self, fragment: Fragment) -> None:
+    def _launch_round(self, fragment: Fragment, *, is_final: bool = False) -> None:
         if self._module is not None:
             covered = [parameter for other in self.fragments for parameter in other.parameters()]
             for optimizer in self._optimizers:
@@ -257,7 +260,7 @@ class Rounds:
                 self.started, replaced=bool(fragment.replaced)
             )
         self.started += 1
-        if not fragment.launch():
+        if not fragment.launch(is_final=is_final):
             self._report_reset(fragment, since)
 
     def _wait_and_apply(self, fragment: Fragment) -> None:

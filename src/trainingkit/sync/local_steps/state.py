@@ -31,7 +31,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.exchange.messages import mean_factors
 from trainingkit.sync.contract import was_detached
-from trainingkit.sync.every import Every, EverySpec, parse_every
+from trainingkit.sync.every import Every, EverySpec, is_sparse_stream, parse_every
 from trainingkit.sync.gradients.residuals import (
     Pieces,
     ResidualState,
@@ -138,15 +138,25 @@ def check_model(state: Mapping[str, Any], fragments: Sequence[Fragment]) -> None
     check_residual_sizes(extract_residuals(state["update"]), sizes)
 
 
+def merges_residuals(state: SavedState) -> bool:
+    """Return whether a merge of the replicas includes their residuals. See `is_sparse_stream` for the exception."""
+    spec = parse_every(state["spec"])
+    return is_settled(state) or not is_sparse_stream(spec.every, spec.codec)
+
+
+def _mean_residuals(states: Sequence[SavedState]) -> Tensors:
+    return sum_pending_error([extract_residuals(state["update"]) for state in states])
+
+
 def outstanding_updates(states: Sequence[SavedState]) -> Tensors:
     """Return the mean update that has not reached the global model yet, as flat float64 tensors by name.
 
-    It sums the residuals, the rounds in flight, and each rank's weighted steps since its last round.
+    It sums the residuals that count, the rounds in flight, and each rank's weighted steps since its last round.
 
     Args:
         states: The states of all ranks, in rank order.
     """
-    total = sum_pending_error([extract_residuals(state["update"]) for state in states])
+    total = _mean_residuals(states) if merges_residuals(states[0]) else {}
     for name, parameter in states[0]["agreed"]["parameters"].items():
         total.setdefault(name, torch.zeros(parameter.numel(), dtype=torch.float64))
     for name, mean in states[0]["agreed"]["mean"].items():
@@ -163,14 +173,18 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
     """Return the state that every rank loads after a change of the world size.
 
     Rounds in flight are applied, and the remaining updates become residuals. A single rank (`alone`) sends no messages,
-    so they are applied to its local weights instead.
+    so they are applied to its local weights instead. After sparse streaming, every rank gets the mean of the weights
+    and the mean of the residuals.
     """
     others = {GRADIENTS_KEY: gradient_state(states, None)} if GRADIENTS_KEY in states[0] and not alone else {}
     states = [apply_pending_rounds(state) for state in states]
     parameters = states[0]["agreed"]["parameters"]
     local = states[0]["local"]
     mean = {name: values.float() for name, values in outstanding_updates(states).items()}
-    weights = {name: values - mean[name] for name, values in parameters.items()} if alone else parameters
+    is_sparse = not merges_residuals(states[0])
+    weights = {name: values - mean[name] for name, values in parameters.items()} if alone or is_sparse else parameters
+    if is_sparse:
+        mean = {name: values.float() for name, values in _mean_residuals(states).items()}
     fragments = []
     for by_rank in zip(*(state["fragments"] for state in states), strict=True):
         by_bucket = zip(*(counts.get("decayed", ()) for counts in by_rank), strict=True)

@@ -8,7 +8,7 @@
     ModelBucket._decode      queue thread 1 or 2   decodes the mean
     Fragment.apply           training thread       takes the outer step and updates the local model
 
-Under `stream(H)`, every step applies the previous round and starts the next one, for one H-th of the weights.
+Under `stream(H)`, every step applies an earlier round and starts the next one, for one H-th of the weights.
 The algorithm is DiLoCo (arXiv:2311.08105) with the error feedback of SparseLoCo (arXiv:2508.15706).
 """
 
@@ -148,7 +148,7 @@ class LocalMode(Mode):
         self.schedule.count_step(weight)
         if self.correction is not None:  # Its small message goes ahead of the fragment.
             with self._costs.time_network_wait():
-                self.correction.step_done(weight, self._costs.report)
+                self.correction.step_done(weight, self._costs.report, exchanges=self.steps % self.spec.every.lag == 0)
         self.schedule.step_done(self.steps)
         self.last_stats = self._costs.close_step(alone=not taken)
         return self.last_stats

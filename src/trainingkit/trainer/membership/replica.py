@@ -47,6 +47,7 @@ from trainingkit.sync.local_steps.slices import (
     parse_key,
     select,
 )
+from trainingkit.sync.local_steps.state import merges_residuals
 from trainingkit.sync.replay import GradientDecoder, apply_round
 from trainingkit.sync.state import AGREED, GRADIENTS_KEY, SyncState
 from trainingkit.trainer.checkpoint.backlog import Cursor, Entry, global_cursor
@@ -309,7 +310,9 @@ class Replica:
         update = _fold_residuals(self._update, ranks)
         agreed: dict[str, torch.Tensor] = shared[AGREED]["parameters"]
         local = {name: self._local.get(name, flat) for name, flat in agreed.items()}
-        if ranks == 1:  # nothing will be sent, so the residuals go straight into the weights
+        if ranks == 1 and merges_residuals(
+            shared
+        ):  # nothing will be sent, so the residuals go straight into the weights
             local |= {name: local[name] - residual for name, residual in update["own"].items()}
         if not as_local_steps:
             for name, parameter in unwrap_model(self.state.model).named_parameters():
