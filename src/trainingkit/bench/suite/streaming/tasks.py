@@ -1,4 +1,4 @@
-"""The eight small tasks of `streaming.py`.
+"""The small DDP tasks of `bench streaming`.
 
 Weights and batches come from PyTorch's global generator, which the caller seeds. Lower metrics are better.
 """
@@ -15,14 +15,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss, normalize
+from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss, normalize, scaled_dot_product_attention
 
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 WORDNET_NOUNS = Path("/usr/share/wordnet/data.noun")
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
+PYTHIA = "EleutherAI/pythia-14m"
 
 
 def _warmup_cosine(progress: float) -> float:
@@ -36,6 +38,7 @@ class Task:
     Attributes:
         loss: Draws one rank's batch, and returns the wrapped model's loss on it.
         schedule: Maps the completed fraction of the run to a factor on the learning rate.
+        average: A moving average of the model, if the metric uses one.
     """
 
     model: nn.Module
@@ -46,6 +49,19 @@ class Task:
     max_norm: float | None = None
     schedule: Callable[[float], float] = _warmup_cosine
     after_step: Callable[[], None] = lambda: None
+    average: nn.Module | None = None
+
+    @property
+    def saved_model(self) -> nn.Module:
+        """The module that the script saves."""
+        return self.model if self.average is None else self.average
+
+    @torch.no_grad()
+    def evaluate(self) -> float:
+        """Return the metric, and leave the model in evaluation mode."""
+        torch.default_generator.manual_seed(1)
+        self.model.eval()
+        return self.metric().item()
 
 
 class _Denoiser(nn.Module):
@@ -85,6 +101,37 @@ class _LoraLinear(nn.Module):
         return self.base(inputs) + 2 * self.up(self.down(inputs))
 
 
+class _GptBlock(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.to_qkv = nn.Sequential(nn.LayerNorm(width, bias=False), _normal_linear(width, 3 * width, std=0.02))
+        self.projection = _normal_linear(width, width, std=0.01)
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(width, bias=False),
+            _normal_linear(width, 4 * width, std=0.02),
+            nn.GELU(),
+            _normal_linear(4 * width, width, std=0.01),
+        )
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        query, key, value = self.to_qkv(hidden).unflatten(2, (3, 2, -1)).permute(2, 0, 3, 1, 4)
+        attended = scaled_dot_product_attention(query, key, value, is_causal=True)
+        hidden = hidden + self.projection(attended.transpose(1, 2).flatten(2))
+        return hidden + self.mlp(hidden)
+
+
+class _Gpt(nn.Module):
+    def __init__(self, vocabulary: int, positions: int, width: int) -> None:
+        super().__init__()
+        blocks = [_GptBlock(width), _GptBlock(width)]
+        self.tokens = nn.Embedding.from_pretrained(0.02 * torch.randn(vocabulary, width), freeze=False)
+        self.positions = nn.Parameter(0.02 * torch.randn(positions, width))
+        self.layers = nn.Sequential(*blocks, nn.LayerNorm(width, bias=False))
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.layers(self.tokens(tokens) + self.positions) @ self.tokens.weight.T
+
+
 class _Lambda(nn.Module):
     def __init__(self, function: Callable[..., Tensor]) -> None:
         super().__init__()
@@ -109,7 +156,9 @@ def diffusion() -> Task:
     def metric() -> Tensor:
         return loss(average, 4000, "t10k")
 
-    return Task(model, _adamw(model, 3e-3), loss, metric, steps=400, max_norm=1.0, after_step=update_average)
+    return Task(
+        model, _adamw(model, 3e-3), loss, metric, steps=400, max_norm=1.0, after_step=update_average, average=average
+    )
 
 
 def convnet() -> Task:
@@ -160,12 +209,8 @@ def lstm() -> Task:
     model = nn.Sequential(_embedding(500, 96), nn.LSTM(96, 96, batch_first=True), states, nn.Linear(96, 500))
     optimizer = torch.optim.SGD(model.parameters(), 20.0)
 
-    def loss(model: nn.Module, words: Tensor | None = None) -> Tensor:
-        if words is None:
-            (words,) = _sample(16, training)
-        return cross_entropy(model(words[:, :-1]).flatten(0, 1), words[:, 1:].flatten())
-
-    return Task(model, optimizer, loss, lambda: loss(model, held_out).exp(), steps=300, max_norm=0.25)
+    loss = _language_loss(16, training)
+    return Task(model, optimizer, loss, lambda: _next_token_loss(model, held_out).exp(), steps=300, max_norm=0.25)
 
 
 def field() -> Task:
@@ -218,9 +263,49 @@ def lora() -> Task:
     return Task(model, _adamw(model, 2e-3), loss, metric, steps=100, max_norm=1.0)
 
 
-TASKS = {build.__name__: build for build in (diffusion, convnet, contrastive, wide, lstm, field, towers, lora)}
+def gpt() -> Task:
+    """Learn WordNet's characters from scratch, with nanoGPT's optimizer and schedule. The metric is the loss."""
+    definitions, _ = _read_definitions()
+    text = torch.frombuffer(bytearray("|".join(definitions).encode()), dtype=torch.uint8)
+    printable = (text.long() - ord(" ")).clamp(0, 95)
+    held_out, training = printable.unfold(0, 17, 16).tensor_split([512])
+    model = _Gpt(vocabulary=96, positions=16, width=48)
+    groups = [
+        {"params": [weight for weight in model.parameters() if weight.dim() == 1], "weight_decay": 0.0},
+        {"params": [weight for weight in model.parameters() if weight.dim() == 2], "weight_decay": 0.1},
+    ]
+    return Task(
+        model,
+        torch.optim.AdamW(groups, 3e-3, betas=(0.9, 0.95), fused=True),
+        _language_loss(16, training),
+        lambda: _next_token_loss(model, held_out),
+        steps=500,
+        max_norm=1.0,
+        schedule=lambda progress: min(progress / 0.1, 0.55 + 0.45 * math.cos(math.pi * progress)),
+    )
+
+
+def finetune() -> Task:
+    """Fine-tune all weights of pythia-14m on WordNet's definitions. The metric is the loss."""
+    pretrained, tokens = _load_pythia()
+    held_out, _, training = tokens.unfold(0, 33, 32).tensor_split([96, 160])
+    model = nn.Sequential(copy.deepcopy(pretrained), _Lambda(lambda outputs: outputs.logits)).train()
+    return Task(
+        model,
+        torch.optim.AdamW(model.parameters(), 2e-4, weight_decay=0.0, fused=True),
+        _language_loss(2, training),
+        lambda: _next_token_loss(model, held_out),
+        steps=160,
+        max_norm=1.0,
+        schedule=lambda progress: min(progress / 0.05, (1 - progress) / 0.95),
+    )
+
+
+TASKS = {
+    build.__name__: build for build in (diffusion, convnet, contrastive, wide, lstm, field, towers, lora, gpt, finetune)
+}
 DATA = dict.fromkeys(("diffusion", "convnet", "contrastive"), FASHION_MNIST)
-DATA |= dict.fromkeys(("lstm", "lora"), WORDNET_NOUNS)
+DATA |= dict.fromkeys(("lstm", "lora", "gpt", "finetune"), WORDNET_NOUNS)
 
 
 def _mlp(*widths: int) -> nn.Module:
@@ -228,6 +313,12 @@ def _mlp(*widths: int) -> nn.Module:
     for before, after in itertools.pairwise(widths):
         layers += [nn.Linear(before, after), nn.GELU()]
     return nn.Sequential(*layers[:-1])
+
+
+def _normal_linear(inputs: int, outputs: int, *, std: float) -> nn.Module:
+    layer = nn.Linear(inputs, outputs, bias=False)
+    nn.init.normal_(layer.weight, std=std)
+    return layer
 
 
 def _embedding(rows: int, width: int) -> nn.Module:
@@ -255,6 +346,14 @@ def _classification_loss(batch_size: int, inputs: Tensor, labels: Tensor) -> Cal
     return loss
 
 
+def _next_token_loss(model: nn.Module, rows: Tensor) -> Tensor:
+    return cross_entropy(model(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
+
+
+def _language_loss(batch_size: int, rows: Tensor) -> Callable[[nn.Module], Tensor]:
+    return lambda model: _next_token_loss(model, *_sample(batch_size, rows))
+
+
 def _error_percent(logits: Tensor, labels: Tensor) -> Tensor:
     return 100 * (logits.argmax(1) != labels).float().mean()
 
@@ -273,6 +372,7 @@ def _read_fashion(split: str) -> tuple[Tensor, Tensor]:
     return avg_pool2d(images.float(), 2).flatten(1) / 127.5 - 1, labels.long()
 
 
+@cache
 def _read_definitions() -> tuple[list[str], Tensor]:
     """Return WordNet's shuffled definitions of nouns, and their topics from 0 to 25."""
     lines = [line for line in WORDNET_NOUNS.read_text().splitlines() if not line.startswith(" ")]
@@ -303,3 +403,20 @@ def _load_minilm(count: int = 6000) -> tuple[nn.Module, Tensor, Tensor]:
     with torch.random.fork_rng(devices=[]):  # The adapters must not depend on whether this call is cached.
         bert = AutoModel.from_pretrained(MINILM, num_hidden_layers=2, **no_dropout).requires_grad_(False)
     return bert.encoder, bert.embeddings(tokens.input_ids), topics[:count]
+
+
+@cache
+def _load_pythia(vocabulary: int = 1536) -> tuple[nn.Module, Tensor]:
+    """Return the model with only the most common tokens of the definitions, and the definitions in those tokens."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    definitions, _ = _read_definitions()
+    tokens = torch.tensor(AutoTokenizer.from_pretrained(PYTHIA)("\n".join(definitions[:16000])).input_ids)
+    counts = tokens.bincount()
+    common = counts.topk(vocabulary).indices
+    new_ids = torch.full_like(counts, vocabulary - 1)
+    new_ids[common] = torch.arange(vocabulary)
+    model: Any = AutoModelForCausalLM.from_pretrained(PYTHIA, dtype=torch.float32, use_cache=False)
+    for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
+        layer.weight = nn.Parameter(layer.weight.detach()[common])
+    return model, new_ids[tokens]

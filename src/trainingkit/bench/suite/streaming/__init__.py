@@ -1,0 +1,160 @@
+"""Measure what a step of streaming is worth, on small tasks and two CPU ranks.
+
+A run's worth is the share of its steps with which DDP ends equally well. It is interpolated between complete DDP runs
+with all of the steps and with 75% of them. Unchanged scripts train under `trainingkit launch`, or under
+`trainingkit train SCRIPT` for the task `chat`. The weights that they save are evaluated.
+
+Most tasks need the Debian packages dataset-fashion-mnist and wordnet-base, and three download a small model.
+The default takes a quarter of an hour. With --json, the same command resumes, and other commands add to the result.
+
+Examples:
+  trainingkit bench streaming --json streaming.json
+  trainingkit bench streaming --tasks gpt,finetune --method 'stream(16)' --method powersgd --seeds 1
+  trainingkit bench streaming --tasks chat --model EleutherAI/pythia-14m --data chats.jsonl
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from statistics import fmean, median
+from typing import Annotated, Any, Self
+
+from pydantic import Field, model_validator
+
+from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
+from trainingkit.bench.result import Check, Result, make_check, make_result
+from trainingkit.bench.store import Cases, MeasurementStore
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.section import check
+from trainingkit.core.status import Status
+from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
+from trainingkit.sync.section import SyncSection
+
+BENCH = "streaming"
+DDP = "ddp"
+SHORT_DDP = "ddp-75%"
+POWERSGD = "powersgd"
+RIVALS = (DDP, SHORT_DDP, POWERSGD)
+SHORT_SHARE = 0.75
+GOAL_BITS = 0.25
+GOAL_METHOD = next(str(level) for level in LOCAL_STEP_LEVELS if level.bits_per_step <= GOAL_BITS)
+"""The level that "auto" takes for a budget of `GOAL_BITS` per value and step."""
+CHAT = "chat"
+LAUNCHED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
+NOTES = [
+    "Metrics are means over the seeds, and lower is better. The lowest and highest worth are those of single seeds.",
+    "A worth below 0.75 or above 1 is extrapolated. It is missing if DDP's longer run ended no better.",
+]
+Row = dict[str, Any]
+
+
+class StreamingSettings(Settings):
+    """The options of `bench streaming`."""
+
+    tasks: tuple[Annotated[str, one_of((*LAUNCHED_TASKS, CHAT))], ...] = LAUNCHED_TASKS
+    """The tasks. Add `chat` for LoRA with a Trainer script, which needs --data."""
+    method: list[str] | None = None
+    """A codec to compare with DDP, or `powersgd` for PyTorch's hook with rank 8. May be repeated. Default: the level
+    of "auto" for 0.25 bits per value and step."""
+    seeds: int = Field(default=3, ge=1)
+    """Number of seeds, starting at seed 0."""
+    lr_scale: float = Field(default=1.0, gt=0)
+    """Multiplies the learning rates."""
+    model: str = "EleutherAI/pythia-14m"
+    """For `chat`: a causal language model on the Hub or in a folder."""
+    data: Path | None = None
+    """For `chat`: a JSON Lines file with at least 200 chats under the key `messages`."""
+
+    @model_validator(mode="after")
+    def _check_combination(self) -> Self:
+        for codec in set(self.method or ()) - set(RIVALS):
+            check(SyncSection, {"codec": codec})
+        if CHAT not in self.tasks:
+            self.refuse_unused(dict.fromkeys(("model", "data"), "needs --tasks chat"))
+        elif self.data is None or not self.data.is_file():
+            raise ConfigError("The task `chat` needs a file of chats.", field="--data", next_step="Name that file.")
+        elif POWERSGD in (self.method or ()):
+            raise ConfigError("The task `chat` cannot use PowerSGD.", field="--method", next_step="Remove one of them.")
+        return self
+
+
+def measure(settings: StreamingSettings, context: Context) -> MeasurementStore:
+    """Train the runs that the result lacks. Those with a codec are repeated if the source has changed."""
+    from trainingkit.bench.suite.streaming import runs
+
+    runs.check_datasets(settings.tasks)
+    store = context.store
+    store.resume(settings.json_, BENCH, _unpack, lambda: summarize(settings, store))
+    cases = [runs.Case(task, seed) for task in settings.tasks for seed in range(settings.seeds)]
+    for case in cases:
+        work = runs.describe_work(case, settings)
+        store.begin(case.name, work, data=work.get("data", ""))
+    methods = list(dict.fromkeys((DDP, SHORT_DDP, *(settings.method or [GOAL_METHOD]))))
+    for number, method in enumerate(methods):
+        missing = [case for case in cases if not _is_stored(store, case.name, method)]
+        context.show(Status("training", number / len(methods), text=f"{len(missing)} runs with {method}"))
+        for case, metric in runs.train(missing, method, settings):
+            store.add(case.name, method, metric)
+    return store
+
+
+def _is_stored(store: MeasurementStore, case: str, method: str) -> bool:
+    return method in store.cases[case] if method in RIVALS else store.is_current(case, method)
+
+
+def _unpack(result: Result) -> Cases:
+    return {case: (work, result.facts["runs"][case]) for case, work in result.facts["work"].items()}
+
+
+def interpolate_worth(metric: float, ddp: float, short_ddp: float) -> float | None:
+    """Return the share of the steps with which DDP reaches `metric`, if its metric is a power of the steps.
+
+    >>> interpolate_worth(2.0, 2.0, 3.0), interpolate_worth(3.0, 2.0, 3.0)
+    (1.0, 0.75)
+    """
+    if not (0 < ddp < short_ddp and metric > 0):
+        return None
+    return SHORT_SHARE ** (math.log(metric / ddp) / math.log(short_ddp / ddp))
+
+
+def summarize(_settings: StreamingSettings, store: MeasurementStore) -> Result:
+    """Return one row per task and method."""
+    grouped: dict[tuple[str, str], list[Mapping[str, float]]] = {}
+    for case, metrics in store.cases.items():
+        for method in metrics.keys() - {DDP, SHORT_DDP}:
+            grouped.setdefault((method, store.work[case]["task"]), []).append(metrics)
+    rows = [_compare_with_ddp(task, method, seeds) for (method, task), seeds in sorted(grouped.items())]
+    facts = {"work": store.work, "runs": store.cases}
+    return make_result(BENCH, checks=_check_goals(rows), rows=rows, facts=facts, notes=NOTES, command=store.commands())
+
+
+def _compare_with_ddp(task: str, method: str, seeds: list[Mapping[str, float]]) -> Row:
+    metric, ddp, short_ddp = (fmean(seed[name] for seed in seeds) for name in (method, DDP, SHORT_DDP))
+    ratios = [seed[method] / seed[DDP] for seed in seeds]
+    return {
+        "task": task,
+        "method": method,
+        "seeds": len(seeds),
+        "metric": metric,
+        "ddp": ddp,
+        "short_ddp": short_ddp,
+        "worth": interpolate_worth(metric, ddp, short_ddp),
+        "lowest": interpolate_worth(max(ratios) * ddp, ddp, short_ddp),
+        "highest": interpolate_worth(min(ratios) * ddp, ddp, short_ddp),
+    }
+
+
+def _check_goals(rows: list[Row]) -> list[Check]:
+    worths = {row["task"]: row["worth"] for row in rows if row["method"] == GOAL_METHOD and row["worth"] is not None}
+    goals = []
+    if CHAT in worths:
+        goals.append(("chat_worth", worths.pop(CHAT), ">= 0.95"))
+    if worths:
+        goals.append(("median_worth", median(worths.values()), ">= 0.92"))
+        goals.append(("lowest_worth", min(worths.values()), ">= 0.8"))
+    return [make_check(name, value, goal) for name, value, goal in goals]
+
+
+BENCHMARK = Benchmark(StreamingSettings, measure, summarize, smallest="--tasks field --seeds 1")

@@ -1,0 +1,79 @@
+"""An ordinary Trainer script that fine-tunes LoRA adapters of rank 16 on chats, for `bench streaming`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import torch
+from peft import LoraConfig, PeftModel, get_peft_model
+from transformers import (
+    AutoModelForCausalLM,
+    AutoTokenizer,
+    Trainer,
+    TrainingArguments,
+    default_data_collator,
+    set_seed,
+)
+
+ADAPTERS = "adapters"
+STEPS = 200
+BATCH = 8
+TOKENS = 48
+HELD_OUT = 160
+IGNORED_LABEL = -100
+
+
+def read_chats(model: str, path: Path) -> Any:
+    """Return the first `TOKENS` of each chat as a padded sample. The first `HELD_OUT` samples serve for validation."""
+    tokenizer = AutoTokenizer.from_pretrained(model)
+    samples = []
+    with path.open(encoding="utf-8-sig") as lines:
+        for line in filter(str.strip, lines):
+            text = "\n".join(f"{message['role']}: {message['content']}" for message in json.loads(line)["messages"])
+            tokens = tokenizer(text).input_ids[:TOKENS]
+            padding = TOKENS - len(tokens)
+            samples.append({"input_ids": tokens + [0] * padding, "labels": tokens + [IGNORED_LABEL] * padding})
+    return samples
+
+
+@torch.no_grad()
+def evaluate(model: str, data: Path, adapters: Path) -> float:
+    """Return the validation loss of saved adapters."""
+    tuned = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32), adapters)
+    samples = read_chats(model, data)
+    batches = (default_data_collator(samples[start : start + BATCH]) for start in range(0, HELD_OUT, BATCH))
+    return fmean(tuned(**batch).loss.item() for batch in batches)
+
+
+def main() -> None:
+    """Train, and save the adapters in the working directory."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("model")
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--length", type=float, default=1.0, help="multiplies the steps")
+    parser.add_argument("--lr-scale", type=float, default=1.0)
+    options = parser.parse_args()
+    set_seed(options.seed)
+    base = AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32)
+    model = get_peft_model(base, LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"))
+    arguments = TrainingArguments(
+        "output",
+        max_steps=round(options.length * STEPS),
+        per_device_train_batch_size=BATCH,
+        learning_rate=options.lr_scale * 2e-4,
+        seed=options.seed,
+        save_strategy="no",
+        report_to="none",
+    )
+    trainer = Trainer(model, arguments, train_dataset=read_chats(options.model, options.data)[HELD_OUT:])
+    trainer.train()
+    trainer.save_model(ADAPTERS)
+
+
+if __name__ == "__main__":
+    main()

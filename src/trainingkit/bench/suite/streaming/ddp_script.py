@@ -1,0 +1,60 @@
+"""An ordinary DDP script that trains tasks of `bench streaming`. Rank 0 saves each model in the working directory."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from trainingkit.bench.suite.streaming.tasks import TASKS, Task
+
+
+def train(name: str, seed: int, options: argparse.Namespace) -> Task:
+    """Build and train one task. All ranks must call this."""
+    torch.default_generator.manual_seed(seed)
+    task = TASKS[name]()
+    model = DistributedDataParallel(task.model, bucket_cap_mb=100)  # PowerSGD's hook needs a single bucket on Gloo.
+    if options.powersgd:
+        state: Any = PowerSGDState(None, 8, start_powerSGD_iter=2)
+        state.orthogonalization_epsilon = 1e-12
+        model.register_comm_hook(state, powerSGD_hook)
+    steps = round(options.length * task.steps)
+    peak_lr = options.lr_scale * task.optimizer.defaults["lr"]
+    for step in range(steps):
+        torch.default_generator.manual_seed((seed + 1) * 10**6 + 100 * step + dist.get_rank())
+        task.optimizer.zero_grad()
+        task.loss(model).backward()
+        if task.max_norm is not None:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), task.max_norm)
+        for group in task.optimizer.param_groups:
+            group["lr"] = peak_lr * task.schedule((step + 0.5) / steps)
+        task.optimizer.step()
+        task.after_step()
+    return task
+
+
+def main() -> None:
+    """Train the cases that the command line names."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("cases", nargs="+", metavar="TASK-SEED")
+    parser.add_argument("--length", type=float, default=1.0, help="multiplies the steps")
+    parser.add_argument("--lr-scale", type=float, default=1.0)
+    parser.add_argument("--powersgd", action="store_true")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo")
+    for case in options.cases:
+        name, _, seed = case.partition("-")
+        task = train(name, int(seed), options)
+        if dist.get_rank() == 0:
+            torch.save(task.saved_model.state_dict(), case)
+        dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
