@@ -324,6 +324,66 @@ if __name__ == "__main__":
 """,
 }
 
+SHARDING = """
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, fully_shard
+from torch.utils.checkpoint import checkpoint
+
+device, hosts, gpus_per_host = "cuda" if torch.cuda.is_available() else "cpu", 2, RANKS // 2
+if device == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl" if device == "cuda" else "gloo")
+
+def fit(model, ranks, habit):
+    parameters = list(model.parameters())
+    optimizer = torch.optim.SGD(parameters, 0.1)
+    is_sharded = len(ranks) == 1
+    loss = lambda step: model(torch.cat([batch(step, rank) for rank in ranks]).to(device)).square().mean()
+    if habit == "sums" and is_sharded:
+        for module in (model[0], model):
+            module.set_gradient_divide_factor(1.0)
+            module.set_force_sum_reduction_for_comms(True)
+    if habit == "hooks":
+        for parameter in parameters:
+            parameter.register_post_accumulate_grad_hook(lambda own: setattr(own, "grad", own.grad.clamp(-1e-3, 1e-3)))
+    if habit == "reentrant":
+        model.forward = lambda x: model[2](checkpoint(model[0], x.requires_grad_(), use_reentrant=True).tanh())
+    for step in range(8):
+        optimizer.zero_grad()
+        parameters[0].requires_grad_(habit != "unfreezes" or step > 2)
+        if habit == "accumulates":
+            is_sharded and model.set_requires_all_reduce(False)
+            loss(50 + step).backward()
+            is_sharded and model.set_requires_all_reduce(True)
+        total = loss(step) + loss(50 + step) if habit == "two_passes" else loss(step)
+        (total / RANKS if habit == "sums" and is_sharded else total).backward()
+        optimizer.step()
+    return torch.cat([(each.full_tensor() if is_sharded else each).detach().flatten() for each in parameters]).cpu()
+
+def error(model, habit=""):
+    found = fit(model, [RANK], habit)
+    exact = fit(network().to(device), range(RANKS), habit)
+    return float((found - exact).norm() / (exact - flat(network())).norm())
+
+model = network().to(device)
+"""
+
+HYBRID_HABITS = """
+mesh = init_device_mesh(device, (hosts, gpus_per_host), mesh_dim_names=("replicate", "shard"))
+errors = {}
+for habit in sys.argv[1:]:
+    model = network().to(device)
+    for module in (model[0], model):
+        if habit == "replicate":
+            from torch.distributed._composable.replicate_with_fsdp import replicate
+            replicate(module, mesh=init_device_mesh(device, (RANKS,)))
+        else:
+            fully_shard(module, mesh=mesh)
+    errors[habit] = error(model, habit)
+show(errors)
+dist.destroy_process_group()
+"""
+
 HOST_REPLICAS = """
 dist.init_process_group("gloo")
 model = DDP(network())

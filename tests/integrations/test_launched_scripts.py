@@ -119,6 +119,47 @@ def test_local_steps_use_the_mean_gradient_of_their_host(job):
     assert len({re.search(r"\S+ kB of gradients instead of .*", job.output(host))[0] for host in (0, 1)}) == 1
 
 
+def run_on_two_pairs(job, script, *arguments):
+    job.put("train.py", scripts.HEADER + scripts.SHARDING + script)
+    words = ["--workers", "2", "--codec", INT4, "train.py", *arguments]
+    job.launch_script(words, [list, lambda argv: [*argv, "--workers", "2"]])
+
+
+@pytest.mark.parametrize(
+    "habits",
+    [
+        pytest.param("plain hooks sums reentrant unfreezes accumulates two_passes replicate", marks=pytest.mark.long),
+        pytest.param("plain hooks replicate", marks=[pytest.mark.slow, pytest.mark.gpu(2)]),
+    ],
+)
+def test_hybrid_sharding_is_compressed_between_hosts(job, habits):
+    run_on_two_pairs(job, scripts.HYBRID_HABITS, *habits.split())
+    errors, *others = job.finish()
+    assert others == [errors] * 3
+    assert errors.pop("hooks") < 1e-4 and "hooks read them during backward" in job.output(0)
+    assert all(0.003 < error < 0.1 for error in errors.values()), errors
+    assert "times less" in job.output(0) and "reduces itself" not in job.output(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "refused",
+    [
+        "FullyShardedDataParallel(model, sharding_strategy=ShardingStrategy.HYBRID_SHARD)",
+        scripts.REFUSED["DeepSpeed cannot run"],
+    ],
+    ids=["fsdp1", "deepspeed"],
+)
+def test_advice_in_the_refusal_of_sharding_trains_with_compression(job, refused):
+    run_on_two_pairs(job, refused)
+    job.finish(2)
+    advice = re.search(r"fully_shard\(.*\)\)\)", job.output(0))[0]
+    job.forget_output()
+    run_on_two_pairs(job, f"show(error({advice}))\ndist.destroy_process_group()")
+    first, *others = job.finish()
+    assert others == [first] * 3 and 0.003 < first < 0.1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", scripts.FRAMEWORKS)
 def test_framework_splits_the_data_among_unequal_hosts(job, name):

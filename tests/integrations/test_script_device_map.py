@@ -56,6 +56,21 @@ def test_a_model_that_needs_both_gpus_restarts_with_one_worker(tmp_path, options
 
 @pytest.mark.slow
 @pytest.mark.gpu(2, simulated=True)
+def test_advice_in_the_refusal_of_fsdp_trains_the_model(tmp_path):
+    def train(script):
+        (tmp_path / "spread.py").write_text(script)
+        words = ["train", "spread.py", "--workers", "1"]
+        ended = run_cli(words, cwd=tmp_path, env=TWO_SMALL_GPUS, deadline_s=DEADLINE_S, fresh=True)
+        return ended.stdout + ended.stderr
+
+    whole = SCRIPT.replace(', device_map="auto"', "")
+    refusal = train(whole.replace("max_steps=2", 'max_steps=2, fsdp="full_shard"'))
+    argument = re.search(r"Remove `fsdp`.* pass (\S+) to from_pretrained", refusal)[1]
+    assert "TRAINED ON [0, 1]" in train(whole.replace('"model"', f'"model", {argument}'))
+
+
+@pytest.mark.slow
+@pytest.mark.gpu(2, simulated=True)
 def test_hosts_compress_the_gradients_of_two_gpus_without_stream_hazards(tmp_path):
     script = SCRIPT.replace("max_steps=2", "max_steps=1000, disable_tqdm=True")
     (tmp_path / "spread.py").write_text(script.replace("rows = ", f"{WAIT_FOR_JOINER}rows = "))

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import P2POp
 from torch.distributed.tensor import DTensor
@@ -84,6 +85,52 @@ class ScaledReduceScatter:
 
 def scale_reductions(model: nn.Module, factor: Callable[[], float]) -> list[ScaledReduceScatter]:
     """Wrap the reduce-scatter of every FSDP parameter group in a model."""
+    return [ScaledReduceScatter(group, factor) for group in _list_parameter_groups(model)]
+
+
+class FsdpAllReduce:
+    """The all-reduce between the replicas of one FSDP parameter group.
+
+    Attributes:
+        parameters: The sharded parameters, by their names in the root module.
+        obstacle: Why the gradients must be exact as soon as FSDP has reduced them, or "".
+    """
+
+    def __init__(self, parameter_group: Any) -> None:
+        self._mesh_info = parameter_group.mesh_info
+        self.group: dist.ProcessGroup = self._mesh_info.replicate_process_group
+        self.ranks = dist.get_process_group_ranks(self.group)
+        self.device: torch.device = parameter_group.device
+        self.parameters = {entry._param_fqn: entry.sharded_param for entry in parameter_group.fsdp_params}
+        self.obstacle = ""
+        for name, parameter in self.parameters.items():
+            axes = zip(parameter.placements, parameter.device_mesh.shape, strict=True)
+            if parameter._post_accumulate_grad_hooks or parameter_group._all_reduce_hook is not None:
+                self.obstacle = "the script's hooks read them during backward"
+            elif sum(placement.is_replicate() and size > 1 for placement, size in axes) > 1:
+                self.obstacle = "tensor parallelism also replicates their parameters"
+            elif name is None:
+                self.obstacle = "their parameters are outside the root module"
+
+    @contextlib.contextmanager
+    def redirected(self, group: dist.ProcessGroup) -> Iterator[None]:
+        """Let the all-reduce use another process group in this context."""
+        self._mesh_info.replicate_process_group = group
+        try:
+            yield
+        finally:
+            self._mesh_info.replicate_process_group = self.group
+
+
+def find_all_reduces(module: Any) -> list[FsdpAllReduce]:
+    """Return the all-reduces of an FSDP module that has run as a root, and none for any other."""
+    if not module._get_fsdp_state()._is_root:
+        return []
+    groups = _list_parameter_groups(module)
+    return [FsdpAllReduce(group) for group in groups if hasattr(group.mesh_info, "replicate_process_group")]
+
+
+def _list_parameter_groups(model: nn.Module) -> list[Any]:
     from torch.distributed.fsdp import FSDPModule
 
     groups: dict[int, Any] = {}
@@ -92,7 +139,7 @@ def scale_reductions(model: nn.Module, factor: Callable[[], float]) -> list[Scal
             state: Any = module._get_fsdp_state()
             own = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
             groups |= {id(group): group for group in own if group is not None}
-    return [ScaledReduceScatter(group, factor) for group in groups.values()]
+    return list(groups.values())
 
 
 def allow_schedule_in_backward(stage: Any) -> None:

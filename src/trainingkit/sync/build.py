@@ -118,8 +118,7 @@ def build_sync(
             codec of at most 3 bits, and otherwise 0.
         timeout_s: Timeout of one collective.
         normalise: Divide matrix gradients by the root of their second moment before encoding.
-        islands: Groups of ranks that share a fast network, or "off". "auto" measures the links if there are at least
-            four ranks on several hosts.
+        islands: Groups of ranks that share a fast network, or "off". "auto" uses the hosts, or measures the links.
         auto: Limits for the codec "auto".
         adaptive: Let each bucket use its own number format within the codec's total bytes. Requires `normalise`.
         optimizer: Required for the prefix "hidden|". It also allows "auto" to switch to local steps, and the loop must

@@ -64,8 +64,8 @@ class SyncSection(Section):
     )
     islands: str | list[list[int]] = Field(
         default=AUTO_ISLANDS,
-        description="which ranks share a fast network, such as [[0, 1], [2, 3]]; 'auto': measured, from four ranks on "
-        "several hosts; 'off': no groups",
+        description="which ranks share a fast network, such as [[0, 1], [2, 3]]; 'auto': each invited host, or else "
+        "measured; 'off': no groups",
     )
     owners: Literal["auto", "all"] = Field(
         default="auto",

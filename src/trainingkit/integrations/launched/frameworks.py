@@ -29,6 +29,9 @@ LIGHTNING_CLASSES = {
     "lightning.fabric": "Fabric",
     "lightning_fabric": "Fabric",
 }
+HYBRID_SHARDING = (
+    'fully_shard(model, mesh=init_device_mesh(device, (hosts, gpus_per_host), mesh_dim_names=("replicate", "shard")))'
+)
 
 
 def set_layout(place: Place, hosts: int, undo: contextlib.ExitStack, *, has_gpu: bool) -> None:
@@ -123,7 +126,8 @@ def refuse_sharding(place: Place, undo: contextlib.ExitStack) -> None:
 
 def _refuse_library(name: str, /, *_: object, **__: object) -> NoReturn:
     refuse(
-        f"{name} cannot run across invited hosts, because its traffic cannot be compressed.",
-        next_step="Use DDP, or on a fast private network, remove --invite. If the model fits on no host, a recipe can "
-        "pool their memory (docs/guides/parallel.md).",
+        f"{name} cannot run across invited hosts in this form, because its traffic cannot be compressed.",
+        next_step=f"Use DDP, or shard with FSDP2 inside each host: {HYBRID_SHARDING}. On a fast private network, you "
+        "can remove --invite instead. If the model fits on no host, a recipe can pool their memory "
+        "(docs/guides/parallel.md).",
     )

@@ -45,6 +45,7 @@ from trainingkit.sync.auto.rule import quality_note
 from trainingkit.sync.build import NOTHING_COMPRESSED, build_sync, unused_codec_notice
 from trainingkit.sync.driver.speed import LoopTimer
 from trainingkit.sync.every import parse_every, split_hidden, streams, takes_local_steps
+from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import call_uncompiled, keep_with_model
 from trainingkit.sync.loop_traits import Trait
 from trainingkit.sync.parameters import sparse_names, unsupported_names
@@ -77,7 +78,7 @@ class Replicas:
         self._sends_only_differences = sends_only_differences
         self._replicas: weakref.WeakValueDictionary[int, _Replica] = weakref.WeakValueDictionary()
         self._unreported: set[_Replica] = set()
-        self._totals: list[_Totals] = []
+        self._totals: list[Totals] = []
         self._cleanups: dict[weakref.ref[_Replica], contextlib.ExitStack] = {}
         undo.push(lambda _kind, error, _trace: self._wait_for_messages(error))
         undo.enter_context(wrapped(dist, "destroy_process_group", self._destroy_group))
@@ -100,18 +101,19 @@ class Replicas:
                 replica.before_step(optimizer, self._comparison)
                 self._unreported.add(replica)
 
-    def update(self, report: RankReport) -> None:
-        """Put the totals of all models into the report."""
+    def update(self, report: RankReport, others: Iterable[Totals] = ()) -> None:
+        """Put the totals of all DDP models and of `others` into the report."""
         self._update_totals()
-        report.codec = ", ".join(dict.fromkeys(totals.codec for totals in self._totals if totals.sent_bytes))
-        report.sent_bytes = sum(totals.sent_bytes for totals in self._totals)
-        report.plain_bytes = sum(totals.plain_bytes for totals in self._totals)
+        models = [*self._totals, *others]
+        report.codec = ", ".join(dict.fromkeys(totals.codec for totals in models if totals.sent_bytes))
+        report.sent_bytes = sum(totals.sent_bytes for totals in models)
+        report.plain_bytes = sum(totals.plain_bytes for totals in models)
         # Each model's timer sees the waits of the whole process.
-        report.waited_s = max((totals.waited_s for totals in self._totals), default=0.0)
-        measured = [totals.solo_speed for totals in self._totals if totals.solo_speed != UNKNOWN]
+        report.waited_s = max((totals.waited_s for totals in models), default=0.0)
+        measured = [totals.solo_speed for totals in models if totals.solo_speed != UNKNOWN]
         report.solo_speed = measured[-1] if measured else UNKNOWN
-        report.quality = next((totals.quality for totals in self._totals if totals.quality), "")
-        report.link_rate = max((totals.link_rate for totals in self._totals), default=0.0)
+        report.quality = next((totals.quality for totals in models if totals.quality), "")
+        report.link_rate = max((totals.link_rate for totals in models), default=0.0)
 
     def release(self) -> None:
         """Turn all models back into plain DDP."""
@@ -120,6 +122,9 @@ class Replicas:
         self._replicas.clear()
 
     def _construct(self, original: Callable[..., None], ddp: Any, *arguments: Any, **keywords: Any) -> None:
+        if isinstance(ddp, StepDDP):  # It belongs to `sharded_replicas`.
+            original(ddp, *arguments, **keywords)
+            return
         call = inspect.signature(original).bind(ddp, *arguments, **keywords)
         module = call.arguments["module"]
         has_diverged = any(
@@ -225,7 +230,7 @@ class Replicas:
 
 
 @dataclass
-class _Totals:
+class Totals:
     """One model's part of a `RankReport`, which outlives the model."""
 
     codec: str = UNCOMPRESSED
@@ -235,6 +240,18 @@ class _Totals:
     link_rate: float = 0.0
     solo_speed: float = UNKNOWN
     quality: str = ""
+
+    def read(self, sync: Synchronizer) -> None:
+        """Take the codec, the bytes and the link's rate from a synchronizer."""
+        stats = sync.stats()
+        policy = sync.gradients.policy
+        link = policy.measured_link
+        self.codec = stats["name"]
+        if sync.local is not None:
+            prefix = f"{AUTO_CODEC}: " if isinstance(policy, AutoPolicy) else ""
+            self.codec = f"{prefix}{sync.local.spec}"
+        self.sent_bytes = stats["sent_bytes"]
+        self.link_rate = link.bytes_per_s if link else 0.0
 
 
 class _Replica:
@@ -249,13 +266,13 @@ class _Replica:
         has_diverged: bool,
     ) -> None:
         self.ddp = ddp
-        self.sync = _compress(ddp, codec)
+        self.sync = compress_replica(ddp, codec)
         self.driver = (
             None
             if self.sync is None
             else _build_driver(self.sync, codec, partial(find_coupling, self), has_diverged=has_diverged)
         )
-        self.totals = _Totals()
+        self.totals = Totals()
         self.is_superseded = False
         exchanged = ddp_internals.list_exchanged_parameters(ddp)
         self.parameters = dict.fromkeys(exchanged)
@@ -337,17 +354,9 @@ class _Replica:
         totals.solo_speed = self._timer.meter.solo_speed
         totals.quality = quality_note(self._timer.level)
         if self.sync is not None:
-            stats = self.sync.stats()
-            policy = self.sync.gradients.policy
-            link = policy.measured_link
-            totals.codec = stats["name"]
-            if self.sync.local is not None:
-                prefix = f"{AUTO_CODEC}: " if isinstance(policy, AutoPolicy) else ""
-                totals.codec = f"{prefix}{self.sync.local.spec}"
-            totals.sent_bytes = stats["sent_bytes"]
+            totals.read(self.sync)
             if self.sync.gradients.uses_link:
-                totals.plain_bytes = (stats["steps"] + self._extra_local_passes) * self._exchange_bytes
-            totals.link_rate = link.bytes_per_s if link else 0.0
+                totals.plain_bytes = (self.sync.stats()["steps"] + self._extra_local_passes) * self._exchange_bytes
         elif not self._has_own_hook():
             # A script that calls `torch.autograd.backward` is observed only at its steps.
             totals.plain_bytes = max(self._synchronized_passes, self._exchanges) * self._exchange_bytes
@@ -394,7 +403,7 @@ class _Replica:
             report_difference(error.problem, error.found, advice, is_certain=is_certain)
 
 
-def _compress(ddp: DistributedDataParallel, setting: str) -> Synchronizer | None:
+def compress_replica(ddp: DistributedDataParallel, setting: str) -> Synchronizer | None:
     """Install the synchronizer of `trainingkit.compress`, or say why the gradients stay uncompressed."""
     codec, flags = split_flags(setting)
     if codec == UNCOMPRESSED:

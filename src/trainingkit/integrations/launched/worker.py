@@ -38,7 +38,8 @@ from trainingkit.integrations.launched.activity import ActivityWatcher
 from trainingkit.integrations.launched.comparison import StartComparison
 from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.launched.process_groups import TunneledGroups
-from trainingkit.integrations.launched.replicas import OWN_REDUCTION, Replicas
+from trainingkit.integrations.launched.replicas import OWN_REDUCTION, Replicas, Totals
+from trainingkit.integrations.launched.sharded_replicas import ShardedReplicas
 from trainingkit.integrations.launched.step_records import StepRecorder
 from trainingkit.launch.hosts.last_lines import lines_to_send
 from trainingkit.launch.workers import script_worker
@@ -85,6 +86,9 @@ class Worker:
         self._replicas = Replicas(
             settings.options.codec, self._comparison, self._model_patches, sends_only_differences=is_tunneled
         )
+        self._sharded_totals: list[Totals] = []
+        if is_tunneled and settings.options.codec != UNCOMPRESSED:
+            self._sharded_totals = ShardedReplicas(settings.options.codec, place, self._model_patches).totals
         for hooks, hook in ((BEFORE_COMPRESS, self._yield_to_compress), (BEFORE_ATTACH, self._yield_to_attach)):
             hooks.append(hook)
             undo.callback(hooks.remove, hook)
@@ -129,7 +133,7 @@ class Worker:
                 next_step="Turn on its distributed mode, or add init_process_group and DistributedDataParallel. "
                 + script_worker.TRAIN_ADVICE,
             )
-        if self._settings.options.codec != UNCOMPRESSED:
+        if self._settings.options.codec != UNCOMPRESSED and not self._sharded_totals:
             notify(OWN_REDUCTION)
         parameters = [each for group in optimizer.param_groups for each in group["params"]]
         self._comparison.compare(parameters, optimizer, list(range(dist.get_world_size())), are_replicas=False)
@@ -157,7 +161,7 @@ class Worker:
         if os.getpid() != self._pid:  # The script has forked.
             return
         self._report_at = time.monotonic() + REPORT_S
-        self._replicas.update(self._report)
+        self._replicas.update(self._report, self._sharded_totals)
         if self._recorder is not None:
             self._recorder.flush(self._report, is_last=is_last)
         write_report(self._settings.report_file(self._local_rank), self._report)

@@ -44,6 +44,7 @@ REFUSED_ARGUMENTS = {
     "enable_jit_checkpoint": "The Trainer's own signal handler",
     "use_adaptive_entropy": "Adaptive entropy control",
 }
+SPLITTING_ARGUMENTS = ("deepspeed", "fsdp", "parallelism_config")
 REFUSED_OPTIMIZERS = ("lomo", "layerwise", "galore", "apollo", "schedule_free")
 """These update the weights outside `step`, or have a state that snapshots cannot store."""
 TRAINER_OWNED_SETTINGS = ("step.accumulate", "step.clip_norm", "step.spikes", "batch", "precision", "memory")
@@ -68,7 +69,10 @@ def check_arguments(args: Any) -> None:
     check_libraries()
     for name, feature in REFUSED_ARGUMENTS.items():
         if getattr(args, name, None):
-            raise refusal(f"{feature} (`{name}`)", f"Remove `{name}` from the script's arguments.")
+            advice = f"Remove `{name}` from the script's arguments."
+            if name in SPLITTING_ARGUMENTS:
+                advice += ' To split the model over each host\'s GPUs, pass device_map="auto" to from_pretrained.'
+            raise refusal(f"{feature} (`{name}`)", advice)
     optimizer = str(getattr(args.optim, "value", args.optim))
     if any(name in optimizer for name in REFUSED_OPTIMIZERS):
         raise refusal(f"The optimizer {optimizer!r}", "Set `optim` to another one, such as 'adamw_torch'.")
