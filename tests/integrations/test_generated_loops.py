@@ -49,7 +49,7 @@ def train_both_ways(context, traits, codec, has_equal_data):
 
 def check_loop(pool, traits, *, ranks=2, is_auto=False, is_sparse=False):
     """Compare a loop with plain DDP, and return whether most of its steps were local ones."""
-    settings = "4, tau=3, keep=0.5" if is_sparse else traits.period
+    settings = f"4, tau={3 if traits.period % 2 else 1}, keep=0.5" if is_sparse else traits.period
     codec = f"stream({settings})|{SPARSE_CODEC if is_sparse else 'all|int4'}"
     exact = pool.run(train_both_ways, ranks, traits, f"stream({settings},correct_lr=false)|none", True)
     for plain, ours in exact:

@@ -275,7 +275,7 @@ def test_auto_changes_the_message_of_a_launched_script(pool):
     first, second = pool.run(run_with_steps_that_become_longer, 2)
     assert_agreement(first, second, AUTO)
     assert re.search(
-        r"stream\(4, .*topk.*stream\(4, tau=3, keep=0.5\)\|all\S+ from step \d+: the compute time", first["notices"]
+        r"stream\(4, .*topk.*stream\(4, keep=0.5\)\|all\S+ from step \d+: the compute time", first["notices"]
     )
     assert first["loss"] < 0.2
     best_losses = [best for _, best in first["agreed"]]

@@ -242,7 +242,12 @@ class AutoPolicy(Policy):
             default = 1 if settings.for_script else RELEASED_MAX_EVERY
         local_steps = local_steps and settings.may_take_local_steps and not self._no_local_steps
         max_every = (settings.max_every or default) if local_steps else 1
-        levels = all_levels(max_every, embeddings=self.embeddings, saves_shared_weights=settings.switches_once)
+        levels = all_levels(
+            max_every,
+            embeddings=self.embeddings,
+            saves_shared_weights=settings.switches_once,
+            is_lockstep=settings.watches_loop,
+        )
         levels = [level for level in levels if level in self.levels and self._floor.allows(level)]
         return [level for level in levels if within_limits(level, **limits)]
 

@@ -33,6 +33,8 @@ STREAMING_COSTS = (
     StreamingCost(0.0, 0.25, 0.50),
 )
 """Rounded from `trainingkit bench streaming`. Recipes that train from scratch are charged the worst task's cost."""
+SHORT_DELAY_SAVING = 0.03
+"""The table is for a delay of three steps. A delay of one step saves the median task this much."""
 LOW_RANK = 0.05
 """The typical cost of a rank below `MIN_ACCURATE_RANK` is this, times the ratio of the two ranks."""
 PER_HALVING, PER_SPARSE_HALVING = 0.2, 0.35
@@ -72,7 +74,7 @@ def typical_extra_steps(level: Level) -> float:
     if level.low_rank:
         return LOW_RANK * MIN_ACCURATE_RANK / level.rank if level.rank < MIN_ACCURATE_RANK else 0.0
     if level.streams:
-        return _streaming_cost(level).median
+        return _streaming_cost(level).median - (SHORT_DELAY_SAVING if level.keep and level.tau == 1 else 0.0)
     compression = max(1.0, level.ratio / Level(START_CODEC).ratio)
     is_sparse_gradient = level.density < 1.0 and not level.local_steps
     return (PER_SPARSE_HALVING if is_sparse_gradient else PER_HALVING) * _log2(level.every * compression)

@@ -241,6 +241,8 @@ LOCAL_STEP_LEVELS = (
     delayed_level(_largest_values(16), period=8),
 )
 """From 1.06 down to 0.064 bits per value and step. The longer period halves the codec's time."""
+SHORT_DELAY_LEVELS = tuple(replace(level, tau=1) for level in LOCAL_STEP_LEVELS)
+"""The same messages, applied in the next step. They learn more at high rates, but do not absorb unequal steps."""
 
 WHOLE_ROUND_LEVELS = (Level(START_CODEC, every=2, tau=1), Level(START_CODEC, every=4, tau=1))
 """The local steps of a run whose embeddings must stay in bf16, since `stream` compresses every parameter."""
@@ -287,15 +289,20 @@ JOURNAL_CODECS = sorted({level.codec for level in _RELEASED_LEVELS} - {PLAIN})
 
 
 def all_levels(
-    max_every: int | None = None, *, embeddings: bool = True, saves_shared_weights: bool = False
+    max_every: int | None = None,
+    *,
+    embeddings: bool = True,
+    saves_shared_weights: bool = False,
+    is_lockstep: bool = False,
 ) -> tuple[Level, ...]:
     """Return the levels of "auto" with a period of at most `max_every`, least lossy first.
 
     Args:
         embeddings: Whether embeddings and the output head may be compressed.
         saves_shared_weights: Whether the loop saves the shared weights, which would lack the progress that ranks keep.
+        is_lockstep: Whether the loop keeps the ranks within one step of each other, whatever the level.
     """
-    local_steps = LOCAL_STEP_LEVELS
+    local_steps = (*SHORT_DELAY_LEVELS, *LOCAL_STEP_LEVELS) if is_lockstep else LOCAL_STEP_LEVELS
     if not embeddings:
         local_steps = WHOLE_ROUND_LEVELS
     elif saves_shared_weights or (max_every or MAX_EVERY) < LOCAL_STEP_LEVELS[0].every:
@@ -305,7 +312,7 @@ def all_levels(
 
 def stored_levels(max_every: int | None = None) -> tuple[Level, ...]:
     """Return the levels with a period of at most `max_every` that a state of version 2 or later may name."""
-    levels = (*all_levels(), *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS, *RETIRED_LEVELS)
+    levels = (*all_levels(is_lockstep=True), *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS, *RETIRED_LEVELS)
     return tuple(level for level in levels if level.every <= (max_every or MAX_EVERY))
 
 

@@ -29,7 +29,7 @@ from trainingkit.bench.store import Cases, MeasurementStore
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 from trainingkit.core.status import Status
-from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
+from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, SHORT_DELAY_LEVELS
 from trainingkit.sync.section import SyncSection
 
 BENCH = "streaming"
@@ -39,8 +39,9 @@ POWERSGD = "powersgd"
 RIVALS = (DDP, SHORT_DDP, POWERSGD)
 SHORT_SHARE = 0.75
 GOAL_BITS = 0.25
-GOAL_METHOD = next(str(level) for level in LOCAL_STEP_LEVELS if level.bits_per_step <= GOAL_BITS)
-"""The level that "auto" takes for a budget of `GOAL_BITS` per value and step."""
+LAUNCH_LEVEL = next(str(level) for level in SHORT_DELAY_LEVELS if level.bits_per_step <= GOAL_BITS)
+TRAINER_LEVEL = next(str(level) for level in LOCAL_STEP_LEVELS if level.bits_per_step <= GOAL_BITS)
+"""The levels that "auto" takes for a budget of `GOAL_BITS` per value and step."""
 CHAT = "chat"
 LAUNCHED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
 NOTES = [
@@ -91,13 +92,17 @@ def measure(settings: StreamingSettings, context: Context) -> MeasurementStore:
     for case in cases:
         work = runs.describe_work(case, settings)
         store.begin(case.name, work, data=work.get("data", ""))
-    methods = list(dict.fromkeys((DDP, SHORT_DDP, *(settings.method or [GOAL_METHOD]))))
+    methods = list(dict.fromkeys((DDP, SHORT_DDP, *(settings.method or map(_default_level, settings.tasks)))))
     for number, method in enumerate(methods):
         missing = [case for case in cases if not _is_stored(store, case.name, method)]
         context.show(Status("training", number / len(methods), text=f"{len(missing)} runs with {method}"))
         for case, metric in runs.train(missing, method, settings):
             store.add(case.name, method, metric)
     return store
+
+
+def _default_level(task: str) -> str:
+    return TRAINER_LEVEL if task == CHAT else LAUNCH_LEVEL
 
 
 def _is_stored(store: MeasurementStore, case: str, method: str) -> bool:
@@ -147,7 +152,11 @@ def _compare_with_ddp(task: str, method: str, seeds: list[Mapping[str, float]]) 
 
 
 def _check_goals(rows: list[Row]) -> list[Check]:
-    worths = {row["task"]: row["worth"] for row in rows if row["method"] == GOAL_METHOD and row["worth"] is not None}
+    worths = {
+        row["task"]: row["worth"]
+        for row in rows
+        if row["method"] == _default_level(row["task"]) and row["worth"] is not None
+    }
     goals = []
     if CHAT in worths:
         goals.append(("chat_worth", worths.pop(CHAT), ">= 0.95"))
