@@ -19,6 +19,7 @@ EXEMPT = {
     "bench/suite/headline": "a stock rival connects as plain PyTorch does",
     "bench/suite/chaos": "the rival torchft connects as its own documentation shows",
     "bench/suite/gpu": "its ranks share one host, and create their group as a user's DDP script does",
+    "bench/suite/streaming/ddp_script.py": "it is a user's DDP script, which `launch` runs on one host",
 }
 """Paths that create their own, with the reason."""
 CREATORS = {

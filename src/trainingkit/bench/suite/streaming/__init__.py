@@ -17,68 +17,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from pathlib import Path
 from statistics import fmean, median
-from typing import Annotated, Any, Self
+from typing import Any
 
-from pydantic import Field, model_validator
-
-from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
+from trainingkit.bench.benchmark import Benchmark, Context
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.store import Cases, MeasurementStore
-from trainingkit.core.errors import ConfigError
-from trainingkit.core.section import check
+from trainingkit.bench.suite.streaming.settings import CHAT, DDP, RIVALS, SHORT_DDP, SHORT_SHARE, StreamingSettings
 from trainingkit.core.status import Status
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, SHORT_DELAY_LEVELS
-from trainingkit.sync.section import SyncSection
 
 BENCH = "streaming"
-DDP = "ddp"
-SHORT_DDP = "ddp-75%"
-POWERSGD = "powersgd"
-RIVALS = (DDP, SHORT_DDP, POWERSGD)
-SHORT_SHARE = 0.75
 GOAL_BITS = 0.25
 LAUNCH_LEVEL = next(str(level) for level in SHORT_DELAY_LEVELS if level.bits_per_step <= GOAL_BITS)
 TRAINER_LEVEL = next(str(level) for level in LOCAL_STEP_LEVELS if level.bits_per_step <= GOAL_BITS)
 """The levels that "auto" takes for a budget of `GOAL_BITS` per value and step."""
-CHAT = "chat"
-LAUNCHED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
 NOTES = [
     "Metrics are means over the seeds, and lower is better. The lowest and highest worth are those of single seeds.",
     "A worth below 0.75 or above 1 is extrapolated. It is missing if DDP's longer run ended no better.",
 ]
 Row = dict[str, Any]
-
-
-class StreamingSettings(Settings):
-    """The options of `bench streaming`."""
-
-    tasks: tuple[Annotated[str, one_of((*LAUNCHED_TASKS, CHAT))], ...] = LAUNCHED_TASKS
-    """The tasks. Add `chat` for LoRA with a Trainer script, which needs --data."""
-    method: list[str] | None = None
-    """A codec to compare with DDP, or `powersgd` for PyTorch's hook with rank 8. May be repeated. Default: the level
-    of "auto" for 0.25 bits per value and step."""
-    seeds: int = Field(default=3, ge=1)
-    """Number of seeds, starting at seed 0."""
-    lr_scale: float = Field(default=1.0, gt=0)
-    """Multiplies the learning rates."""
-    model: str = "EleutherAI/pythia-14m"
-    """For `chat`: a causal language model on the Hub or in a folder."""
-    data: Path | None = None
-    """For `chat`: a JSON Lines file with at least 200 chats under the key `messages`."""
-
-    @model_validator(mode="after")
-    def _check_combination(self) -> Self:
-        for codec in set(self.method or ()) - set(RIVALS):
-            check(SyncSection, {"codec": codec})
-        if CHAT not in self.tasks:
-            self.refuse_unused(dict.fromkeys(("model", "data"), "needs --tasks chat"))
-        elif self.data is None or not self.data.is_file():
-            raise ConfigError("The task `chat` needs a file of chats.", field="--data", next_step="Name that file.")
-        elif POWERSGD in (self.method or ()):
-            raise ConfigError("The task `chat` cannot use PowerSGD.", field="--method", next_step="Remove one of them.")
-        return self
 
 
 def measure(settings: StreamingSettings, context: Context) -> MeasurementStore:

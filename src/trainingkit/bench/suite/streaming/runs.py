@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 import torch
 
-from trainingkit.bench.suite.streaming import (
+from trainingkit.bench.suite.streaming import ddp_script
+from trainingkit.bench.suite.streaming.settings import (
     CHAT,
     POWERSGD,
     RIVALS,
     SHORT_DDP,
     SHORT_SHARE,
     StreamingSettings,
-    ddp_script,
 )
 from trainingkit.bench.suite.streaming.tasks import DATA, TASKS
 from trainingkit.core.errors import ConfigError, StepError

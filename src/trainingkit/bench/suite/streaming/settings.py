@@ -1,0 +1,51 @@
+"""The options of `bench streaming`, and the names of its tasks and rivals."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from trainingkit.bench.benchmark import Settings, one_of
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.section import check
+from trainingkit.sync.section import SyncSection
+
+DDP = "ddp"
+SHORT_DDP = "ddp-75%"
+POWERSGD = "powersgd"
+RIVALS = (DDP, SHORT_DDP, POWERSGD)
+SHORT_SHARE = 0.75
+CHAT = "chat"
+LAUNCHED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
+
+
+class StreamingSettings(Settings):
+    """The options of `bench streaming`."""
+
+    tasks: tuple[Annotated[str, one_of((*LAUNCHED_TASKS, CHAT))], ...] = LAUNCHED_TASKS
+    """The tasks. Add `chat` for LoRA with a Trainer script, which needs --data."""
+    method: list[str] | None = None
+    """A codec to compare with DDP, or `powersgd` for PyTorch's hook with rank 8. May be repeated. Default: the level
+    of "auto" for 0.25 bits per value and step."""
+    seeds: int = Field(default=3, ge=1)
+    """Number of seeds, starting at seed 0."""
+    lr_scale: float = Field(default=1.0, gt=0)
+    """Multiplies the learning rates."""
+    model: str = "EleutherAI/pythia-14m"
+    """For `chat`: a causal language model on the Hub or in a folder."""
+    data: Path | None = None
+    """For `chat`: a JSON Lines file with at least 200 chats under the key `messages`."""
+
+    @model_validator(mode="after")
+    def _check_combination(self) -> Self:
+        for codec in set(self.method or ()) - set(RIVALS):
+            check(SyncSection, {"codec": codec})
+        if CHAT not in self.tasks:
+            self.refuse_unused(dict.fromkeys(("model", "data"), "needs --tasks chat"))
+        elif self.data is None or not self.data.is_file():
+            raise ConfigError("The task `chat` needs a file of chats.", field="--data", next_step="Name that file.")
+        elif POWERSGD in (self.method or ()):
+            raise ConfigError("The task `chat` cannot use PowerSGD.", field="--method", next_step="Remove one of them.")
+        return self
