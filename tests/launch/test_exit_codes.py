@@ -9,9 +9,11 @@ import psutil
 import pytest
 
 from ranks import until
-from ranks.cli import orphans
+from ranks.cli import orphans, run_cli
 from support.elastic_runs import DEADLINE_S, ENDLESS, Hosts, settings
 from support.shared_files import write
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.workers.job_reports import JobStatus
 
 ATTACHED = """
 import time, torch, trainingkit as tk
@@ -76,3 +78,18 @@ def find_workers(command):
     return [
         child for child in children if not any(name in " ".join([child.name(), *child.cmdline()]) for name in helpers)
     ]
+
+
+@pytest.mark.long
+def test_job_with_a_range_of_hosts_shows_its_progress_and_stops_on_all_hosts(tmp_path):
+    for host in ("h0", "h1"):
+        write(tmp_path / host, {"attached.py": ATTACHED})
+    with contextlib.ExitStack() as stack:
+        hosts = Hosts(tmp_path, stack)
+        hosts.start(0, "launch", "--hosts", "1:2", *LISTEN, "attached.py")
+        hosts.start(1, "launch", "--join", hosts.expect(0, r"join (127\S+)\s")[1], "attached.py")
+        run = RunFolder(next(tmp_path.glob("h0/runs/launch-*")))
+        until(lambda: JobStatus.read(run).steps, deadline_s=DEADLINE_S, what="the first step")
+        assert run_cli(["stop", str(run.root)], cwd=tmp_path).code == 0
+        assert [command.wait(DEADLINE_S).code for command in hosts.commands.values()] == [75, 0]
+        assert JobStatus.read(run).state == "stopped"

@@ -141,7 +141,7 @@ def launch(
         )
     elif options is not None and (options.is_open or options.min_hosts):
         advice = "Pass a fixed number of machines, as in --hosts 2."
-        _refuse_given(advice, share=share, env=env, max_restarts=max_restarts, detach=detach and not options.is_open)
+        _refuse_given(advice, share=share, env=env, max_restarts=max_restarts)
         if options.is_open:
             _refuse_given(advice, codec=codec, allow_differences=allow_differences)
     if (share or env) and not is_invited:
@@ -150,11 +150,10 @@ def launch(
     if max_restarts < 0:
         raise ConfigError("`--max-restarts` is negative.", field="--max-restarts", next_step="Remove it.")
     find_program(script, Path.cwd())
-    if options is None or not options.min_hosts:
-        console.outlive_terminal("launch", detach=detach)
+    console.outlive_terminal("launch", detach=detach)
     print_line("Loading PyTorch, which takes a few seconds.")
     from trainingkit.launch.hosts.host_record import ScriptRecord
-    from trainingkit.launch.script import coordinate_range, join_script, start_job, start_script
+    from trainingkit.launch.script import join_script, start_job, start_script
     from trainingkit.launch.sharing.same_program import choose_variables
     from trainingkit.launch.workers.job_reports import JobOptions
 
@@ -166,9 +165,7 @@ def launch(
     if options is not None and options.is_open:
         return run_launcher(partial(start_script, record, options))
     job = JobOptions(_choose_codec(codec, is_invited=is_invited), max_restarts, allow_differences)
-    if options is not None and options.min_hosts:
-        return coordinate_range(record, options, job, start_s)
-    return run_launcher(partial(start_job, record, options, job))
+    return run_launcher(partial(start_job, record, options, job, start_s=start_s))
 
 
 def separate_script(words: Sequence[str]) -> list[str]:

@@ -133,12 +133,6 @@ def detach() -> None:
     _request("detach")
 
 
-def refuse_to_detach(reason: str) -> None:
-    """Raise `ConfigError` if the command has `--detach`."""
-    if _console.detaches:
-        raise ConfigError(f"{reason}, so it cannot detach.", field="--detach", next_step="Remove it, and use nohup.")
-
-
 def tee_pids() -> list[int]:
     """Return the ID of the tee process, if there is one. It must survive when the workers are killed."""
     return [] if _console.tee is None else [_console.tee.pid]

@@ -1,8 +1,7 @@
 """Start a user's script: what `train SCRIPT` and `launch` do after parsing their options.
 
-With `--invite` alone, a script is an open run like a recipe's (see `hosts`). `launch --hosts N` is a `Job`, whose ranks
-start and end together. `launch --hosts MIN:MAX` has no run folder: the launchers meet once, and the script's kit
-handles the hosts that come and go. The ranks never see the invitation, so their trackers cannot record it.
+With `--invite` alone, a script is an open run like a recipe's (see `hosts`). `launch --hosts` is a `Job`.
+The ranks never see the invitation, so their trackers cannot record it.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from trainingkit.cluster.network import Address
 from trainingkit.config.compatibility import continues_in_process
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.exitcodes import DONE, FAILED, PREEMPTED
+from trainingkit.core.exitcodes import DONE
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
@@ -49,21 +48,19 @@ from trainingkit.launch.hosts.lobby import LAUNCH, JoinServer
 from trainingkit.launch.hosts.lost_stage import StageWait
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.hosts.retry import JoinRetry
-from trainingkit.launch.hosts.roles import Host, JobMember, Meeting, OpenHost, join_open_run, run_host
-from trainingkit.launch.script_workload import GRACE_S, TRAIN_WORKER, ScriptWorkload
+from trainingkit.launch.hosts.roles import HostRole, JobMember, Meeting, OpenHost, join_open_run, run_host
+from trainingkit.launch.script_workload import TRAIN_WORKER, ScriptWorkload
 from trainingkit.launch.sharing.exchange import FirstExchange
 from trainingkit.launch.sharing.old_checkpoints import OldCheckpoints
 from trainingkit.launch.sharing.rollback import History
 from trainingkit.launch.sharing.sent_files import SentFiles, require_shared_paths
 from trainingkit.launch.sharing.versions import Manifest
-from trainingkit.launch.workers.elastic import ElasticJob, accepting_joins
+from trainingkit.launch.workers.elastic import ElasticJob
 from trainingkit.launch.workers.ending import REJOINING
-from trainingkit.launch.workers.job import Job, JobStopped, open_workers
-from trainingkit.launch.workers.job_reports import JobOptions, read_report
+from trainingkit.launch.workers.job import Job, JobStopped
+from trainingkit.launch.workers.job_reports import JobOptions
 from trainingkit.launch.workers.policy import Launch
-from trainingkit.launch.workers.pool import WorkerPool
 from trainingkit.launch.workers.program import MODULE_OPTION
-from trainingkit.launch.workers.script_worker import TRAIN_ADVICE
 from trainingkit.launch.workers.supervisor import Conclude, Supervisor, interruptible
 
 
@@ -139,8 +136,14 @@ def _run_in_process(script: ScriptWorkload, run: RunFolder) -> Verdict:
     return outcome.verdict(outcome.read(run), 0, {})
 
 
-def start_job(record: ScriptRecord, hosts: HostOptions | None, options: JobOptions, conclude: Conclude) -> int:
-    """Run a script on a fixed number of hosts, or with None on this one alone, and return the exit code."""
+def start_job(
+    record: ScriptRecord, hosts: HostOptions | None, options: JobOptions, conclude: Conclude, start_s: float = 0.0
+) -> int:
+    """Run a script on several hosts, or with None on this one alone, and return the exit code.
+
+    Args:
+        start_s: With a range of hosts, how long enough of them wait for another one.
+    """
     script = ScriptWorkload(record)
     if not options.restarts:
         require_shared_paths(record)
@@ -154,9 +157,14 @@ def start_job(record: ScriptRecord, hosts: HostOptions | None, options: JobOptio
                 if verdict.status != REJOINING:
                     return verdict.exit_code
                 offer = replace(offer, attempt=offer.attempt + 1)
+        if hosts.min_hosts:
+            offer = replace(offer, kind="range", min_hosts=hosts.min_hosts, max_hosts=hosts.count)
         with _inviting(script, hosts) as access:
-            code = run_host(_FirstJobHost(job, script, hosts, access, offer, OldCheckpoints.begin(job.run)), conclude)
-    return _forget_invitation_if_done(script, code)
+            host = _FirstJobHost(job, script, hosts, access, offer, OldCheckpoints.begin(job.run), start_s)
+            code = run_host(host, conclude)
+    if code == DONE:
+        _invitation_file(script).unlink(missing_ok=True)
+    return code
 
 
 def _name_job(script: ScriptWorkload) -> str:
@@ -173,7 +181,7 @@ def _name_job(script: ScriptWorkload) -> str:
 
 
 @dataclass
-class _FirstJobHost(Host):
+class _FirstJobHost(HostRole):
     """Offers the current files, and waits for all hosts before each start. Its port stays open in between."""
 
     job: Job
@@ -182,29 +190,41 @@ class _FirstJobHost(Host):
     access: Access
     offer: Offer
     old_checkpoints: OldCheckpoints
+    start_s: float
     is_resent: bool = False
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
-        files = self._list_files() if self.access.invited else None
+        files = self._list_files() if self.access.invited and self.offer.kind == "job" else None
         offer, exchange = self._offer_files(files, stack) if files else (self.offer, None)
         timeout_s = self.script.config.membership.wait_s if offer.attempt else math.inf
         try:
-            group = self.access.wait_for_hosts(self.options.count, asdict(offer), timeout_s=timeout_s)
+            group = self.access.wait_for_hosts(
+                self.options.count,
+                asdict(offer),
+                min_hosts=offer.min_hosts,
+                last_call_s=self.start_s,
+                timeout_s=timeout_s,
+            )
         except JobStopped:
             self.access.lobby.refuse_all("The job was stopped on its first host.")
             raise
-        except AlreadyTraining:
-            raise ConfigError("Another run is training with this invitation.", next_step="Stop it first.") from None
+        except AlreadyTraining as running:
+            offer = parse_body(Offer, running.offer)
+            if not self.offer.kind == offer.kind == "range":
+                raise ConfigError("Another run is training with this invitation.", next_step="Stop it first.") from None
+            self.access.lobby.close()
+            group = HostGroup.alone(self.access.lobby.address.host)
         edited = files.find_edited_code() if files else []
         if files and not self.is_resent:  # Another program may keep adding files.
             edited += files.find_unlisted()
         self.is_resent = bool(edited)
-        if offer.attempt == offer.job.restarts and not edited:  # Otherwise a late host waits, and may replace one.
+        is_last_start = offer.attempt == offer.job.restarts and not edited
+        if offer.kind == "job" and is_last_start:  # Otherwise a late host waits, and may replace one.
             stack.enter_context(_refusing_joins(self.access, offer))
-        verdict = self.job.train(self.script, group, offer, exchange, edited)
+        verdict = self.job.train(self.script, group, offer, self.access, exchange, edited)
         return Meeting(self.job.run, self.access, self.script.config, verdict, is_reported=True)
 
-    def prepare_return(self, meeting: Meeting) -> Host:
+    def prepare_return(self, meeting: Meeting) -> HostRole:
         self.access.open_lobby()
         if self.is_resent:
             return self
@@ -245,22 +265,6 @@ class _FirstJobHost(Host):
             print_line("Note: To resume after a restart, all hosts need the script's checkpoint. Add --share FOLDER.")
 
 
-def coordinate_range(record: ScriptRecord, hosts: HostOptions, options: JobOptions, start_s: float) -> int:
-    """Wait for the hosts of `--hosts MIN:MAX`, run a script as this host's ranks, and return the exit code."""
-    script = ScriptWorkload(record)
-    offer = Offer({}, script.name, uuid.uuid4().hex, kind="range", resuming=True, command=LAUNCH, job=options)
-    offer = replace(offer, min_hosts=hosts.min_hosts, max_hosts=hosts.count)
-    with _inviting(script, hosts) as access:
-        try:
-            group = access.wait_for_hosts(hosts.count, asdict(offer), min_hosts=hosts.min_hosts, last_call_s=start_s)
-        except AlreadyTraining as running:
-            access.lobby.close()
-            offer = parse_body(Offer, running.offer)
-            group = HostGroup.alone(access.lobby.address.host)
-        code = _run_range(script, access, group, offer)
-    return _forget_invitation_if_done(script, code)
-
-
 @contextlib.contextmanager
 def _inviting(script: ScriptWorkload, hosts: HostOptions) -> Iterator[Access]:
     """Listen for other hosts, with the invitation of the script's last launch if that did not finish."""
@@ -278,12 +282,6 @@ def _inviting(script: ScriptWorkload, hosts: HostOptions) -> Iterator[Access]:
 def _invitation_file(script: ScriptWorkload) -> Path:
     first = script.record.command[0]
     return saved_path(Path(script.record.folder, script.name if first == MODULE_OPTION else first))
-
-
-def _forget_invitation_if_done(script: ScriptWorkload, code: int) -> int:
-    if code == DONE:
-        _invitation_file(script).unlink(missing_ok=True)
-    return code
 
 
 def join_script(record: ScriptRecord, target: Address | InviteOptions, conclude: Conclude) -> int:
@@ -310,10 +308,6 @@ class _HostWithOwnCopy(JobMember):
         introduce_host(lobby, offer)
         if offer.is_open and isinstance(access, InvitedAccess) and isinstance(target, InviteOptions):
             return join_open_run(script, joining_folder(offer, target, None), access, offer, stack)
-        if offer.kind == "range" and not offer.refusal:
-            console.refuse_to_detach("A job with a range of hosts has no run folder")
-            group = HostGroup.alone(lobby.local_ip) if offer.members else lobby.wait_for_start()
-            raise SystemExit(_run_range(script, access, group, offer))
         job = self.open_job(offer, None)
         if offer.script and offer.script.variables:
             names = ", ".join(offer.script.variables)
@@ -325,7 +319,8 @@ class _HostWithOwnCopy(JobMember):
                 )
                 + "To receive the first host's, use `trainingkit join INVITE --allow-code` instead."
             )
-        verdict = job.train(script, lobby.wait_for_start(), offer)
+        group = HostGroup.alone(lobby.local_ip) if offer.members else lobby.wait_for_start()
+        verdict = job.train(script, group, offer, access)
         return Meeting(job.run, access, script.config, verdict, is_reported=True)
 
 
@@ -341,34 +336,3 @@ def _refusing_joins(access: Access, offer: Offer) -> Iterator[None]:
             stack.callback(server.close)
             access.announce(server.address.port)
         yield
-
-
-def _run_range(script: ScriptWorkload, access: Access, group: HostGroup, offer: Offer) -> int:
-    if offer.members:
-        print_line("The job is already training. This host starts alone, catches up, and is then admitted.")
-    with open_workers(script, group, offer) as workers:
-        code = _run_elastic(workers.pool, access, group, offer)
-        if refusal := read_report(str, workers.settings.refusal_file):
-            sys.stderr.write(f"error: {refusal}\n")
-    return code
-
-
-def _run_elastic(pool: WorkerPool, access: Access, group: HostGroup, offer: Offer) -> int:
-    elastic = Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members))
-    job = ElasticJob(elastic, max_replacements=0, access=access)
-    with accepting_joins(job, access, group.local_ip, offer, None) as on_change:
-        results = job.run(pool, lambda: group.should_kill_workers(GRACE_S), on_change)
-    if job.departure:
-        print_line(f"{job.departure} To return, start the same command again.")
-    elif job.rejoin_reason:
-        print_line("Start the same command again on this host.")
-        return PREEMPTED
-    codes = [each.exit_code for each in results.outcomes.values()]
-    if codes and not results.crashed and set(codes) <= {DONE, PREEMPTED}:
-        return max(codes)
-    group.abort()  # only hosts whose workers have not met yet act on this
-    advice = "If the others are still training, start the same command again."
-    if job.refusal:
-        advice = f"{job.refusal} {TRAIN_ADVICE}"
-    print_line(f"The script failed on this host. {advice}")
-    return next((code for code in codes if code not in (DONE, PREEMPTED)), FAILED)

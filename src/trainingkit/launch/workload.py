@@ -42,11 +42,13 @@ class Workload(abc.ABC):
         config: The settings that the launcher knows. A script may add its own.
         command, join_arguments: The first host's command, and what follows the invitation in the command that joins.
         needs_first_worker: Whether this host's outputs are written by its first worker, after training.
+        interrupt_notice: What to print when Ctrl-C reaches the workers, or "".
     """
 
     command = "train"
     join_arguments = ""
     needs_first_worker = False
+    interrupt_notice = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
     def __init__(self, config: KitConfig, workers: int) -> None:
         self.config = config

@@ -21,10 +21,9 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.units import format_plural
 from trainingkit.launch.checks import announce_folder, has_snapshots, report_changes
 from trainingkit.launch.hosts.access import Access, AlreadyTraining
-from trainingkit.launch.hosts.host_group import HostGroup, require_reachable
+from trainingkit.launch.hosts.host_group import HostGroup, rank_order, require_reachable
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.layout import agree_layout
 from trainingkit.launch.hosts.lost_stage import StageWait
@@ -115,8 +114,7 @@ def train_with_group(
     hosts = parse_body(list[_HostInfo], group.gather_from_all(asdict(own)))
     run_id = next((host.run_id for host in hosts if host.run_id), "")
     compare_fingerprints(group.names, [{"run ID": host.run_id or run_id} | host.fingerprint for host in hosts])
-    if len(hosts) > 1:
-        require_reachable(group)
+    require_reachable(group)
     order = rank_order([host.position for host in hosts])
     host_of_rank = [index for index in order for _ in range(hosts[index].workers)]
     if any(host.is_postponed for host in hosts):
@@ -133,7 +131,8 @@ def train_with_group(
             save_recipe(run, recipe)
     report_changes(run, hosts[0].changes, record=order[0] == group.index)  # the other disks get a copy of rank 0's
     announce_folder(run)
-    _announce_start(recipe, group, order, hosts)
+    group.announce_ranks(host_of_rank)
+    _announce_start(recipe, group, order)
     restarts = max(host.restarts for host in hosts)
     if offer.min_hosts and not continues_in_process(recipe):  # each lost host costs a restart
         restarts += offer.max_hosts - offer.min_hosts
@@ -165,20 +164,7 @@ def join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Of
     return supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, restarts=0, offer=offer, access=access))
 
 
-def rank_order(previous: Sequence[int | None]) -> list[int]:
-    """Order the hosts so that each keeps its previous position. New hosts fill the gaps in order of arrival.
-
-    >>> rank_order([1, 0]), rank_order([1, None]), rank_order([None, None]), rank_order([2, 0])
-    ([1, 0], [1, 0], [0, 1], [1, 0])
-    """
-    returning = {position: previous.index(position) for position in range(len(previous)) if position in previous}
-    others = (host for host in range(len(previous)) if host not in returning.values())
-    return [returning[position] if position in returning else next(others) for position in range(len(previous))]
-
-
-def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int], hosts: Sequence[_HostInfo]) -> None:
-    layout = ", ".join(f"{hosts[index].workers} on {group.names[index]}" for index in order)
-    print_line(f"Starting {format_plural(sum(host.workers for host in hosts), 'worker')}: {layout}.")
+def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int]) -> None:
     print_line("The workers load the model and compile uncached kernels, which can take a minute.")
     if recipe.trackers and order[0] != group.index:
         print_line(f"Note: This host's trackers are not used. Set them on {group.names[order[0]]}, which has rank 0.")

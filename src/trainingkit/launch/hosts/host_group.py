@@ -30,6 +30,8 @@ from trainingkit.cluster.network import Address
 from trainingkit.cluster.probe.tcp import LinkServer, translated_address
 from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.logging import print_line
+from trainingkit.core.units import format_plural
 
 GATHER_S = 60.0
 """How long a launcher waits for the other launchers before and after a launch."""
@@ -76,6 +78,12 @@ class HostGroup:
     def alone(ip: str = LOOPBACK) -> HostGroup:
         """Return a group that contains only this host. Its host name is left out of messages."""
         return HostGroup(0, [""], [], queue.Queue(), ip)
+
+    def announce_ranks(self, host_of_rank: Sequence[int]) -> None:
+        """Print how many workers each host starts."""
+        counts = collections.Counter(host_of_rank)
+        layout = ", ".join(f"{count} on {self.names[host] or 'this host'}" for host, count in counts.items())
+        print_line(f"Starting {format_plural(len(host_of_rank), 'worker')}: {layout}.")
 
     def all_gather(self, value: Any, *, timeout_s: float) -> list[Any]:
         """Return every host's value, with None for hosts that disconnected or did not answer in time."""
@@ -212,6 +220,17 @@ class HostGroup:
         return True
 
 
+def rank_order(previous: Sequence[int | None]) -> list[int]:
+    """Order the hosts so that each keeps its previous position. New hosts fill the gaps in order of arrival.
+
+    >>> rank_order([1, 0]), rank_order([1, None]), rank_order([None, None]), rank_order([2, 0])
+    ([1, 0], [1, 0], [0, 1], [1, 0])
+    """
+    returning = {position: previous.index(position) for position in range(len(previous)) if position in previous}
+    others = (host for host in range(len(previous)) if host not in returning.values())
+    return [returning[position] if position in returning else next(others) for position in range(len(previous))]
+
+
 @dataclass(frozen=True)
 class Finding:
     """A diagnosed problem.
@@ -260,6 +279,8 @@ class Connection:
 
 def require_reachable(group: HostGroup) -> None:
     """Raise the same `ClusterError` on all hosts unless each can connect to all others. All hosts must call this."""
+    if len(group.names) == 1:
+        return
     with open_endpoints(group) as endpoints:
         findings = diagnose_connections(group.names, endpoints, connect_all(group, endpoints))
     if findings:

@@ -92,14 +92,14 @@ class Meeting(NamedTuple):
     is_reported: bool = False
 
 
-class Host(abc.ABC):
+class HostRole(abc.ABC):
     """A host's role, which determines how it connects to the others."""
 
     @abc.abstractmethod
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         """Connect, check the inputs and train. The connections and the folder's lock last until `stack` closes."""
 
-    def prepare_return(self, meeting: Meeting) -> Host:
+    def prepare_return(self, meeting: Meeting) -> HostRole:
         """Return the role in which this host reconnects."""
         return self
 
@@ -115,8 +115,8 @@ class Host(abc.ABC):
         return contextlib.nullcontext()
 
 
-class JobMember(Host):
-    """A joining host, which retries after network failures and may take part in a job of `launch --hosts N`."""
+class JobMember(HostRole):
+    """A joining host, which retries after network failures and may take part in a job of `launch --hosts`."""
 
     def __init__(self, retry: JoinRetry) -> None:
         self._retry = retry
@@ -131,7 +131,7 @@ class JobMember(Host):
             self._job = self._lifetime.enter_context(Job(local_run_folder(offer, folder).root))
         return self._job
 
-    def prepare_return(self, meeting: Meeting) -> Host:
+    def prepare_return(self, meeting: Meeting) -> HostRole:
         """Start the retries afresh."""
         self._retry = JoinRetry(meeting.config.membership.wait_s)
         return self
@@ -151,7 +151,7 @@ class JobMember(Host):
         return self._lifetime
 
 
-def run_host(host: Host, conclude: Conclude) -> int:
+def run_host(host: HostRole, conclude: Conclude) -> int:
     """Take part in a run until it is over for this host, and return the exit code."""
     with StageWait(conclude) as wait, host.lifetime():
         while True:
@@ -226,7 +226,7 @@ def join_run(
 
 
 @dataclass
-class _FirstHost(Host):
+class _FirstHost(HostRole):
     """Waits in a lobby for the hosts of `--hosts`. `is_open` marks an open run that needs the majority rule."""
 
     recipe: Recipe
@@ -242,10 +242,7 @@ class _FirstHost(Host):
         recipe = self.recipe
         run = self.run
         resuming = self.resuming
-        options = self.options
-        earlier = None
-        if resuming:
-            options, earlier = _with_earlier_invitation(options, run)
+        options, earlier = _with_earlier_invitation(self.options, run, resuming=resuming)
         access = stack.enter_context(first_host(options, earlier=earlier, timeout_s=self.timeout_s))
         announce_checks()
         may_split = options.count > 1 and not options.min_hosts
@@ -263,7 +260,7 @@ class _FirstHost(Host):
         verdict = gather_and_train(recipe, run, access, options.count, offer, info, self.changes, is_postponed, wait)
         return Meeting(run, access, recipe, verdict)
 
-    def prepare_return(self, meeting: Meeting) -> Host:
+    def prepare_return(self, meeting: Meeting) -> HostRole:
         invite = self.options.invite
         access = meeting.access
         status = meeting.verdict.status
@@ -280,7 +277,7 @@ class _FirstHost(Host):
 
 
 @dataclass
-class OpenHost(Host):
+class OpenHost(HostRole):
     """Starts or resumes an open run."""
 
     workload: Workload
@@ -294,10 +291,7 @@ class OpenHost(Host):
         workload = self.workload
         run = self.run
         resuming = self.resuming
-        options = self.options
-        earlier = None
-        if resuming:
-            options, earlier = _with_earlier_invitation(options, run)
+        options, earlier = _with_earlier_invitation(self.options, run, resuming=resuming)
         assert options.invite is not None
         options = replace(options, invite=replace(options.invite, needs_hub=False))
         access = stack.enter_context(first_host(options, workload.command, workload.join_arguments, earlier=earlier))
@@ -419,7 +413,7 @@ class _JoiningHost(JobMember):
             exchange = join_exchange(job.run, offer, lobby.local_ip, self._download)
         script.announce_open_run()
         with contextlib.closing(exchange) if exchange else contextlib.nullcontext():
-            verdict = job.train(script, lobby.wait_for_start(), offer, exchange)
+            verdict = job.train(script, lobby.wait_for_start(), offer, access, exchange)
         return Meeting(job.run, access, script.config, verdict, is_reported=True)
 
     def _local_recipe(self, offer: Offer, run: RunFolder) -> Recipe:
@@ -487,7 +481,9 @@ def _run_to_continue(invite: InviteOptions | None, folder: Path | None) -> RunFo
     return run if has_workload and read_lineage(run) else None
 
 
-def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[HostOptions, Path | None]:
+def _with_earlier_invitation(
+    options: HostOptions, run: RunFolder, *, resuming: bool
+) -> tuple[HostOptions, Path | None]:
     """Return the options of a resumed run, and the file of its invitation if this host still has it.
 
     A hub keeps its addresses unless another port is given, so that the other hosts find it again.
@@ -495,7 +491,7 @@ def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[Host
     invite = options.invite
     record = HostRecord.read(run)
     saved = saved_path(run.root.resolve())
-    if invite is None or not record.invited:
+    if invite is None or not (resuming and record.invited):
         return options, None
     if not os.access(saved, os.R_OK):  # A finished run gets a new secret, but its port mapping still applies.
         saved = None

@@ -4,7 +4,7 @@ supervisor, policy      launch the workers, and decide with whom they train and 
 ending                  decide what follows once they have ended: the action, the exit code and the message
 pool, fork_server       start the worker processes, and forward signals to them
 elastic                 replace single workers of a run that continues without them
-job, job_monitor        run and watch one host's part of `launch --hosts N`
+job, job_monitor        run and watch one host's part of `launch --hosts`
 job_reports, jobfolder  what workers and their launcher tell each other
 script_worker, program  run one rank of a script
 saves                   recognize a save in progress

@@ -65,6 +65,7 @@ class ElasticJob:
         max_replacements: How many dead workers may be started again.
         access: How this host reaches the others, if there are any.
         compare: In an open run, it replaces `access`, and is called regularly to compare this branch with the others.
+        on_poll: Called regularly while the workers run.
 
     Attributes:
         members: The run's members as this host's workers last reported them. Empty until they have met.
@@ -82,7 +83,9 @@ class ElasticJob:
         access: Access | None = None,
         *,
         compare: Callable[[ReadStatuses], Interruption | None] | None = None,
+        on_poll: Callable[[WorkerPool], None] = lambda _: None,
     ) -> None:
+        self._on_poll = on_poll
         self.joins_late = elastic.is_joiner
         self._compare = compare
         self.rejoin_reason = ""
@@ -139,6 +142,7 @@ class ElasticJob:
                 self._elastic = replace(self._elastic, memory_reports=in_memory)
             pool.is_loading = True
             for ended in pool.supervise(self._elastic.environment()):
+                self._on_poll(pool)
                 workers = [*pool.running, *ended]
                 if self._read_members(workers):
                     on_change()

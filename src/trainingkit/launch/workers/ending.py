@@ -97,6 +97,7 @@ class Role:
     Args:
         is_hub: Whether the other hosts connect through this one.
         runs_script: Whether its outputs are written after training, by a script.
+        passes_exit_code: Whether its command ends with the script's exit code, even if it has left the run.
         rejoin_command: The command that brings it back, or "" if it must resume the run.
         return_advice: A sentence on how to return after a failure, or "" if it has trained alone.
     """
@@ -106,6 +107,7 @@ class Role:
     runs_script: bool = False
     rejoin_command: str = ""
     return_advice: str = ""
+    passes_exit_code: bool = False
 
 
 def decide_ending(signal: str | None, end: WorkersEnd, role: Role, peers: int) -> Attempt:
@@ -115,6 +117,8 @@ def decide_ending(signal: str | None, end: WorkersEnd, role: Role, peers: int) -
         signal: The name of the signal that the command has received, if any.
         peers: The number of other hosts that are connected.
     """
+    if role.passes_exit_code:
+        return Attempt(_judge_script(signal, end))
     verdict = _judge_host(signal, end, role)
     if verdict.status == REJOINING:
         notice = "" if end.rejoin_reason else verdict.message
@@ -135,6 +139,20 @@ def decide_ending(signal: str | None, end: WorkersEnd, role: Role, peers: int) -
     next_action = NextAction.FORWARD if role.is_hub and is_needed and not signal else NextAction.EXIT
     notice = role.return_advice if verdict.exit_code == exitcodes.FAILED else ""
     return Attempt(verdict, next_action=next_action, notice=notice)
+
+
+def _judge_script(signal: str | None, end: WorkersEnd) -> Verdict:
+    """Return the verdict of a host whose script has printed its own result or error."""
+    if end.rejoin_reason and not end.departure:
+        return Verdict(exitcodes.PREEMPTED, "preempted", "Start the same command again on this host.")
+    codes = [each.exit_code for each in end.outcomes.values()]
+    errors = [code for code in codes if code not in (exitcodes.DONE, exitcodes.PREEMPTED)]
+    if errors or end.crashed or not codes:
+        message = f"{end.departure} The script failed on this host.".lstrip()
+        return Verdict(errors[0] if errors else exitcodes.FAILED, "failed", message)
+    if end.departure:
+        return Verdict(max(codes), "preempted", f"{end.departure} To return, start the same command again.")
+    return Verdict(max(codes), "preempted" if signal or any(codes) else "done", "")
 
 
 def _judge_host(signal: str | None, end: WorkersEnd, role: Role) -> Verdict:

@@ -1,8 +1,8 @@
-"""One host's part in a job of `launch --hosts N`, whose ranks start and end together as under torchrun.
+"""One host's part in a job of `launch --hosts`, whose ranks get torchrun's variables.
 
-`Job.train` runs one start of the job. If that fails while restarts remain, the loop of `hosts` lets the launchers meet
-again, and the script resumes from its own checkpoint. The run folder holds the output, the status, the step records,
-and on a joining host the received files.
+`Job.train` gives one start of the job to the `Supervisor`. If that fails while restarts remain, the loop of `hosts`
+lets the launchers meet again, and the script resumes from its own checkpoint. The run folder holds the output, the
+status, the step records, and on a joining host the received files.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 import shlex
 import shutil
 import signal
@@ -19,41 +20,47 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from trainingkit.cluster.channel import parse_body, printable
-from trainingkit.cluster.machine import threads_per_worker
-from trainingkit.cluster.network import DEFAULT_PORT, serve_store
-from trainingkit.cluster.rank import HostSlot
+from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.speed import SpeedReport
 from trainingkit.config.local_settings import flatten
 from trainingkit.core import toml
 from trainingkit.core.errors import ClusterError, ConfigError, RunFolderError, TrainingKitError
 from trainingkit.core.exitcodes import PREEMPTED
-from trainingkit.core.files import short_path
+from trainingkit.core.files import cache_folder, short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names, format_plural
 from trainingkit.device import find_cuda
 from trainingkit.launch import console
-from trainingkit.launch.hosts.host_group import HostGroup, require_reachable
-from trainingkit.launch.hosts.host_record import HostRecord
+from trainingkit.launch.hosts.access import Access
+from trainingkit.launch.hosts.host_group import HostGroup, rank_order, require_reachable
+from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
 from trainingkit.launch.hosts.offer import Offer
-from trainingkit.launch.script_workload import GRACE_S, ScriptWorkload
+from trainingkit.launch.script_workload import ScriptWorkload
 from trainingkit.launch.sharing.exchange import FileExchange, FirstExchange
+from trainingkit.launch.workers.elastic import ElasticJob
 from trainingkit.launch.workers.ending import REJOINING
-from trainingkit.launch.workers.job_monitor import POLL_S, STOPPED, JobMonitor, restart_verdict
+from trainingkit.launch.workers.job_monitor import POLL_S, REPORT_S, STOPPED, JobMonitor, restart_verdict
 from trainingkit.launch.workers.job_reports import (
     SETTINGS_VARIABLE,
     JobState,
     JobStatus,
+    RankReport,
     WorkerSettings,
+    read_report,
     summarize,
     write_report,
 )
+from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.pool import WorkerPool
+from trainingkit.launch.workers.script_worker import TRAIN_ADVICE
+from trainingkit.launch.workers.supervisor import Supervisor
+from trainingkit.launch.workload import WorkerCommand
 
 WORKER = "trainingkit.integrations.launched.worker"
 FIRST_SUMMARY_S = 60.0
@@ -74,6 +81,8 @@ class Job:
     """
 
     def __init__(self, folder: Path) -> None:
+        if not os.access(".", os.W_OK) and folder.absolute().parent.parent == Path.cwd() and not folder.parent.exists():
+            folder = cache_folder("jobs") / folder.name  # A container may mount the project read-only.
         self.run = RunFolder(folder.absolute())
         self._status = JobStatus("waiting")
         self._has_workers = False
@@ -103,6 +112,7 @@ class Job:
         script: ScriptWorkload,
         group: HostGroup,
         offer: Offer,
+        access: Access | None = None,
         exchange: FileExchange | None = None,
         edited: Sequence[str] = (),
     ) -> Verdict:
@@ -116,7 +126,9 @@ class Job:
         """
         self._has_workers = True
         try:
-            verdict = _compare_files(group, exchange, edited) or self._run_workers(script, group, offer, exchange)
+            verdict = _compare_files(group, exchange, edited)
+            if verdict is None:
+                verdict = self._launch(script, group, offer, access, exchange)
         except ClusterError as error:
             if offer.attempt >= offer.job.restarts:
                 raise
@@ -133,25 +145,82 @@ class Job:
         self._has_workers = verdict.status != REJOINING
         return verdict
 
-    def _run_workers(
-        self, script: ScriptWorkload, group: HostGroup, offer: Offer, exchange: FileExchange | None
+    def _launch(
+        self,
+        script: ScriptWorkload,
+        group: HostGroup,
+        offer: Offer,
+        access: Access | None,
+        exchange: FileExchange | None,
     ) -> Verdict:
-        record = HostRecord.read(self.run)
         shutil.rmtree(self.run.metrics_folder, ignore_errors=True)  # Each start counts its steps from 1.
-        with open_workers(script, group, offer, record.position, self.run) as workers:
-            replace(record, position=workers.position).write(self.run)
-            self._status = JobStatus("starting", hosts=len(group.names), workers=len(workers.settings.host_of_rank))
-            monitor = JobMonitor(workers.pool, workers.settings, group, offer, self.run, exchange)
-            print_line(f"To plot the loss and the traffic: trainingkit watch {shlex.quote(short_path(self.run.root))}")
-            summary_due_s = FIRST_SUMMARY_S
-            speed = SpeedReport(group.names)
-            for own in monitor.watch():
-                has_news = self._record_progress(monitor, group, speed)
-                if own.ranks and own.ranks[0].training_s > summary_due_s:
-                    summary_due_s = 4 * own.ranks[0].training_s
-                    has_news = True
-                if has_news and own.exit_code is None:
-                    self._print_summary()
+        host_of_rank, position = self._agree_on_ranks(group, script.workers)
+        if offer.members:
+            print_line("The job is already training. This host starts alone, catches up, and is then admitted.")
+        else:
+            group.announce_ranks(host_of_rank)
+        self._status = JobStatus("starting", hosts=len(group.names), workers=len(host_of_rank))
+        names = [group.names[host] or "this host" for host in host_of_rank]
+        records = "" if offer.kind == "range" else str(self.run.root)  # A kit keeps its own records.
+        with tempfile.TemporaryDirectory(prefix="trainingkit-launch-", ignore_cleanup_errors=True) as reports:
+            settings = WorkerSettings(offer.job, reports, names, has_gpu=find_cuda().count > 0, run_folder=records)
+            workload = _JobWorkload(script.record, settings, offer, position, len(group.names))
+            supervisor = Supervisor(workload, self.run, group, offer, owns_folder=False, access=access)
+            if offer.kind == "job":
+                monitor = partial(self._monitor, settings, group, offer, exchange)
+                return supervisor.launch(Launch(host_of_rank, monitor=monitor)).verdict
+            limits = Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members))
+            elastic = ElasticJob(limits, 0, access, on_poll=partial(self._follow_range, settings))
+            verdict = supervisor.launch(Launch(host_of_rank, elastic)).verdict
+            return self._explain_range(verdict, elastic, settings)
+
+    def _agree_on_ranks(self, group: HostGroup, workers: int) -> tuple[list[int], int]:
+        """Return each rank's host, and this host's position. A host keeps the ranks whose files its disk has."""
+        require_reachable(group)
+        record = HostRecord.read(self.run)
+        own = [workers, record.position if group.index else 0]
+        counts, positions = zip(*parse_body(list[tuple[int, int | None]], group.gather_from_all(own)), strict=True)
+        order = rank_order(positions)
+        position = order.index(group.index)
+        replace(record, position=position).write(self.run)
+        return [host for host in order for _ in range(counts[host])], position
+
+    def _follow_range(self, settings: WorkerSettings, pool: WorkerPool) -> None:
+        """Record the progress of elastic workers, and pass on a request to stop."""
+        if pool.running and time.time() < (self._status.updated_s or 0) + REPORT_S:
+            return
+        steps = (read_report(RankReport, settings.report_file(0)) or RankReport()).steps
+        self._status = JobStatus("training" if steps else "starting", steps=steps)
+        self._record(self._status.state)
+        if pool.signal is None and self.run.stop.exists():
+            signal.raise_signal(signal.SIGUSR1)  # The pool forwards it, and the kits of all hosts save.
+
+    def _explain_range(self, verdict: Verdict, elastic: ElasticJob, settings: WorkerSettings) -> Verdict:
+        if refusal := read_report(str, settings.refusal_file):
+            return replace(verdict, status="refused", message=refusal)
+        if self.run.stop.exists():
+            return Verdict(PREEMPTED, "preempted", STOPPED)
+        if verdict.status != "failed":
+            return verdict
+        advice = "If the others are still training, start the same command again."
+        if elastic.refusal:
+            advice = f"{elastic.refusal} {TRAIN_ADVICE}"
+        return replace(verdict, message=f"{verdict.message} {advice}")
+
+    def _monitor(
+        self, settings: WorkerSettings, group: HostGroup, offer: Offer, exchange: FileExchange | None, pool: WorkerPool
+    ) -> Verdict:
+        monitor = JobMonitor(pool, settings, group, offer, self.run, exchange)
+        print_line(f"To plot the loss and the traffic: trainingkit watch {shlex.quote(short_path(self.run.root))}")
+        summary_due_s = FIRST_SUMMARY_S
+        speed = SpeedReport(group.names)
+        for own in monitor.watch():
+            has_news = self._record_progress(monitor, group, speed)
+            if own.ranks and own.ranks[0].training_s > summary_due_s:
+                summary_due_s = 4 * own.ranks[0].training_s
+                has_news = True
+            if has_news and own.exit_code is None:
+                self._print_summary()
         self._print_summary()
         senders = [monitor.own] if group.index else monitor.reports[1:]
         self._is_delivered = all(report.has_delivered for report in senders)
@@ -257,74 +326,24 @@ def check_job_settings(overrides: Sequence[str]) -> None:
             raise ConfigError(f"`{key}` has no effect on a script of `launch`.", field="--set", next_step="Remove it.")
 
 
-class Workers(NamedTuple):
-    """This host's workers, which have not started yet. `position` is the host's place in the order of ranks."""
+class _JobWorkload(ScriptWorkload):
+    """A script in one start of a job. `position` is this host's place among the `hosts`, in the order of ranks."""
 
-    pool: WorkerPool
-    settings: WorkerSettings
-    position: int
+    interrupt_notice = ""
 
-
-@contextlib.contextmanager
-def open_workers(
-    script: ScriptWorkload, group: HostGroup, offer: Offer, position: int | None = None, run: RunFolder | None = None
-) -> Iterator[Workers]:
-    """Agree on the ranks with the other hosts, and yield a pool whose workers get torchrun's variables.
-
-    Args:
-        position: This host's position in the previous start, which it keeps if it can.
-    """
-    store = serve_store(group.local_ip) if group.index == 0 and not offer.members else None
-    if len(group.names) > 1:
-        require_reachable(group)
-    own = [script.workers, store.port if store else DEFAULT_PORT, position]
-    gathered = parse_body(list[tuple[int, int, int | None]], group.gather_from_all(own))
-    counts, ports, positions = zip(*gathered, strict=True)
-    order = order_hosts(positions)
-    position = order.index(group.index)
-    names = [name or "this host" for name in group.names]
-    if not offer.members:
-        layout = ", ".join(f"{counts[host]} on {names[host]}" for host in order)
-        print_line(f"Starting {format_plural(sum(counts), 'worker')}: {layout}.")
-    first_rank = sum(counts[host] for host in order[:position])
-    slot = HostSlot(first_rank, sum(counts), group.coordinator_ip, ports[0], group.local_ip)
-    with tempfile.TemporaryDirectory(prefix="trainingkit-launch-", ignore_cleanup_errors=True) as reports:
-        host_of_rank = [names[host] for host in order for _ in range(counts[host])]
-        settings = WorkerSettings(
-            offer.job, reports, host_of_rank, has_gpu=find_cuda().count > 0, run_folder=str(run.root) if run else ""
-        )
-        variables = {
+    def __init__(self, record: ScriptRecord, settings: WorkerSettings, offer: Offer, position: int, hosts: int) -> None:
+        super().__init__(record)
+        self._variables = {
             SETTINGS_VARIABLE: json.dumps(asdict(settings)),
-            **script.program_variables(),
+            **self.program_variables(),
             "GROUP_RANK": str(position),
-            "GROUP_WORLD_SIZE": str(len(order)),
+            "GROUP_WORLD_SIZE": str(hosts),
             "ROLE_NAME": "default",
-            "ROLE_WORLD_SIZE": str(slot.world_size),
+            "ROLE_WORLD_SIZE": str(len(settings.host_of_rank)),
             "TORCHELASTIC_RUN_ID": offer.launch_id,
             "TORCHELASTIC_RESTART_COUNT": str(offer.attempt),
             "TORCHELASTIC_MAX_RESTARTS": str(offer.job.restarts),
         }
-        with WorkerPool(
-            ["-P", "-m", WORKER, *script.record.command],
-            script.workers,
-            threads=threads_per_worker(script.workers),
-            grace_s=GRACE_S,
-            slot=slot,
-            variables=variables,
-            folder=Path(script.record.folder),
-        ) as pool:
-            yield Workers(pool, settings, position)
 
-
-def order_hosts(positions: Sequence[int | None]) -> list[int]:
-    """Return the hosts in the order of their ranks. Each keeps its position, because its disk has those ranks' files.
-
-    >>> order_hosts([0, 2, None, 2])
-    [0, 2, 1, 3]
-    """
-    kept = {0: 0}
-    for host, position in enumerate(positions):
-        if host and position is not None and 0 < position < len(positions):
-            kept.setdefault(position, host)
-    newcomers = (host for host in range(len(positions)) if host not in kept.values())
-    return [kept[position] if position in kept else next(newcomers) for position in range(len(positions))]
+    def worker_command(self, run: RunFolder, stack: contextlib.ExitStack, *, has_peers: bool) -> WorkerCommand:
+        return WorkerCommand(["-P", "-m", WORKER, *self.record.command], self._variables, self._folder)

@@ -58,7 +58,7 @@ class WorkerSettings:
     Args:
         folder: Where this host's workers put their reports.
         host_of_rank: The name of each rank's host.
-        run_folder: Where the step records go, or "" if the job has no run folder.
+        run_folder: Where the step records go, or "" if the job keeps none.
     """
 
     options: JobOptions

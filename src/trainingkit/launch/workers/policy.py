@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from trainingkit.cluster.membership.membership import Elastic
@@ -19,6 +20,7 @@ from trainingkit.launch.hosts.access import Access
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.workers.elastic import ElasticJob
 from trainingkit.launch.workers.ending import DEPARTED, Attempt
+from trainingkit.launch.workers.pool import WorkerPool
 
 
 class Launch(NamedTuple):
@@ -27,10 +29,12 @@ class Launch(NamedTuple):
     Args:
         host_of_rank: For each rank, the index of its host in the group.
         job: Runs elastic workers, which keep training if one of them dies. Without it, all workers then stop.
+        monitor: Runs and judges workers that write no outcome files, because they have a loop of their own.
     """
 
     host_of_rank: list[int]
     job: ElasticJob | None = None
+    monitor: Callable[[WorkerPool], Verdict] | None = None
 
 
 class MembershipPolicy(Protocol):

@@ -98,13 +98,13 @@ class WorkerPool:
         slot: This host's part in a multi-host or elastic run. Workers must call `apply_host_slot`. Without a slot,
             they listen on loopback only.
         variables, folder: Further environment variables, and the working folder, of the workers.
-        on_interrupt: Called when the first Ctrl-C is forwarded.
+        interrupt_notice: What to print when the first Ctrl-C is forwarded.
         needs_time: While it returns True, the grace period is renewed.
 
     Attributes:
         running: The workers that `poll` has not returned yet.
         signal: The first signal that was forwarded to them, if any.
-        leave_notice: What to print instead of calling `on_interrupt`, if SIGTERM and Ctrl-C make this host leave.
+        leave_notice: What to print instead of `interrupt_notice`, if SIGTERM and Ctrl-C make this host leave.
         is_loading: Whether the workers have nothing to save yet. They then get SIGTERM for Ctrl-C, because a
             KeyboardInterrupt inside an import prints a traceback, or is swallowed.
     """
@@ -119,7 +119,7 @@ class WorkerPool:
         slot: HostSlot | None = None,
         variables: Mapping[str, str] | None = None,
         folder: Path | None = None,
-        on_interrupt: Callable[[], None] = lambda: None,
+        interrupt_notice: str = "",
         needs_time: Callable[[], bool] = bool,
     ) -> None:
         self.size = size
@@ -134,7 +134,7 @@ class WorkerPool:
         self._variables = variables or {}
         self._folder = folder
         self._grace_s = grace_s
-        self._on_interrupt = on_interrupt
+        self._interrupt_notice = interrupt_notice
         self._needs_time = needs_time
         self._kill_at = float("inf")
         self._must_hold: Callable[[Worker, signal.Signals], bool] | None = None
@@ -276,8 +276,8 @@ class WorkerPool:
                 print_notice(self.leave_notice)
         elif received == signal.SIGINT:
             signal.signal(signal.SIGINT, _on_second_interrupt)
-            if not self.is_loading:
-                self._on_interrupt()
+            if self._interrupt_notice and not self.is_loading:
+                print_notice(self._interrupt_notice)
         self.signal = self.signal or received
         self.stop(signal.SIGTERM if self.is_loading and received == signal.SIGINT else received)
 

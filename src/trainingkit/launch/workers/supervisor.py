@@ -1,8 +1,8 @@
 """Launch this host's workers together with those of the other hosts, judge how they ended, and restart them.
 
-A single host is a group of one. In an elastic or open run, each launcher decides alone (`ending.decide_ending`).
-Otherwise every launcher sees the outcomes of all ranks. All of them then make the same decision about a restart, print
-the same message and exit with the same code.
+Every `RunKind` starts its workers here, and a single host is a group of one. In an elastic or open run, each launcher
+decides alone (`ending.decide_ending`). Otherwise every launcher sees how all ranks have ended. All of them then make
+the same decision about a restart. For a recipe, they also print the same message and exit with the same code.
 
 A restart can help after a crash, a kill, a hang or a failed collective. It cannot after a stop request, or after an
 exception, which would only recur. A worker that the kernel's OOM killer has ended cannot report an error itself, so
@@ -49,7 +49,7 @@ from trainingkit.launch.workers.ending import (
     judge_launch,
 )
 from trainingkit.launch.workers.policy import Launch, MembershipPolicy
-from trainingkit.launch.workers.pool import WorkerPool, print_notice
+from trainingkit.launch.workers.pool import WorkerPool
 from trainingkit.launch.workload import Workload
 
 
@@ -89,7 +89,6 @@ DISCONNECTED = "disconnected"
 LOST_STAGE = "lost stage"
 """The status of a verdict after which this host waits for one that had a part of the model (see `lost_stage`)."""
 SILENCE_POLL_S = 1.0
-INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
 Conclude = Callable[[RunFolder, Verdict], int]
 """Reports the end of a run to the user, while its folder is still locked, and returns the exit code."""
@@ -156,6 +155,9 @@ class Supervisor:
 
     def launch(self, launch: Launch) -> Attempt:
         """Run the workers once."""
+        if launch.monitor is not None:
+            with self._open_pool(launch.host_of_rank, needs_store=True) as pool:
+                return Attempt(launch.monitor(pool))
         kills = MemoryKills(self._config, self._run) if isinstance(self._config, Recipe) else None
         if launch.job is None:
             attempt, crashed = self._run_together(launch.host_of_rank)
@@ -239,6 +241,7 @@ class Supervisor:
         )
         role = Role(
             self._is_open,
+            passes_exit_code=self._offer is not None and self._offer.kind == "range",
             is_hub=access.is_hub,
             runs_script=not isinstance(self._config, Recipe),
             rejoin_command=access.rejoin_command(job.other_ip) or "",
@@ -292,7 +295,7 @@ class Supervisor:
                 slot=slot,
                 variables=command.variables,
                 folder=command.folder,
-                on_interrupt=lambda: print_notice(INTERRUPT_NOTICE),
+                interrupt_notice=self._workload.interrupt_notice,
                 needs_time=lambda: bool(describe_space_wait(self._run)),
             )
             yield stack.enter_context(pool)
