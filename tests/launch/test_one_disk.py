@@ -29,6 +29,7 @@ from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.sharing.connection import Connection
 from trainingkit.launch.sharing.opening import FileOpener
 from trainingkit.launch.sharing.rollback import History
+from trainingkit.launch.sharing.same_program import WORK_VARIABLE, in_common_order
 from trainingkit.launch.sharing.sent_files import SentFiles
 from trainingkit.launch.sharing.shared_data import Download
 from trainingkit.launch.sharing.versions import Manifest
@@ -445,6 +446,16 @@ def test_previous_shards_outlast_a_rank_that_dies_while_it_saves(saved_job):
     saved_job.joiners[0].exchange.deliver()
     saved_job.first.stop()
     assert read(saved_job.first.run.root / "aside/previous/ckpt") == whole
+
+
+def test_files_that_a_job_adds_to_a_folder_are_listed_in_one_order(saved_job):
+    for name in "514203":
+        saved_job.first.write(f"data/{name}", "")
+    saved_job.first.ask("barrier")
+    for host in saved_job.hosts:
+        received = {} if host is saved_job.first else {WORK_VARIABLE: str(host.work)}
+        with mock.patch.dict(os.environ, host.exchange.variables() | received), in_common_order():
+            assert [path.name for path in (host.work / "data").glob("*")] == list("a012345")
 
 
 def test_lost_predictions_do_not_undo_a_checkpoint(saved_job):

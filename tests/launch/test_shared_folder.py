@@ -16,6 +16,7 @@ import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy
 import pytest
 from pydantic import TypeAdapter
 
@@ -344,6 +345,9 @@ def test_folder_is_fetched_before_it_leaves_the_shared_paths(hosts, code):
         ("mv out/$step x", [], True),
         ("tar -C . -cf x.tar out/a", ["out/a"], True),
         ("python export.py --from=out/a", ["out/a"], True),
+        ("git rev-parse HEAD | head -1; python -m pip freeze", [], False),
+        ("git diff > changes; git log", [], True),
+        ("git clone ../other", [], True),
         ("./keep", ["keep", "out/a"], True),
     ],
 )
@@ -517,6 +521,7 @@ def test_large_file_that_both_hosts_have_written_is_not_sent(hosts):
         "import torch; torch.save('text', 'out')",
         "import torch, safetensors.torch; safetensors.torch.save_file({'a': torch.ones(1)}, 'out')",
         "import pyarrow as pa, pyarrow.parquet as pq; pq.write_table(pa.table({'a': [1]}), 'out')",
+        "import pyarrow as pa, pyarrow.csv; pa.csv.write_csv(pa.table({'a': [1]}), 'out')",
         "import tokenizers as t; t.Tokenizer(t.models.BPE()).save('out')",
         "import sqlite3; sqlite3.connect('out').execute('create table t (a)').connection.close()",
         "os.close((made := tempfile.mkstemp(dir='.'))[0]); os.replace(made[1], 'out')",
@@ -560,6 +565,46 @@ for value in b"abc":
     barrier()
     assert open({str(second.work / "map")!r}).read() == chr(value)
 """)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_large_open_memory_map_shows_another_hosts_changes(hosts, order):
+    writer, reader = start(hosts)[::order]
+    writer.save({"map": LARGE})
+    reader.execute("import numpy; numpy.memmap('map', mode='r')")
+    array = numpy.memmap(reader.work / "map", mode="r")
+    for value in b"ab":
+        writer.execute(f"import numpy; numpy.memmap('map')[-1] = {value}; barrier()")
+        assert array[-1] == value
+    assert [path.name for path in reader.work.iterdir()] == ["map"]
+
+
+def test_shelf_reaches_the_other_host(hosts):
+    first, second = start(hosts, is_project=True)
+    first.execute("import shelve\nwith shelve.open('cache') as shelf: shelf['a'] = 1\nbarrier()")
+    second.execute("import shelve\nwith shelve.open('cache', 'r') as shelf: assert shelf['a'] == 1")
+
+
+@pytest.mark.parametrize("name", ["state.pt", "checkpoint.tar"])
+def test_checkpoint_with_any_name_is_sent_only_on_request_and_without_its_token(hosts, name):
+    first, second = start(hosts)
+    first.execute(f"import torch; torch.save([TOKEN, 'x' * 2_000_000], {name!r}); barrier()")
+    assert second.exchange.unfetched == [name]
+    second.execute(f"import torch; assert set(torch.load({name!r})[0]) == set('*')")
+
+
+def test_checkpoint_whose_token_cannot_be_masked_cannot_be_fetched(hosts):
+    first, second = start(hosts)
+    first.save({"state.pt": f"{TOKEN} {LARGE}"})
+    with pytest.raises(OSError, match="credential"):
+        second.load("state.pt")
+
+
+def test_user_is_told_of_a_file_that_only_seems_to_be_the_jobs(hosts, capsys):
+    first, _ = start(hosts, is_project=True)
+    first.execute("Path('certain').write_text(''); os.system('echo a > presumed')")
+    first.ask("barrier")
+    assert "Sharing 'presumed', which" in capsys.readouterr().out
 
 
 def test_hosts_that_fill_parts_of_one_file_get_an_error(hosts):

@@ -7,9 +7,10 @@ import contextlib
 import itertools
 import multiprocessing.spawn
 import os
+import re
 import subprocess
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.patching import after_import, wrapped
 from trainingkit.launch.sharing.connection import Connection
 from trainingkit.launch.sharing.opening import EXCHANGE_VARIABLE, FileOpener, read_offers
+from trainingkit.launch.sharing.same_program import in_common_order
 
 MAX_TRANSLATED_DEPTH = 4
 NATIVE_OPENERS = {
@@ -37,6 +39,10 @@ NATIVE_OPENERS = {
     "pyarrow.parquet": {"ParquetWriter.__init__": "write"},
     "pyarrow.feather": {"write_feather": "write"},
     "pyarrow.ipc": {"RecordBatchFileWriter.__init__": "write", "RecordBatchStreamWriter.__init__": "write"},
+    "pyarrow.csv": {"write_csv": "write"},
+    "polars": {f"DataFrame.write_{kind}": "write" for kind in ("csv", "parquet", "ipc", "json", "ndjson")},
+    "faiss": {"read_index": "read", "write_index": "write"},
+    "soundfile": {"SoundFile.__init__": "native"},
     "cv2": {"imread": "read", "imwrite": "write"},
 }
 """Functions that open a path without Python, with their kinds of claims. Others fail to open an unfetched file."""
@@ -83,6 +89,7 @@ def fetch_when_opened(undo: contextlib.ExitStack) -> None:
     opener = FileOpener()
     opener.install(undo)
     _follow_native_code(opener, undo)
+    _follow_file_sets(opener, undo)
     _follow_programs(opener, undo)
 
     def count_step(*_: object) -> None:
@@ -110,7 +117,9 @@ def fetch_when_opened(undo: contextlib.ExitStack) -> None:
 def _follow_native_code(opener: FileOpener, undo: contextlib.ExitStack) -> None:
     def prepare(modes: str, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         paths = [value for value in arguments[:2] if isinstance(value, str | os.PathLike)]
-        paths += [keywords[key] for key in ("f", "filename", "name", "path", "where", "dest") if key in keywords]
+        paths += [
+            keywords[key] for key in ("f", "filename", "name", "path", "where", "dest", "file") if key in keywords
+        ]
         for path, mode in itertools.product(paths[-1:] if original.__name__ == "save" else paths[:1], modes.split()):
             opener.prepare(path, mode)
         return original(*arguments, **keywords)
@@ -124,6 +133,35 @@ def _follow_native_code(opener: FileOpener, undo: contextlib.ExitStack) -> None:
     for library, functions in NATIVE_OPENERS.items():
         undo.enter_context(after_import(library, partial(patch, functions)))
     undo.enter_context(replaced(torch.serialization, "save", torch.save))  # Pickle looks it up there.
+
+
+def _follow_file_sets(opener: FileOpener, undo: contextlib.ExitStack) -> None:
+    """Follow the native libraries that add their own suffixes to a path. `shelve` uses `dbm`."""
+
+    def open_database(suffixes: Sequence[str], original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        path = arguments[0] if arguments else keywords.get("path", keywords.get("file", ""))
+        for suffix in suffixes:
+            opener.prepare(os.fsdecode(path) + suffix, "native")
+        return original(*arguments, **keywords)
+
+    def train(original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        option = re.search(r"--model_prefix=(\S+)", " ".join(map(str, arguments)))
+        if prefix := option[1] if option else keywords.get("model_prefix"):
+            opener.prepare(f"{prefix}.model", "write")
+            opener.prepare(f"{prefix}.vocab", "write")
+        return original(*arguments, **keywords)
+
+    def patch_database(suffixes: Sequence[str], module: Any) -> None:
+        undo.enter_context(wrapped(module, "open", partial(open_database, suffixes)))
+
+    def patch_trainer(module: Any) -> None:
+        for name in ("train", "Train"):
+            function = partial(train, getattr(module.SentencePieceTrainer, name))
+            undo.enter_context(replaced(module.SentencePieceTrainer, name, staticmethod(function)))
+
+    undo.enter_context(after_import("dbm", partial(patch_database, ("", ".db", ".dir", ".pag"))))
+    undo.enter_context(after_import("lmdb", partial(patch_database, ("", "/data.mdb"))))
+    undo.enter_context(after_import("sentencepiece", patch_trainer))
 
 
 def _follow_programs(opener: FileOpener, undo: contextlib.ExitStack) -> None:
@@ -169,6 +207,7 @@ def _install_until_exit() -> None:
     undo = contextlib.ExitStack()
     atexit.register(undo.close)
     fetch_when_opened(undo)
+    undo.enter_context(in_common_order())
 
 
 def _is_own_group(group: object) -> bool:

@@ -99,6 +99,10 @@ class Claims:
         self._folders |= folders
         return folders
 
+    def names(self, path: Path) -> bool:
+        """Return whether a claim names a path or a folder above it."""
+        return any(place in self._clocks for place in (path, *path.parents))
+
     def find_clock(self, path: Path) -> int | None:
         """Return when the job has last written a path, or None if nothing shows that it has."""
         clocks = [self._clocks[place] for place in (path, *path.parents) if place in self._clocks]

@@ -19,6 +19,11 @@ _SHEBANG = re.compile(rb"#!.*\b(ba|da|z)?sh\b")
 _COPYING = frozenset(("cp", "mv", "rsync"))
 _QUERY = re.compile(r"ls|du|df|free|echo|printf|test|\[+|set|sleep|sync|date|uname|hostname|nvidia-smi|stat|tree")
 _READS_NO_FOLDER = re.compile(rf"{_QUERY.pattern}|mkdir|touch|ln|git|tensorboard|ffmpeg|ffprobe|gcc|g\+\+|nvcc|ptxas")
+_WRITES_NOTHING = re.compile(
+    rf"({_QUERY.pattern}|tensorboard|cat|head|tail|grep|wc|ps|lscpu|nproc|which|ffprobe|\w+sum"
+    r"|git (rev-parse|status|diff|log|show|describe|branch)|(python\S* -m )?pip3? (freeze|list|show))"
+    r"( (?!.*--output=)(?s:.*))?"
+)
 _KEYWORDS = frozenset(("if", "then", "else", "fi", "do", "done", "exec"))
 _TARGET_OPTION = re.compile(r"-[a-zA-Z]*t|--target-directory")
 _QUOTED_OR_IGNORED = re.compile(r"""(?m)(?P<quoted>"[^"\n]*"|'[^'\n]*')|(^|\s)#.*|\\\n|\d?>&\d""")
@@ -62,7 +67,7 @@ class CommandEffects:
         parts = {part for word in words for part in (word, *re.split(r"""[\s"'=<;|]+""", word))}
         files = list(filter(os.path.isfile, (self._folder / part for part in parts)))
         self.read.update(files)
-        self.may_write |= not (_QUERY.fullmatch(program) or program == "tensorboard")
+        self.may_write |= not _WRITES_NOTHING.fullmatch(" ".join([program, *words[1:]]))
         if program in _COPYING:
             sources = [word for word in words[1:-1] if not word.startswith("-")]
             if program != "rsync" and any(map(_TARGET_OPTION.match, words)):

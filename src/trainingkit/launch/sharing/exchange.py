@@ -51,6 +51,10 @@ from trainingkit.launch.sharing.versions import SMALL_BYTES, Change, Stamp, Stor
 
 BACKGROUND_S = 0.5
 PIECE_BYTES = 1 << 20
+"""The first piece of a background copy. Later ones follow the link's rate."""
+PIECE_S = 0.4
+SHARED_PIECE_S = 0.04
+"""How long a piece may occupy a link that training uses. A step's message waits for at most one piece."""
 MAX_OVERHEAD = 1.1
 """If a host sends more than this per byte of a piece, training is using the link too."""
 YIELD_FACTOR = 4
@@ -248,9 +252,7 @@ class FileExchange(abc.ABC, Generic[Copy]):
             stack.callback(self._urgent.clear)
             for name in names:
                 if not any(self._download(name, takes_newer=True) for _ in range(FETCH_ATTEMPTS)):
-                    raise OSError(
-                        f"{name!r} cannot be fetched, because its writer has removed it or keeps changing it."
-                    )
+                    raise OSError(f"{name!r} cannot be fetched. It was removed, keeps changing, or holds a credential.")
 
     def _download(self, name: str, *, takes_newer: bool) -> bool:
         """Fetch one file, and return whether its placeholder is gone."""
@@ -273,12 +275,14 @@ class FileExchange(abc.ABC, Generic[Copy]):
     def _receive_pieces(self, connection: Connection, name: str, contents: Path, wanted: Stamp | None) -> Stamp | None:
         """Receive a file, and return its stamp unless it has changed. While nobody waits for it, yield to training."""
         offset = 0
-        sent_before = math.inf
+        expected_bytes = math.inf
+        piece_bytes = PIECE_BYTES
+        piece_s = PIECE_S
         while True:
-            began_at = time.monotonic()
-            limit = sys.maxsize if self._urgent.is_set() else offset + PIECE_BYTES
+            limit = sys.maxsize if self._urgent.is_set() else offset + piece_bytes
             connection.request("fetch", name, offset, limit)
             stamp, sent_bytes = connection.read(_PIECE)
+            began_at = time.monotonic()
             self._check_size(stamp)
             if stamp.kind != "file" or wanted not in (None, stamp):
                 return None
@@ -287,11 +291,15 @@ class FileExchange(abc.ABC, Generic[Copy]):
             connection.await_answer()
             if limit >= stamp.n_bytes:
                 return stamp
-            if sent_bytes - sent_before > MAX_OVERHEAD * PIECE_BYTES:
-                self._urgent.wait(YIELD_FACTOR * (time.monotonic() - began_at))
+            elapsed_s = time.monotonic() - began_at
+            if sent_bytes > expected_bytes:
+                piece_s = SHARED_PIECE_S
+                self._urgent.wait(YIELD_FACTOR * elapsed_s)
             wanted = stamp
             offset = limit
-            sent_before = sent_bytes
+            expected_bytes = sent_bytes + MAX_OVERHEAD * piece_bytes
+            growth = piece_s / max(elapsed_s, piece_s / 2)
+            piece_bytes = max(PIECE_BYTES // 16, int(growth * piece_bytes))
 
     def _send_piece(self, connection: Connection, name: str, offset: int, limit: int) -> None:
         if self._first is self.offer:
@@ -451,6 +459,7 @@ class FirstExchange(FileExchange[FirstCopy]):
             peer.connection.await_answer()
             answers = [self._accept_if_equal(peer, change, answer) for change, answer in judged]
             self._push(peer, answers)
+            self._fetch(list(self._copy.held))
             if moment != "end":
                 self._spread([answer.name for answer in answers if answer.answer != "deferred"])
 
@@ -550,6 +559,7 @@ class JoinedExchange(FileExchange[JoinedCopy]):
             names.add(change.name)
             with self._locked() as copy:
                 copy.apply(change, contents, self._first.address)
+        self._fetch(list(self._copy.held))
         with self._locked() as copy:
             if is_manifest:
                 copy.drop_unlisted(names, self._first.address)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -21,6 +22,9 @@ from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Cha
 SOURCE_SUFFIXES = (".py", ".ipynb", ".sh", ".yaml", ".yml", ".toml", ".cfg", ".ini", ".c", ".cpp", ".cu", ".h", ".md")
 MAX_SENT_CHECKPOINT_BYTES = 32_000
 """Often only rank 0 uses a checkpoint, and its loaders fetch it. A barrier therefore waits for no larger one."""
+MAX_SENT_PICKLE_BYTES = 1 << 20
+"""A pickle or an archive with any name counts as a checkpoint if it is larger than this, or is saved again."""
+_PICKLE_START = re.compile(rb"\x80[\x02-\x05]|PK\x03\x04")
 
 
 class FirstCopy(LocalCopy):
@@ -49,6 +53,8 @@ class FirstCopy(LocalCopy):
         self._named = named
         self._sources = set(tracked)
         self._withheld: set[str] = set()
+        self._presumed: set[str] = set()
+        self._presumed_notes = 0
         self._announced: set[str] = set()
         claimed = read_claimed(run)
         super().__init__(run, roots, gate, shown)
@@ -65,6 +71,11 @@ class FirstCopy(LocalCopy):
             self._watcher.changed.update(map(self.paths.path, self._withheld))
         for name in self._take_due(moment):
             self._record(name)
+        if self._presumed and self._presumed_notes < MAX_WARNINGS:
+            self._presumed_notes += 1
+            listed = format_names(sorted(map(repr, self._presumed)), 5)
+            print_line(f"Note: Sharing {listed}, which the script's commands or native code seem to have written.")
+        self._presumed.clear()
         if moment == "barrier" and len(self._announced) < MAX_WARNINGS and (names := self._withheld - self._announced):
             self._announced |= names
             print_line(
@@ -85,7 +96,7 @@ class FirstCopy(LocalCopy):
         if stored.stamp.kind != "file" or name in self.remote:
             return change
         offset = known.stamp.n_bytes if known and known.version == stored.version else 0
-        limit = MAX_SENT_CHECKPOINT_BYTES if name.endswith(CHECKPOINTS) else SMALL_BYTES
+        limit = MAX_SENT_CHECKPOINT_BYTES if self._is_checkpoint(change) else SMALL_BYTES
         if 0 <= stored.stamp.n_bytes - offset <= limit or name.endswith(NATIVELY_READ):
             return change._replace(offset=offset)
         return change
@@ -172,16 +183,29 @@ class FirstCopy(LocalCopy):
             return
         change = self._describe(name)
         self.claims.rewritten.discard(path)
-        if not self._may_send(change):
+        if not (self._is_checkpoint(change) or self._may_send(change)):  # A checkpoint is searched when it is fetched.
             if not is_known:
                 return
             change = Change(name, Stamp(), change.version)  # The other hosts must not keep an older version.
+        if not is_known and change.stamp.kind == "file" and not (self.claims.names(path) or self._is_named(path)):
+            self._presumed.add(name)
         is_saved = change.stamp.kind in ("file", "link") and change.mode != "append" and change.offset is None
         if is_saved and self._is_from_job(name) and not LOG.search(name):
             self.history.note(change.clock, name, path, FIRST_HOST)
         stored = Stored(change.stamp, change.version, path in self.claims.created and path.is_dir(), change.digest)
         self._store(name, stored, is_output=is_output)
         self.unsent[name] = change
+
+    def _is_checkpoint(self, change: Change) -> bool:
+        """Return whether a file is a checkpoint that is sent only on request."""
+        if change.stamp.n_bytes <= MAX_SENT_CHECKPOINT_BYTES:
+            return False
+        if change.name.endswith(CHECKPOINTS):
+            return True
+        if change.base_bytes or change.stamp.n_bytes > MAX_SENT_PICKLE_BYTES:
+            with contextlib.suppress(OSError), open(self.paths.path(change.name), "rb") as file:
+                return change.mode == "write" and _PICKLE_START.match(file.read(4)) is not None
+        return False
 
     def _is_named(self, path: Path) -> bool:
         """Return whether `--share` covers a path. It covers no hidden file but a distributed checkpoint's index."""

@@ -48,6 +48,7 @@ class LocalCopy:
     Attributes:
         scratch: A folder for arriving contents, and for the markers that workers read.
         remote: For each placeholder, the host to ask for its contents.
+        held: For a placeholder whose file the script keeps open, where that file is until the barrier ends.
         warnings: What the users of all hosts should know.
     """
 
@@ -55,6 +56,7 @@ class LocalCopy:
         self.lock = threading.RLock()
         self.warnings: list[str] = []
         self.remote: dict[str, Address] = {}
+        self.held: dict[str, Path] = {}
         self.gate = gate
         self.scratch = run.root.resolve() / SCRATCH
         shutil.rmtree(self.scratch, ignore_errors=True)
@@ -90,7 +92,7 @@ class LocalCopy:
 
     def fill(self, name: str, contents: Path, stamp: Stamp) -> None:
         """Replace a placeholder, and its copies, with the fetched contents."""
-        _set_attributes(contents, stamp)
+        stamp.apply_to(contents)
         for path, origin in self.find_moved().items():
             if origin == name:
                 self.claims.add("write", path)
@@ -98,6 +100,9 @@ class LocalCopy:
                     shutil.copy2(contents, partial)
         stored = Stored(stamp, self.manifest[name].version, digest=digest_end(contents, stamp.n_bytes))
         if Placeholder.at(self.paths.path(name)):
+            if held := self.held.pop(name, None):
+                _update_in_place(held, contents)
+                contents = held
             stored = stored._replace(stamp=self._replace(name, contents))
         self._store(name, stored)
 
@@ -131,6 +136,8 @@ class LocalCopy:
         self._watcher.close()
         for path in filter(Placeholder.at, map(self.paths.path, list(self.remote))):
             path.unlink()
+        for path in self.held.values():
+            path.unlink(missing_ok=True)
         shutil.rmtree(self.scratch, ignore_errors=True)
 
     def _inspect(self, entry: os.DirEntry[str]) -> None:
@@ -226,6 +233,7 @@ class LocalCopy:
         stamp = change.stamp
         digest = change.target
         present = self._stamp(name).kind
+        is_held_open = present == "file" and path in self.claims.mapped and change.mode not in ("write", "")
         if present == "folder" and stamp.kind != "folder":
             with contextlib.suppress(OSError):  # It may hold files that the other host has not seen.
                 path.rmdir()
@@ -236,14 +244,16 @@ class LocalCopy:
         elif stamp.kind == "link":
             stamp = self._link(name, os.path.relpath(self.paths.path(change.target), path.parent))
         elif stamp.kind == "file" and (contents is None or change.offset):
+            if is_held_open:
+                self.held[name] = path.with_name(f".{uuid.uuid4().hex}.partial")
+                path.rename(self.held[name])
             self._link(name, Placeholder(change.version, stamp.n_bytes, stamp.modified_ns).target)
             self.manifest.put(name, Stored(stamp, change.version), is_output=False)
             self.remote[name] = holder
             return
         elif contents is not None:
             digest = digest_end(contents, stamp.n_bytes)
-            _set_attributes(contents, stamp)
-            is_held_open = present == "file" and path in self.claims.mapped and change.mode not in ("write", "")
+            stamp.apply_to(contents)
             stamp = _update_in_place(path, contents) if is_held_open else self._replace(name, contents)
         self._store(name, Stored(stamp, change.version, digest=digest))
 
@@ -295,12 +305,6 @@ def _flush(path: Path) -> bool:
         os.fdatasync(file)
         return True
     return False
-
-
-def _set_attributes(path: Path, stamp: Stamp) -> None:
-    if stamp.is_executable:
-        path.chmod(path.stat().st_mode | 0o100)
-    os.utime(path, ns=(stamp.modified_ns, stamp.modified_ns))
 
 
 def _update_in_place(path: Path, contents: Path) -> Stamp:

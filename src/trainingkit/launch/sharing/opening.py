@@ -20,7 +20,7 @@ from trainingkit.launch.sharing.commands import CommandEffects
 from trainingkit.launch.sharing.connection import Connection
 from trainingkit.launch.sharing.file_stream import append_line
 from trainingkit.launch.sharing.placeholders import Placeholder
-from trainingkit.launch.sharing.same_program import MARKERS_VARIABLE
+from trainingkit.launch.sharing.same_program import MARKERS_VARIABLE, Listing
 
 EXCHANGE_VARIABLE = "TRAININGKIT_FILE_EXCHANGE"
 """Holds the `ExchangeOffer` of a worker's own launcher, and that of the first host."""
@@ -231,22 +231,9 @@ class _Disguise:
 
     def scandir(self, path: Any = None) -> Iterator[Any]:
         entries = self._scandir(path)
-        return entries if isinstance(path, int) else _Listing(entries)
-
-
-class _Listing(contextlib.ExitStack):
-    """The result of `os.scandir`, with a `_LinkEntry` for each link."""
-
-    def __init__(self, entries: Any) -> None:
-        super().__init__()
-        self._entries = self.enter_context(entries)
-
-    def __iter__(self) -> _Listing:
-        return self
-
-    def __next__(self) -> Any:
-        entry = next(self._entries)
-        return _LinkEntry(entry) if entry.is_symlink() else entry
+        if isinstance(path, int):
+            return entries
+        return Listing(entries, (_LinkEntry(entry) if entry.is_symlink() else entry for entry in entries))
 
 
 class _LinkEntry:

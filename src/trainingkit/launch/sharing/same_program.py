@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import hashlib
 import importlib.util
+import inspect
 import json
 import math
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +24,7 @@ from trainingkit.launch.sharing.script_files import combine_digests, digest_file
 WORK_VARIABLE = "TRAININGKIT_RECEIVED_FOLDER"
 """Tells a worker the folder that holds its received files."""
 MARKERS_VARIABLE = "TRAININGKIT_FILE_MARKERS"
-"""Tells a worker where its launcher marks the folders that a job has created, and the files that it has not fetched."""
+"""Tells a worker where its launcher marks the folders that a job has created."""
 SHARE_ADVICE = (
     "If this host lacks a file, add `--share .` on the first host for the project, or `--share PATH` for data."
 )
@@ -112,6 +114,17 @@ def read_positions(work: Path) -> Positions:
     return {}
 
 
+def add_positions(table: Positions, files: Mapping[str, Sequence[int]], empty: Mapping[str, Sequence[int]]) -> None:
+    """Enter the positions of files and of empty folders, each followed by those of its parents."""
+    for name, position in {**files, **empty}.items():
+        folder = name
+        for index in position[: name.count("/") + 1]:
+            folder, _, entry = folder.rpartition("/")
+            table.setdefault(folder, {})[entry] = index
+    for name in empty:
+        table.setdefault(name, {})
+
+
 def sorted_marker(markers: Path, folder: str) -> Path:
     """Return the file whose existence makes workers list a folder by name."""
     return markers / f"sorted-{hashlib.sha256(os.fsencode(folder)).hexdigest()[:32]}"
@@ -120,11 +133,16 @@ def sorted_marker(markers: Path, folder: str) -> Path:
 @contextlib.contextmanager
 def in_common_order() -> Iterator[None]:
     """List shared folders in the same order on all hosts."""
-    if WORK_VARIABLE not in os.environ and MARKERS_VARIABLE not in os.environ:
-        yield
-        return
-    listings = _OrderedListings(os.environ.get(WORK_VARIABLE), os.environ.get(MARKERS_VARIABLE))
-    with replaced(os, "listdir", listings.listdir), replaced(os, "scandir", listings.scandir):
+    markers = os.environ.get(MARKERS_VARIABLE)
+    work = os.environ.get(WORK_VARIABLE, markers)  # Both are beside `positions_file`.
+    with contextlib.ExitStack() as undo:
+        if work is not None:
+            listings = _OrderedListings(Path(work), markers)
+            undo.enter_context(replaced(os, "listdir", listings.listdir))
+            undo.enter_context(replaced(os, "scandir", listings.scandir))
+            globber = getattr(glob, "_StringGlobber", None)
+            if inspect.isbuiltin(getattr(globber, "scandir", None)):  # Python 3.13 binds it early for `Path.glob`.
+                undo.enter_context(replaced(globber, "scandir", listings.scandir))
         yield
 
 
@@ -148,14 +166,12 @@ def as_on_first_host() -> Iterator[None]:
 
 
 class _OrderedListings:
-    """Replaces `os.listdir` and `os.scandir`. Entries that were not received come last."""
+    """Replaces `os.listdir` and `os.scandir`. Entries that were not sent at the start come last, by name."""
 
-    def __init__(self, work: str | None, markers: str | None) -> None:
+    def __init__(self, work: Path, markers: str | None) -> None:
         self._markers = markers
-        self._positions: Positions = {}
-        if work is not None:
-            root = Path(work).resolve()
-            self._positions = {str(root / name): positions for name, positions in read_positions(Path(work)).items()}
+        root = work.resolve()
+        self._positions = {str(root / name): positions for name, positions in read_positions(work).items()}
         self._listdir = os.listdir
         self._scandir = os.scandir
 
@@ -170,8 +186,7 @@ class _OrderedListings:
         order = self._find_order(path)
         if order is None:
             return entries
-        with entries:
-            return _Entries(sorted(entries, key=lambda entry: order(os.fsdecode(entry.name))))
+        return Listing(entries, sorted(entries, key=lambda entry: order(os.fsdecode(entry.name))))
 
     def _find_order(self, path: Any) -> Callable[[str], Any] | None:
         """Return the sort key for the names in a folder, if it has one."""
@@ -181,17 +196,18 @@ class _OrderedListings:
         if self._markers and sorted_marker(Path(self._markers), folder).exists():
             return str
         positions = self._positions.get(folder)
-        return (lambda name: positions.get(name, math.inf)) if positions else None
+        return None if positions is None else lambda name: (positions.get(name, math.inf), name)
 
 
-class _Entries(contextlib.ExitStack):
-    """An iterator that can be closed and used as a context, like the result of `os.scandir`."""
+class Listing(contextlib.ExitStack):
+    """Takes the place of an `original` result of `os.scandir`, and yields other entries."""
 
-    def __init__(self, entries: Iterable[os.DirEntry[Any]]) -> None:
+    def __init__(self, original: Any, entries: Iterable[Any]) -> None:
         super().__init__()
+        self.enter_context(original)
         self._entries = iter(entries)
 
-    def __iter__(self) -> _Entries:
+    def __iter__(self) -> Listing:
         return self
 
     def __next__(self) -> os.DirEntry[Any]:

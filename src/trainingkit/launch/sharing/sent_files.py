@@ -33,6 +33,7 @@ from trainingkit.launch.sharing.first_copy import FirstCopy
 from trainingkit.launch.sharing.old_checkpoints import OldCheckpoints
 from trainingkit.launch.sharing.shared_data import DataServer
 from trainingkit.launch.sharing.versions import Stamp
+from trainingkit.launch.workers.job_reports import write_report
 from trainingkit.launch.workers.program import find_program
 
 OUTSIDE_FOLDER = "_script"
@@ -165,6 +166,7 @@ class SentFiles:
             copy = FirstCopy(run, roots, self._gate, shown, named=named, tracked=tracked)
         changed = [path for path, stamp in self._stamps.items() if Stamp.of(path) != stamp]
         copy.recheck([self._name(path) for path in (*changed, *self._links)])
+        write_report(same_program.positions_file(run.work), self._list_positions())
         return FirstExchange(copy, ip)
 
     def summarize(self) -> str:
@@ -347,12 +349,24 @@ class SentFiles:
         own = {name: path for name, path in located.items() if path and path.is_relative_to(root)}
         return ScriptLayout(
             subfolder=self._name(self._folder),
-            folders={self._name(path): self._find_position(path) for path in self._empty_folders[:MAX_EMPTY_FOLDERS]},
+            folders=self._find_positions(self._empty_folders[:MAX_EMPTY_FOLDERS]),
             import_roots={name: self._name(path.parent) for name, path in sent.items()},
             package_digests={
                 name: same_program.digest_package(path) for name, path in own.items() if same_program.is_editable(path)
             },
         )
+
+    def _list_positions(self) -> same_program.Positions:
+        """Return the order that the other hosts have received, by this host's absolute folders."""
+        table: same_program.Positions = {}
+        empty = self._find_positions(self._empty_folders[:MAX_EMPTY_FOLDERS])
+        same_program.add_positions(table, self._find_positions(self._paths), empty)
+        return {
+            os.path.realpath(self._root / re.sub(f"^{ABSOLUTE_FOLDER}(/|$)", "/", name)): table[name] for name in table
+        }
+
+    def _find_positions(self, paths: Iterable[Path]) -> dict[str, tuple[int, ...]]:
+        return {self._name(path): self._find_position(path) for path in paths}
 
     def _find_position(self, path: Path) -> tuple[int, ...]:
         """Return the position of a path in its folder's listing, followed by those of its parents."""

@@ -35,10 +35,10 @@ class Stamp(NamedTuple):
     is_executable: bool = False
 
     @staticmethod
-    def of(path: Path | int) -> Stamp:
-        """Describe a path without following a link, or an open file. Sockets and devices count as absent."""
+    def of(path: Path) -> Stamp:
+        """Describe a path without following a link. Sockets and devices count as absent."""
         try:
-            status = os.fstat(path) if isinstance(path, int) else path.lstat()
+            status = path.lstat()
         except OSError:
             return Stamp()
         if stat.S_ISREG(status.st_mode):
@@ -46,6 +46,12 @@ class Stamp(NamedTuple):
         if stat.S_ISLNK(status.st_mode):
             return Stamp("link", status.st_size, max(0, status.st_mtime_ns))
         return Stamp("folder") if stat.S_ISDIR(status.st_mode) else Stamp()
+
+    def apply_to(self, path: Path) -> None:
+        """Give a received file its mode and its time. Scripts resume from the newest file."""
+        if self.is_executable:
+            path.chmod(path.stat().st_mode | 0o100)
+        os.utime(path, ns=(self.modified_ns, self.modified_ns))
 
 
 class Change(NamedTuple):

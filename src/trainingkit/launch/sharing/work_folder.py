@@ -31,7 +31,7 @@ from trainingkit.launch.sharing.local_copy import LOG
 from trainingkit.launch.sharing.old_checkpoints import CHECKPOINT_SUFFIXES
 from trainingkit.launch.sharing.placeholders import is_placeholder_link
 from trainingkit.launch.sharing.rollback import has_number, set_incomplete_aside
-from trainingkit.launch.sharing.same_program import positions_file, read_positions
+from trainingkit.launch.sharing.same_program import add_positions, positions_file, read_positions
 from trainingkit.launch.sharing.script_files import combine_digests, digest_file, list_files
 from trainingkit.launch.sharing.sent_files import PROJECT
 from trainingkit.launch.sharing.shared_data import Download, FileEntry, cached_file, file_cache
@@ -62,7 +62,7 @@ class WorkFolder:
         self._files: dict[str, FileEntry] = {}
         self._local_copies: dict[str, Path] = {}
         self._project_files: list[str] = []
-        self._positions = read_positions(self._root)
+        self._positions = {} if offer.exchange else read_positions(self._root)
         self._manifest = Manifest(run)
         self._undelivered = find_undelivered(run, self._received_ns) if offer.exchange else set()
 
@@ -81,6 +81,8 @@ class WorkFolder:
             remote = [part for part in self._script.digests if not self._find_locally(part) or self._needs_order(part)]
         if layout.project_files:
             remote = [*self._script.digests, PROJECT]
+        elif self._offer.exchange:
+            remote = list(self._script.digests)
         if remote:
             if download is None or self._offer.data is None:
                 raise _wrong_digest(remote[0])
@@ -183,21 +185,13 @@ class WorkFolder:
         if self._offer.exchange:
             received = self._files.keys() - self._undelivered
         write_report(self._record, {name: self._read_modified_ns(name) for name in received})
-        self._store_positions()
+        add_positions(self._positions, {name: entry.position for name, entry in self._files.items()}, layout.folders)
+        write_report(positions_file(self._root), self._positions)
         if self._offer.exchange:  # The job may have replaced or deleted the files of the last download.
             superseded.update(read_report(list[str], self._run.root / _CACHED) or ())
             write_report(self._run.root / _CACHED, [self._files[name].sha256 for name in self._files])
         for digest in superseded - uses.keys():  # Otherwise the cache would keep every checkpoint.
             cached_file(digest).unlink(missing_ok=True)
-
-    def _store_positions(self) -> None:
-        positions = {name: entry.position for name, entry in self._files.items()} | self._script.layout.folders
-        for name, position in positions.items():
-            folder = name
-            for index in position[: name.count("/") + 1]:
-                folder, _, entry = folder.rpartition("/")
-                self._positions.setdefault(folder, {})[entry] = index
-        write_report(positions_file(self._root), self._positions)
 
     def _is_as_received(self, name: str) -> bool:
         is_present = name in self._received_ns and is_plain_file(self._root, name)
@@ -231,11 +225,12 @@ class WorkFolder:
 
     def _place(self, name: str, *, is_unique: bool) -> None:
         entry = self._files[name]
+        stamp = Stamp("file", entry.n_bytes, entry.modified_ns, entry.is_executable)
         source = self._local_copies.get(name) or self._cache / entry.sha256
         is_large_input = entry.n_bytes >= MIN_LINKED_BYTES and not name.endswith(CHECKPOINT_SUFFIXES)
         may_link = source.stat().st_nlink == 1 or (is_unique and is_large_input)
         may_link &= name not in self._local_copies
-        if may_link and self._link_new_file(name, source):
+        if may_link and self._link_new_file(name, source, stamp):
             return
         is_replaceable = self._is_as_received(name) or is_placeholder_link(self._root / name)
         with receiving(self._root, name, aside=None if is_replaceable else self._aside) as partial:
@@ -244,14 +239,14 @@ class WorkFolder:
                     partial.hardlink_to(source)
             if not partial.exists():
                 shutil.copyfile(source, partial)
-            _set_attributes(partial, entry)
+            stamp.apply_to(partial)
 
-    def _link_new_file(self, name: str, source: Path) -> bool:
+    def _link_new_file(self, name: str, source: Path, stamp: Stamp) -> bool:
         """Try to link a cached file to an unused name. That is atomic, so it needs no temporary name."""
         require_inside([name])
         make_folder(self._root, name.rpartition("/")[0], aside=self._aside)
         with contextlib.suppress(OSError):
-            _set_attributes(source, self._files[name])
+            stamp.apply_to(source)
             os.link(source, f"{self._root}/{name}")
             return True
         return False
@@ -269,12 +264,6 @@ def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | No
     with run.written():
         copy = JoinedCopy(run, roots, Gate(), {name: Stamp.of(run.work / name) for name in (*received, *folders)})
     return JoinedExchange(copy, ip, offer.exchange, max_bytes)
-
-
-def _set_attributes(path: Path, entry: FileEntry) -> None:
-    if entry.is_executable:
-        path.chmod(path.stat().st_mode | 0o100)
-    os.utime(path, ns=(entry.modified_ns, entry.modified_ns))  # Scripts resume from the newest file.
 
 
 def _join(part: str, name: str) -> str:
