@@ -26,6 +26,8 @@ from trainingkit.launch.hosts.offer import (
 from trainingkit.launch.sharing.shared_data import SharedData
 from trainingkit.launch.workers.fork_server import WORKER_MODULE
 
+INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
+
 
 class WorkerCommand(NamedTuple):
     """A worker's interpreter arguments, additional environment variables and working folder."""
@@ -48,7 +50,7 @@ class Workload(abc.ABC):
     command = "train"
     join_arguments = ""
     needs_first_worker = False
-    interrupt_notice = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
+    interrupt_notice = INTERRUPT_NOTICE
 
     def __init__(self, config: KitConfig, workers: int) -> None:
         self.config = config

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import glob
 import hashlib
 import importlib.util
-import inspect
 import json
 import math
 import os
@@ -16,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from pathlib import Path
 from typing import Any
 
+from trainingkit.compat.python import scandir_owners
 from trainingkit.compat.trainer import replaced
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.gate import Gate, is_secret_variable
@@ -139,10 +138,8 @@ def in_common_order() -> Iterator[None]:
         if work is not None:
             listings = _OrderedListings(Path(work), markers)
             undo.enter_context(replaced(os, "listdir", listings.listdir))
-            undo.enter_context(replaced(os, "scandir", listings.scandir))
-            globber = getattr(glob, "_StringGlobber", None)
-            if inspect.isbuiltin(getattr(globber, "scandir", None)):  # Python 3.13 binds it early for `Path.glob`.
-                undo.enter_context(replaced(globber, "scandir", listings.scandir))
+            for owner in scandir_owners():
+                undo.enter_context(replaced(owner, "scandir", listings.scandir))
         yield
 
 
