@@ -260,6 +260,42 @@ def test_sparse_streaming_merges_into_the_mean_of_the_ranks_weights(pool, ranks)
     assert (settled[0] - mean).norm() < 0.65 * mean.norm() < (before[0]["agreed"]["parameters"]["0"] - mean).norm()
 
 
+def test_saved_states_are_merged_with_the_weights_of_a_live_merge(pool):
+    _, _, before, _ = zip(*pool.run(keep_progress, 2, EXACT_TOPK, (0.75, 0.25), 14), strict=True)
+    first, second = (apply_pending_rounds(state)["local"]["0"] for state in before)
+    torch.testing.assert_close(final_model(before)["0"], 0.75 * first + 0.25 * second)
+
+
+def continue_without_sparsity(context):
+    _, _, state, _ = keep_progress(context, EXACT_TOPK, (1.0, 1.0), 9)
+    model, optimizer = new_vector()
+    with local_steps(context, model, optimizer, "stream(4, tau=3, keep=0.5)|none") as sync:
+        sync.load_state_dict(state)
+        sync.settle()
+    return apply_pending_rounds(state)["local"]["0"], flat(model)
+
+
+def test_dense_level_after_a_sparse_one_does_not_overshoot(pool):
+    (first, settled), (second, _) = pool.run(continue_without_sparsity, 2)
+    torch.testing.assert_close(settled, (first + second) / 2)
+
+
+def pause_one_rank(context):
+    """Only rank 1 makes progress, and then has no weight for three periods."""
+    model, optimizer = new_vector()
+    with local_steps(context, model, optimizer, EXACT_TOPK) as sync:
+        move(sync, optimizer, torch.full((VALUES,), float(context.rank)))
+        for step in range(1, 96):
+            sync.weight = 0.0 if 4 <= step < 16 and context.rank else 1.0
+            move(sync, optimizer, torch.zeros(VALUES))
+    return flat(model)
+
+
+def test_rank_without_weight_keeps_its_unsent_progress(pool):
+    weights, _ = pool.run(pause_one_rank, 2)
+    assert weights.median() == 0.5
+
+
 def move_once_in_bf16(context):
     model, optimizer = new_vector(torch.bfloat16)
     model[0].data.fill_(1.0)

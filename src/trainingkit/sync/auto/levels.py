@@ -240,7 +240,7 @@ LOCAL_STEP_LEVELS = (
     *(delayed_level(_largest_values(one_in)) for one_in in (8, 16, 32)),
     delayed_level(_largest_values(16), period=8),
 )
-"""From 1.06 down to 0.064 bits per value and step. The longer period halves the codec's time."""
+"""From 1.06 down to 0.063 bits per value and step. The longer period halves the codec's time."""
 SHORT_DELAY_LEVELS = tuple(replace(level, tau=1) for level in LOCAL_STEP_LEVELS)
 """The same messages, applied in the next step. They learn more at high rates, but do not absorb unequal steps."""
 

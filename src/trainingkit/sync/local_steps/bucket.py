@@ -92,12 +92,11 @@ class ModelBucket:
         self.parts: list[BucketPart] = []
         self._round: Round | None = None
         self._future: Future[None] | None = None
-        self._rounds: list[Round] = []  # The final round has its own entry if it uses another codec.
         self._kept_fraction = 0.0  # of the round in flight
         self._is_committed = True
         if wire is not None:
-            self._rounds = self._build_exchange_rounds(wire, weight)
-            self._round = self._rounds[0]
+            self._usual_round, self._final_round = self._build_exchange_rounds(wire, weight)
+            self._round = self._usual_round
         self._recomputes = recomputes and self.is_replayable
         # The hierarchical exchange keeps inherited residuals in both buffers (`InheritedResiduals`).
         self._freeable_residuals = [part.residuals for part in self.parts] if self.is_replayable else []
@@ -155,7 +154,7 @@ class ModelBucket:
         """Start averaging the update in the background. After a final round, the rank keeps no progress."""
         if self._wire is None:
             return
-        self._round = self._rounds[-1] if is_final else self._rounds[0]
+        self._round = self._final_round if is_final else self._usual_round
         self._kept_fraction = 0.0 if is_final else self._every.kept_fraction
         if self._wire.exchange == HIERARCHICAL:  # Its residuals are those of a whole island's sum.
             self._kept_fraction /= self._wire.communicators[0].world_size
@@ -202,13 +201,16 @@ class ModelBucket:
         if self._overwritten is not None:
             self._forget_overwritten_progress(self._overwritten)
         if self._kept_fraction and self.parts:
-            self._keep_unsent_progress()
+            self._keep_unsent_progress(was_counted=self._round.counted)
         for residuals in self._freeable_residuals:
             residuals.release_pending()
 
-    def _keep_unsent_progress(self) -> None:
+    def _keep_unsent_progress(self, *, was_counted: bool) -> None:
         """Move a fraction of the new residuals into `launched`, so that `apply` leaves it in the local weights."""
         assert self.launched is not None
+        if not was_counted:  # The mean has nothing of this rank, so all of its progress stays.
+            self.launched.copy_(self.global_weights)
+            return
         (part,) = self.parts
         unsent = part.residuals.own[: len(self.launched)]
         kept = unsent * self._kept_fraction
@@ -414,7 +416,7 @@ class ModelBucket:
             self._mean_is_finite = all_finite([mean])  # this also waits for the side stream
 
     def _decode_mean(self, rows: torch.Tensor) -> torch.Tensor:
-        round_ = self._rounds[0] if rows.shape[1] == total_bytes(self._rounds[0].parts) else self._rounds[-1]
+        round_ = self._usual_round if rows.shape[1] == total_bytes(self._usual_round.parts) else self._final_round
         assert isinstance(round_, Replayable)
         mean = torch.empty_like(self.global_weights)
         for part in self.parts:
@@ -436,7 +438,8 @@ class ModelBucket:
                 self._decayed += residual.abs().sum().double() * (1.0 - self._every.decay)
                 residual.mul_(self._every.decay)
 
-    def _build_exchange_rounds(self, wire: RoundTransport, weight: Callable[[], float]) -> list[Round]:
+    def _build_exchange_rounds(self, wire: RoundTransport, weight: Callable[[], float]) -> tuple[Round, Round]:
+        """Return the exchange of a usual round and of a final one, which differ only after sparse streaming."""
         kind = EXCHANGES.get(wire.exchange)
         role = kind.role(wire.communicators)
         compressed = set(self.slices) if isinstance(self._every, Stream) else wire.compressed
@@ -456,12 +459,12 @@ class ModelBucket:
                 )
                 self.parts.append(part)
                 coded.append(part.with_codec(codec))
-        rounds = [kind(coded, wire.communicators, weight, wire.clock)]
+        usual = kind(coded, wire.communicators, weight, wire.clock)
         if final_codec is not None:
             dense = [part.with_codec(final_codec) for part in self.parts]
             if total_bytes(dense) > total_bytes(coded):
-                rounds.append(kind(dense, wire.communicators, weight, wire.clock))
-        return rounds
+                return usual, kind(dense, wire.communicators, weight, wire.clock)
+        return usual, usual
 
 
 def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:

@@ -99,6 +99,8 @@ def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec
     for fragment in fragments:
         for bucket in fragment.buckets:
             _load_bucket_state(bucket, state)
+    if not merges_residuals(state) and not is_sparse_stream(spec.every, spec.codec):
+        state = {**state, "update": {"own": {}, "answer": {}}}  # A dense round would send them at once.
     dropped = _fill_residuals(fragments, state, rank)
     if dropped:
         LOG.warning("%d residuals were dropped: another rank sums these values since the buckets changed", dropped)
@@ -161,8 +163,10 @@ def outstanding_updates(states: Sequence[SavedState]) -> Tensors:
         total.setdefault(name, torch.zeros(parameter.numel(), dtype=torch.float64))
     for name, mean in states[0]["agreed"]["mean"].items():
         total[name] += mean
+    # Kept progress counts with the weight of the round that has left it, as in `Fragment.count_kept_progress`.
+    counters = ("tokens", "weight") if parse_every(states[0]["spec"]).every.kept_fraction else ("tokens",)
     for number, fragment in enumerate(states[0]["fragments"]):
-        factors = mean_factors([state["fragments"][number]["tokens"] for state in states])
+        factors = mean_factors([sum(state["fragments"][number][key] for key in counters) for state in states])
         for name, span in map(parse_key, fragment["names"]):
             for state, factor in zip(states, factors, strict=True):
                 total[name][span] += _since_last_round(state, name)[span].double() * (factor / len(states))
@@ -183,8 +187,9 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
     mean = {name: values.float() for name, values in outstanding_updates(states).items()}
     is_sparse = not merges_residuals(states[0])
     weights = {name: values - mean[name] for name, values in parameters.items()} if alone or is_sparse else parameters
+    residuals = mean
     if is_sparse:
-        mean = {name: values.float() for name, values in _mean_residuals(states).items()}
+        residuals = {name: values.float() for name, values in _mean_residuals(states).items()}
     fragments = []
     for by_rank in zip(*(state["fragments"] for state in states), strict=True):
         by_bucket = zip(*(counts.get("decayed", ()) for counts in by_rank), strict=True)
@@ -193,7 +198,7 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
         **{name: value for name, value in states[0].items() if name not in (GRADIENTS_KEY, CORRECTION)},
         **others,
         "fragments": fragments,
-        "update": {"own": {} if alone else mean, "answer": {}},
+        "update": {"own": {} if alone else residuals, "answer": {}},
         "local": {name: values.to(local[name].dtype) for name, values in weights.items()},
     }
 

@@ -35,7 +35,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.contract import SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.every import EverySpec
+from trainingkit.sync.every import EverySpec, is_sparse_stream
 from trainingkit.sync.local_steps.bucket import sample_crc32
 from trainingkit.sync.local_steps.fragment import Fragment, named_parameters
 from trainingkit.sync.local_steps.lr_correction import LrCorrection
@@ -360,6 +360,9 @@ class LocalMode(Mode):
         """Restore the counters from `progress`, and reset the local model to the replayed global one."""
         self.schedule.drop()
         self.schedule.copy_global_to_local()
+        if is_sparse_stream(self.spec.every, self.spec.codec):  # The replayed rounds have sent much of them.
+            for bucket in self.schedule.buckets:
+                bucket.forget_residuals()
         self.steps = progress["steps"]
         self.schedule.started = progress["rounds"]
 

@@ -77,6 +77,8 @@ def interpolate_worth(metric: float, ddp: float, short_ddp: float) -> float | No
     >>> interpolate_worth(2.0, 2.0, 3.0), interpolate_worth(3.0, 2.0, 3.0)
     (1.0, 0.75)
     """
+    if not math.isfinite(metric):
+        return 0.0
     if not (0 < ddp < short_ddp and metric > 0):
         return None
     return SHORT_SHARE ** (math.log(metric / ddp) / math.log(short_ddp / ddp))
