@@ -19,6 +19,7 @@ from trainingkit.trainer.worker_memory import Device, Link
 
 RTX_4090 = Device(capacity=22_400_000_000, flops=165e12, spare_ram=60 * 10**9)
 SHAPES = {"8B": (4096, 14336, 32), "14B": (5120, 17408, 40), "32B": (5120, 27648, 64), "70B": (8192, 28672, 80)}
+HOME_LINK = Link(19e6 / 8, 0.03)
 NF4, FULL = "model.quantization=nf4", "lora.rank=0"
 
 
@@ -86,6 +87,36 @@ def test_a_pipeline_replaces_streaming_only_if_it_fits_and_the_model_can_be_cut(
         == ["streaming replicas"]
     )
     assert ranked_layout_names(80 * 10**9)[0] == "replicas"
+
+
+def test_a_host_splits_a_base_over_the_fewest_gpus_that_hold_it(tmp_path, monkeypatch):
+    comparison = compare(tmp_path, "14B")
+    monkeypatch.setattr(comparison, "_can_cut", lambda: True)
+    gigabytes_to_gpus = {(22, 22): 2, (22, 12): 2, (22,) * 4: 2, (11,) * 4: 4, (44, 44): 1, (11, 11): 1}
+    for sizes, gpus in gigabytes_to_gpus.items():
+        assert comparison.gpus_per_worker([Device(size * 10**9) for size in sizes]) == gpus, sizes
+
+
+@pytest.mark.parametrize("second_gpus", [1, 2])
+def test_a_second_host_is_never_forecast_to_slow_down_a_split_base(tmp_path, second_gpus):
+    comparison = compare(tmp_path, "14B")
+    (alone,) = comparison.rank([[RTX_4090] * 2], Link(), [2])
+    both = [[RTX_4090] * 2, [RTX_4090] * second_gpus]
+    (at_home,) = comparison.rank(both, HOME_LINK, [2, second_gpus])
+    (on_a_modem,) = comparison.rank(both, Link(7000, 0.1), [2, second_gpus])
+    assert at_home.step_s < alone.step_s * (0.8 if second_gpus == 2 else 1.15)
+    assert "fastest on 1 of the 2 hosts" in on_a_modem.name and on_a_modem.remedy
+
+
+def test_no_pipeline_crosses_a_slow_link_if_a_host_holds_the_model(tmp_path, monkeypatch):
+    comparison = compare(tmp_path, "8B", FULL)
+    monkeypatch.setattr(comparison, "_can_cut", lambda: True)
+    pair = [Device(90 * 10**9)] * 2
+    assert [each.only_host for each in comparison.rank([pair[:1], pair], HOME_LINK)] == [1]
+    assert [each.only_host for each in comparison.rank([[Device(200 * 10**9)], pair[:1]], HOME_LINK)] == [0]
+    assert comparison.rank([pair, pair], HOME_LINK)[0].only_host == 0
+    assert comparison.rank([pair, pair], Link())[0].only_host is None
+    assert comparison.rank([pair[:1], pair[:1]], HOME_LINK)[0].settings["pipeline"] == 2
 
 
 def test_layout_measurements_are_skipped_if_the_model_fits(tmp_path, monkeypatch):

@@ -30,8 +30,9 @@ from trainingkit.launch.checks import show_warnings
 from trainingkit.launch.extension import extension_command
 from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
 from trainingkit.launch.hosts.layout import check_with_layout
-from trainingkit.launch.workers.ending import DEPARTED, FINISHED_ELSEWHERE
+from trainingkit.launch.workers.ending import DEPARTED, FINISHED_ELSEWHERE, NOT_NEEDED
 from trainingkit.launch.workers.supervisor import RunInterrupted, ignore_stop_signals
+from trainingkit.launch.workers.worker_count import with_gpu_split
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
@@ -77,7 +78,7 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
 def _conclude_finished(run: RunFolder, verdict: Verdict) -> None:
     from trainingkit.report.page import print_run_and_report
 
-    if verdict == FINISHED_ELSEWHERE:
+    if verdict in (FINISHED_ELSEWHERE, NOT_NEEDED):
         print_line(verdict.message)
         return
     with contextlib.suppress(OSError):
@@ -183,6 +184,8 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_
     from trainingkit.trainer.session.session import RUNS
 
     run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))
+    if hosts > 1 or is_range:
+        recipe = with_gpu_split(recipe, prefix="# ")
     world_size = recipe.workers * hosts  # assumes that the other hosts have as many workers as this one
     try:
         layout, info = check_with_layout(recipe, run, hosts=hosts, resuming=resuming, is_range=is_range, prefix="# ")
@@ -192,6 +195,8 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_
             show_warnings(with_pretraining_plan(recipe, info, recipe.model_section().parameter_count(info)))
         raise
     recipe = layout.apply(recipe)
+    if layout.only_host is not None:
+        world_size = recipe.workers
     parameters = recipe.model_section().parameter_count(info)
     degrees = recipe.degrees(world_size)
     samples = recipe.samples_per_step(degrees.data_ranks)

@@ -35,6 +35,11 @@ def buffer_table(module: nn.Module) -> dict[str, Tensor | None]:
     return module._buffers
 
 
+def convert_tensors(module: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:
+    """Replace the values of all parameters and buffers, as `Module.to` does."""
+    module._apply(convert)
+
+
 def child_table(module: nn.Module) -> dict[str, nn.Module | None]:
     """Return the module's `_modules` dict, not a copy. A shared child appears under each of its names."""
     return module._modules

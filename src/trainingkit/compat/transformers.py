@@ -91,7 +91,8 @@ def resized_mask(build: Callable[..., Any], options: dict[str, Any], /, *, q_len
     """Call a mask function for fewer queries than in `options`. Older releases take their positions, not a count."""
     if "q_length" in options:
         return build(**options | changes | {"q_length": q_length})
-    return build(**options | changes | {"cache_position": options["cache_position"][:q_length]})
+    positions = options["cache_position"][:q_length].to(device=changes.get("device"))
+    return build(**options | changes | {"cache_position": positions})
 
 
 def set_weight_conversions(model: Any, rules: list[Any]) -> None:

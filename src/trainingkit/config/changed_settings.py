@@ -57,6 +57,7 @@ REPORTED = {
     "data.validation_revision": "evaluation now reads this revision",
     "data.validation_path": "evaluation now reads this path",
     "workers": "the global batch size changes, and error-feedback residuals are redistributed",
+    "gpus_per_worker": "sums may be rounded differently",
     "balance": "batches are split differently, and sums are rounded differently from here on",
     "parallel": "the model is sharded differently; sums are rounded differently from here on",
     "run.threads": "sums may be rounded differently",

@@ -31,6 +31,7 @@ PATH_KEYS = (
 HOST_KEYS = (
     "name",
     "workers",
+    "gpus_per_worker",
     "trackers",
     "memory",
     "run.folder",

@@ -112,6 +112,12 @@ class Recipe(KitConfig):
         description="worker processes on this host, when there is no outer launcher; if you do not set it, `train` "
         "uses one per GPU, unless the recipe fixes a layout, shares or islands",
     )
+    gpus_per_worker: int | None = Field(
+        default=None,
+        ge=1,
+        description="GPUs over which each worker on this host splits a frozen base; by default, a run with several "
+        "hosts takes as many as the base needs",
+    )
     model: dict[str, Any] = Field(description="the model to train; `kind` selects how it is built or loaded")
     data: dict[str, Any] = Field(description="the training and validation data; `kind` selects the source")
     optimizer: dict[str, Any] = Field(default={"kind": "adamw"}, description="the optimizer and its hyperparameters")
@@ -209,6 +215,15 @@ class Recipe(KitConfig):
         """Return the recipe with these `[parallel]` settings in place of "auto"."""
         section = ParallelSection.model_validate(self.parallel.model_dump() | settings | {"auto": False})
         return self.model_copy(update={"parallel": section})
+
+    def with_worker_per_gpu(self) -> Recipe:
+        """Return the recipe with a worker for each GPU that it uses on this host."""
+        return self.model_copy(update={"workers": self.workers * (self.gpus_per_worker or 1), "gpus_per_worker": None})
+
+    @property
+    def splits_over_gpus(self) -> bool:
+        """Whether each worker on this host splits the frozen base over several GPUs."""
+        return (self.gpus_per_worker or 1) > 1
 
     @property
     def leaves_layout_open(self) -> bool:

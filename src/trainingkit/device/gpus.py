@@ -10,7 +10,8 @@ import ctypes
 import os
 import re
 import warnings
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -147,6 +148,12 @@ def gpu_supports(device: torch.device, dtype: torch.dtype) -> bool:
     return compute_capability(device) >= MIN_CAPABILITY[dtype]
 
 
+def have_same_formats(indices: Iterable[int]) -> bool:
+    """Return whether these GPUs agree on native fp16 and bf16, and can therefore run the same kernels."""
+    devices = [torch.device("cuda", index) for index in indices]
+    return len({(gpu_supports(each, torch.float16), gpu_supports(each, torch.bfloat16)) for each in devices}) == 1
+
+
 def disable_cudnn_attention(device: torch.device) -> None:
     """Keep PyTorch from choosing cuDNN's attention, which takes about a second to plan each new sequence length."""
     if is_gpu(device):
@@ -162,6 +169,14 @@ def set_gpu_rng_state(state: torch.Tensor) -> None:
     """Restore the current GPU's generator, if there is a GPU."""
     if torch.cuda.is_available():
         torch.cuda.set_rng_state(state)
+
+
+def seed_from_current_gpu(devices: Iterable[torch.device]) -> None:
+    """Seed other GPUs from the state of the current GPU's generator, which does not advance."""
+    seed = zlib.crc32(torch.cuda.get_rng_state().numpy().tobytes())
+    for offset, device in enumerate(devices):
+        with torch.accelerator.device_index(device.index):
+            torch.cuda.manual_seed(seed + offset)
 
 
 def allocated_bytes(device: torch.device) -> int:

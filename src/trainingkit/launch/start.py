@@ -88,11 +88,19 @@ def start_run(recipe: Recipe, hosts: HostOptions | None, conclude: Conclude) -> 
         unfinished = None if invite.new else started_run(origin, recipe.run.folder)
         if unfinished is not None:
             if unfinished.recipe.is_file():
-                return resume_run(unfinished, [f"workers={recipe.workers}"], hosts, conclude)
+                return resume_run(unfinished, _worker_overrides(recipe, unfinished), hosts, conclude)
             return _check_and_run(recipe, unfinished, hosts, conclude, resuming=True)
         hosts = replace(hosts, invite=replace(invite, origin=origin))
     run = RunFolder((recipe.run.folder or new_run_path(RUNS, recipe.name)).absolute())
     return _check_and_run(recipe, run, hosts, conclude, resuming=False)
+
+
+def _worker_overrides(recipe: Recipe, run: RunFolder) -> list[str]:
+    """Return the settings with which a stored run continues on the GPUs or CPU workers that `recipe` uses."""
+    if recipe.gpus_per_worker:
+        return [f"workers={recipe.workers}", f"gpus_per_worker={recipe.gpus_per_worker}"]
+    gpus_per_worker = toml.read(run.recipe).get("gpus_per_worker", 1)
+    return [f"workers={max(1, recipe.workers // gpus_per_worker)}"]
 
 
 def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | None, conclude: Conclude) -> int:

@@ -13,8 +13,9 @@ from trainingkit.config.recipe import KitConfig, Recipe, resolved_text, save_rec
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.checks import announce_checks, check_host, show_warnings
+from trainingkit.launch.checks import announce_checks, show_warnings
 from trainingkit.launch.hosts.invitations import InviteOptions
+from trainingkit.launch.hosts.layout import check_or_postpone
 from trainingkit.launch.hosts.offer import (
     Offer,
     downloaded_inputs,
@@ -107,7 +108,9 @@ class RecipeWorkload(Workload):
     def check(self, run: RunFolder, *, resuming: bool) -> dict[str, Any]:
         """Check and download the model and the data, and return their fingerprint with that of the settings."""
         announce_checks()
-        info = check_host(self.recipe, run, resuming=resuming)
+        self.recipe, info, _ = check_or_postpone(self.recipe, run, resuming=resuming, may_split=False)
+        self.config = self.recipe
+        self.workers = self.recipe.workers
         show_warnings(info)
         return host_fingerprint(self.recipe, info)
 

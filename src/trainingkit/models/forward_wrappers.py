@@ -38,6 +38,7 @@ class Slot(enum.IntEnum):
     PRECISION = 0
     CHECKPOINTING = 1
     COMPILE = 2
+    DEVICE = 3
 
 
 class FrozenMatmul(Protocol):

@@ -15,10 +15,12 @@ import functools
 import inspect
 import re
 import sys
-from collections import defaultdict
+import threading
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from types import ModuleType
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -443,6 +445,11 @@ def _find_rotary_embeddings(modules: Sequence[Any], version: int) -> list[Fusion
     return [_RotaryFusion(ROTARY, group, wrapper, group[0].head_dim, fused_version=version) for group in groups]
 
 
+_ROTARY_LOCK = threading.Lock()
+_ROTARY_CALLS: Counter[ModuleType] = Counter()
+"""The number of attention calls that are using the patched function of each model's source file."""
+
+
 def _original_rotary_function(module: nn.Module) -> Any:
     return getattr(sys.modules[type(module).__module__], ROTARY_FUNCTION, None)
 
@@ -470,12 +477,20 @@ def _attention_forward(
     """Run attention with `apply_rotary_pos_emb` patched for this call only, so other models are unaffected."""
     if _has_rotary_kernel(attention):
         return forward(*args, **kwargs)
-    namespace, original = sys.modules[type(attention).__module__], _original_rotary_function(attention)
-    setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled, fused_version))
+    namespace = sys.modules[type(attention).__module__]
+    # Autograd has a thread per GPU, so the recomputed blocks of a split model would undo each other's patches.
+    with _ROTARY_LOCK:
+        if not _ROTARY_CALLS[namespace]:
+            original = _original_rotary_function(attention)
+            setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled, fused_version))
+        _ROTARY_CALLS[namespace] += 1
     try:
         return forward(*args, **kwargs)
     finally:
-        setattr(namespace, ROTARY_FUNCTION, original)
+        with _ROTARY_LOCK:
+            _ROTARY_CALLS[namespace] -= 1
+            if not _ROTARY_CALLS[namespace]:
+                setattr(namespace, ROTARY_FUNCTION, getattr(namespace, ROTARY_FUNCTION).args[0])
 
 
 def _apply_rotary(original: Forward, compiled: bool, version: int, /, *args: Any, **kwargs: Any) -> Any:

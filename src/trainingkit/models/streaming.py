@@ -15,7 +15,7 @@ import contextlib
 import gc
 import tempfile
 import weakref
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +26,7 @@ from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.machine import available_memory, total_memory
+from trainingkit.compat.modules import convert_tensors
 from trainingkit.compat.tensors import current_backward, swap_frozen_tensors
 from trainingkit.core.errors import ModelError
 from trainingkit.core.files import cache_folder
@@ -61,6 +62,7 @@ def load_within(
     blocks: Sequence[nn.Module],
     frozen: Collection[str],
     offloaded: Collection[Tensor] = (),
+    remote: Mapping[nn.Module, torch.device] | None = None,
 ) -> None:
     """Load a model onto `device`, and stream the frozen weights that exceed `room` or the device's memory.
 
@@ -69,8 +71,12 @@ def load_within(
         blocks: The model's repeated blocks, in the order in which they run.
         frozen: The names of the parameters that training never changes.
         offloaded: Frozen parameters that are not loaded, and get a `WeightCache` instead.
+        remote: Modules whose frozen weights go to another device. They are never streamed.
     """
+    placed = {each for module, other in (remote or {}).items() for each in _load_frozen(module, other)}
+    frozen = {name for name, each in model.named_parameters() if name in frozen and each not in placed}
     tensors = list({id(each): each for layer in model.modules() for each in _own_tensors(layer)}.values())
+    tensors = [each for each in tensors if each not in placed]
     if units := _find_units(model, blocks, frozen):
         stream = vars(model)[_ATTRIBUTE] = WeightStream(units, device)
         stream.offload(offloaded)
@@ -82,9 +88,25 @@ def load_within(
         for tensor in tensors:
             if not isinstance(tensor, StreamedTensor):
                 materialize_parameter(tensor, device)
-        model.to(device)
+        _move(model, device, placed)
 
     retry_with_streaming(model, load)
+
+
+def _load_frozen(module: nn.Module, device: torch.device) -> list[Tensor]:
+    """Load a module's frozen weights onto `device`, and return them."""
+    weights = [each for layer in module.modules() for each in _own_tensors(layer) if not each.requires_grad]
+    for weight in weights:
+        materialize_parameter(weight, device)
+    _move(module, device, {*module.parameters(), *module.buffers()} - set(weights))
+    return weights
+
+
+def _move(module: nn.Module, device: torch.device, kept: Collection[Tensor]) -> None:
+    if kept:
+        convert_tensors(module, lambda tensor: tensor if tensor in kept else tensor.to(device))
+    else:
+        module.to(device)
 
 
 def weight_stream(model: nn.Module) -> WeightStream | None:

@@ -39,7 +39,7 @@ from trainingkit.launch.sharing.run_copies import stored_step
 from trainingkit.launch.sharing.shared_data import input_files
 
 RUNS = Path("runs")
-_NOT_IN_ORIGIN = ("workers", "run.folder")
+_NOT_IN_ORIGIN = ("workers", "gpus_per_worker", "run.folder")
 """A machine may come back with another number of GPUs, and a folder can be spelled in several ways."""
 
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from trainingkit.cluster.channel import parse_body
+from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.compatibility import check_compatibility, continues_in_process, features_of
 from trainingkit.config.recipe import Recipe, save_recipe
@@ -28,6 +28,7 @@ from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.layout import agree_layout
 from trainingkit.launch.hosts.lost_stage import StageWait
 from trainingkit.launch.hosts.offer import Offer, host_fingerprint, shared_table
+from trainingkit.launch.workers.ending import NOT_NEEDED
 from trainingkit.launch.workers.policy import GroupPolicy
 from trainingkit.launch.workers.supervisor import LOST_STAGE, Supervisor
 from trainingkit.launch.workload import RecipeWorkload
@@ -119,7 +120,13 @@ def train_with_group(
     host_of_rank = [index for index in order for _ in range(hosts[index].workers)]
     if any(host.is_postponed for host in hosts):
         is_new = not any(host.has_snapshots for host in hosts)
-        recipe = agree_layout(recipe, run, group, order, is_new=is_new, is_postponed=is_postponed)
+        choice = agree_layout(recipe, run, group, order, is_new=is_new, is_postponed=is_postponed)
+        recipe = choice.apply(recipe)
+        if choice.only_host == group.index:
+            return _train_alone(recipe, run)
+        if choice.only_host is not None:
+            print_line(printable(f"The run trains on {group.names[choice.only_host]}, which keeps the result."))
+            return NOT_NEEDED
         if recipe.parallel.spreads:
             offer = replace(offer, recipe=shared_table(recipe), max_hosts=0)
     check_compatibility(recipe, world_size=len(host_of_rank))
@@ -146,6 +153,15 @@ def train_with_group(
     if verdict.status == LOST_STAGE:
         wait.begin(run, recipe, verdict, owns_folder=owns_folder)
     return verdict
+
+
+def _train_alone(recipe: Recipe, run: RunFolder) -> Verdict:
+    print_line("This host is faster without the others, which now exit. To use all hosts, set a layout in [parallel].")
+    with run.written():
+        save_recipe(run, recipe)
+    announce_folder(run)
+    supervisor = Supervisor(RecipeWorkload(recipe), run, HostGroup.alone())
+    return supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, recipe.run.restarts))
 
 
 def join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool) -> Verdict:

@@ -2,15 +2,15 @@
 
 The launchers decide before they start any worker, so replicas stay elastic, and the stored recipe names the layout. A
 host whose check finds too little memory postpones the rest of the check and its download until the hosts have met.
-Nothing is measured unless a host has done so.
+Nothing is measured unless a host has done so. A host that can split a frozen base over its own GPUs decides that alone.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any
+from dataclasses import asdict, dataclass, field, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.machine import threads_per_worker
@@ -22,10 +22,11 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.launch.checks import check_host, check_start, has_snapshots
-from trainingkit.launch.hosts.host_group import HostGroup, open_endpoints
+from trainingkit.launch.checks import check_host, check_start, download_weights, has_snapshots
+from trainingkit.launch.hosts.host_group import GATHER_S, HostGroup, open_endpoints
+from trainingkit.launch.workers.worker_count import with_gpu_split
 from trainingkit.trainer.memory.check import LayoutNeeded, host_memory
-from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.setup.open_data import open_data, open_data_once
 from trainingkit.trainer.worker_memory import SHARDING_RATE, Device, Link
 
 if TYPE_CHECKING:
@@ -46,11 +47,13 @@ class LayoutChoice:
     Args:
         settings: The `[parallel]` settings, or None if the recipe stays as it is.
         speeds: The FLOP/s of each rank.
+        only_host: The index of the host that trains without the others, if any.
     """
 
     settings: dict[str, Any] | None = None
     reason: str = ""
     speeds: list[float] = field(default_factory=list)
+    only_host: int | None = None
 
     def apply(self, recipe: Recipe) -> Recipe:
         """Return the recipe with this layout."""
@@ -74,6 +77,15 @@ class _HostMeasurement:
     devices: list[Device]
     link: Link
     on_gpu: bool
+    gpus_per_worker: int = 1
+
+
+class CheckedHost(NamedTuple):
+    """A host's recipe with its final workers. If the check `is_postponed`, the hosts must choose a layout first."""
+
+    recipe: Recipe
+    info: DataInfo
+    is_postponed: bool = False
 
 
 def check_with_layout(
@@ -96,19 +108,29 @@ def check_with_layout(
     return choice, check_start(choice.apply(recipe), run, hosts=hosts, resuming=resuming)
 
 
-def check_or_postpone(recipe: Recipe, run: RunFolder, *, resuming: bool, may_split: bool) -> tuple[DataInfo, bool]:
-    """Check this host's inputs. Return the data's description, and whether the model needs a parallel layout first."""
-    try:
-        return check_host(recipe, run, resuming=resuming, may_split=may_split and not has_snapshots(run)), False
-    except LayoutNeeded as needed:
-        print_line("The model does not fit whole on this host. The hosts will choose a layout when all have joined.")
-        return needed.info, True
+def check_or_postpone(recipe: Recipe, run: RunFolder, *, resuming: bool, may_split: bool) -> CheckedHost:
+    """Check the inputs of one of several hosts, and split a frozen base over its GPUs if that is needed.
+
+    Args:
+        may_split: Whether the hosts can still choose a mesh together.
+    """
+    is_new = not has_snapshots(run)
+    with open_data_once():
+        if is_new:
+            recipe = with_gpu_split(recipe)
+        try:
+            return CheckedHost(recipe, check_host(recipe, run, resuming=resuming, may_split=may_split and is_new))
+        except LayoutNeeded as needed:
+            print_line(
+                "The model does not fit whole on this host. The hosts will choose a layout when all have joined."
+            )
+            return CheckedHost(recipe, needed.info, is_postponed=True)
 
 
 def agree_layout(
     recipe: Recipe, run: RunFolder, group: HostGroup, order: Sequence[int], *, is_new: bool, is_postponed: bool
-) -> Recipe:
-    """Return the recipe with the layout that the first host chooses, and finish the checks. All hosts must call this.
+) -> LayoutChoice:
+    """Return the layout that the first host chooses, and finish the checks. All hosts must call this.
 
     Args:
         order: The hosts in rank order.
@@ -121,10 +143,19 @@ def agree_layout(
         hosts = parse_body(list[_HostMeasurement], group.gather_from_all(asdict(own)))
         if group.index == 0:
             choice = _choose(recipe, [hosts[index] for index in order])
+            if choice.only_host is not None:
+                choice = replace(choice, only_host=order[choice.only_host])
         choices = group.gather_from_all(asdict(choice), timeout_s=CHOICE_WAIT_S)
         choice = parse_body(LayoutChoice, choices[0])
         print_line(printable(f"Layout: {choice.reason}"))
     recipe = choice.apply(recipe)
+    if choice.only_host is not None:
+        group.all_gather(True, timeout_s=GATHER_S)  # No host leaves before the others have the choice.
+        if group.index == choice.only_host:
+            check_start(recipe, run, resuming=True)
+            download_weights(recipe, hosts=1)
+            choice.record(run)
+        return choice
     error = None
     try:
         if is_postponed:
@@ -138,7 +169,7 @@ def agree_layout(
             raise error or ConfigError(printable(f"{name}: {texts[0]}"), next_step=printable(texts[-1]))
     if group.index == order[0]:
         choice.record(run)
-    return recipe
+    return choice
 
 
 def chosen_settings(recipe: Recipe, run: RunFolder) -> dict[str, Any]:
@@ -170,6 +201,11 @@ def _measure_host(recipe: Recipe, link: Link) -> _HostMeasurement:
     from trainingkit.trainer.memory.layouts import host_devices
     from trainingkit.trainer.setup.prepare_model import predicted_compute
 
+    gpus_per_worker = recipe.gpus_per_worker or 1
+    if host_memory(recipe.with_worker_per_gpu()).gpus:
+        recipe = recipe.with_worker_per_gpu()
+    else:
+        gpus_per_worker = 1
     host = host_memory(recipe)
     speeds = None
     if not host.gpus:
@@ -181,7 +217,7 @@ def _measure_host(recipe: Recipe, link: Link) -> _HostMeasurement:
     elif measured := measure_gpus(recipe.workers):
         host = host._replace(gpus=tuple(free for free, _ in measured))
         speeds = [flops for _, flops in measured]
-    return _HostMeasurement(host_devices(recipe, host, speeds), link, bool(host.gpus))
+    return _HostMeasurement(host_devices(recipe, host, speeds), link, bool(host.gpus), gpus_per_worker)
 
 
 def _choose(recipe: Recipe, hosts: Sequence[_HostMeasurement]) -> LayoutChoice:
@@ -191,12 +227,19 @@ def _choose(recipe: Recipe, hosts: Sequence[_HostMeasurement]) -> LayoutChoice:
     if recipe.parallel.auto and link.rate > SHARDING_RATE:
         return LayoutChoice(reason="the links are fast, so the planner compares all meshes.")
     comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=hosts[0].on_gpu)
-    ranked = comparison.rank([each.devices for each in hosts], link)
+    ranked = comparison.rank([each.devices for each in hosts], link, [each.gpus_per_worker for each in hosts])
     devices = [device for each in hosts for device in each.devices]
     reason = _describe(ranked) + " Usable memory: "
     reason += " + ".join(format_bytes(each.capacity) for each in devices)
     reason += f"; slowest link: {8e-6 * link.rate:,.1f} Mbit/s." if link != Link() else "."
-    return LayoutChoice(ranked[0].settings if ranked else {}, reason, [each.flops for each in devices])
+    if not ranked:
+        return LayoutChoice({}, reason)
+    best = ranked[0]
+    if best.remedy:
+        reason += f" {best.remedy}."
+    if best.only_host is not None:
+        devices = hosts[best.only_host].devices
+    return LayoutChoice(best.settings, reason, [each.flops for each in devices], best.only_host)
 
 
 def _describe(ranked: Sequence[Candidate]) -> str:

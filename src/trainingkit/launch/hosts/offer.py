@@ -52,7 +52,7 @@ from trainingkit.launch.sharing.shared_data import (
 from trainingkit.launch.workers.job_reports import JobOptions
 from trainingkit.trainer.session.agreement import inputs_fingerprint, settings_fingerprint
 
-_NEVER_SHARED = ("workers", "trackers")
+_NEVER_SHARED = ("workers", "gpus_per_worker", "trackers")
 _KEPT_ON_RESUME = (
     "run.threads",
     "run.device",

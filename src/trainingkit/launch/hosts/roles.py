@@ -246,7 +246,8 @@ class _FirstHost(HostRole):
         access = stack.enter_context(first_host(options, earlier=earlier, timeout_s=self.timeout_s))
         announce_checks()
         may_split = options.count > 1 and not options.min_hosts
-        info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
+        recipe, info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
+        self.recipe = recipe
         show_warnings(info)
         offer = Offer(
             shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, self.max_hosts
@@ -533,7 +534,7 @@ def _prepare_and_train(
         check_worker_count(offer, recipe)
         announce_checks()
         may_split = not (offer.min_hosts or offer.members)
-        info, is_postponed = check_or_postpone(recipe, run, resuming=offer.resuming, may_split=may_split)
+        recipe, info, is_postponed = check_or_postpone(recipe, run, resuming=offer.resuming, may_split=may_split)
         if offer.fingerprint:
             compare_fingerprints([lobby.peer, "the joining host"], [offer.fingerprint, host_fingerprint(recipe, info)])
         owns_folder = stack.enter_context(_lock_folder(run, offer, access, wait=wait))

@@ -11,6 +11,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.logging import print_line
 from trainingkit.device import find_cuda
+from trainingkit.trainer.memory.check import needed_gpus_per_worker
 
 
 def workers_given(overrides: Iterable[str]) -> list[str]:
@@ -51,7 +52,16 @@ def with_host_workers(recipe: Recipe, overrides: Sequence[str], *, keep: bool) -
     """
     if keep or workers_given(overrides):
         return fit_workers_to_devices(recipe, overrides)
-    return recipe.model_copy(update={"workers": 1 if recipe.run.device == "cpu" else max(1, find_cuda().count)})
+    return recipe.model_copy(update={"workers": 1 if recipe.run.device == "cpu" else max(1, _count_gpu_groups(recipe))})
+
+
+def with_gpu_split(recipe: Recipe, *, prefix: str = "") -> Recipe:
+    """Give each worker of a multi-host run several GPUs if the frozen base fits on this host, but not on one GPU."""
+    gpus = 1 if recipe.gpus_per_worker else needed_gpus_per_worker(recipe)
+    if gpus == 1:
+        return recipe
+    print_line(f"{prefix}Layout: the model does not fit on one GPU, so each worker here splits it over {gpus} GPUs.")
+    return recipe.model_copy(update={"workers": recipe.workers // gpus, "gpus_per_worker": gpus})
 
 
 def note_idle_devices(recipe: Recipe, overrides: Iterable[str]) -> None:
@@ -77,6 +87,8 @@ def fit_workers_to_devices(recipe: Recipe, overrides: Iterable[str]) -> Recipe:
         return recipe
     plural = "s" if count > 1 else ""
     devices = f"{count} CUDA device{plural}"
+    if recipe.splits_over_gpus:
+        devices = f"{count} group{plural} of CUDA devices (gpus_per_worker)"
     if not workers_given(overrides):
         print_line(f"{devices} here: training with {count} worker{plural}, not {recipe.workers}.")
         return recipe.model_copy(update={"workers": count})
@@ -93,4 +105,10 @@ def fit_workers_to_devices(recipe: Recipe, overrides: Iterable[str]) -> Recipe:
 
 def _usable_gpus(recipe: Recipe) -> int:
     """Count this host's GPUs, or return 0 if the recipe wants CPUs or an external launcher has set the workers."""
-    return 0 if recipe.run.device == "cpu" or not find_place().alone else find_cuda().count
+    return 0 if recipe.run.device == "cpu" or not find_place().alone else _count_gpu_groups(recipe)
+
+
+def _count_gpu_groups(recipe: Recipe) -> int:
+    """Return how many workers this host's GPUs suffice for. A single worker makes do with fewer than it asks for."""
+    gpus = find_cuda().count
+    return max(min(1, gpus), gpus // (recipe.gpus_per_worker or 1))

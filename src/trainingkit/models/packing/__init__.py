@@ -99,11 +99,11 @@ def packs_samples(model: nn.Module) -> bool:
     return any(map(padding_remover, model.modules()))
 
 
-def padding_remover(model: nn.Module) -> PaddingRemover | None:
-    """Return the object that packs this module's samples into one row, if there is one."""
+def padding_remover(model: nn.Module, *, may_sort: bool = False) -> PaddingRemover | None:
+    """Return the object that packs this module's samples into one row, or with `may_sort` also sorts them."""
     owners = (getattr(hook, "__self__", None) for hook in forward_pre_hooks(model))
     removers = (each for each in owners if isinstance(each, PaddingRemover))
-    return next((each for each in removers if each.form in (Form.SHARED, Form.PACKED)), None)
+    return next((each for each in removers if may_sort or each.form in (Form.SHARED, Form.PACKED)), None)
 
 
 def packing_obstacle(model: Any) -> str:

@@ -136,13 +136,25 @@ class _GroupedRow:
         return grouped if self._to_row is None else grouped.index_select(0, self._to_row)
 
 
-class _PackedMask:
+class PackedMask:
     """Replaces a model's 4D attention mask, and lazily builds one mask for each group of samples."""
 
     def __init__(self, segments: Segments, build: Callable[..., Tensor | None], *, is_causal: bool) -> None:
         self.segments = segments
         self._build = build
         self._is_causal = is_causal
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the indices and masks."""
+        return self.segments.queries.device
+
+    def to(self, device: torch.device) -> PackedMask:
+        """Return the mask of self-attention for the blocks on another device."""
+        assert self.segments.keys is self.segments.queries
+        layout = self.segments.queries.to(device)
+        build = partial(self._build, device=device)
+        return PackedMask(Segments(layout, layout, self.segments.varlen), build, is_causal=self._is_causal)
 
     @cached_property
     def is_plain(self) -> bool:
@@ -204,7 +216,7 @@ def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None
     from transformers.masking_utils import causal_mask_function
 
     is_causal = options.get("mask_function") is causal_mask_function
-    return _PackedMask(segments, partial(resized_mask, base, options), is_causal=is_causal)
+    return PackedMask(segments, partial(resized_mask, base, options), is_causal=is_causal)
 
 
 @never_compiled
@@ -220,7 +232,7 @@ def _attend(
     """Return the attention output [1, tokens, heads, dim] for inputs of shape [1, heads, tokens, dim]."""
     mask, *rest = args or (options.pop("attention_mask", None),)
     attend = with_tiles(base, module) if base else sys.modules[type(module).__module__].eager_attention_forward
-    if not isinstance(mask, _PackedMask):
+    if not isinstance(mask, PackedMask):
         return attend(module, query, key, value, mask, *rest, **options)
     if options.get("position_bias") is not None:
         raise NotPackableError("its relative position bias would grow with the square of the row's length")
@@ -246,7 +258,7 @@ def _attend(
     return groups.queries.to_row(torch.cat(outputs))[None], None
 
 
-def _can_use_varlen(mask: _PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:
+def _can_use_varlen(mask: PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:
     dim = rows[0].shape[-1]
     return (
         mask.segments.varlen.allows(_compute_dtype(rows[0]), dim)

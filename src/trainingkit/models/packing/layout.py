@@ -5,6 +5,7 @@ Everything is computed on the host with NumPy, in time linear in the size of the
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 
 import numpy as np
@@ -61,6 +62,12 @@ class Layout:
             self.is_skipped = shift_left(self.is_skipped, -starts)
             self.batch_indices += starts[self.batch_indices // width]
             self.padded_sources = shift_left(self.sources, -starts)
+
+    def to(self, device: torch.device) -> Layout:
+        """Return the same layout with its indices on `device`."""
+        moved = copy.copy(self)
+        moved.device = device
+        return moved
 
     def index(self, values: np.ndarray) -> Tensor:
         """Return host values as a tensor on the layout's device, without waiting for the copy."""

@@ -6,11 +6,12 @@ the model computes a loss on a right-padded batch, so generation and other calls
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import inspect
 import math
-from collections.abc import Mapping
-from functools import partial
+from collections.abc import Iterator, Mapping
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -76,7 +77,7 @@ class PaddingRemover:
         self._configs = [c for c in configs.values() if attention_implementation(c) == self._base_attention]
         self._max_width = min(map(_rotary_limit, model.modules()))
         self._running = False
-        self._stacks = _find_stacks(model)
+        self._stacks = find_stacks(model)
         for stack, reads_labels in self._stacks:
             names = list(inspect.signature(stack.forward).parameters)
             wrap_forward(stack, Slot.PACKING, partial(self._run_stack, stack, names, reads_labels))
@@ -131,6 +132,23 @@ class PaddingRemover:
         if self._has_encoder and labels.ndim == 2:
             layouts[True] = Layout(last_positions(labels != IGNORED) + 1, labels.shape[1], device)
         return layouts if any(len(each.batch_indices) < each.sources.size for each in layouts.values()) else {}
+
+    def current_lengths(self) -> np.ndarray | None:
+        """Return the computed tokens of each sample in the model's current call, or None if it computes the padding."""
+        return self._layouts[False].lengths if self._layouts else None
+
+    @contextlib.contextmanager
+    def restricted_to(self, samples: slice) -> Iterator[None]:
+        """Let the enclosed code call a stack with only these samples of the model's current batch."""
+        whole = self._layouts
+        self._layouts = {
+            key: Layout(layout.lengths[samples], layout.width, layout.device, layout.prefix)
+            for key, layout in whole.items()
+        }
+        try:
+            yield
+        finally:
+            self._layouts = whole
 
     def _before_model_forward(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
         self._layouts = {} if args else self.layouts_of(kwargs, training=model.training)
@@ -209,7 +227,7 @@ def is_token_batch(batch: Mapping[str, Any]) -> bool:
     )
 
 
-def _find_stacks(model: Any) -> list[tuple[nn.Module, bool]]:
+def find_stacks(model: Any) -> list[tuple[nn.Module, bool]]:
     """Return (layer stack, is a seq2seq decoder) pairs. If stacks are nested, only the outer one packs its input."""
     from transformers import PreTrainedModel
 
@@ -265,11 +283,11 @@ def _pack_into_row(value: Any, layout: Layout, batch_indices: Tensor) -> Any:
 
 def _to_padded(outputs: list[Any], layout: Layout, sources: np.ndarray) -> Any:
     """Restore the padded shape of a layer stack's outputs. `sources` [samples, width] indexes their joined tokens."""
-    index = layout.index(sources.ravel())
+    index_on = cache(lambda device: layout.to(device).index(sources.ravel()))
 
     def gather(parts: list[Tensor]) -> Tensor:
         rows = [part.flatten(0, -2) for part in parts]
-        return (torch.cat(rows) if len(rows) > 1 else rows[0]).index_select(0, index)
+        return (torch.cat(rows) if len(rows) > 1 else rows[0]).index_select(0, index_on(rows[0].device))
 
     fields: dict[str, Any] = {"last_hidden_state": gather([each[0] for each in outputs]).unflatten(0, sources.shape)}
     if outputs[0].get("router_logits"):  # The load-balancing loss masks them with the padded attention mask.

@@ -104,7 +104,7 @@ def has_room_to_hide(
         accumulates: Whether several steps may share an exchange, which takes another copy of the gradients.
     """
     device = model_device(model)
-    weights = sum(parameter.nbytes for parameter in model.parameters())
+    weights = sum(each.nbytes for each in model.parameters() if each.requires_grad or each.device == device)
     capacity = total_bytes(device) if is_gpu(device) else total_memory() / local_workers
     per_element = UPDATE_BYTES + 2 * RESIDUAL_BYTES
     copies = 3 if accumulates else 2

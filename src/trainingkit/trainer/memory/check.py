@@ -20,8 +20,9 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.units import format_bytes
 from trainingkit.device import find_cuda, gpu_memory, unreserved_bytes
+from trainingkit.device.gpus import have_same_formats
 from trainingkit.recovery.diskspace import free_bytes
-from trainingkit.trainer.worker_memory import PROCESS_BYTES, HostMemory, MinimumMemory
+from trainingkit.trainer.worker_memory import PROCESS_BYTES, HostMemory, Link, MinimumMemory
 
 if TYPE_CHECKING:
     import torch
@@ -77,7 +78,10 @@ def check_memory(
         may_split: Raise `LayoutNeeded` for a model that does not fit whole, unless the recipe names a layout.
     """
     host, is_pretrained = host_memory(recipe, hosts=hosts), recipe.model_section().is_pretrained()
-    may_split = may_split and _can_split(recipe, info)
+    may_split = may_split and _can_split(recipe, info) and not recipe.splits_over_gpus
+    if recipe.splits_over_gpus and _check_gpu_split(recipe, info):
+        show(f"Estimated memory: the model stays resident on the {recipe.gpus_per_worker} GPUs of a worker.")
+        return ()
     depends_on_others = (recipe.parallel.auto and not may_split) or recipe.parallel.pipeline > host.workers
     if not parameters or (hosts > 1 and depends_on_others):
         check_workers_fit(recipe.workers, PROCESS_BYTES, available_bytes=host.ram)
@@ -114,6 +118,37 @@ def check_memory(
     if is_pretrained and estimate.is_replica:
         show(f"Estimated memory: {estimate.describe_fit()}")
     return _warnings(estimate, info)
+
+
+def needed_gpus_per_worker(recipe: Recipe) -> int:
+    """Return over how many of this host's GPUs a frozen base must be split. It is 1 if that is needless or futile."""
+    if recipe.workers == 1 or not (recipe.freezes_weights and recipe.leaves_layout_open and host_memory(recipe).gpus):
+        return 1
+    from trainingkit.trainer.balance.split_memory import split_obstacle
+    from trainingkit.trainer.memory.layouts import LayoutComparison, host_devices
+    from trainingkit.trainer.setup.open_data import open_data
+
+    host = host_memory(recipe)
+    corpus = open_data(recipe)
+    if split_obstacle(recipe, corpus.info) or not have_same_formats(range(recipe.workers)):
+        return 1
+    if _is_ample(recipe, corpus.info, recipe.model_section().parameter_count(corpus.info) or 0, host):
+        return 1
+    return LayoutComparison(recipe, corpus, on_gpu=True).gpus_per_worker(host_devices(recipe, host))
+
+
+def _check_gpu_split(recipe: Recipe, info: DataInfo) -> bool:
+    """Refuse an unsupported `gpus_per_worker`, and return whether a worker's GPUs hold the model without streaming."""
+    from trainingkit.trainer.balance.split_memory import check_split
+    from trainingkit.trainer.memory.layouts import LayoutComparison, host_devices
+    from trainingkit.trainer.setup.open_data import open_data
+
+    check_split(recipe, info)
+    host = host_memory(recipe.with_worker_per_gpu())
+    if not host.gpus:
+        return False
+    comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=True)
+    return comparison.holds_split(host_devices(recipe, host), recipe.gpus_per_worker or 1)
 
 
 def _is_ample(recipe: Recipe, info: DataInfo, parameters: int, host: HostMemory) -> bool:
@@ -158,7 +193,10 @@ def _advise_pooling(estimate: LaunchEstimate, info: DataInfo) -> list[str]:
     if not _can_split(recipe, info):
         return []
     comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=bool(host.gpus))
-    if not (count := comparison.hosts_needed(host_devices(recipe, host))):
+    devices = host_devices(recipe, host)
+    if host.hosts > 1 and len(host.gpus) > 1 and comparison.rank([devices], Link()):
+        return ["Or split the model over this machine's GPUs: start the run without --invite, or add --hosts 2."]
+    if not (count := comparison.hosts_needed(devices)):
         return []
     return [f"Or pool the memory of {count} machines like this one: start the run with --hosts {count} --invite."]
 

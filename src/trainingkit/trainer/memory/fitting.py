@@ -34,10 +34,12 @@ from trainingkit.models.packing import is_token_batch, packs_samples
 from trainingkit.models.streaming import weight_stream
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
+from trainingkit.parallel.gpu_split import gpu_split
 from trainingkit.trainer.balance.balancer import READ_INTERVAL_S, free_memory
 from trainingkit.trainer.balance.deal import MicroBatchLimit
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.global_loader import DealtBatch
+from trainingkit.trainer.balance.split_memory import SplitActivations, SplitMemory, checkpointing_order
 from trainingkit.trainer.batch import count_samples, fields
 from trainingkit.trainer.memory.measured_block import MeasuredBlock, measure_saved_bytes
 from trainingkit.trainer.memory_model import GPU_SHARE, MAX_TOKENS, MemoryModel, ParameterBytes, device_capacity
@@ -131,6 +133,8 @@ class MemoryFitter:
         self._stream, self._packs = weight_stream(state.model), packs_samples(state.model)
         self._memory, self._ranks = self._count_memory(), session().world_size
         self._activations, self._measured_tokens = self._memory.activations, 0
+        self._split = gpu_split(state.model)
+        self._split_memory = self._split and SplitMemory(state.model, recipe, self._memory, self._longest_sample)
         self._sizes = ParameterBytes(state.model, recipe)
         self._parameters = sum(self._sizes.shape(each).numel() for each in state.model.parameters())
         self._unexplained = 0 if is_gpu(self._device) else self._process_overhead()
@@ -260,7 +264,10 @@ class MemoryFitter:
 
     def _resident_frozen_bytes(self) -> int:
         stream = self._stream
-        return self._memory.frozen - (0 if stream is None else stream.streamed_bytes - stream.working_bytes)
+        memory = self._memory
+        if self._split and self._split_memory:
+            memory = self._split_memory.on_first_gpu(self._split.blocks[self._device])
+        return memory.frozen - (0 if stream is None else stream.streamed_bytes - stream.working_bytes)
 
     def _process_overhead(self) -> int:
         """Return a CPU worker's resident bytes other than its weights and `PROCESS_BYTES`, such as its dataset."""
@@ -276,11 +283,24 @@ class MemoryFitter:
             to_come = memory.gradients if self._ranks == 1 else 0  # With several ranks, they are in DDP's buckets.
             to_come += 0 if stream is None else stream.working_bytes - stream.loaded_bytes
             self._room = self._capacity - self._unexplained - max(held, allocated_bytes(self._device) + to_come)
+            self._read_other_gpus()
         else:
             held = max(held + self._unexplained, self._measure_held_bytes())
             held += max(stream.cache_sizes().values(), default=0) if stream else 0  # An exact pass reads the original.
             self._room = int(CPU_SHARE * (self._capacity - held))
         self._offer_longest_sample()
+
+    def _read_other_gpus(self) -> None:
+        """Limit the activations of a split model by the room on each of its GPUs."""
+        if self._split is None or self._split_memory is None:
+            return
+        rooms = [
+            device_capacity(self._recipe, device, 1) - allocated_bytes(device) - self._split_memory.lent_bytes(blocks)
+            for device, blocks in self._split.blocks.items()
+            if device != self._device
+        ]
+        counts = list(self._split.blocks.values())
+        self._activations = SplitActivations.of(self._activations, counts, [self._room, *rooms])
 
     def _measure_held_bytes(self) -> int:
         """Return a CPU worker's memory use between steps, or 0 if its allocator retains freed memory."""
@@ -304,6 +324,7 @@ class MemoryFitter:
         if nbytes > 0 and self._stream is not None and self._stream.releasable_bytes:
             share = 1.0 if is_gpu(self._device) else CPU_SHARE
             self._room += int(share * self._stream.release(math.ceil(nbytes / share)))
+            self._read_other_gpus()
 
     def _reproducible_tokens(self) -> float:
         """Return a reproducible token limit per micro-batch, from the budget and GPU size instead of free memory."""
@@ -312,7 +333,7 @@ class MemoryFitter:
         capacity = min(capacity, GPU_SHARE * total_bytes(self._device)) if on_gpu else capacity - PROCESS_BYTES
         if capacity == math.inf:
             return math.inf
-        room = int(capacity) - memory.frozen - memory.training_state
+        room = int(capacity) * (len(self._split.blocks) if self._split else 1) - memory.frozen - memory.training_state
         return max(1, memory.activations.max_tokens(room, self._blocks.always_checkpointed))
 
     def _is_left_to_budget(self) -> bool:
@@ -396,6 +417,8 @@ class _Blocks:
     def __init__(self, model: nn.Module, *, verifies: bool) -> None:
         self._model = model
         self._modules = model_blocks(model, outline_model(model))
+        if split := gpu_split(model):
+            self._modules = [self._modules[block] for _, block in checkpointing_order(tuple(split.blocks.values()))]
         self._kind = MeasuredBlock if verifies else CheckpointedBlock
         self._wrappers: dict[nn.Module, CheckpointedBlock] = {}
         self._restore_kv_cache: Callable[[], None] | None = None

@@ -1,7 +1,8 @@
-"""Compare layouts for a model too large for one device: weight streaming, pipelines, and sharding within hosts.
+"""Compare layouts for a model too large for one device: replicas, pipelines, sharding, and one host alone.
 
-Memory comes from `memory_model.py`. A step's time is that of its matmuls, including recomputed blocks, and of the
-transfers that computation cannot hide. Only the shapes of the weights are used.
+Memory comes from `memory_model.py`. A replica's compute time is that of its matmuls, including recomputed blocks, and
+of its own transfers. The exchange between replicas is forecast as for the codec "auto" (`sync/auto/decision.py`).
+Only the shapes of the weights are used.
 """
 
 from __future__ import annotations
@@ -16,19 +17,24 @@ from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import Feature
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.exchange_plan import plan_flat_exchange
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.models.streaming import CACHE_BYTES, MIN_HOST_RESERVE
 from trainingkit.parallel.blocks import outline_model
+from trainingkit.parallel.gpu_split import count_parts
 from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.splitting import check_cuts
 from trainingkit.parallel.stage_partition import slowest_speed_per_stage
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.planner.layout import BOUNDARY_BYTES
-from trainingkit.sync.auto.levels import START_CODEC, Level
+from trainingkit.sync.auto import forecast
+from trainingkit.sync.auto.decision import USEFUL_GAIN, Decision, Job, decide, forecast_hosts
+from trainingkit.sync.auto.estimates import GPU_CODEC_SHARE, describe_job
+from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.levels import Level, all_levels, within_limits
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.balance.deal import CostModel, body_matrices
+from trainingkit.trainer.balance.split_memory import SplitMemory
 from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss
@@ -42,7 +48,15 @@ from trainingkit.trainer.setup.prepare_model import (
     model_features,
     predicted_compute,
 )
-from trainingkit.trainer.worker_memory import BUS_RATE, DISK_RATE, PROCESS_BYTES, Device, HostMemory, Link
+from trainingkit.trainer.worker_memory import (
+    BUS_RATE,
+    DISK_RATE,
+    PROCESS_BYTES,
+    SHARDING_RATE,
+    Device,
+    HostMemory,
+    Link,
+)
 
 EFFICIENCY = 0.6
 """The speed of training as a fraction of that of one large matmul."""
@@ -55,11 +69,20 @@ MAX_HOSTS = 32
 
 @dataclass(frozen=True)
 class Candidate:
-    """A layout that fits, with its `[parallel]` settings and its predicted step time."""
+    """A layout that fits, with its `[parallel]` settings and its predicted step time.
+
+    Args:
+        sample_s: The seconds per sample, including the extra steps that compression needs for the same quality.
+        only_host: The host that trains without the others, if any.
+        remedy: If more hosts would gain nothing, what would change that.
+    """
 
     name: str
     settings: dict[str, Any]
     step_s: float
+    sample_s: float
+    only_host: int | None = None
+    remedy: str = ""
 
 
 def host_devices(recipe: Recipe, host: HostMemory, speeds: Sequence[float] | None = None) -> list[Device]:
@@ -71,6 +94,20 @@ def host_devices(recipe: Recipe, host: HostMemory, speeds: Sequence[float] | Non
         Device(max(0, int(size)), flops, max(0, spare - PROCESS_BYTES) if host.gpus else 0)
         for size, flops in zip(sizes, speeds or [Device.flops] * len(sizes), strict=True)
     ]
+
+
+def _group_by_worker(host: Sequence[Device], gpus_per_worker: int) -> list[Sequence[Device]]:
+    workers = len(host) // gpus_per_worker
+    return [host[worker::workers] for worker in range(workers)]
+
+
+def _exchange_link(link: Link) -> forecast.Link:
+    return forecast.Link(link.rate, link.latency_s)
+
+
+def _candidate(name: str, settings: dict[str, Any], decision: Decision, samples: int) -> Candidate:
+    sample_s = decision.step_s * (1.0 + decision.choice.extra_steps) / samples
+    return Candidate(name, settings, decision.step_s, sample_s, remedy=decision.remedy)
 
 
 class LayoutComparison:
@@ -88,47 +125,101 @@ class LayoutComparison:
         self._token_flops = costs.token + tokens.head_share * costs.label + costs.attention * tokens.sample
         self._recomputed_flops = 2 * sum(each.numel() for each in body_matrices(model))
 
-    def rank(self, hosts: Sequence[Sequence[Device]], link: Link) -> list[Candidate]:
-        """Return the layouts that fit on these hosts, the preferred one first."""
-        devices = [device for host in hosts for device in host]
-        found = [self._replicas(devices, link)]
-        found += [self._pipeline(hosts, link, n) for n in range(2, len(devices) + 1) if len(devices) % n == 0]
-        if self._on_gpu and (shards := math.gcd(*map(len, hosts))) > 1:
-            found.append(self._sharded(devices, link, shards))
+    def rank(
+        self, hosts: Sequence[Sequence[Device]], link: Link, gpus_per_worker: Sequence[int] | None = None
+    ) -> list[Candidate]:
+        """Return the layouts that fit on these hosts, the preferred one first.
 
-        def sample_s(candidate: Candidate) -> float:
-            recipe = self._recipe.with_layout(candidate.settings)
-            samples = recipe.samples_per_step(recipe.degrees(len(devices)).data_ranks)
-            return candidate.step_s / samples * (MIN_GAIN if candidate.settings else 1)
-
-        ranked = sorted(filter(None, found), key=sample_s)
+        Args:
+            gpus_per_worker: Each host's value of that setting. If any host splits a frozen base, all keep replicas.
+        """
+        gpus_per_worker = gpus_per_worker or [1] * len(hosts)
+        found = [self._replicas(hosts, link, gpus_per_worker)]
+        if max(gpus_per_worker) == 1:
+            alone = self._fastest_alone(hosts, with_replicas=found[0] is None) if len(hosts) > 1 else None
+            fits_on_a_host = alone is not None or any(all(map(self._fits_whole, host)) for host in hosts)
+            found += [alone, *self._meshes(hosts, link, may_cross=link.rate > SHARDING_RATE or not fits_on_a_host)]
+        ranked = sorted(filter(None, found), key=lambda each: each.sample_s * (MIN_GAIN if each.settings else 1))
         uncut = [each for each in ranked if "pipeline" not in each.settings]
         return uncut if uncut and uncut[0] is not ranked[0] and not self._can_cut() else ranked
+
+    def gpus_per_worker(self, host: Sequence[Device]) -> int:
+        """Return the fewest GPUs per worker with which a host keeps a frozen base resident, or 1 if none suffice."""
+        counts = (count for count in range(1, len(host) + 1) if len(host) % count == 0)
+        count = next((count for count in counts if self.holds_split(host, count)), 1)
+        return count if count > 1 and self._can_cut() else 1
+
+    def holds_split(self, host: Sequence[Device], gpus_per_worker: int) -> bool:
+        """Return whether each worker of a host keeps the frozen base resident on this many GPUs."""
+        memory = SplitMemory(self._model, self._recipe, self._memory(2), self._longest)
+        return all(memory.fits([gpu.capacity for gpu in gpus]) for gpus in _group_by_worker(host, gpus_per_worker))
 
     def hosts_needed(self, host: Sequence[Device]) -> int | None:
         """Return how many hosts like this one (at least two) fit the model with a margin, or None if it never fits."""
         host = [replace(each, capacity=int(0.95 * each.capacity)) for each in host]
         return next((n for n in range(2, MAX_HOSTS + 1) if self._pipeline([host] * n, Link(), n * len(host))), None)
 
-    def _replicas(self, devices: Sequence[Device], link: Link) -> Candidate | None:
-        memory, capacities = self._memory(len(devices)), [each.capacity for each in devices]
+    def _fits_whole(self, device: Device) -> bool:
+        memory = self._memory(1)
+        return memory.minimum(self._longest) <= device.capacity and not memory.streamed(device.capacity, self._longest)
+
+    def _meshes(self, hosts: Sequence[Sequence[Device]], link: Link, *, may_cross: bool) -> list[Candidate]:
+        """Return the meshes over all devices. Each replica stays inside a host, unless a pipeline `may_cross` links."""
+        devices = [device for host in hosts for device in host]
+        inside = math.gcd(*map(len, hosts))
+        most = len(devices) if may_cross else inside
+        found = [self._pipeline(hosts, link, stages) for stages in range(2, most + 1) if most % stages == 0]
+        if self._on_gpu and inside > 1:
+            found.append(self._sharded(devices, link, inside))
+        return list(filter(None, found))
+
+    def _fastest_alone(self, hosts: Sequence[Sequence[Device]], *, with_replicas: bool) -> Candidate | None:
+        """Return the best layout of a host that holds the model. If replicas fit everywhere, `decide` covers those."""
+        found = []
+        for index, host in enumerate(hosts):
+            has_replicas = with_replicas and all(map(self._fits_whole, host))
+            replicas = self._replicas([host], Link(), [1]) if has_replicas else None
+            for layout in filter(None, [replicas, *self._meshes([host], Link(), may_cross=False)]):
+                found.append(replace(layout, name=f"{layout.name} on one host alone", only_host=index))
+        # The first host is preferred, because its user expects the result there.
+        return min(found, key=lambda each: each.sample_s * (USEFUL_GAIN if each.only_host else 1), default=None)
+
+    def _replicas(
+        self, hosts: Sequence[Sequence[Device]], link: Link, gpus_per_worker: Sequence[int]
+    ) -> Candidate | None:
+        workers_by_host = list(map(_group_by_worker, hosts, gpus_per_worker))
+        workers = [gpus for host in workers_by_host for gpus in host]
+        memory = self._memory(len(workers))
+        capacities = [gpus[0].capacity for gpus in workers]
         is_dealt = self._recipe.batch.global_size is not None  # Long samples then go to the larger devices.
         shortest = round(self._sample) if is_dealt else self._longest
         if memory.minimum(self._longest) > max(capacities) or memory.minimum(shortest) > min(capacities):
             return None
-        tokens, rate = self._sample * self._recipe.samples_per_step(len(devices)), 0.0
         if (compact := self._int8_bytes()) <= min(memory.frozen, memory.frozen_room(min(capacities), self._longest)):
             memory = replace(memory, frozen=int(compact))
-        activations, streamed = memory.activations, [memory.streamed(each, self._longest) for each in capacities]
-        for device, size in zip(devices, streamed, strict=True):
-            room = device.capacity - memory.training_state - memory.frozen + size
-            per_pass = max(1, min(tokens / len(devices), activations.max_tokens(room, activations.blocks)))
-            kept = sum(activations.peak(round(self._sample), n) <= room for n in range(activations.blocks))
-            flops = self._token_flops + self._recomputed_flops * (1 if size else 1 - kept / max(1, activations.blocks))
-            copy_s = 2 * (size / BUS_RATE + max(0, size - device.spare_ram) / DISK_RATE)
-            rate += 1 / (flops / device.flops / EFFICIENCY + copy_s / per_pass)
-        step_s = max(tokens / rate, self._exchange_s(len(devices), link))  # The next step hides the exchange.
-        return Candidate("streaming replicas" if any(streamed) else "replicas", {}, step_s + 2 * link.latency_s)
+        samples = self._recipe.samples_per_step(len(workers))
+        share = samples / len(workers)
+        times = [1 / sum(1 / self._sample_s(memory, gpus, share) for gpus in host) for host in workers_by_host]
+        decision = decide(self._describe_job(samples, on_mesh=False), times, _exchange_link(link))
+        streams = any(len(gpus) == 1 and memory.streamed(gpus[0].capacity, self._longest) for gpus in workers)
+        name = "streaming replicas" if streams else "replicas"
+        if len(decision.hosts) < len(hosts):
+            name += f", which are fastest on {len(decision.hosts)} of the {len(hosts)} hosts"
+        return _candidate(name, {}, decision, samples)
+
+    def _sample_s(self, memory: MemoryModel, gpus: Sequence[Device], samples: float) -> float:
+        """Return the seconds per sample of a worker that has these devices and this many samples per step."""
+        activations = memory.activations
+        capacity = sum(gpu.capacity for gpu in gpus)
+        streamed = memory.streamed(capacity, self._longest)
+        room = capacity - memory.training_state - memory.frozen + streamed
+        per_pass = max(1, min(self._sample * samples, activations.max_tokens(room, activations.blocks)))
+        kept = sum(activations.peak(round(self._sample), count) <= room for count in range(activations.blocks))
+        flops = self._token_flops + self._recomputed_flops * (1 if streamed else 1 - kept / max(1, activations.blocks))
+        parts = count_parts(per_pass, math.ceil(samples), len(gpus))
+        speed = EFFICIENCY * min(gpu.flops for gpu in gpus) * len(gpus) * parts / (parts + len(gpus) - 1)
+        copy_s = 2 * (streamed / BUS_RATE + max(0, streamed - gpus[0].spare_ram) / DISK_RATE)
+        return self._sample * (flops / speed + copy_s / per_pass)
 
     def _pipeline(self, hosts: Sequence[Sequence[Device]], link: Link, stages: int) -> Candidate | None:
         devices, given = [device for host in hosts for device in host], self._recipe
@@ -171,8 +262,8 @@ class LayoutComparison:
             )
         step_s = batch_s * recipe.with_mesh_batches(degrees.data_ranks).step.accumulate
         name = f"{degrees.replicate} pipelines" if degrees.replicate > 1 else "a pipeline"
-        step_s += self._exchange_s(degrees.replicate, link) + 2 * link.latency_s
-        return Candidate(f"{name} of {stages} stages", settings, step_s)
+        step_s += 2 * link.latency_s if crossings else 0.0
+        return self._mesh_candidate(f"{name} of {stages} stages", settings, degrees, step_s, link)
 
     def _sharded(self, devices: Sequence[Device], link: Link, shards: int) -> Candidate | None:
         settings: dict[str, Any] = {"shard": shards}
@@ -192,7 +283,7 @@ class LayoutComparison:
         gathered = memory.frozen + memory.trained / (2 if footprint.gathers_cast else 1)
         send_s = (2 * gathered + memory.gradients) * (1 - 1 / shards) / BUS_RATE
         step_s = equal.step.accumulate * max(send_s, flops / min(each.flops for each in devices) / EFFICIENCY)
-        return Candidate(f"sharding over {shards} GPUs", settings, step_s + self._exchange_s(degrees.replicate, link))
+        return self._mesh_candidate(f"sharding over {shards} GPUs", settings, degrees, step_s, link)
 
     def _int8_bytes(self) -> float:
         """Return the bytes of the frozen weights if a CPU is likely to keep them in int8, and otherwise infinity."""
@@ -228,11 +319,39 @@ class LayoutComparison:
             return None
         return recipe
 
-    def _exchange_s(self, replicas: int, link: Link) -> float:
-        codec = self._recipe.sync.codec
-        level = Level(START_CODEC) if codec == AUTO_CODEC else fixed_level(codec)
-        size = 4 * sum(each.numel() for each in self._moments if each.requires_grad) / level.ratio / level.every
-        return plan_flat_exchange(replicas, low_rank=level.low_rank).messages_per_rank * size / link.rate
+    def _mesh_candidate(
+        self, name: str, settings: dict[str, Any], degrees: Degrees, compute_s: float, link: Link
+    ) -> Candidate:
+        """Forecast a mesh whose replicas each compute for `compute_s` per step. None of them can stand by."""
+        samples = self._recipe.with_layout(settings).samples_per_step(degrees.data_ranks)
+        times = [compute_s * degrees.replicate / samples] * degrees.replicate
+        decision = forecast_hosts(self._describe_job(samples, on_mesh=True), times, _exchange_link(link))
+        return _candidate(name, settings, decision, samples)
+
+    def _describe_job(self, samples: int, *, on_mesh: bool) -> Job:
+        """Describe the exchange that the recipe allows. On a mesh, "auto" neither hides it nor takes local steps."""
+        section = self._recipe.sync
+        if section.codec == AUTO_CODEC:
+            embeddings = section.embeddings is not False
+            limits = {"max_ratio": section.max_ratio, "min_density": section.min_density}
+            levels = all_levels(1 if on_mesh else section.max_every, embeddings=embeddings)
+            levels = [level for level in levels if within_limits(level, **limits)]
+        else:
+            embeddings = section.compresses_embeddings
+            levels = [fixed_level(section.codec)]
+        job = describe_job(self._model, levels, embeddings=embeddings)
+        codec_share = GPU_CODEC_SHARE if self._on_gpu else 1.0  # The meta model counts as being on a CPU.
+
+        def loads(ranks: int) -> dict[Level, ExchangeLoad]:
+            return {level: replace(load, code_s=codec_share * load.code_s) for level, load in job.loads(ranks).items()}
+
+        return replace(
+            job,
+            loads=loads,
+            samples=samples,
+            can_hide=section.codec == AUTO_CODEC and not on_mesh and self._recipe.memory.budget is None,
+            finetuning=self._recipe.model_section().is_pretrained(),
+        )
 
     def _memory(self, ranks: int) -> MemoryModel:
         if ranks not in self._memories:

@@ -11,8 +11,8 @@ Ranks compare, copy and gather each other's weights, so step 1 must choose the s
 
 Pretrained weights arrive deferred (`models.deferred`). They are read after step 2, so that a rank reads only its own
 part, and under FSDP one block at a time in step 5. `model.quantization` is applied as they are read. Without a mesh,
-frozen weights that do not fit are streamed instead (`models.streaming`). Without FSDP, int8 layers are then
-calibrated (`int8_base`).
+frozen weights that do not fit go to the worker's other GPUs (`split_base`), or are streamed (`models.streaming`).
+Without FSDP, int8 layers are then calibrated (`int8_base`).
 
 Per-layer formats and `memory.budget` are decided during training. Their wrappers take the positions of steps 1 and 3
 whenever they are installed; see `models.forward_wrappers`.
@@ -53,6 +53,7 @@ from trainingkit.models.token_rows import added_tokens
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.parallel.blocks import count_parameters, has_tied_embedding, model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
+from trainingkit.parallel.gpu_split import gpu_split
 from trainingkit.parallel.parallel_model import ParallelModel, shard_model
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
@@ -67,6 +68,7 @@ from trainingkit.precision.frozen_base import (
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.pretrained import agreed_digests, copy_pretrained_marks, mark_pretrained, pretrained_digests
+from trainingkit.trainer.balance.split_memory import SplitMemory
 from trainingkit.trainer.balance.stages import StageFit, stage_speeds
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss, loss_weight
@@ -80,6 +82,7 @@ from trainingkit.trainer.setup.packing_and_fusion import (
     pack_for_mesh,
     wants_fused_kernels,
 )
+from trainingkit.trainer.setup.split_base import split_base
 from trainingkit.trainer.setup.stage_codec import choose_stage_codec
 from trainingkit.trainer.setup.stage_weights import fetch_stage
 from trainingkit.trainer.state.rng import seed_all
@@ -309,10 +312,17 @@ def _training_room(model: nn.Module, config: KitConfig, session: Session, corpus
     """Return the bytes left for frozen weights when training on the longest sample, or None without streaming."""
     if corpus is None or not streams_weights(config):
         return None
-    ranks = max(session.world_size, 2 if session.is_elastic else 1)
-    memory = MemoryModel.of(model, config, ranks=ranks, on_gpu=is_gpu(session.device), compute=session.compute)
+    memory = _replica_memory(model, config, session)
+    longest = corpus.info.seq_len or 1
+    if split := gpu_split(model):
+        memory = SplitMemory(model, config, memory, longest).on_first_gpu(split.blocks[session.device])
     capacity = device_capacity(config, session.device, session.place.local_world_size)
-    return memory.frozen_room(capacity, corpus.info.seq_len or 1)
+    return memory.frozen_room(capacity, longest)
+
+
+def _replica_memory(model: nn.Module, config: KitConfig, session: Session) -> MemoryModel:
+    ranks = max(session.world_size, 2 if session.is_elastic else 1)
+    return MemoryModel.of(model, config, ranks=ranks, on_gpu=is_gpu(session.device), compute=session.compute)
 
 
 def _load_replica(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> str | None:
@@ -342,7 +352,11 @@ def _load_weights(
     model: nn.Module, device: torch.device, room: int | None, offloaded: Collection[torch.Tensor] = ()
 ) -> None:
     blocks = _as_single_chunk(model).blocks
-    load_within(model, device, room, blocks=blocks, frozen=pretrained_digests(model), offloaded=offloaded)
+    split = gpu_split(model)
+    remote = split.remote if split else None
+    load_within(
+        model, device, room, blocks=blocks, frozen=pretrained_digests(model), offloaded=offloaded, remote=remote
+    )
 
 
 def _has_frozen_base(config: KitConfig) -> bool:
@@ -414,6 +428,9 @@ def _as_single_chunk(model: nn.Module) -> Chunk:
 def _parallelize(
     model: nn.Module, recipe: Recipe | None, session: Session, corpus: Corpus | None
 ) -> tuple[SplitModel | None, Session]:
+    if recipe and corpus is not None and recipe.splits_over_gpus:
+        notice = split_base(model, recipe, session, corpus.info, _replica_memory(model, recipe, session))
+        return None, _with_note(session, "parallel", notice)
     if recipe is None or corpus is None or (mesh := session.mesh) is None:
         return None, session
     boundary, notice = choose_stage_codec(recipe.parallel.boundary, session)

@@ -32,6 +32,7 @@ from trainingkit.models.fused import REFERENCE, Fusion
 from trainingkit.models.speedups import COMPILE, TALLY
 from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
+from trainingkit.parallel.gpu_split import gpu_split
 from trainingkit.precision.matmuls import available_formats
 from trainingkit.trainer.session.session import Session
 
@@ -51,6 +52,8 @@ def compile_blocks(model: nn.Module) -> None:
 
 def compile_obstacle(config: KitConfig, session: Session, model: nn.Module) -> str | None:
     """Return why this rank cannot compile the model, or None."""
+    if gpu_split(model) is not None:
+        return "it does not support gpus_per_worker"
     used = features_of(config, session.world_size) | format_features(config, session)
     if outline_model(model) is None:
         used.add(Feature.NO_BLOCKS)

@@ -62,6 +62,8 @@ JOBS = {
     "rank16": GpuJob("8B QLoRA, rank 16", 42_000_000, 1.7, (24, 16, 4096), is_lora=True, same_alone="qlora8b"),
     "rank32": GpuJob("8B QLoRA, rank 32", 84_000_000, 1.7, (16, 32, 4096), is_lora=True, same_alone="qlora8b"),
     "fullsize": GpuJob("8B QLoRA at full size", 21_000_000, 1.7, (107, 32, 6144), is_lora=True),
+    # A host that splits a frozen base has one worker, so its two GPUs count as one here.
+    "split14b": GpuJob("14B LoRA, split over two GPUs", 32_000_000, 1.13, (24, 8, 6144), is_lora=True),
     "lora1b": GpuJob("1B LoRA", 6_300_000, 0.67, (12, 8, 8192), is_lora=True),
     "full500m": GpuJob("0.5B, all weights", 500_000_000, 5.0, (6, 1240, 1240), steps=100),
     "bert": GpuJob("BERT-base", 108_000_000, 0.125, (4, 1088, 1088), steps=1000, vectors=122_000),
@@ -122,6 +124,7 @@ GOALS = {
     "qlora8b-recipe-unequal": 1.15,
     "qlora8b-recipe-2and1": 1.35,
     "qlora8b-recipe-2and2": 1.6,
+    "split14b-recipe-equal": 1.6,
     "full500m-trainer-equal": 1.3,
     "nanogpt-launch-equal": 1.7,
     "lora1b-launch-overseas+logs": None,
