@@ -148,3 +148,11 @@ def test_invalid_options_are_refused_before_launch(options, field, found, next_s
         advise(**options)
     assert caught.value.field == field
     assert found in str(caught.value.found) and next_step in str(caught.value.next_step)
+
+
+def test_the_gain_of_a_short_job_counts_its_join_and_its_final_merge(command: Command):
+    job = "--params 84e6 --lora --step-alone 1.7s"
+    answers = [advise_at_home(command, f"{job} {steps}").splitlines()[0] for steps in ("--steps 200", "")]
+    short, long = (float(re.findall(r"\d\.\d", answer)[0]) for answer in answers)
+    assert 1.2 < short < long - 0.1
+    assert advise_at_home(command, f"{job} --steps 5").startswith("This job is too short")

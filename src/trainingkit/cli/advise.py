@@ -53,6 +53,7 @@ def advise(
     params: float | None = None,
     step_alone: Annotated[list[str] | None, Parameter(negative="", consume_multiple=True)] = None,
     step: str | None = None,
+    steps: int | None = None,
     backward_share: float = 2 / 3,
     time_codecs: Flag = False,
     lora: Flag = False,
@@ -73,7 +74,7 @@ def advise(
     Examples:
       trainingkit advise
       trainingkit advise my.toml --workers 2 --link 25mbit --delay 20ms --ranks 4
-      trainingkit advise --params 21e6 --lora --step-alone 1.7s 2.5s --link 20mbit --ping 60ms
+      trainingkit advise --params 21e6 --lora --step-alone 1.7s 2.5s --link 20mbit --ping 60ms --steps 200
       trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8
       trainingkit advise --lab 4 --link 100mbit
       torchrun --nnodes 4 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST:29400 -m trainingkit advise
@@ -103,6 +104,8 @@ def advise(
         for two equal GPUs, or for as many as --ranks.
     step
         With --params: time of one rank's share of a step without communication, for example 2.5s.
+    steps
+        Length of the job. The gain then counts the join and the final merge too. Default: a very long job.
     lora
         With --params: the parameters are LoRA adapters, which low-rank codecs cannot shrink.
     backward_share
@@ -130,10 +133,12 @@ def advise(
         step_alone=tuple(step_alone or ()),
     )
     options.check()
+    if steps is not None and not 1 <= steps < 1e12:
+        raise _option_error("steps", steps, "1 or more", "For example: --steps 200")
     if params is not None:
         from trainingkit.advise.facts import estimate_inputs
 
-        return _report_advice(estimate_inputs(options.stated_workload()), None, json_)
+        return _report_advice(estimate_inputs(options.stated_workload()), None, json_, steps)
     from trainingkit.config.recipe import load_recipe
 
     settings = [*(set_ or []), *workers_overrides(workers)]  # here --workers takes precedence over --set
@@ -141,7 +146,7 @@ def advise(
     loaded = load_recipe(name, recipe_overrides(name, model=model, data=data, settings=settings))
     loaded.model_section().download()
     inputs = _run_measurements(loaded, options)
-    return 0 if inputs is None else _report_advice(inputs, loaded, json_)
+    return 0 if inputs is None else _report_advice(inputs, loaded, json_, steps)
 
 
 def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs | None:
@@ -166,7 +171,7 @@ def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs 
     return inputs if place.rank == 0 else None
 
 
-def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Path | None) -> int:
+def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Path | None, steps: int | None) -> int:
     from trainingkit.sync.auto.advice import advise as advice_of
     from trainingkit.sync.section import SyncSection
 
@@ -178,6 +183,7 @@ def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Pat
         prefers_local_steps=section.max_every is not None,
         can_hide=not section.adaptive,
         pretraining=None if recipe is None else recipe.describe_pretraining(inputs.situation.ranks),
+        steps=steps,
     )
     print_advice(advice, inputs.notes, section)
     if json_path is not None:

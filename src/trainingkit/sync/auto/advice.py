@@ -14,8 +14,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from trainingkit.core.ring import ring_bytes
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.sync.auto.decision import Decision, Job, decide, find_remedy, forecast_hosts, without_watched_levels
+from trainingkit.sync.auto.decision import (
+    Decision,
+    Job,
+    decide,
+    find_remedy,
+    forecast_hosts,
+    job_overhead_s,
+    without_watched_levels,
+)
 from trainingkit.sync.auto.extra_steps import Pretraining, typical_extra_steps
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_level
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level, within_limits
@@ -140,6 +149,7 @@ def advise(
     prefers_local_steps: bool = False,
     can_hide: bool = False,
     pretraining: Pretraining | None = None,
+    steps: int | None = None,
 ) -> Advice:
     """Forecast all compression levels and recommend one.
 
@@ -148,6 +158,7 @@ def advise(
         prefers_local_steps: See `sync.auto.rule.choose_level`.
         can_hide: Whether to consider hidden exchanges. If one is best, it gets a row after its synchronous form.
         pretraining: Describes the run if it is known to start from random weights.
+        steps: The length of the job. With it, the answer counts the join and the end too.
     """
     plain, own = profile.plain, profile.own
     assert plain is not None and profile.ranks > 1
@@ -189,15 +200,25 @@ def advise(
     else:
         text = _explain_advice(rows, best, profile, verdict)
     rho = plain.sent_bytes / profile.link.bytes_per_s / profile.none_s
-    answer = _state_answer(job, hosts, profile.link, decision)
+    values = plain.sent_bytes / ring_bytes(4, profile.ranks)
+    gain_of = partial(_job_gain, values=values, link=profile.link, steps=steps)
+    answer = _state_answer(job, hosts, profile.link, decision, gain_of)
     return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text), answer)
 
 
-def _state_answer(job: Job, hosts: Sequence[float], link: Link, decision: Decision) -> str:
+def _job_gain(decision: Decision, *, values: float, link: Link, steps: int | None) -> float:
+    if steps is None:
+        return decision.gain
+    return decision.job_gain(steps, job_overhead_s(values, decision.choice.level, link))
+
+
+def _state_answer(
+    job: Job, hosts: Sequence[float], link: Link, decision: Decision, gain_of: Callable[[Decision], float]
+) -> str:
     """Say whether these hosts are worth using with the default settings. `decision` is the forecast for all of them."""
     helps = decision.gain > 1.0 + MIN_SPEEDUP
     are_equal = min(hosts) == max(hosts)
-    gain = f"about {decision.gain:.1f} times as fast as {'one' if are_equal else 'the fastest'} alone"
+    gain = f"about {gain_of(decision):.1f} times as fast as {'one' if are_equal else 'the fastest'} alone"
     if len(hosts) == 2:
         # Admission counts a joiner as being as fast as the first host.
         admission = decide(without_watched_levels(job), [min(hosts)] * 2, link)
@@ -210,11 +231,13 @@ def _state_answer(job: Job, hosts: Sequence[float], link: Link, decision: Decisi
             return f"A second worker would not help, so `train --invite` keeps it out by default. {admission.remedy}."
     if not helps:
         return f"Together, {len(hosts)} workers would be no faster than one. {find_remedy(job, hosts, link)}."
+    if gain_of(decision) <= 1.0:
+        return f"This job is too short to repay a join and a final merge. A long one would gain {decision.gain:.1f}x."
     answer = f"With the default compression, {len(hosts)} workers reach the same loss {gain}."
     if are_equal:
         return answer
     unbalanced = forecast_hosts(replace(job, shares=[1.0] * len(hosts)), hosts, link)
-    return f"{answer} Under `launch`, which cannot balance the batch, expect {unbalanced.gain:.1f}."
+    return f"{answer} Under `launch`, which cannot balance the batch, expect {gain_of(unbalanced):.1f}."
 
 
 def _compare_with_one_rank(decision: Decision, hosts: Sequence[float]) -> str:

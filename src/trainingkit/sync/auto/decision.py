@@ -19,6 +19,10 @@ from trainingkit.sync.auto.rule import SLACK, Choice, choose_level
 
 USEFUL_GAIN = 1.1
 """A remedy must reach the same quality this many times as soon as the fastest host alone."""
+OVERHEAD_TRIPS = 400
+"""The one-way delays that a job spends on its join, its snapshots and its end, as in `bench scale --parts pace`."""
+JOIN_BYTES_PER_VALUE = 0.25
+"""What the download of a joiner costs, which takes about twice these bytes while the first host trains alone."""
 REMEDY_FACTORS = (2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 128, 256, 512, 1024)
 
 
@@ -82,6 +86,16 @@ class Decision:
     def gain(self) -> float:
         """The speedup to the same quality, which counts the extra steps that the level needs."""
         return self.speedup / (1.0 + self.choice.extra_steps)
+
+    def job_gain(self, steps: int, overhead_s: float) -> float:
+        """Return the `gain` of a job that one host would finish in `steps`, given its `job_overhead_s`."""
+        return steps * self.alone_s / (steps * self.alone_s / self.gain + overhead_s)
+
+
+def job_overhead_s(values: float, level: Level, link: Link) -> float:
+    """Predict the seconds that a job with this many trainable values needs outside its steps for a further host."""
+    n_bytes = values * (JOIN_BYTES_PER_VALUE + level.final_bytes_per_value)
+    return n_bytes / link.bytes_per_s + OVERHEAD_TRIPS * link.latency_s
 
 
 def without_watched_levels(job: Job) -> Job:
