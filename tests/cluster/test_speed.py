@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from trainingkit.cluster.speed import UNKNOWN, SpeedMeter, SpeedReport, StepTimes, find_speedup
+from trainingkit.cluster.speed import UNKNOWN, JobClock, SpeedMeter, SpeedReport, StepTimes, find_speedup
 
 
 def measure(steps: list[StepTimes], period: int = 1, host_ranks: int = 1) -> float:
@@ -38,3 +38,16 @@ def test_a_slowdown_is_reported_once_within_a_minute_of_steps(step_s: float) -> 
     assert report.take_news(speeds, "") and not report.take_news(speeds, "")
     assert "0.67 times that of the fastest host (fast) alone, so one host would be faster" in report.format(speeds, "")
     assert report.take_news(speeds, "It costs")
+
+
+def test_a_job_counts_its_time_alone_its_join_and_its_merge(monkeypatch):
+    monkeypatch.setattr("time.monotonic", lambda: 0.0)
+    first = JobClock()
+    monkeypatch.setattr("time.monotonic", lambda: 50.0)  # 40 s alone, and a pause of 10 s
+    first.lose_since(40.0)
+    joiner = JobClock()
+    joiner.follow(first.elapsed_s, first.saved_s)
+    monkeypatch.setattr("time.monotonic", lambda: 150.0)
+    joiner.add_steps(100.0, 2.0, "a")
+    assert joiner.gain() == pytest.approx((40 + 200) / 150)
+    assert joiner.gain(remaining_s=30, speedup=2.0, merge_s=20) == pytest.approx((40 + 260) / 200)

@@ -11,13 +11,13 @@ import report_runs as runs
 
 from support.work import count_calls
 from trainingkit.cli.report import report
+from trainingkit.cluster.speed import SpeedReport
 from trainingkit.core import decisions
 from trainingkit.core.answers import Answer, Answers
 from trainingkit.core.errors import RunFolderError
-from trainingkit.core.records import Record
+from trainingkit.core.records import SPEED_EVENT, EventRecord, Record
 from trainingkit.report import read_run, render, write
 from trainingkit.report.page import script_json
-from trainingkit.report.speedup import estimate_speedup
 
 NASTY = "</script><script>alert(1)</script><b>ü\u2028{{ 7*7 }}"
 
@@ -81,47 +81,16 @@ def test_corrupt_answers_file_gives_a_report_warning(tmp_path, content):
     assert "answers.json could not be read" in render(read_run(run))
 
 
-def hosts_run(folder, workers, *, step_s, later=(), **start):
-    """Write a run on several hosts and read it back.
-
-    Each worker is (host name, local rank, tokens per second), and computes for 1 s per step after a slow first step.
-    `later` lists the workers of a second attempt.
-    """
-    rows: dict[int, list[Record]] = {}
-    for attempt, members in enumerate((workers, later), 1):
-        for rank, (host, local_rank, speed) in enumerate(members):
-            machine = {"local_rank": local_rank}
-            own = rows.setdefault(rank, [])
-            own.append(runs.start(rank, len(members), attempt=attempt, host=host, machine=machine, **start))
-            for number, scale in enumerate((9, 1, 1), 3 * attempt):
-                phases = {"forward": 0.4 * scale, "backward": 0.6, "update": 0.1}
-                own.append(runs.step(number, attempt=attempt, tokens=speed, step_s=step_s * scale, phases=phases))
-    return read_run(runs.make_run(folder, rows))
-
-
-@pytest.mark.parametrize(
-    ("workers", "later", "host", "alone_s"),
-    [
-        ([("a", 0, 100), ("b", 0, 300)], [], "b", 400 / 300 + 0.1),
-        ([("vm", 0, 100), ("vm", 0, 100)], [], "vm", 2.1),
-        ([("a", 0, 200), ("a", 1, 200), ("b", 0, 300)], [], "a", 700 / 400 + 0.1),
-        ([("a", 0, 100), ("b", 0, 300)], [("a", 0, 100)], "b", (400 / 300 + 0.1) * 250 / 400),
-        ([("a", 0, 100)], [("a", 0, 100), ("b", 0, 300)], "b", 400 / 300 + 0.1),
-    ],
-    ids=["unequal", "same name", "two workers on a host", "the fastest leaves", "the fastest joins late"],
-)
-def test_the_speedup_compares_with_the_fastest_host(tmp_path, workers, later, host, alone_s):
-    speedup = estimate_speedup(hosts_run(tmp_path, workers, later=later, step_s=1.25))
-    assert speedup is not None and speedup.host == host
-    assert (speedup.step_s, speedup.alone_s) == pytest.approx((1.25, alone_s))
-
-
-def test_the_speedup_is_marked_as_an_estimate_and_needs_replicas_on_several_hosts(tmp_path):
-    two = [("a", 0, 100), ("b", 0, 100)]
-    text = strip_scripts_and_styles(render(hosts_run(tmp_path / "slow", two, step_s=4.2)))
-    assert "0.50x <small>the speed of the fastest host alone (estimate)" in text and "slowed it down" in text
-    assert estimate_speedup(hosts_run(tmp_path / "mesh", two, step_s=2, sync={"mesh": "2 x shard"})) is None
-    assert estimate_speedup(hosts_run(tmp_path / "one", [("a", 0, 100), ("a", 1, 100)], step_s=2)) is None
+@pytest.mark.parametrize(("solo_speeds", "figure"), [([0.25, 0.8], "1.25x"), ([1.0, 2.0], "0.50x"), (None, None)])
+def test_the_page_shows_the_speedup_that_the_terminal_has_printed_last(tmp_path, solo_speeds, figure):
+    records: list[Record] = [runs.start(0, 1), runs.step(1), runs.step(2)]
+    for step, speeds in enumerate([[0.5, 0.5], solo_speeds] if solo_speeds else [], 1):
+        printed = SpeedReport(["a", "b"]).format(speeds, "")
+        records.append(EventRecord(attempt=1, step=step, time_s=step, event=SPEED_EVENT, text=printed))
+    text = strip_scripts_and_styles(render(read_run(runs.make_run(tmp_path, {0: records}))))
+    assert ("Did more hosts help?" in text) == ("fastest host (b) would need" in text) == bool(figure)
+    assert not figure or f"{figure} <small>the speed of the fastest host alone (estimate)" in text
+    assert ("slowed it down" in text) == (figure == "0.50x")
 
 
 def test_report_lists_number_formats_with_reasons(tmp_path):

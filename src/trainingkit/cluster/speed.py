@@ -4,6 +4,9 @@ Each rank times its steps, and the part of them that it would also need alone. T
 per second without the other hosts, divided by those of the whole run. A host's solo speed is the sum over its ranks,
 and the run's speedup is the inverse of the largest one. This assumes that compute time is proportional to the samples.
 
+The reported figure is the gain in time to the same loss, as in `sync.auto.decision`: a step counts for less if its
+compression level needs extra steps. A kit also counts its evaluations, joins and merges (`JobClock`).
+
 The solo speeds are attached to messages that no step waits for in addition: the control all-reduce of a kit, the
 launchers' reports under `launch`, and the job's store under `compress`.
 """
@@ -12,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -74,8 +78,12 @@ class SpeedMeter:
         self._window_s = MIN_WINDOW_S
         self._begin_window()
 
-    def add(self, step: StepTimes, level: object, period: int = 1) -> None:
-        """Add a step at a compression level that sends once in `period` steps. A level's first step is not timed."""
+    def add(self, step: StepTimes, level: object, period: int = 1, extra_steps: float = 0.0) -> None:
+        """Add a step at a compression level that sends once in `period` steps. A level's first step is not timed.
+
+        Args:
+            extra_steps: The additional steps that the level needs for the same loss, as a fraction.
+        """
         if level != self._level:
             self._level = level
             self._window_s = MIN_WINDOW_S
@@ -89,14 +97,14 @@ class SpeedMeter:
         self._seconds += step.seconds
         has_enough_steps = self._steps >= MIN_STEPS or self._seconds >= LONG_S
         if self._steps % period == 0 and has_enough_steps and self._seconds >= self._window_s:
-            self._end_window()
+            self._end_window(extra_steps)
 
     def _begin_window(self) -> None:
         self._periods: list[StepTimes] = []
         self._steps = 0
         self._seconds = 0.0
 
-    def _end_window(self) -> None:
+    def _end_window(self, extra_steps: float) -> None:
         periods = sorted(self._periods, key=lambda times: times.seconds)
         if len(periods) >= MIN_PERIODS_TO_TRIM:
             periods.pop()  # It may include compilation, an evaluation or a checkpoint.
@@ -105,7 +113,7 @@ class SpeedMeter:
             total.add(times)
         if total.samples > 0 and total.all_samples > 0 and total.compute_s > 0:
             alone_s = total.compute_s * total.all_samples / total.samples + self._host_ranks * total.update_s
-            self.solo_speed = total.seconds / alone_s
+            self.solo_speed = (1.0 + extra_steps) * total.seconds / alone_s
         else:
             self.solo_speed = 0.0
         self._window_s = min(WINDOW_GROWTH * self._window_s, MAX_WINDOW_S)
@@ -117,6 +125,50 @@ def find_speedup(solo_speeds: Sequence[float]) -> float | None:
     if len(solo_speeds) < 2 or min(solo_speeds) < 0 or not 0 < max(solo_speeds) < math.inf:
         return None
     return 1 / max(solo_speeds)
+
+
+class JobClock:
+    """Compares a whole job with one host. Time outside the steps of several hosts counts for both, unless it is lost.
+
+    Attributes:
+        saved_s: How much longer one host would have needed so far.
+        fastest_host: The host that the latest measured steps were compared with, or "" if there were none.
+    """
+
+    def __init__(self) -> None:
+        self.saved_s = 0.0
+        self.fastest_host = ""
+        self._began_s = time.monotonic()
+
+    @property
+    def elapsed_s(self) -> float:
+        """The seconds since the job's first worker built its model."""
+        return time.monotonic() - self._began_s
+
+    def follow(self, elapsed_s: float, saved_s: float) -> None:
+        """Continue from the clock of a worker that has trained for longer."""
+        self._began_s = time.monotonic() - elapsed_s
+        self.saved_s = saved_s
+
+    def add_steps(self, seconds: float, speedup: float, fastest_host: str) -> None:
+        """Count steps of several hosts."""
+        self.saved_s += seconds * (speedup - 1.0)
+        self.fastest_host = fastest_host
+
+    def lose_since(self, began_s: float) -> None:
+        """Count a pause that one host would not have needed, from a time of `time.monotonic` until now."""
+        self.saved_s -= time.monotonic() - began_s
+
+    def gain(self, remaining_s: float = 0.0, speedup: float = 1.0, merge_s: float = 0.0) -> float:
+        """Return one host's time divided by the job's, if steps with this speedup and a merge are still to come."""
+        elapsed_s = self.elapsed_s
+        return max(0.0, elapsed_s + self.saved_s + speedup * remaining_s) / (elapsed_s + remaining_s + merge_s)
+
+
+def describe_gain(gain: float, fastest_host: str) -> str:
+    """Return the words with which the terminal and the HTML report state a speedup."""
+    text = f"{gain:.2f} times that of the fastest host ({fastest_host}) alone"
+    return f"{text}, so one host would be faster" if gain < SLOWDOWN else text
 
 
 class SpeedReport:
@@ -152,9 +204,7 @@ class SpeedReport:
         entries = {}
         if speedup := find_speedup(solo_speeds):
             fastest = self._hosts[solo_speeds.index(max(solo_speeds))]
-            entries["speed"] = f"{speedup:.2f} times that of the fastest host ({fastest}) alone"
-            if speedup < SLOWDOWN:
-                entries["speed"] += ", so one host would be faster"
+            entries["speed"] = describe_gain(speedup, fastest)
         with contextlib.suppress(OSError):  # The agent may have ended.
             entries["sent"] = self._describe_traffic()
         entries["quality"] = quality.removesuffix(".") or "no known cost"

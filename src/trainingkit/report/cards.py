@@ -6,6 +6,7 @@ the speedup, `watch` the current state, and a price the cost.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from dataclasses import dataclass
 from itertools import pairwise
@@ -13,16 +14,18 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
+from trainingkit.core.records import SPEED_EVENT
 from trainingkit.core.units import format_count, format_seconds
 from trainingkit.report import sentences, summary
 from trainingkit.report.figures import phase_color
 from trainingkit.report.rundata import RunData
 from trainingkit.report.sentences import plural
 from trainingkit.report.slow_machine import slow_machine, slow_stage
-from trainingkit.report.speedup import Speedup, estimate_speedup
 from trainingkit.report.steptable import StepTable
 
 RECENT_CHANGES = 3
+
+PRINTED_SPEED = re.compile(r"(\d{1,6}\.\d\d) times that of the fastest host \((.{1,255}?)\) alone(, so one host)?")
 
 
 @dataclass(frozen=True)
@@ -47,10 +50,11 @@ class Card:
 
 def headline_cards(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Card]:
     """Return the summary cards in display order."""
-    shares, speedup = summary.time_shares(run, table), estimate_speedup(run)
+    shares = summary.time_shares(run, table)
+    speedup = _speedup_card(run)
     return [
         _loss_card(run, table),
-        *([_speedup_card(speedup)] if speedup else []),
+        *([speedup] if speedup else []),
         _time_card(shares, summary.snapshot_cost(run)),
         *([] if run.is_single_process else [_rank_card(run, comparison)]),
         _run_card(run, table),
@@ -66,15 +70,19 @@ def _loss_card(run: RunData, table: StepTable) -> Card:
     return Card("Did the loss fall?", sentences.loss_headline(change), (text,), unit=change.unit if change else "")
 
 
-def _speedup_card(speedup: Speedup) -> Card:
+def _speedup_card(run: RunData) -> Card | None:
+    """Show the figure that the run has printed last (`cluster.speed`), if it has measured one."""
+    texts = [event.text for event in run.events if event.event == SPEED_EVENT]
+    printed = next(filter(None, map(PRINTED_SPEED.search, [run.uses.get("speed", ""), *reversed(texts)])), None)
+    if printed is None:
+        return None
+    gain, host, is_slower = printed.groups()
+    verdict = ", so the others slowed it down" if is_slower else ""
     text = (
-        f"A step took {format_seconds(speedup.step_s)}. The fastest host, {speedup.host}, would need about "
-        f"{format_seconds(speedup.alone_s)} alone{', so the others slowed it down' if speedup.factor < 1 else ''}.",
-        "This is estimated from its compute time in this run, without start-up and evaluation. "
-        "It is too high if the hosts share CPU cores or a GPU.",
+        f"Alone, the fastest host ({host}) would need about {gain} times as long for the same loss{verdict}.",
+        "This is estimated from its compute time in this run. It is too high if the hosts share CPU cores or a GPU.",
     )
-    unit = "the speed of the fastest host alone (estimate)"
-    return Card("Did more hosts help?", f"{speedup.factor:.2f}x", text, unit=unit)
+    return Card("Did more hosts help?", f"{gain}x", text, unit="the speed of the fastest host alone (estimate)")
 
 
 def _time_card(shares: summary.TimeShares | None, snapshots: summary.SnapshotCost) -> Card:

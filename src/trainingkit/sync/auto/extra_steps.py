@@ -7,6 +7,7 @@ Only sums and products are used, so that all ranks get the same bits.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -65,6 +66,7 @@ PERIODS = (2, 3, 4, 6, 8, 12, 16)
 """The numbers of steps per update that "auto" considers."""
 
 
+@functools.cache
 def typical_extra_steps(level: Level) -> float:
     """Return the additional steps as a fraction of plain DDP's, for a job whose weights may be pretrained.
 

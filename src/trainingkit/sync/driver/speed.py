@@ -20,6 +20,7 @@ from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.speed import UNKNOWN, SpeedMeter, SpeedReport, StepTimes
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.logging import LOG
+from trainingkit.sync.auto.extra_steps import typical_extra_steps
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.rule import quality_note
 from trainingkit.sync.contract import Sync
@@ -65,7 +66,7 @@ class LoopTimer:
             self._clock_s += waited_s
             self.waited_s += waited_s
             times = StepTimes(seconds, seconds - waited_s, samples=1, all_samples=self._ranks)
-            self.meter.add(times, self.level, self.level.steps_per_message)
+            self.meter.add(times, self.level, self.level.steps_per_message, typical_extra_steps(self.level))
         self._stepped_at_s = now_s
 
 
