@@ -121,10 +121,10 @@ def pace() -> str:
         row = Row(stored["run"])
         printed = "-" if stored["stayed_out"] or stored["printed"] is None else f"{stored['printed']:.2f}"
         advised = f"{stored['advised']:.1f}" if stored["advised"] else "-"
-        figures = f"{stored['job_s']:.0f} s", f"{stored['speedup']:.2f}", printed, advised
+        figures = f"{stored['job_s']:.0f} s", f"{stored['speedup']:.2f}", f"{stored['gain']:.2f}", printed, advised
         outcome = "The joiner stays out" if stored["stayed_out"] else f"`{stored['level']}`"
         lines.append((row.job.title, ENTRIES[row.entry], row.setup_title, *figures, outcome))
-    header = ("Job", "Entry point", "Setup", "Time", "Speedup", "Printed", "Advised", "Level")
+    header = ("Job", "Entry point", "Setup", "Time", "Speedup", "To the same loss", "Printed", "Advised", "Level")
     return f"{table(header, lines)}\n\n{_summarize_checks(result.checks)}"
 
 

@@ -11,7 +11,7 @@ import itertools
 import re
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,12 +33,15 @@ from trainingkit.bench.suite.scale.pace_jobs import (
 )
 from trainingkit.bench.suite.scale.runs import Machines, ObservedRun, read_cpu_ticks
 from trainingkit.core import toml
-from trainingkit.core.records import StartRecord
+from trainingkit.core.records import EvalRecord, StartRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.workers.job_reports import JobStatus
 from trainingkit.netlab import Lab
 from trainingkit.netlab.network import burst_bytes
 from trainingkit.netlab.spec import DEVICE
+from trainingkit.sync.auto.extra_steps import typical_extra_steps
+from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.every import parse_every
 from trainingkit.sync.footprint import bucket_size_mb
 
 LATE_PASSES = 3
@@ -50,6 +53,7 @@ MIN_BURST_BYTES = 3200
 QUEUE_BYTES = 70_000
 PRINTED = re.compile(r"speed: ([\d.]+) times")
 ADVISED = re.compile(r"about ([\d.]+) times")
+STREAM = re.compile(r"stream\(.*?\)(\|\w+(\(.*?\))?)+")
 SCRIPT = "train.py"
 SCRIPTS = {
     LAUNCH: f"""import torch.distributed as dist
@@ -71,23 +75,29 @@ trainer.save_model()
 
 
 @contextlib.contextmanager
-def open_row(row: Row, machines: Machines) -> Iterator[PaceRun]:
+def open_row(row: Row, machines: Machines, recipe: Sequence[str] = ()) -> Iterator[PaceRun]:
     """Yield a run on new emulated hosts, none of which has started."""
     folder = (machines.folder / row.name).absolute()
     folder.mkdir()
     with Lab(dataclasses.replace(row.lab_spec(), disks=folder / "disks")) as lab:
-        yield PaceRun(lab, folder, row, machines)
+        yield PaceRun(lab, folder, row, machines, recipe)
 
 
 class PaceRun(ObservedRun):
-    """The run of one row."""
+    """The run of one row.
 
-    def __init__(self, lab: Lab, folder: Path, row: Row, machines: Machines) -> None:
+    Args:
+        recipe: Arguments of `train` that replace the stand-in. The hosts are then forks of the preloaded process.
+    """
+
+    def __init__(self, lab: Lab, folder: Path, row: Row, machines: Machines, recipe: Sequence[str]) -> None:
         env = {**machines.env, ROW_VARIABLE: row.name, FOLDER_VARIABLE: str(folder), "HF_HUB_OFFLINE": "1"}
         env[STEPS_VARIABLE] = str(row.steps)
         super().__init__(lab, folder, row.setup.route, env)
         self.alive = {0}
         self._row = row
+        self._recipe = recipe
+        self._wrap = machines.fork if recipe else list
         self._machines = machines
 
     def measure(self, starting: contextlib.AbstractContextManager[Any]) -> dict[str, Any]:
@@ -117,6 +127,7 @@ class PaceRun(ObservedRun):
             "printed": next(map(float, reversed(PRINTED.findall(output))), None),
             "advised": advised,
             "level": level,
+            "extra_steps": _find_extra_steps(level),
             "stayed_out": row.hosts > 1 and members <= row.workers(0),
             "start_s": passes[0][0] - began_s,
             "waits_s": sum(gap for gap in gaps if gap < MIN_PAUSE_S),
@@ -125,6 +136,10 @@ class PaceRun(ObservedRun):
             "sent_bytes": round(self.lab.counters(0).sent_bytes * row.job.shrink),
             "cpu": busy / max(1, total),
         }
+
+    def read_final_loss(self) -> float:
+        """Return the last validation loss of a finished job."""
+        return self._of_kind(EvalRecord)[-1].metrics["loss"]
 
     def _shrink_bursts(self) -> None:
         """Scale the bytes that an uplink lets pass at once. Whole messages would otherwise take no time."""
@@ -146,8 +161,9 @@ class PaceRun(ObservedRun):
             words = ["launch", "--hosts", str(row.hosts)] if row.hosts > 1 else ["launch", "--standalone"]
         else:
             bucket_mb = 0.999 * bucket_size_mb(row.job.parameters) / row.job.shrink  # Rounding must not merge buckets.
-            words = ["train", name, "--set", f"run.folder={RUN_FOLDER}", "--set", f"sync.bucket_mb={bucket_mb}"]
-        command = [*TRAININGKIT, *words, "--workers", str(row.workers(0))]
+            words = ["train", *(self._recipe or [name]), "--set", f"run.folder={RUN_FOLDER}"]
+            words += ["--set", f"sync.bucket_mb={bucket_mb}"]
+        command = self._wrap([*TRAININGKIT, *words, "--workers", str(row.workers(0))])
         script = ["--", name] if row.entry == LAUNCH else []
         if row.hosts == 1:
             self.start(0, [*command, *script])
@@ -178,7 +194,7 @@ class PaceRun(ObservedRun):
     def _start_joiners(self) -> None:
         for host in range(1, self._row.hosts):
             workers = str(self._row.workers(host))
-            self.start(host, [*TRAININGKIT, "join", "--allow-code", "--workers", workers], invited=True)
+            self.start(host, self._wrap([*TRAININGKIT, "join", "--allow-code", "--workers", workers]), invited=True)
             self.alive.add(host)
 
     def _read_passes(self) -> list[list[float]]:
@@ -198,12 +214,18 @@ class PaceRun(ObservedRun):
         return str(self.level) if members > 1 else "none", members
 
 
+def _find_extra_steps(level: str) -> float:
+    """Return the extra steps that the table charges a streaming level, which a sleeping model cannot show."""
+    spec = STREAM.search(level)
+    return typical_extra_steps(Level.from_local_steps(parse_every(spec[0]))) if spec else 0.0
+
+
 def _ask_for_advice(row: Row) -> float | None:
     """Return the gain that `trainingkit advise` predicts for the job at full size, or None if it predicts none."""
     step_s = row.job.step_s * row.setup.batch / BATCH
     times = [f"{step_s * slowdown / row.workers(host)}s" for host, slowdown in enumerate(row.setup.slowdowns)]
     command = [*TRAININGKIT, "advise", "--params", str(row.job.parameters), "--step-alone", *times]
-    command += ["--link", f"{HOME_UP_BPS:.0f}bit", "--ping", f"{row.setup.round_trip_s}s"]
+    command += ["--link", f"{HOME_UP_BPS:.0f}bit", "--ping", f"{row.setup.round_trip_s}s", "--steps", str(row.steps)]
     if row.job.is_lora:
         command.append("--lora")
     answer = subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -66,9 +66,8 @@ class StandIn(nn.Module):
         """Return the mean loss of the samples with the numbers `labels`."""
         began_s = time.monotonic()
         seconds = float(self._sample_seconds[labels.numpy()].sum())
-        if self._passes is not None and torch.is_grad_enabled():
-            with self._passes.open("a", encoding="ascii") as file:
-                file.write(f"{began_s} {seconds}\n")
+        if torch.is_grad_enabled():
+            record_pass(self._passes, began_s, seconds)
 
         def sleep_until(share: float, _gradient: Tensor | None = None) -> None:
             time.sleep(max(0.0, began_s + share * seconds - time.monotonic()))
@@ -98,15 +97,31 @@ def _read_row() -> Row:
     return Row(os.environ[ROW_VARIABLE], int(os.environ[STEPS_VARIABLE]))
 
 
-def build_model() -> StandIn:
-    """Build this host's model. A worker then waits until the benchmark starts its clock."""
+def find_passes_file() -> Path | None:
+    """Return the file for `record_pass` on the first worker of the first host, and None elsewhere."""
+    is_first = socket.gethostname() == "h0" and os.environ.get("LOCAL_RANK", "0") == "0"
+    return Path(os.environ[FOLDER_VARIABLE], PASSES_FILE) if is_first else None
+
+
+def record_pass(passes: Path | None, began_s: float, seconds: float) -> None:
+    """Append the start and the duration of a training pass to a file, if there is one."""
+    if passes is not None:
+        with passes.open("a", encoding="ascii") as file:
+            file.write(f"{began_s} {seconds}\n")
+
+
+def wait_for_start() -> None:
+    """Tell the benchmark that this host has built its model, and wait until the clock starts."""
     folder = Path(os.environ[FOLDER_VARIABLE])
-    host = socket.gethostname()
-    is_first = host == "h0" and os.environ.get("LOCAL_RANK", "0") == "0"
-    model = StandIn(_read_row(), int(host.removeprefix("h")), folder / PASSES_FILE if is_first else None)
-    (folder / host).touch()
+    (folder / socket.gethostname()).touch()
     while not (folder / START_FILE).exists():
         time.sleep(0.05)
+
+
+def build_model() -> StandIn:
+    """Build this host's model, and wait for the start."""
+    model = StandIn(_read_row(), int(socket.gethostname().removeprefix("h")), find_passes_file())
+    wait_for_start()
     return model
 
 

@@ -38,6 +38,7 @@ NOTES = [
 ]
 PACE_NOTES = [
     "speedup is the time of the whole job on the first host alone, divided by job_s.",
+    "gain also counts the level's typical extra steps to the same loss, as printed and advised do.",
     "start_s precedes the first pass, and end_s follows the last. pauses_s sums the gaps of 2 s or more between "
     "passes, and waits_s the shorter ones.",
 ]
@@ -117,7 +118,9 @@ def _pace_rows(stages: Stages) -> list[dict[str, Any]]:
         if row.hosts > 1 and row.name in jobs and row.baseline in jobs:
             stage = jobs[row.name]
             alone_s = jobs[row.baseline]["job_s"]
-            rows.append({"run": row.name, "speedup": alone_s / stage["job_s"], "alone_s": alone_s, **stage})
+            speedup = alone_s / stage["job_s"]
+            gain = speedup / (1.0 + stage.get("extra_steps", 0.0))
+            rows.append({"run": row.name, "speedup": speedup, "gain": gain, "alone_s": alone_s, **stage})
     return rows
 
 
@@ -128,8 +131,8 @@ def _pace_checks(row: dict[str, Any]) -> list[Check]:
     if goal := GOALS.get(name, None if Row(name).entry == LAUNCH else NO_SLOWDOWN):
         checks.append(_check(f"speedup@{name}", row["speedup"], f">= {goal}"))
     if not row["stayed_out"]:
-        checks.append(_check(f"printed_error@{name}", abs((row["printed"] or 0) / row["speedup"] - 1), "<= 0.15"))
-    checks.append(_check(f"advised_error@{name}", abs((row["advised"] or 1) / row["speedup"] - 1), "<= 0.15"))
+        checks.append(_check(f"printed_error@{name}", abs((row["printed"] or 0) / row["gain"] - 1), "<= 0.15"))
+    checks.append(_check(f"advised_error@{name}", abs((row["advised"] or 1) / row["gain"] - 1), "<= 0.15"))
     return checks
 
 
