@@ -16,6 +16,7 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.report.rundata import read_run
+from trainingkit.sync.auto.levels import LevelChange, stream_level, write_change
 from trainingkit.trainer.callbacks import Callback
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.tuning.compute_dtype import starts_in_fp16
@@ -136,12 +137,16 @@ def test_several_hosts_start_from_fp32_if_auto_may_hide_their_exchange():
 
 
 @pytest.mark.gpu(2, simulated=True)
-def test_lora_on_two_invited_t4s_has_the_precision_of_one(tmp_path):
+@pytest.mark.parametrize("streams", [False, True])
+def test_lora_on_two_invited_t4s_has_the_precision_of_one(tmp_path, streams):
     write_base(tmp_path, OVERFLOWS["activations"])
     common = ("run.steps=4", "batch.global=4", "eval.samples=2", "eval.answers=0")
     alone = finetune(tmp_path, "alone", *common)
     words = ["train", "finetune", "--model", str(tmp_path / "base"), "--data", str(tmp_path / "chats.jsonl")]
     words += [word for each in (*common, "run.folder=runs/job") for word in ("--set", each)]
+    if streams:
+        write_change(tmp_path / "levels.jsonl", LevelChange(0, stream_level(2), "recorded"))
+        words += ["--set", f"sync.replay={tmp_path / 'levels.jsonl'}"]
     t4 = {"SIMULATED_CUDA_CAPABILITY": "7.5"}
     with contextlib.ExitStack() as stack:
         hosts = Hosts(tmp_path, stack)
@@ -150,6 +155,9 @@ def test_lora_on_two_invited_t4s_has_the_precision_of_one(tmp_path):
         )
         hosts.start(1, "join", hosts.expect(0, r"trainingkit join (\S+)\s")[1], env=t4 | {"CUDA_VISIBLE_DEVICES": "1"})
         hosts.finish(0, 0, 1)
+        output = hosts.commands[0].stdout()
+    assert "recomputed in fp32" in output and "aborted" not in output
+    assert not streams or "Final synchronization" in output
     uses = read_run(hosts.run(0)).uses
     assert uses["Precision"].startswith("fp16 with loss scaling")
     assert (uses["Precision"], uses["Fused kernels"]) == (alone.uses["Precision"], alone.uses["Fused kernels"])

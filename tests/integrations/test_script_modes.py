@@ -23,6 +23,7 @@ long, slow = pytest.mark.long, pytest.mark.slow
 SCRIPT = Path(__file__).parents[1] / "support/linear_script.py"
 HIDDEN = "hidden|none"
 STREAM = "stream(3)|none"
+DELAYED = "stream(4, tau=3)|none"
 BOTH = [pytest.param(STREAM, marks=long), pytest.param(HIDDEN, marks=slow)]
 
 
@@ -83,6 +84,35 @@ def test_workers_do_not_wait_for_each_other_and_save_what_a_callback_has_pruned(
 
     assert_plain_result(tmp_path, run_plain(tmp_path, **options))
     assert "sees each worker's own gradient" in output and "Warning" not in output
+
+
+@long
+def test_workers_several_steps_apart_log_every_step_and_divide_an_evaluation_without_merging(tmp_path):
+    arguments = {"logging_steps": 1, "load_best_model_at_end": True, "greater_is_better": True}
+    options = {"traces": False, "held_out": 35, "arguments": arguments}
+    train(tmp_path, DELAYED, far_ahead=[[7, 0], [11, 1], [18, 0]], **options)
+
+    plain = run_plain(tmp_path, **options)
+    weights, log = read_result(tmp_path)
+    for entry, expected in zip(log, read_result(plain)[1], strict=True):
+        for name in ("step", "epoch", "loss", "learning_rate", "train_loss"):
+            assert entry.get(name, -1) == pytest.approx(expected.get(name, -1), rel=1e-4)
+    saved, plain_saved = read_checkpoints(tmp_path), read_checkpoints(plain)
+    torch.testing.assert_close(saved["checkpoint-30"], plain_saved["checkpoint-30"])
+    torch.testing.assert_close(dict(weights), saved["checkpoint-15"])
+    assert not torch.allclose(weights["first.weight"], plain_saved["checkpoint-15"]["first.weight"], atol=1e-3)
+    inputs = torch.stack([row["x"] for row in torch.load(tmp_path / "result.pt")["rows"][:35]])
+    best_loss = (inputs @ (weights["first.weight"] - 2 * weights["second.weight"]).T).mean().item()
+    assert next(entry["eval_loss"] for entry in log if "eval_loss" in entry) == pytest.approx(best_loss, rel=1e-5)
+    assert len(list(tmp_path.glob("evaluated-*"))) == 2
+
+
+@long
+def test_workers_several_steps_apart_serve_a_request_of_the_first_one_once(tmp_path):
+    output = train(tmp_path, DELAYED, requests=[[6, 0, "should_log"], [24, 0, "should_training_stop"]])
+
+    assert_plain_result(tmp_path, run_plain(tmp_path, requests=[[9, 0, "should_log"], [25, 0, "should_training_stop"]]))
+    assert "served 3 steps later" in output
 
 
 WRITES = itertools.product(
@@ -161,6 +191,7 @@ def test_one_worker_skips_a_step_on_a_batch_of_its_own(tmp_path, codec):
     ("codec", "killed", "step"),
     [
         pytest.param(STREAM, 0, 32, marks=long),
+        pytest.param(DELAYED, 0, 32, marks=long),
         pytest.param(HIDDEN, 0, 32, marks=slow),
         pytest.param(STREAM, 2, 30, marks=slow),
         pytest.param(STREAM, 2, 35, marks=slow),

@@ -27,6 +27,9 @@ DEFAULTS = {
     "nan_step": None,  # The second worker's gradient is NaN in this step,
     "other_batch_step": None,  # or it reads another batch.
     "counts_trips": False,
+    "traces": True,
+    "far_ahead": [],  # Each has a step, and the rank that must begin the second after it before the other begins it.
+    "held_out": 4,
 }
 OPTIONS = DEFAULTS | json.loads(sys.argv[1])
 trips = 0
@@ -44,6 +47,8 @@ class Model(torch.nn.Module):
 
     def forward(self, x, labels):
         value = (self.first(x) - 2 * self.second(x)).mean()
+        if not self.training:
+            (CONTROL / f"evaluated-{rank()}").touch()
         return (value - value.detach() + labels.mean() if self.training else value,)
 
 
@@ -124,6 +129,10 @@ class Writer(hf.TrainerCallback):
 
 class Trainer(hf.Trainer):
     def get_batch_samples(self, *arguments):
+        step = self.state.global_step + 1
+        (CONTROL / f"read-{step}-{rank()}").touch()
+        while [step, 1 - rank()] in OPTIONS["far_ahead"] and not (CONTROL / f"read-{step + 2}-{1 - rank()}").exists():
+            time.sleep(0.01)
         batches, items = super().get_batch_samples(*arguments)
         factors = {OPTIONS["nan_step"]: torch.nan, OPTIONS["other_batch_step"]: 2.0}
         for batch in batches if rank() == 1 else ():
@@ -171,11 +180,19 @@ def main():
     settings |= {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0.0, "logging_steps": 5}
     settings |= {"eval_strategy": "steps", "eval_steps": 15, "save_steps": 15} | OPTIONS["arguments"]
     args = hf.TrainingArguments("out", use_cpu=True, disable_tqdm=True, report_to="none", **settings)
-    trainer = Trainer(Model(), args, train_dataset=rows, eval_dataset=rows[:4], callbacks=[Trace()])
+    trainer = Trainer(Model(), args, train_dataset=rows, eval_dataset=rows[: OPTIONS["held_out"]])
+    if OPTIONS["traces"]:
+        trainer.add_callback(Trace())
+    else:  # The model stands for one from a library.
+        from trainingkit.integrations.unchanged import user_code
+
+        user_code.LIBRARIES |= {"__main__"}
     if OPTIONS["write"]:
         trainer.add_callback(Writer(*OPTIONS["write"]))
     trainer.train()
-    torch.save({"weights": trainer.model.state_dict(), "log": trainer.state.log_history}, CONTROL / "result.pt")
+    torch.save(
+        {"weights": trainer.model.state_dict(), "log": trainer.state.log_history, "rows": rows}, CONTROL / "result.pt"
+    )
 
 
 main()

@@ -63,6 +63,7 @@ class Job:
     best_step: int = EVERY
     batch: int = 4
     streams: bool = False
+    tau: int = 1
 
     @property
     def momentum(self) -> float:
@@ -138,7 +139,8 @@ class MishapRun:
         if host == HUB:
             codec = INT4 if self._compresses else "none"
             if self.job.streams:
-                codec = f"stream({PERIOD})|{INT8 if self._compresses else 'none'}"
+                delay = f", tau={self.job.tau}, keep=0.5" if self.job.tau > 1 else ""
+                codec = f"stream({PERIOD}{delay})|{INT8 if self._compresses else 'none'}"
             balance = "[1]" if self.job.batch == 1 else "off"
             overrides = settings(f"sync.codec={codec}", f"balance={balance}", f"membership.open_grace_s={GRACE_S}")
             words = self.job.command(*overrides, *options, "--invite", *self._route)
@@ -234,7 +236,7 @@ class MishapRun:
     def _check_streaming(self, folders: Mapping[int, Path], expected: Expected) -> Expected:
         """Check that the hosts have lost few samples, and return `expected` with tolerances for that loss.
 
-        A host that leaves in order loses nothing. A lost one takes its half of one period, and of the step in flight,
+        A host that leaves in order loses nothing. A lost one takes its half of one period, and of the steps in flight,
         with it. The survivor's samples of those steps then count twice. The global model is up to a period behind. A
         recipe's best snapshot holds it, and a lost host that finds no other one restarts from it.
         """
@@ -246,14 +248,15 @@ class MishapRun:
         extra_uses = (errors / one_use).round()
         lost = int((-extra_uses).relu().sum(dim=1).max())
         repeated = int(extra_uses.relu().sum(dim=1).max())
-        limit = self._lost_hosts * (PERIOD + 1) * (self.job.batch // 2)
+        limit = self._lost_hosts * (PERIOD + self.job.tau) * (self.job.batch // 2)
         tolerances = dict(expected.tolerances)
         # The fragments of `linear.weight` are sent in other steps than `seen`, so they may have lost other samples.
         tolerances["linear.weight"] += LOCAL_STEPS_ERROR + math.sqrt(2 * limit) * SAMPLE_ERROR
         if lost or repeated:
             tolerances["seen"] += self._lost_hosts * one_use
-        period_samples = PERIOD * self.job.batch
-        period_errors = {"seen": one_use, "clock": PERIOD * LR, "linear.weight": period_samples**0.5 * SAMPLE_ERROR}
+        age = PERIOD + self.job.tau - 1
+        period_samples = age * self.job.batch
+        period_errors = {"seen": one_use, "clock": age * LR, "linear.weight": period_samples**0.5 * SAMPLE_ERROR}
         lagging = {name: tolerances[name] + error for name, error in period_errors.items()}
         if self._lost_hosts and any(RESTARTED in self.hosts.run(host).output.read_text() for host in folders):
             limit += period_samples

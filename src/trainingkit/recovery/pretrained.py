@@ -98,11 +98,14 @@ def check_pretrained(loaded: Mapping[str, str], omitted: Mapping[str, str]) -> N
         )
 
 
-def load_weights(snapshot: Path, model: nn.Module) -> None:
+def load_weights(snapshot: Path, model: nn.Module, *, preferred_prefix: str = "model/") -> None:
     """Load a snapshot's parameters and buffers into `model`, and verify the pretrained weights that it omits.
 
     Deferred parameters stay deferred, with the snapshot as their source. Absent Hub files are not verified: the run's
     recorded commit identifies them.
+
+    Args:
+        preferred_prefix: Tensors that are also stored under this prefix are read from there. They may be flat.
 
     Raises:
         CheckpointError: If the snapshot is damaged, lacks shards or does not match the model.
@@ -117,12 +120,16 @@ def load_weights(snapshot: Path, model: nn.Module) -> None:
     check_specs(tensors, {name: spec for name, spec in reader.specs.items() if name.startswith("model/")})
     reader.read({name: tensor for name, tensor in tensors.items() if not isinstance(tensor, DeferredTensor)})
     for name, tensor in tensors.items():
+        preferred = preferred_prefix + name.removeprefix("model/")
+        source = preferred if preferred in reader.specs else name
+        read = partial(_read_tensor, snapshot, reader, source, tensor.shape)
         if isinstance(tensor, DeferredTensor):
-            read = partial(_read_tensor, snapshot, reader, name)
             tensor.data = DeferredTensor(read, tensor.detach().contiguous(), stored_dtype=tensor.dtype)
+        elif source != name:
+            tensor.detach().copy_(read())
 
 
-def _read_tensor(snapshot: Path, reader: store.Reader, name: str) -> torch.Tensor:
+def _read_tensor(snapshot: Path, reader: store.Reader, name: str, shape: torch.Size) -> torch.Tensor:
     if not snapshot.exists():
         raise CheckpointError(
             "The snapshot was deleted while it was being read, probably because the run has saved newer ones.",
@@ -132,4 +139,4 @@ def _read_tensor(snapshot: Path, reader: store.Reader, name: str) -> torch.Tenso
         )
     tensor = torch.empty(reader.specs[name].shape, dtype=reader.specs[name].dtype)
     reader.read({name: tensor})
-    return tensor
+    return tensor.view(shape)

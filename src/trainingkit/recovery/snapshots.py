@@ -98,6 +98,7 @@ class Snapshots:
         self._staging = Staging()
         self.stageable_bytes = 0
         self._thread: threading.Thread | None = None
+        self._is_written = threading.Event()
         self._error: CheckpointError | None = None
 
     def save(
@@ -181,9 +182,16 @@ class Snapshots:
         if self._thread is not None:
             self._thread.join()
             self._thread = None
+            self._is_written.clear()
         error, self._error = self._error, None
         if error is not None:
             raise error
+
+    def wait_until_durable(self) -> None:
+        """Do what `wait` does, but return while `after_write` is still running."""
+        while self.writing and not self._is_written.wait(0.01):
+            pass
+        self.check()
 
     def check(self) -> None:
         """Raise the error of a finished save once, without waiting for a pending one."""
@@ -250,6 +258,7 @@ class Snapshots:
                     write_snapshot(self._target, content, work)
                 else:
                     write_in_memory(self._target, memory, content, work)
+                self._is_written.set()
                 self._after_write(memory is not None)
         finally:
             content.live.release()

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed import ProcessGroup
 
 from trainingkit.compat.tensors import norms
 from trainingkit.core.plainsum import plain_sum
@@ -126,6 +127,11 @@ class LoopHooks:
     def has_neighbors(self) -> bool:
         """Whether other ranks of this host take the same local and hidden steps (`sync.host_replica`)."""
         return False
+
+    @property
+    def host_group(self) -> ProcessGroup | None:
+        """The Gloo group of this rank and those neighbors, or None without any."""
+        return None
 
     def average_in_host(self, scale: float = 1.0) -> None:
         """Average the gradients of such a step, which have this loss scale. All ranks of the host must call this."""

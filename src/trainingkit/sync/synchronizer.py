@@ -239,6 +239,11 @@ class Synchronizer(Sync):
         """Whether this rank forms one replica with other ranks of its host."""
         return self._replica is not None and self._replica.ranks > 1
 
+    @property
+    def host_group(self) -> dist.ProcessGroup | None:
+        """The Gloo group of this rank and its neighbors, or None without any."""
+        return self._replica.group if self._replica is not None and self.has_neighbors else None
+
     def average_in_host(self, scale: float = 1.0) -> None:
         """Average a local or hidden step's gradients within this host. See `LoopHooks.average_in_host`."""
         if self._replica is not None and self.has_neighbors:

@@ -26,7 +26,7 @@ def alone(step_s, remaining_s=600.0):
 
 
 def test_a_home_link_admits_a_second_host_for_lora_but_not_for_bert():
-    assert judge_joiner(LORA, alone(1.7), HOME, pause_s=12) is None and may_join_untimed(LORA, HOME, 1.0)
+    assert judge_joiner(LORA, alone(1.7), HOME, pause_s=12) is None and may_join_untimed(LORA, HOME, 1.7)
     spare = judge_joiner(BERT, alone(0.125, remaining_s=None), HOME, pause_s=60)
     assert spare and "20 Mbit/s" in spare.reason and "would gain with" in spare.reason
     assert not may_join_untimed(BERT, HOME, 1.0)

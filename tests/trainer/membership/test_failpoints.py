@@ -7,6 +7,7 @@ then keep all of `support.promises`.
 import itertools
 import re
 import signal
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -192,6 +193,10 @@ def list_cases():
         words = [name, role, mishap, "script" if job.is_script else "recipe", *filter(options.get, options)]
         if job.streams:
             words.append("streams")
+        # With a delay, the shared weights may make another step the best, and that would have no snapshot to strike.
+        if job.streams and (row // 2 + column) % 2 and not name.startswith("snapshot."):
+            job = replace(job, tau=3, best_step=EVERY)
+            words.append("delayed")
         marks = (pytest.mark.long, pytest.mark.always) if (name, role, kind) in IN_CI else pytest.mark.slow
         yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=marks)
 

@@ -36,6 +36,8 @@ AFTER_UPDATE = "on_optimizer_step"
 STEP_EVENTS = ("on_step_begin", AFTER_UPDATE, "on_step_end")
 PASS_EVENTS = ("on_substep_end", "on_prediction_step")
 """These see the weights of the pass that they belong to."""
+MERGE_HORIZON = 5
+"""How many steps ahead a merge is announced at least. It exceeds every lag to which "auto" may switch."""
 
 OWN_GRADIENTS = (
     f"Note: with this sync.codec, `{BEFORE_UPDATE}` sees each worker's own gradient, and not the mean. "
@@ -113,7 +115,7 @@ class CallbackWeights:
         return [method for method in methods if not is_library_code(method) or package_of(method) == "trl"]
 
     def list_merges(self, steps_left_in_epoch: int) -> list[int]:
-        """Return those of the next two steps whose callbacks need up-to-date weights. A message may be read late."""
+        """Return those of the next steps whose callbacks need up-to-date weights. A message may be read late."""
         from transformers import DefaultFlowCallback, TrainerControl
 
         if self._group.is_synchronous:
@@ -122,7 +124,7 @@ class CallbackWeights:
         flow = DefaultFlowCallback()
         state = copy.copy(self._trainer.state)
         steps = []
-        for distance in (1, 2):
+        for distance in range(1, max(MERGE_HORIZON, self._group.lag + 1) + 1):
             state.global_step += 1
             control = TrainerControl()
             flow.on_step_end(self._trainer.args, state, control)

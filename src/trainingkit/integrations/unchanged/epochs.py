@@ -2,7 +2,8 @@
 
 Every worker runs all callbacks and follows the first worker's decisions. Outside their own samples, workers draw the
 same random numbers, so they read the same batches. After local or hidden steps, they merge their weights before an
-evaluation, a checkpoint and the end.
+evaluation, a checkpoint and the end. Workers that may be several steps apart merge only at the end, and write a step's
+log entry once its messages have arrived, unless the script's own callbacks could notice that.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from trainingkit.integrations.unchanged.batches import MicroBatch, Position, Ste
 from trainingkit.integrations.unchanged.callback_weights import (
     AFTER_UPDATE,
     BEFORE_UPDATE,
+    STEP_EVENTS,
     CallbackWeights,
     WriteReport,
 )
@@ -31,14 +33,17 @@ from trainingkit.integrations.unchanged.outputs import Outputs
 from trainingkit.integrations.unchanged.parameters import ScriptParameters
 from trainingkit.integrations.unchanged.savings import Savings
 from trainingkit.integrations.unchanged.source import PartResult, TrainerSource
-from trainingkit.integrations.unchanged.state import TrainerCounters, find_tensor_attributes
+from trainingkit.integrations.unchanged.state import TrainerCounters, as_json, find_tensor_attributes
 from trainingkit.integrations.unchanged.step_messages import StepMessages
 from trainingkit.integrations.unchanged.user_code import is_library_code
 from trainingkit.integrations.unchanged.worker_group import Overtaken, StateReplaced, WorkerGroup
 from trainingkit.optim.trial_step import read_settings, using_settings
+from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.rng import preserved_random_state, random_state, set_random_state
+
+LOGGED_COUNTERS = ("global_step", "epoch", "num_input_tokens_seen")
 
 
 class _StepMessage(NamedTuple):
@@ -52,6 +57,7 @@ class _StepMessage(NamedTuple):
         writes: Its `WriteReport`.
         has_best: Whether it has the best checkpoint.
         listens_to_log: Whether logging runs user code, which may make further requests.
+        logs_late: Whether the step gets a log entry when this message is read.
     """
 
     results: list[Any]
@@ -63,6 +69,7 @@ class _StepMessage(NamedTuple):
     writes: list[Any]
     has_best: bool
     listens_to_log: bool
+    logs_late: bool
 
     @property
     def share(self) -> float:
@@ -71,12 +78,25 @@ class _StepMessage(NamedTuple):
 
 
 class _EndedStep(NamedTuple):
-    """A step's number, the Trainer's counters during its passes, and whether the Trainer already has its results."""
+    """A step's number, and what the Trainer needs to record it later, as JSON values.
+
+    Attributes:
+        epoch: The Trainer's counter during the step's passes.
+        is_recorded: Whether the Trainer already has its results.
+        counters, lr: The `LOGGED_COUNTERS` after the step, and its learning rate.
+    """
 
     number: int
     epoch: float
-    steps_since_log: int
     is_recorded: bool
+    counters: dict[str, Any]
+    lr: float | None
+
+
+def _mean_norm(messages: Sequence[_StepMessage]) -> float | None:
+    """Return the mean norm of the workers' own gradients, or None if no worker had samples."""
+    shares = sum(message.share for message in messages)
+    return sum(message.share * (message.norm or 0.0) for message in messages) / shares if shares else None
 
 
 class TrainerLoop(Callback):
@@ -96,10 +116,11 @@ class TrainerLoop(Callback):
         self._outputs = outputs
         self._group = WorkerGroup(kit)
         self._source = TrainerSource(trainer, call["model"], self._group, savings, self._show_own_gradient)
-        self._messages = StepMessages(trainer, self._group)
+        self._messages = StepMessages(trainer, self._group, self._receive)
         self._callback_weights = CallbackWeights(trainer, self._group)
         self._merges: list[int] = []
         self._began_synchronous = False
+        self._has_evaluated = False  # with the current workers
         self._counters = TrainerCounters(trainer)
         self._parameters = ScriptParameters(trainer, kit)
         position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
@@ -168,9 +189,9 @@ class TrainerLoop(Callback):
         self._group.restart()
         self._callback_weights.restart()
         self._merges = []
+        self._has_evaluated = False
 
     def _save_progress(self) -> None:
-        is_unrecorded = self._messages.has_unread and self._source.all_results is None
         self._random = random_state()
         self._progress: dict[str, Any] = {
             "inputs": self._kit.session.inputs,
@@ -182,7 +203,7 @@ class TrainerLoop(Callback):
             "trainable": self._parameters.read_flags(),
             "output_dir": str(Path(self._trainer.args.output_dir).absolute()),
             "postponed": self._messages.postponed,
-            "unrecorded": list(map(list, self._source.results)) if is_unrecorded else None,
+            "unread": self._messages.list_unread(),
         }
 
     def _restore_progress(self) -> None:
@@ -200,7 +221,9 @@ class TrainerLoop(Callback):
         self._batches = []
         self._source.load_state_dict(progress.get("user_code", {}))
         self._messages.restart(progress.get("postponed", ()))
-        if progress.get("unrecorded") is not None:
+        for step, message in progress.get("unread", ()):
+            self._receive(step, [message], is_current=False)
+        if progress.get("unrecorded") is not None:  # Earlier releases stored this instead.
             results = [PartResult(*result) for result in progress["unrecorded"]]
             self._source.record(results, private.steps_since_log(self._trainer) - 1)
         for name in find_tensor_attributes(self._trainer.callback_handler.callbacks):
@@ -314,13 +337,15 @@ class TrainerLoop(Callback):
         if self._source.rollouts is not None:
             self._source.rollouts.end_step(is_current=True)
         self._source.clear_gradients()
-        steps_since_log = private.steps_since_log(trainer)
-        known_results = self._source.all_results
+        must_keep_order = group.lag > 1 and bool(self._messages.list_unread())
+        known_results = None if must_keep_order else self._source.all_results
         if known_results is not None:  # What the passes have logged belongs before the step's callbacks.
-            self._source.record(known_results, steps_since_log)
+            self._source.record(known_results, private.steps_since_log(trainer))
+        epoch = trainer.state.epoch
         trainer.state.global_step += 1
-        step = _EndedStep(trainer.state.global_step, trainer.state.epoch, steps_since_log, known_results is not None)
         trainer.state.epoch = reader.position.epoch + reader.position.batches / reader.epoch_length
+        counters = {name: as_json(getattr(trainer.state, name)) for name in LOGGED_COUNTERS}
+        step = _EndedStep(trainer.state.global_step, epoch, known_results is not None, counters, as_json(self._lr))
         self._fire("on_step_end")
         messages = self._exchange_messages(step)
         if messages is None:
@@ -328,7 +353,10 @@ class TrainerLoop(Callback):
         if self._callback_weights.follows_first_worker:
             group.between_steps(self._callback_weights.copy_first_worker)
         has_best = [message.has_best for message in messages]
-        if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
+        is_missing = trainer.args.load_best_model_at_end and any(has_best) and not all(has_best)
+        # On a slow link, the copy takes minutes, and the next evaluation may replace that checkpoint.
+        is_slow = self._kit.config.sync.codec == AUTO_CODEC and not group.is_synchronous
+        if is_missing and (self._has_evaluated or not is_slow):
             group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
             self._record_best_checkpoint()
         self._log_save_evaluate(listens_to_log=any(message.listens_to_log for message in messages))
@@ -344,6 +372,11 @@ class TrainerLoop(Callback):
         group = self._group
         batches_left = self._reader.epoch_length - self._reader.position.batches
         writes = self._callback_weights.take_report()
+        listens_to_log = bool(self._callback_weights.listeners("on_log")) or not is_library_code(trainer.log)
+        logs_late = trainer.control.should_log and group.lag > 1 and not listens_to_log
+        logs_late = logs_late and not any(map(self._callback_weights.listeners, STEP_EVENTS))
+        if logs_late:
+            trainer.control.should_log = False
         own = _StepMessage(
             results=list(map(list, source.results)),
             late_report=source.late_report,
@@ -355,22 +388,23 @@ class TrainerLoop(Callback):
             ),
             writes=list(writes),
             has_best=self._outputs.locate_best_checkpoint(trainer),
-            listens_to_log=bool(self._callback_weights.listeners("on_log")) or not is_library_code(trainer.log),
+            listens_to_log=listens_to_log,
+            logs_late=logs_late,
         )
         # If "auto" has just started local steps, the previous message has not announced the next step's merge.
         is_synchronous = group.is_synchronous or self._began_synchronous
         must_wait = is_synchronous or source.rollouts is not None or batches_left <= 0 or self._kit.is_pausing
         must_wait |= self._callback_weights.ends_local_steps(writes)
         rows = self._messages.end_step(
-            list(own), partial(self._receive, step), must_wait=must_wait, is_behind=self._is_behind(step.number)
+            list(step), as_json(own), must_wait=must_wait, is_behind=self._is_behind(step.number)
         )
         self._update_reporting()
         if rows is None:
             return None
         messages = [_StepMessage._make(row) for row in rows]
         self._receive(step, rows, is_current=not group.is_new or group.is_alone)
-        if not group.is_synchronous and (shares := sum(message.share for message in messages)):
-            self._norm = sum(message.share * (message.norm or 0.0) for message in messages) / shares
+        if not group.is_synchronous and (norm := _mean_norm(messages)) is not None:
+            self._norm = norm
         return messages
 
     def _is_behind(self, step: int) -> bool:
@@ -379,11 +413,12 @@ class TrainerLoop(Callback):
             return False
         return self._leader_state()["counters"]["state"]["global_step"] >= step
 
-    def _receive(self, step: _EndedStep, rows: Sequence[Any], is_current: bool) -> None:
+    def _receive(self, fields: Sequence[Any], rows: Sequence[Any], is_current: bool) -> None:
         """Record a step's results. If the current workers have taken that step, also plan by their messages."""
         trainer = self._trainer
         source = self._source
         messages = [_StepMessage._make(row) for row in rows]
+        step = _EndedStep._make(fields)
         if not step.is_recorded:
             results = [PartResult(*result) for message in messages for result in message.results]
             # What the passes have logged gets their counters, and must not clear a later request to log.
@@ -392,7 +427,9 @@ class TrainerLoop(Callback):
                 private.replaced(trainer.state, "epoch", step.epoch),
                 private.replaced(trainer, "control", copy.copy(trainer.control)),
             ):
-                source.record(results, step.steps_since_log)
+                source.record(results, private.steps_since_log(trainer))
+        if messages[0].logs_late:
+            self._log_late(step, _mean_norm(messages))
         if not is_current:
             return
         self._group.record_shares([message.share for message in messages], [message.seconds for message in messages])
@@ -401,6 +438,16 @@ class TrainerLoop(Callback):
         self._callback_weights.review([WriteReport(*message.writes) for message in messages])
         if messages[0].late_report is not None:
             source.review_late([message.late_report for message in messages], step.number)
+
+    def _log_late(self, step: _EndedStep, norm: float | None) -> None:
+        """Write the log entry of an earlier step, as the Trainer would have written it then."""
+        trainer = self._trainer
+        with contextlib.ExitStack() as undo:
+            undo.enter_context(preserved_random_state())
+            undo.enter_context(private.replaced(trainer, "control", type(trainer.control)(should_log=True)))
+            for name, value in step.counters.items():
+                undo.enter_context(private.replaced(trainer.state, name, value))
+            private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, norm, step.lr)
 
     def _end_epoch(self) -> None:
         trainer = self._trainer
@@ -446,12 +493,19 @@ class TrainerLoop(Callback):
             self._outputs.update_reporting(self._trainer, self._group)
 
     @cpu_default_device()
-    def _prepare_outputs(self) -> None:
-        """Give all workers the same weights and buffers, which include every step so far, and choose who saves them."""
+    def _prepare_outputs(self, *, merges: bool = True) -> None:
+        """Give all workers the same buffers, and choose who saves. If any worker `merges`, also merge their weights."""
         runtime = self._kit.loop.runtime
-        runtime.settle(is_final=False)
+        if self._group.lag == 1 or runtime.collectives.any(merges):
+            runtime.settle(is_final=False)
         runtime.buffers.align()
         self._outputs.choose_writers(self._trainer, self._group)
+
+    def _needs_merged_weights(self) -> bool:
+        """Return whether training ends, or the script's own code may use the weights that are evaluated or saved."""
+        trainer = self._trainer
+        has_listeners = any(map(self._callback_weights.listeners, ("on_evaluate", "on_save")))
+        return trainer.control.should_training_stop or has_listeners or not is_library_code(trainer.evaluate)
 
     def _log_save_evaluate(self, *, listens_to_log: bool = True) -> None:
         trainer = self._trainer
@@ -459,14 +513,19 @@ class TrainerLoop(Callback):
         group = self._group
         if not (control.should_log or control.should_evaluate or control.should_save):
             return
+        self._has_evaluated |= control.should_evaluate
         sends_random = control.should_evaluate and self._kit.rank == 0
         uses_weights = control.should_evaluate or control.should_save
         with self._kit.loop.state.clock.excluded():
             if uses_weights:
-                group.between_steps(self._prepare_outputs)
+                group.between_steps(partial(self._prepare_outputs, merges=self._needs_merged_weights()))
             failpoint("evaluation.begin", self._kit.step_number)
             evaluation = SharedEvaluation(trainer, group, self._source.pace, writes=self._outputs.writes)
-            with private.replaced(trainer, "evaluation_loop", evaluation):
+            save = partial(evaluation.call_with_weights, getattr(trainer, private.SAVE_CHECKPOINT))
+            with (
+                private.replaced(trainer, "evaluation_loop", evaluation),
+                private.replaced(trainer, private.SAVE_CHECKPOINT, save),
+            ):
                 private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, self._norm, self._lr)
             self._record_best_checkpoint()
             failpoint("evaluation.end", self._kit.step_number)

@@ -10,7 +10,7 @@ user code. If there is a problem, the workers remove its cause. They read the re
 | -------------------------- | --------------------------------------------- | ---------------------------- |
 | after the passes           | those whose user code is new or needs replays | starts its passes over       |
 | after the exchange         | other synchronous steps                       | is discarded and repeated    |
-| at the end of the next one | other local and hidden steps                  | is kept, with a warning      |
+| at the end of a later step | other local and hidden steps                  | is kept, with a warning      |
 """
 
 from __future__ import annotations

@@ -175,6 +175,11 @@ class WorkerGroup:
         return self.is_alone or not (self.kit.config.sync.hidden or self.kit.loop.runtime.sync.local_steps)
 
     @property
+    def lag(self) -> int:
+        """The steps by which the workers read the messages of a local or hidden step late (see `Runtime.lag`)."""
+        return 1 if self.is_alone else self.kit.loop.runtime.lag
+
+    @property
     def own_seconds(self) -> tuple[float, float]:
         """This worker's `HostSummary.own_seconds`, or zeros in a run without invited hosts."""
         summary = self.kit.loop.runtime.host_summary

@@ -359,6 +359,8 @@ class AutoPolicy(Policy):
         share = min(1.0, state["ranks"] / ranks)  # more ranks may divide the same batch
         self._window = replace(self._window, compute_s=share * compute_s, hide_s=share * hide_s)
         self._code_scale = state["code_scale"]
+        if state.get("is_timed"):  # A join has chosen the level from steps that say more than a cold first one.
+            self._awaits_first_step = False
         if ranks != state["ranks"]:
             return f"there are {ranks} ranks instead of {state['ranks']}"
         for before in (state["probed"], max(rate, saved_link.bytes_per_s)):

@@ -55,6 +55,7 @@ from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.contract import PERIOD, Sync, is_local_steps
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY, is_settled
 from trainingkit.sync.script.drift import exceeds_rounding
+from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.checkpoint import rank_state
 from trainingkit.trainer.checkpoint.collection import ShardCollector, spans_disks
 from trainingkit.trainer.checkpoint.optimizer_settings import sample_elements
@@ -104,6 +105,7 @@ class Checkpointer:
         self._pretrained = pretrained_digests(state.model)
         self._improvements: list[tuple[int, float]] = []
         self._may_lack_best = False
+        self._has_evaluated = False
         self._last_failure: str | None = None
         self._has_failed = False  # Whether no disk has the snapshot of `saved_step`.
         self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
@@ -165,6 +167,7 @@ class Checkpointer:
 
     def improves(self, step: int, loss: float) -> bool:
         """Record a validation loss, and return whether `snapshot.keep_best` requires a snapshot of this step."""
+        self._has_evaluated = True
         best = self._improvements[0][1] if self._improvements else math.inf
         if not (self._config.snapshot.keep_best and step > 0 and loss < best):
             # A lost rank may have interrupted this step's snapshot.
@@ -424,8 +427,14 @@ class Checkpointer:
         if self._needs_best(snapshot.step):
             self._fetch_best()
 
-    def share_best(self, step: int) -> None:
-        """After a change of members, copy the best snapshot to the disks that lack it. All ranks must call this."""
+    def share_best(self, step: int, *, is_last: bool = False) -> None:
+        """After a change of members, copy the best snapshot to the disks that lack it. All ranks must call this.
+
+        Where "auto" takes local steps, a copy takes minutes. It then waits for an evaluation, which may replace it.
+        """
+        is_slow = self._config.sync.codec == AUTO_CODEC and self._sync.local_steps
+        if is_slow and not (self._has_evaluated or is_last):
+            return
         may_lack_best = self._may_lack_best
         self._may_lack_best = False
         if not (may_lack_best and self._needs_best(step)):
@@ -454,7 +463,7 @@ class Checkpointer:
     def secure_best(self) -> None:
         """In an elastic run, wait for a best snapshot. If a lost rank interrupts it, it can then be taken again."""
         if self._session.is_elastic and self._session.world_size > 1:
-            self.wait()
+            self._report_failed_save(self._snapshots.wait_until_durable)
 
     def _adapt_to_ranks(
         self, snapshot: LocatedSnapshot, old_world_size: int, restored: rank_state.RestoredState

@@ -28,10 +28,12 @@ from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.sharded_state import ShardedState
-from trainingkit.recovery import attach_tensors, detach_tensors, read_states
+from trainingkit.recovery import SnapshotStatus, attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
+from trainingkit.recovery.manifest import PER_RANK, read_index
 from trainingkit.recovery.reading import read_state
 from trainingkit.sync.contract import is_local_steps
+from trainingkit.sync.every import Stream, parse_every
 from trainingkit.sync.gradients.residuals import (
     without_residuals,
 )
@@ -132,6 +134,22 @@ def with_global_model(training: Mapping[str, Tensor], sync_state: Mapping[str, A
     for name, values in sync_state[AGREED]["parameters"].items():
         tensors[f"model/{name}"] = values.view(training[f"model/{name}"].shape)
     return tensors
+
+
+def find_newest_weights(snapshot: SnapshotStatus) -> str:
+    """Return the prefix of the weights to use: those of this disk's first rank, if the global model lags far behind."""
+    index = read_index(snapshot.path)
+    for rank in range(snapshot.world_size or 0):
+        files = index.files(PER_RANK, rank=rank) if index else ()
+        if not (files and all((snapshot.path / name).exists() for name in files)):
+            continue
+        state = read_state(snapshot.path, rank)
+        if state.get(MESH) or not is_local_steps(state["sync"]):
+            break
+        every = parse_every(state["sync"]["spec"]).every
+        if isinstance(every, Stream) and every.lag > 1:
+            return f"rank-{rank}/sync/local/"
+    return "model/"
 
 
 def prefix_optimizer_state(tensors: Mapping[str, Tensor], rank: int) -> Tensors:

@@ -107,7 +107,9 @@ class SaveCoordinator:
         else:
             write(loop_state)
 
-    def snapshot_if_due(self, step: int, result: StepResult, step_s: float, *, stopped: bool, requested: bool) -> None:
+    def snapshot_if_due(
+        self, step: int, result: StepResult, step_s: float, *, stopped: bool, requested: bool, deferred: bool
+    ) -> None:
         """Take a snapshot on disk or in memory if one is due after this step.
 
         In a script, the snapshot is deferred until the loop body ends. A stop cannot rely on having that much time, so
@@ -115,6 +117,7 @@ class SaveCoordinator:
 
         Args:
             stopped: Whether the loop ends here, in which case the call blocks until the snapshot is durable.
+            deferred: Whether a recipe's snapshot waits for the end of the loop body too.
 
         Raises:
             CheckpointError: If an earlier snapshot failed.
@@ -125,7 +128,11 @@ class SaveCoordinator:
             self._due = partial(self.save, step, wait=stopped)
         elif self._checkpointer.due_in_memory(step):
             self._due = partial(self._save_in_memory, step)
-        if self._due is None or result.control.defer_snapshot or (self._state.in_loop_body and not stopped):
+        if (
+            self._due is None
+            or result.control.defer_snapshot
+            or ((self._state.in_loop_body or deferred) and not stopped)
+        ):
             return
         self.save_due()
         if self._state.in_loop_body:
@@ -144,6 +151,7 @@ class SaveCoordinator:
             if is_script and (state.in_loop_body or state.position.in_epochs):
                 self._due = partial(self.save, step, wait=is_stopped)
             else:
+                self._due = None
                 self.save(step, wait=False)
                 self._checkpointer.secure_best()
         elif is_script and has_own_batches and step == self._checkpointer.saved_step > state.start_step:
@@ -183,6 +191,8 @@ class SaveCoordinator:
             state.finish_request = None  # it has been served, so running the script again continues the training
         is_outdated = self.changed or self.is_due or (has_ended and state.finished_early)
         self._due = None
+        if state.stopped is None:
+            self._checkpointer.share_best(step, is_last=True)
         if is_outdated or not self._checkpointer.is_saved(step):
             self.save(step, wait=True, is_last=not state.restarting)
         self._checkpointer.collect(has_finished=state.stopped is None or (state.all_done and not state.restarting))

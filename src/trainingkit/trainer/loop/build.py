@@ -53,7 +53,7 @@ from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.state.train_state import RECIPE_DRIVER, Driver, TrainState
 from trainingkit.trainer.state.update import CLIPPERS
-from trainingkit.trainer.tuning.compute_dtype import effective_precision, must_wait_for_exchange
+from trainingkit.trainer.tuning.compute_dtype import effective_precision, needs_fp32_retries
 
 PAIR_CHOICE = "exchange of two ranks"
 """Label of that choice in `decisions.jsonl`, from which a resumed run reads it."""
@@ -191,7 +191,7 @@ def make_replica_sync(
         config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
     make = partial(make_sync, model, optimizer, session, config, shard_two_ranks=state.shard_two_ranks)
     if parallel is None:
-        must_wait = must_wait_for_exchange(config, session, has_loss_scale=state.scaler is not None)
+        must_wait = needs_fp32_retries(config, session, has_loss_scale=state.scaler is not None)
         sync = make(group=session.group, must_wait=must_wait, driver=state.driver, link=link, topology=topology)
         buffer_group = session.group
     else:
@@ -224,7 +224,7 @@ def make_sync(
             rank's part. Codec "auto" does not use local steps in that case, as these ranks would have to switch
             together.
         driver: If it runs user code, which may read and write the weights, "auto" does not hide the exchange.
-        must_wait: Whether "auto" must finish each exchange within its step, so that the step can be repeated.
+        must_wait: Whether "auto" must not hide the exchange, because a hidden step cannot be repeated.
         shard_two_ranks: See `agree_on_two_rank_exchange`.
     """
     section = config.sync
@@ -288,7 +288,6 @@ def auto_settings(
         max_every=section.max_every,
         replay=Path(section.replay) if section.replay else None,
         may_hide=config.memory.budget is None and not (driver.runs_user_code or must_wait),
-        may_take_local_steps=not must_wait,
         balances=is_adaptive_split(config.balance),
         local_workers=session.place.local_world_size,
         link=link,

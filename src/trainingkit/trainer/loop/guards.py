@@ -10,6 +10,7 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
@@ -31,6 +32,7 @@ from trainingkit.trainer.state.control import Collectives, StopRequest
 from trainingkit.trainer.state.spikes import MAX_CONSECUTIVE_SPIKES, SpikeDetector
 from trainingkit.trainer.state.step_result import Attempt, MicroBatch
 from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.tuning.compute_dtype import needs_fp32_retries
 
 if TYPE_CHECKING:
     from trainingkit.parallel.mesh import Mesh
@@ -68,12 +70,14 @@ class Retry:
         micro_batches: The inputs to recompute at once. If empty, the loader delivers the samples again.
         context: Returns the context in which the recomputation and its update run.
         is_final: If false, the guards treat the recomputed micro-batches as a first attempt.
+        is_alone: Whether only this replica repeats its local step.
     """
 
     reason: str
     micro_batches: Sequence[MicroBatch] = ()
     context: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
     is_final: bool = True
+    is_alone: bool = False
 
 
 @dataclass(frozen=True)
@@ -91,7 +95,7 @@ class StepGuard:
     """Checks a step before its update.
 
     All ranks must reach the same verdict, so a guard decides on reduced values only. It may run collectives, except
-    in a local step, where the verdict applies to this rank alone and must be `Commit` or `Skip`. Only `FaultGuard`
+    in a local step, where the verdict applies to this rank alone and must not be `Rollback`. Only `FaultGuard`
     communicates between hosts in local steps, and only in those that all ranks have agreed on.
     """
 
@@ -111,6 +115,7 @@ def make_guards(
     rollback: RollbackPlanner,
     fitter: MemoryFitter | None,
     stop: StopRequest,
+    sync: Sync,
 ) -> list[StepGuard]:
     """Return the guards in order: those that detect a bad step, then those that try to recover from it."""
     guards: list[StepGuard] = [NonFiniteGuard()]
@@ -123,7 +128,9 @@ def make_guards(
     elif state.balance.adapts:
         guards.append(OutOfMemoryGuard(state.balance, session, events))
     if state.compute.uses_low_precision:
-        guards.append(Fp32Retry(state, collectives, events))
+        retries_alone = needs_fp32_retries(state.config, session, has_loss_scale=state.scaler is not None)
+        replica = Collectives(lambda: sync.host_group) if retries_alone else None
+        guards.append(Fp32Retry(state, collectives, events, replica))
     if state.spikes is not None:
         guards.append(RepeatedSpikeGuard(state.spikes, events, rollback))
     return guards
@@ -286,11 +293,14 @@ class Fp32Retry(StepGuard):
         fp32 succeeds, the first loss was not      a module's output overflowed: it runs in fp32 from now on
         fp32 fails too                             the batch or the model is at fault: skip, and keep the loss scale
 
-    There is no retry in a local step, because the other ranks do not wait, nor with model parallelism. There the step
-    is skipped, and the loss scale decreases without a measurement.
+    The ranks of `replica` repeat a local step by themselves, and adapt only their precision. Other local steps,
+    and those with model parallelism, are skipped, and the loss scale decreases without a measurement.
     """
 
-    def __init__(self, state: TrainState, collectives: Collectives, events: Dispatcher) -> None:
+    def __init__(
+        self, state: TrainState, collectives: Collectives, events: Dispatcher, replica: Collectives | None
+    ) -> None:
+        self._replica = replica
         self._model = state.model
         self._compute = state.compute
         self._scaler = state.scaler
@@ -306,12 +316,17 @@ class Fp32Retry(StepGuard):
         if not isinstance(verdict, Skip) or attempt.is_retry:
             return verdict
         self._loss_was_finite = math.isfinite(attempt.loss) or not any(attempt.denominators)  # An idle rank has none.
-        if attempt.is_local:
+        if attempt.is_local and (self._replica is None or math.isfinite(attempt.grad_norm)):
             return verdict
-        without_inputs, bad_losses = self._collectives.sum(not attempt.micro_batches, not self._loss_was_finite)
+        collectives = self._peers_in(attempt)
+        can_repeat = attempt.micro_batches and (verdict.reason == NOT_FINITE or not attempt.is_local)
+        without_inputs, bad_losses = collectives.sum(not can_repeat, not self._loss_was_finite)
         self._loss_was_finite = not bad_losses
         self._spike = verdict.reason if math.isfinite(attempt.grad_norm) else None
-        return verdict if without_inputs else Retry(verdict.reason, attempt.micro_batches, self._in_fp32)
+        if without_inputs:
+            return verdict
+        in_fp32 = partial(self._in_fp32, collectives)
+        return Retry(verdict.reason, attempt.micro_batches, in_fp32, is_alone=attempt.is_local)
 
     def after_step(self, attempt: Attempt, verdict: Verdict) -> None:
         """Adjust the loss scale or, after an fp32 retry, respond to the overflows that the retry found."""
@@ -325,13 +340,17 @@ class Fp32Retry(StepGuard):
         elif self._scaler is not None and self._loss_was_finite and not math.isfinite(attempt.grad_norm):
             self._scaler.record_overflow()
 
+    def _peers_in(self, attempt: Attempt) -> Collectives:
+        """Return the collectives of the ranks that repeat an attempt together."""
+        return self._replica if attempt.is_local and self._replica is not None else self._collectives
+
     @contextlib.contextmanager
-    def _in_fp32(self) -> Iterator[None]:
+    def _in_fp32(self, collectives: Collectives) -> Iterator[None]:
         """Run in fp32, then gather the overflows of all ranks."""
         with OverflowSearch(self._model, self._compute.largest) as search, self._compute.force_fp32():
             yield
         own = (search.innermost(search.values), search.innermost(search.gradients), search.largest, list(search.inputs))
-        gathered = self._collectives.gather(own, doing="comparing overflows")
+        gathered = collectives.gather(own, doing="comparing overflows")
         outputs, gradients, largest, inputs = zip(*gathered, strict=True)
         self._overflows = Overflows(
             dict(pair for rank in outputs for pair in rank),
@@ -348,7 +367,7 @@ class Fp32Retry(StepGuard):
             text = f"Step {step} was recomputed in fp32: {self._adapt_precision(step)}"
         elif math.isfinite(attempt.grad_norm):
             return
-        elif self._collectives.any(attempt.out_of_memory):
+        elif self._peers_in(attempt).any(attempt.out_of_memory):
             text = f"Step {step} ran out of memory in fp32, so it is skipped."
             if self._scaler is not None and self._loss_was_finite and self._spike is None:
                 self._scaler.record_overflow()

@@ -8,6 +8,7 @@ the exit code.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -17,6 +18,7 @@ from trainingkit.cluster.garbage_collection import collect_garbage, unfreeze_gc
 from trainingkit.cluster.membership.membership import LEAVES, describe_members
 from trainingkit.cluster.peak_memory import peak_bytes
 from trainingkit.cluster.tunnel.local import active_agent
+from trainingkit.config.recipe import Recipe
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import CheckpointError, PeerLost, StepError
 from trainingkit.core.failpoints import failpoint
@@ -25,6 +27,7 @@ from trainingkit.core.outcome import Outcome, write_failure
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.sync.every import parse_every, takes_local_steps
+from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.balance.build import handle_straggler, record_split
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.callbacks.base import StepMetrics
@@ -128,7 +131,7 @@ class Loop:
         self._resumed_random_state: dict[str, Any] | None = None
         self._step_start: _StepStart | None = None
         self._chunked_heads = chunked_heads(self.state.model)
-        self._saves_on_request = False
+        self._requested_save_step = -math.inf
         # A script's loss function may use its own autocast or compiler, which the loop cannot see.
         self._usage = None if self.state.driver.runs_user_code else UsageReporter(self.state, session, events)
 
@@ -191,7 +194,7 @@ class Loop:
         self.timed_steps.clear()
         self._load_batch_skipper()  # the position may precede a skip
         if self.is_running:
-            self._saves_on_request = False
+            self._requested_save_step = -math.inf
             self._track_snapshot_memory()
             watch_compression(runtime.sync, self.events, resumed=True)
             self.events.world_change()
@@ -369,8 +372,7 @@ class Loop:
         rolls_back = state.stopped is RestartReason.ROLLBACK
         failpoint("end.begin")
         self.drop_partial_step()
-        if stopped is None:
-            runtime.settle()
+        self._merge_at_end()
         if not rolls_back:
             runtime.saving.save_last(state.step)
         overruns = self._gather_overruns()
@@ -406,6 +408,18 @@ class Loop:
             events.end("restarting")
         else:
             events.end("stopped" if stopped else "done")
+
+    def _merge_at_end(self) -> None:
+        """Merge a finished run's local steps. After a stop, do so if a host may resume without the others' disks."""
+        runtime = self.runtime
+        has_separate_progress = runtime.sync.local_steps and not self.session.disks.shared
+        section = self.state.config.sync
+        resumes_exactly = not self.session.is_elastic and (section.codec != AUTO_CODEC or bool(section.replay))
+        if self.state.stopped is None:
+            runtime.settle()
+            runtime.report_job_speed()
+        elif has_separate_progress and not (resumes_exactly or self.state.restarting):
+            runtime.settle()  # The stop has saved already, in case the process is killed meanwhile.
 
     def mark_step_start(self) -> None:
         """Keep what `save_committed_step` needs, before a recipe's next batch is fetched."""
@@ -507,9 +521,10 @@ class Loop:
             self.finish_early()
         state.admitting = control.admit > 0
         self.is_leave_due = control.leave > 0
-        # Local steps receive the sums one step late, so a request that was just served arrives a second time.
-        self._saves_on_request = control.save > 0 and not (attempt.is_local and self._saves_on_request)
-        if self._saves_on_request:
+        # Local steps receive the sums late, so a request that was just served arrives again.
+        is_served = attempt.is_local and state.step - self._requested_save_step <= self.runtime.lag
+        if control.save and not is_served:
+            self._requested_save_step = state.step
             state.save_request = False
 
     def _collect_step_metrics(self, attempt: Attempt, result: StepResult) -> StepMetrics:
@@ -559,7 +574,7 @@ class Loop:
         if not takes_local_steps(config.sync.codec):
             return False  # "auto" has chosen local steps because waiting is expensive.
         every = parse_every(config.sync.codec).every
-        is_streamed = every.lag > 0 and every.fragments >= every.steps
+        is_streamed = self.runtime.lag > 1 or (every.lag > 0 and every.fragments >= every.steps)
         return not is_streamed
 
     def _adapt_for_next_step(self, attempt: Attempt, result: StepResult, metrics: StepMetrics) -> None:
@@ -622,9 +637,17 @@ class Loop:
     def _snapshot_if_due(self, result: StepResult, step_s: float) -> None:
         """Take a snapshot if one is due. If it fails before a pipeline is repartitioned, keep the current partition."""
         state = self.state
+        # The messages in flight arrive during an evaluation, whose result may need a snapshot anyway.
+        every = state.config.eval.every if isinstance(state.config, Recipe) else 0
+        follows_evaluation = every > 0 and state.step % every == 0 and self.runtime.lag > 1
         try:
             self.runtime.saving.snapshot_if_due(
-                state.step, result, step_s, stopped=state.stopped is not None, requested=self._saves_on_request
+                state.step,
+                result,
+                step_s,
+                stopped=state.stopped is not None,
+                requested=self._requested_save_step == state.step,
+                deferred=follows_evaluation,
             )
         except NotWritten as error:
             if not state.restarting:

@@ -127,7 +127,7 @@ def compute_eval_metrics(
     session = loop.session
     failpoint("evaluation.begin", state.step)
     budget_phase = loop.budget.phase(EVALUATION) if loop.budget else contextlib.nullcontext()
-    with budget_phase, runtime.shared_weights(keeps_writes=False):
+    with budget_phase, runtime.evaluated_weights(keeps_best=state.config.snapshot.keep_best):
         if not alone:
             runtime.buffers.align()
         measure = partial(

@@ -6,13 +6,16 @@ Its counterpart is `TrainState` (`trainer/state/train_state.py`), which lasts fo
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from trainingkit.cluster.speed import describe_gain
 from trainingkit.compat.ddp import remove_reducer
 from trainingkit.core.exchange_plan import Traffic
+from trainingkit.core.records import SPEED_EVENT
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery.journal import slots
 from trainingkit.recovery.pretrained import pretrained_digests
@@ -38,7 +41,7 @@ from trainingkit.trainer.loop.topology import agree_on_topology, describe_traffi
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
-from trainingkit.trainer.state.control import Collectives, Control, StopRequest
+from trainingkit.trainer.state.control import Collectives, Control, StopRequest, message_lag
 from trainingkit.trainer.state.rng import random_state, set_random_state
 from trainingkit.trainer.state.train_state import TrainState
 
@@ -101,7 +104,7 @@ class Runtime:
         self.host_summary = None if self.topology is None else HostSummary(state, events, session.world_size)
         self.speed = None
         if session.world_size > 1 and state.parallel is None:
-            self.speed = SpeedNotices.across_hosts(self.collectives, session.rank, events)
+            self.speed = SpeedNotices.across_hosts(self.collectives, session.rank, events, state.job_clock)
         islands = handover.islands if handover else None
         link = handover.link if handover else None
         with _unfrozen_for_local_steps(state):
@@ -130,7 +133,7 @@ class Runtime:
                 self.sync,
                 self.buffers,
                 self.collectives,
-                guards=make_guards(state, session, self.collectives, events, self.rollback, fitter, stop),
+                guards=make_guards(state, session, self.collectives, events, self.rollback, fitter, stop, self.sync),
                 faults=FaultGuard(state, session, self.sync, events, fitter) if has_replicas else None,
                 stop=stop,
                 checkpointer=self.checkpointer,
@@ -146,12 +149,25 @@ class Runtime:
                 self._load_handover(handover)
             on_error.pop_all()
 
+    @property
+    def lag(self) -> int:
+        """The current `message_lag`. Above 1, the shared weights are noticeably older than each rank's own."""
+        return message_lag(self.sync)
+
     def record_hosts(self, metrics: StepMetrics, control: Control) -> None:
         """Add a step to the summary of the hosts and to the measured speed."""
         if self.host_summary is not None:
             self.host_summary.after_step(metrics, control.speeds, self.traffic)
         if self.speed is not None:
-            self.speed.after_step(metrics, control.solo_speeds, self.sync.current_level, is_last=self._state.all_done)
+            self.speed.after_step(metrics, control.solo_speeds, self.sync, self._state.steps_left)
+
+    def report_job_speed(self) -> None:
+        """Announce the speed of the finished job, if several hosts have taken part in it."""
+        clock = self._state.job_clock
+        if self.speed is not None:
+            self.speed.finish(self.sync.current_level)
+        elif clock.fastest_host:
+            self._events.notify(SPEED_EVENT, f"Measured speed: {describe_gain(clock.gain(), clock.fastest_host)}.")
 
     def traffic(self) -> Traffic | None:
         """Return what the run now sends between its invited hosts, which is equal on all ranks. Nothing is sent."""
@@ -171,21 +187,28 @@ class Runtime:
                 state.history.broadcast(self.collectives)
         return start
 
-    def shared_weights(self, *, keeps_writes: bool = True) -> contextlib.AbstractContextManager[None]:
-        """Return the context in which evaluations and user code see the weights that all ranks share.
+    def shared_weights(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which user code sees the weights that all ranks share.
 
-        It runs no collective, so they include every step only after `settle`.
-
-        Args:
-            keeps_writes: Whether changes outlast the context during local steps. All ranks must then make the same.
+        It runs no collective, so they include every step only after `settle`. All ranks must make the same changes.
         """
-        return self.sync.shared_weights() if keeps_writes else self.sync.global_weights()
+        return self.sync.shared_weights()
+
+    def evaluated_weights(self, *, keeps_best: bool) -> contextlib.AbstractContextManager[None]:
+        """Return the context for an evaluation in mid-run, which never waits for an exchange.
+
+        If the shared weights lag, each rank evaluates its own, which are nearly as good as merged ones. A run that
+        keeps its best model uses the shared weights anyway, so that every host keeps exactly what was measured.
+        """
+        return self.sync.global_weights() if keeps_best or self.lag == 1 else contextlib.nullcontext()
 
     def settle(self, *, is_final: bool = True) -> bool:
         """Merge local steps or apply a delayed update, and return whether the model changed. All ranks call it."""
         sent_before = int(self.sync.stats().get("sent_bytes", 0))
+        began_s = time.monotonic()
         with detect_lost_peers():
             changed = self.sync.settle()
+        self._state.job_clock.lose_since(began_s)
         sent = int(self.sync.stats().get("sent_bytes", 0)) - sent_before
         if sent and is_final:  # no step's record includes these
             size = format_bytes(sent)
@@ -218,6 +241,8 @@ class Runtime:
         The collectives in flight must have finished or been interrupted.
         """
         self.abort()
+        if self.speed is not None:
+            self.speed.count_steps()
         self.checkpointer.abandon()
         sync_state = self.sync.salvage()
         remove_reducer(self.sync.module)

@@ -6,10 +6,13 @@ import socket
 from collections.abc import Sequence
 
 from trainingkit.cluster.machine import host_key
-from trainingkit.cluster.speed import SpeedMeter, SpeedReport, StepTimes
+from trainingkit.cluster.speed import JobClock, SpeedMeter, SpeedReport, StepTimes, find_speedup
 from trainingkit.core.records import SPEED_EVENT
+from trainingkit.sync.auto.auto_policy import AutoPolicy
+from trainingkit.sync.auto.extra_steps import typical_extra_steps
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.auto.rule import quality_note
+from trainingkit.sync.contract import Sync
 from trainingkit.trainer.balance.batch_split import split_own_time
 from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
@@ -17,13 +20,13 @@ from trainingkit.trainer.state.control import Collectives
 
 
 class SpeedNotices:
-    """Announces the speed once it is known, when it changes, and after the last step.
+    """Announces the whole job's speed: as a projection once it is known and when it changes, and at the end.
 
     Args:
         host_of_rank: The key and the name of each rank's host.
     """
 
-    def __init__(self, host_of_rank: Sequence[tuple[str, ...]], rank: int, events: Dispatcher) -> None:
+    def __init__(self, host_of_rank: Sequence[tuple[str, ...]], rank: int, events: Dispatcher, clock: JobClock) -> None:
         hosts = list(dict.fromkeys(host_of_rank))
         self._hosts = len(hosts)
         self._host = hosts.index(host_of_rank[rank])
@@ -31,27 +34,58 @@ class SpeedNotices:
         self._events = events
         self._meter = SpeedMeter(host_of_rank.count(host_of_rank[rank]))
         self._report = SpeedReport([name for _, name in hosts])
+        self._names = [name for _, name in hosts]
+        self._clock = clock
         self._solo_speeds: Sequence[float] = ()
+        self._uncounted_s = 0.0
+        self._uncounted_steps = 0
 
     @staticmethod
-    def across_hosts(collectives: Collectives, rank: int, events: Dispatcher) -> SpeedNotices | None:
+    def across_hosts(collectives: Collectives, rank: int, events: Dispatcher, clock: JobClock) -> SpeedNotices | None:
         """Return the notices of a run, or None if all its ranks are on one host. All ranks call this."""
-        hosts = list(map(tuple, collectives.gather([host_key(), socket.gethostname()], doing="listing the hosts")))
-        return SpeedNotices(hosts, rank, events) if len(set(hosts)) > 1 else None
+        own = (host_key(), socket.gethostname()), (clock.elapsed_s, clock.saved_s)
+        rows = collectives.gather(own, doing="listing the hosts")
+        clock.follow(*max(reading for _, reading in rows))
+        hosts = [tuple(host) for host, _ in rows]
+        return SpeedNotices(hosts, rank, events, clock) if len(set(hosts)) > 1 else None
 
     def control_values(self) -> list[float]:
         """Return this rank's part of `Control.solo_speeds`."""
         return [self._meter.solo_speed if host == self._host else 0.0 for host in range(self._hosts)]
 
-    def after_step(self, metrics: StepMetrics, solo_speeds: Sequence[float], level: Level, *, is_last: bool) -> None:
-        """Add a step, with the summed `Control.solo_speeds`."""
+    def after_step(self, metrics: StepMetrics, solo_speeds: Sequence[float], sync: Sync, left: int | None) -> None:
+        """Add a step, with the summed `Control.solo_speeds` and the number of steps that are left."""
         compute_s, _ = split_own_time(metrics.seconds, metrics.phases)
         samples = (metrics.local_tokens, metrics.tokens) if metrics.tokens else (1, self._ranks)
         times = StepTimes(metrics.seconds, compute_s, metrics.phases.get("update", 0.0), *samples)
-        self._meter.add(times, level, level.steps_per_message)
-        if solo_speeds == self._solo_speeds and not is_last:
+        level = sync.current_level
+        decided = sync.policy.extra_steps if isinstance(sync.policy, AutoPolicy) else 0.0
+        self._meter.add(times, level, level.steps_per_message, decided or typical_extra_steps(level))
+        self._uncounted_s += metrics.seconds
+        self._uncounted_steps += 1
+        if solo_speeds == self._solo_speeds or (speedup := find_speedup(solo_speeds)) is None:
             return
         self._solo_speeds = solo_speeds
-        quality = quality_note(level)
-        if self._report.take_news(solo_speeds, quality) or is_last:
-            self._events.notify(SPEED_EVENT, self._report.format(solo_speeds, quality))
+        step_s = self._uncounted_s / self._uncounted_steps
+        self.count_steps()
+        merge_s = step_s * 8 * level.final_bytes_per_value / level.bits_per_step  # if the steps fill the link
+        speeds = self._scaled_to(speedup if left is None else self._clock.gain(left * step_s, speedup, merge_s))
+        if self._report.take_news(speeds, quality_note(level)):
+            self._events.notify(SPEED_EVENT, self._report.format(speeds, quality_note(level)))
+
+    def count_steps(self) -> None:
+        """Add the steps since the last call to the job's clock, at the latest measured speed."""
+        if speedup := find_speedup(self._solo_speeds):
+            fastest = self._names[self._solo_speeds.index(max(self._solo_speeds))]
+            self._clock.add_steps(self._uncounted_s, speedup, fastest)
+            self._uncounted_s = 0.0
+            self._uncounted_steps = 0
+
+    def finish(self, level: Level) -> None:
+        """Announce the speed of the finished job."""
+        self.count_steps()
+        self._events.notify(SPEED_EVENT, self._report.format(self._scaled_to(self._clock.gain()), quality_note(level)))
+
+    def _scaled_to(self, gain: float) -> list[float]:
+        """Return the hosts' solo speeds relative to a job with this gain."""
+        return [speed / max(self._solo_speeds) / gain for speed in self._solo_speeds if gain]

@@ -39,7 +39,14 @@ from trainingkit.trainer.loss import detached_loss_error, mean_loss
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
-from trainingkit.trainer.state.control import Collectives, Control, ControlChannel, StepReadback, StopRequest
+from trainingkit.trainer.state.control import (
+    Collectives,
+    Control,
+    ControlChannel,
+    StepReadback,
+    StopRequest,
+    message_lag,
+)
 from trainingkit.trainer.state.step_result import Attempt, StepResult
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import clear_gradients
@@ -149,7 +156,9 @@ class StepEngine:
         retry: Retry | None = None
         while True:
             with NULL_CONTEXT if retry is None else retry.context():
-                if self.between_steps:
+                if retry is not None and retry.is_alone:
+                    self._accumulator.begin_step(self._local, is_retry=True)
+                elif self.between_steps:
                     self._begin_step(is_retry=retry is not None and retry.is_final)
                 source.plan(self._accumulator)
                 if not self._accumulator.run(source):
@@ -158,6 +167,11 @@ class StepEngine:
                 failpoint("step.exchanged", self._state.step)
                 attempt = self.weight_and_clip()
                 verdict = self._ask_guards(attempt) if source.confirm() else Retry("its plan was not valid")
+                if isinstance(verdict, Retry) and verdict.is_alone:  # The other ranks see a single, longer step.
+                    retry = verdict
+                    self._accumulator.discard()
+                    self.loss_source.resubmit(retry.micro_batches)
+                    continue
                 result = self._commit_or_abort(attempt, verdict.reason)
             if not isinstance(verdict, Retry):
                 break
@@ -361,8 +375,12 @@ class StepEngine:
         """Start the asynchronous all-reduce of the loss and the control flags, such as requests to stop or save."""
         state = self._state
         totals = self._accumulator.totals
+        lag = 1
         if self._accumulator.kind.is_local:
-            self._control = self.wait_for_control()
+            if self._accumulator.is_retry:  # Only this rank repeats the step, and it has sent its values already.
+                return
+            lag = message_lag(self._sync)
+            self._control = self._read_earlier_control(lag)
         weight = self._accumulator.weighting.total
         loss = 0.0
         readback = None
@@ -387,7 +405,14 @@ class StepEngine:
             tokens=int(tokens),
             speeds=state.balance.control_values(),
         )
-        self._channel.start(values, readback)
+        self._channel.start(values, readback, lag=lag)
+
+    def _read_earlier_control(self, lag: int) -> Control:
+        """Return the sums on which a local step acts, without a request that a snapshot has served since."""
+        with NULL_CONTEXT if self._channel.single_process else self._clock.phase("stall"):
+            control = self._channel.wait_for_earlier(lag)
+        is_served = lag > 1 and self._state.step - lag < self._checkpointer.saved_step
+        return control._replace(snapshot_due=0.0) if is_served else control
 
     def _record_optimizer_state(self) -> None:
         """Record the optimizer's hyperparameters and start checksumming its state, so that a replay can verify both."""

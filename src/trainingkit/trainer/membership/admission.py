@@ -19,8 +19,11 @@ from trainingkit.trainer.membership.spares import MAX_SLOWDOWN, with_remedy
 
 MAX_TRIAL_S = 2.0
 """A host whose link carries the whole state in this time is simply tried, which also shows its speed."""
-MAX_UNTIMED_STEPS = 10
-"""A host joins before the first step only if an int4 exchange takes at most this many estimated steps."""
+MAX_UNTIMED_STEPS = 3
+"""A host joins before the first step only if an int4 exchange takes at most this many estimated steps.
+
+A run with a longer exchange will stream, and can start to do so without any exchange once its steps are timed.
+"""
 LINK_MARGIN = 1.5
 """A probe that competes with the members' exchange is assumed to be too low by this factor."""
 REGROUP_TRIPS = 60
@@ -50,6 +53,32 @@ class RunSpeed(NamedTuple):
     link: Sequence[float] | None = None
 
 
+class StreamStart(NamedTuple):
+    """The streaming level with which the members and a joiner are expected to train, as JSON values.
+
+    Attributes:
+        step_s: The seconds that the members now compute per step.
+    """
+
+    level: str
+    step_s: float
+    hosts: int
+
+
+def plan_streaming(job: Job, run: RunSpeed, link: Link) -> StreamStart | None:
+    """Return how the run would stream with one more host, or None if it would exchange gradients."""
+    hosts, ranks = _with_joiner(run)
+    level = forecast_hosts(replace(job, update_s=run.update_s), hosts, link, ranks=sum(ranks)).choice.level
+    return StreamStart(str(level), run.passes_s, run.hosts) if level.streams else None
+
+
+def _with_joiner(run: RunSpeed) -> tuple[list[float], list[int]]:
+    """Return each host's seconds for a whole batch and its ranks, after an average host has joined."""
+    count = run.hosts + 1
+    batch_s = run.passes_s * (run.hosts if run.is_fixed else count)
+    return [batch_s] * count, [round(run.workers / run.hosts)] * count
+
+
 def may_join_untimed(job: Job, link: Link, estimated_step_s: float) -> bool:
     """Return whether a host may join before any step has been timed, because sending it away again costs little."""
     return job.loads(2)[Level(START_CODEC)].transfer_s(link) <= MAX_UNTIMED_STEPS * estimated_step_s
@@ -60,7 +89,7 @@ def judge_joiner(job: Job, run: RunSpeed, link: Link, pause_s: float) -> Spare |
 
     Args:
         link: What the joiner has measured.
-        pause_s: How long the members would pause for it.
+        pause_s: What the join would cost the members, including the final merge of streaming.
     """
     job = replace(job, update_s=run.update_s)
     measured = f"its link carries about {format_rate(link.bytes_per_s)}"
@@ -70,9 +99,7 @@ def judge_joiner(job: Job, run: RunSpeed, link: Link, pause_s: float) -> Spare |
     else:
         members_link = Link(*run.link)
         link = replace(link, bytes_per_s=min(LINK_MARGIN * link.bytes_per_s, members_link.bytes_per_s))
-    count = run.hosts + 1
-    ranks = [round(run.workers / run.hosts)] * count
-    hosts = [run.passes_s * (run.hosts if run.is_fixed else count)] * count
+    hosts, ranks = _with_joiner(run)
     before = forecast_hosts(job, [run.passes_s * run.hosts] * run.hosts, members_link, ranks=run.workers)
     gain = forecast_hosts(job, hosts, link, ranks=sum(ranks)).gain / before.gain
     decision = decide(job, hosts, link, ranks=ranks)

@@ -239,7 +239,9 @@ class MembershipChanges:
             return
         with state.clock.excluded():
             if self._may_delay_first_step and state.step == 0 and self._worker.has_first_members:
+                began_s = time.monotonic()
                 self._wait_for_loading_hosts()
+                state.job_clock.lose_since(began_s)
             self._worker.donor.between_steps(state.step, self._worker.state_views)
         is_changing = state.admitting or self._loop.is_leave_due
         shortage = None if is_changing else self._elastic.shortage(self._membership.roster.members)

@@ -8,7 +8,7 @@ The joiner and each of its donors form a Gloo group of their own, which the dono
     copy       has the training thread copy the state after that step
     tensors    this donor's part of the tensors of that copy that the joiner lacks
     messages   this donor's part of the next entries of the backlog
-    weights    for a joiner that cannot replay: the copy's weights or, the next time, their rounded change since then
+    weights    for a joiner that cannot replay: the weights that it cannot build or, later, their rounded change
 
 While the joiner replays messages, the donor delays its steps if that is necessary for the joiner to gain on the run.
 """
@@ -103,11 +103,13 @@ class Donor:
     """Runs on a training worker, and sends the training state to workers that are joining the run.
 
     Attributes:
+        initial: The weights as this worker has built them. A joiner with the same ones needs only the progress.
         hello: The reply to "hello". Its `state_bytes` is the size of the shared state.
         is_asked_for_steps: Whether a joiner waits for timed steps, so that the first step must not wait for it.
     """
 
-    def __init__(self, backlog: Backlog, *, timeout_s: float) -> None:
+    def __init__(self, backlog: Backlog, *, timeout_s: float, initial: rounding.Weights | None = None) -> None:
+        self.initial = initial or {}
         self.hello: dict[str, Any] = {}
         self.is_asked_for_steps = False
         self._backlog = backlog
@@ -216,7 +218,8 @@ class Donor:
             return self._wait_for_copy(request, joiner)
         assert copy is not None
         shared, _ = copy
-        return _next_weights(shared, request, joiner) if kind == "weights" else _missing_tensors(shared, request)
+        is_weights = kind == "weights"
+        return _next_weights(shared, request, joiner, self.initial) if is_weights else _missing_tensors(shared, request)
 
     def _wait_for_copy(self, request: Mapping[str, Any], joiner: _Joiner) -> dict[str, Any] | None:
         """Have the training thread copy the state after a step. Describe the copy, or return None if it did not fit."""
@@ -287,12 +290,15 @@ def _without_optimizer(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.T
     return {name: each for name, each in tensors.items() if rounding.weight_name(name)}
 
 
-def _next_weights(shared: SharedState, request: Mapping[str, Any], joiner: _Joiner) -> dict[str, Any]:
+def _next_weights(
+    shared: SharedState, request: Mapping[str, Any], joiner: _Joiner, initial: rounding.Weights
+) -> dict[str, Any]:
     """Return the reply to "weights", and note what the joiner has after it."""
     tensors = _without_optimizer(shared.tensors)
     base = joiner.base
     if base is None:
-        joiner.base = rounding.select_weights(tensors)
+        built = {name: each for name, each in initial.items() if tensor_digest(each) == request["digests"].get(name)}
+        joiner.base = rounding.select_weights(tensors) | built
         missing = [name for name, each in joiner.base.items() if tensor_digest(each) != request["digests"].get(name)]
         return {name: compress_exponents(joiner.base[name]) for name in missing}
     message = rounding.pack(tensors, rounding.choose_grids(tensors, base, base), base)

@@ -7,6 +7,7 @@ probed only if a decision depends on its rate, and with a small share of the sta
 
 If the run keeps no messages, or produces them faster than the link can deliver them, a copy would be outdated on
 arrival. The joiner then requests nothing, or only the weights if the members may round the rest (`rounding.py`).
+Of the weights that it has built like the donor, it needs only the progress since then.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from torch import Tensor
 
 from trainingkit.cluster.backends import required_versions
 from trainingkit.cluster.channel import printable
+from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.membership.arrivals import MAX_WAIT_FACTOR, MAX_WAIT_S
 from trainingkit.cluster.membership.membership import POLL_S, Membership
 from trainingkit.cluster.membership.roster import Member
@@ -47,7 +49,7 @@ from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
 from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.parameters import trainable_elements
+from trainingkit.sync.parameters import trainable_by_name, trainable_elements
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
 from trainingkit.sync.transport import EXEMPT_CODEC, codec_device
 from trainingkit.trainer.callbacks.recording import TRACKER_ID_FILE, stored_run_id
@@ -86,9 +88,17 @@ MIN_PROBED_STATE_BYTES = 16 << 20
 """A smaller state is downloaded whatever the link's rate."""
 MIN_COMPARED_STATE_BYTES = 2 << 20
 """For a smaller state, the probes would be too short to compare the donors."""
-FIRST_PROBE_BYTES = 256 << 10
-PROBE_S = 1.0
+FIRST_PROBE_BYTES = 64 << 10
+PROBE_S = 0.4
 """Probes grow until one takes this much longer than an empty one, or their budget is spent."""
+PROBE_GROWTH = 4
+TWO_WAY_SHARE = 0.85
+"""The share of a probed rate that remains while both hosts send, because acknowledgments then queue behind data."""
+MAX_ROUNDED_STEPS = 32
+"""The most steps whose progress the members round for a joiner. It downloads the progress of earlier ones first."""
+ROUNDING_ERROR = 0.1
+"""The share of a change of the weights that its rounded form lacks, roughly."""
+MAX_INITIAL_MEMORY_SHARE = 0.1
 PROBE_SHARE = 1 / 8
 """The budget of all probes that a joiner receives, as a share of the state."""
 MIN_UPLOAD_PROBE_BYTES = 1_400_000
@@ -139,12 +149,16 @@ class _Connection:
 
         empty_s, reply = probe(1)
         rate = 0.0
-        for n_bytes in probe_sizes(budget_bytes):
+        sizes = probe_sizes(budget_bytes)
+        while sizes:
+            n_bytes = sizes.pop(0)
             seconds, reply = probe(n_bytes)
             rate = _transfer_rate(n_bytes, seconds, empty_s)
             if seconds > empty_s + PROBE_S:
-                break
-        return rate, reply | {"round_trip_s": empty_s}
+                return rate, reply | {"round_trip_s": empty_s, "is_saturated": True}
+            if len(sizes) > 1 and seconds < empty_s + PROBE_S / PROBE_GROWTH:  # The next one would be too short too.
+                del sizes[0]
+        return rate, reply | {"round_trip_s": empty_s, "is_saturated": False}
 
 
 class Download:
@@ -154,10 +168,13 @@ class Download:
 
     Attributes:
         bases: The result of `fetch_weights`, as the donor has it in `Donor.bases`.
+        is_saturated: Whether the probes were long enough for the members to use `shared_link` instead of probing.
     """
 
     def __init__(self, membership: Membership, donors: Sequence[Member], *, timeout_s: float) -> None:
         self.bases: dict[str, rounding.Weights] = {}
+        self.is_saturated = False
+        self._latency_s = 0.0
         self._download_rate = 0.0
         self._upload_rate = math.inf
         self._probed_rate = math.inf
@@ -195,9 +212,13 @@ class Download:
         """The names of the donors' hosts."""
         return " and ".join(printable(each.donor.host) for each in self._connections)
 
-    def probed_link(self, hello: Mapping[str, Any]) -> Link:
+    def probed_link(self) -> Link:
         """Return the link with the lowest rate that `can_catch_up` has measured reliably, or with an infinite one."""
-        return Link(self._probed_rate, hello["latency_s"])
+        return Link(self._probed_rate, self._latency_s)
+
+    def shared_link(self) -> Link:
+        """Return the `probed_link` as an exchange would find it."""
+        return Link(TWO_WAY_SHARE * self._probed_rate, self._latency_s)
 
     def hello(self, *, needs_steps: bool = False) -> dict[str, Any]:
         """Return the first donor's description of the run: its settings, inputs and state size.
@@ -205,7 +226,9 @@ class Download:
         Args:
             needs_steps: Ask the members not to delay their first step for this worker.
         """
-        return self._ask(self._connections[:1], {"kind": "hello", "needs_steps": needs_steps})[0]
+        (hello,) = self._ask(self._connections[:1], {"kind": "hello", "needs_steps": needs_steps})
+        self._latency_s = hello["latency_s"]
+        return hello
 
     def can_catch_up(self, state_bytes: int, *, needs_rate: bool, copies_state: bool) -> bool:
         """Return whether the link is fast enough to replay the steps that the run takes during a download.
@@ -227,12 +250,15 @@ class Download:
             self._keep([rate >= MIN_DONOR_RATE_SHARE * max(rates) for rate in rates])
         self._download_rate = sum(rates)
         self._round_trip_s = max(reply["round_trip_s"] for reply in replies)
+        is_saturated = False
         if needs_rate:
             upload_bytes = max(budget_bytes, MIN_UPLOAD_PROBE_BYTES)
             self._start(self._connections[:1], lambda each, _: each.measure(JOINER, upload_bytes))
             (measured,) = self._collect()
-            self._upload_rate, _ = measured
-        self._probed_rate = self.bytes_per_s if is_large else self._upload_rate
+            self._upload_rate, reply = measured
+            is_saturated = reply["is_saturated"] and replies[0]["is_saturated"]
+        self._probed_rate = self.bytes_per_s if is_large or is_saturated else self._upload_rate
+        self.is_saturated = is_saturated
         return not is_large or replies[0]["bytes_per_s"] < MAX_MESSAGE_SHARE * self._download_rate
 
     def update(self, replica: Replica, progress: LoopProgress, *, should_stop: Callable[[], bool]) -> bool:
@@ -241,8 +267,14 @@ class Download:
             return True
         return self._copy_state(replica, progress) and self._follow(replica, should_stop, is_cheapest_only=False)
 
-    def fetch_weights(self, replica: Replica) -> None:
-        """Download the first donor's weights into `bases`, and then their change during that download."""
+    def fetch_weights(self, replica: Replica, initial: rounding.Weights, step: int, max_steps: float) -> None:
+        """Bring `bases` close to the first donor's weights, by downloading their rounded change repeatedly.
+
+        Args:
+            initial: The result of `copy_initial_weights`. Weights that the donor has built differently are sent whole.
+            step: The steps that the run has taken.
+            max_steps: The steps whose progress may be left for the admission.
+        """
         self._keep([each is self._connections[0] for each in self._connections])
 
         def request_weights(**fields: Any) -> dict[str, Any] | None:
@@ -252,13 +284,18 @@ class Download:
             replica.received_bytes += tensor_bytes(reply)
             return reply
 
-        base = rounding.select_weights(replica.shared().tensors)
+        base = rounding.select_weights(replica.shared().tensors) | initial
         missing = request_weights(digests={name: tensor_digest(each) for name, each in base.items()})
         if missing is None:
             return
+        was_slow = tensor_bytes(missing) > change_bytes(replica.state)
         base |= {name: restore_exponents(missing.pop(name)) for name in list(missing)}
-        if (change := request_weights()) is not None:
-            self.bases = {self._key: rounding.select_weights(rounding.unpack(change, base))}
+        lacking_steps = float(step)
+        while (was_slow or lacking_steps > max_steps) and (change := request_weights()) is not None:
+            base = rounding.select_weights(rounding.unpack(change, base))
+            lacking_steps = ROUNDING_ERROR * lacking_steps if initial else 0.0
+            was_slow = False
+        self.bases = {self._key: base}
 
     def finish(self, replica: Replica, *, wait: bool = True) -> None:
         """Replay the last messages once the members pause to admit this worker. If this fails, `merge` catches up.
@@ -417,7 +454,7 @@ def probe_sizes(budget_bytes: int) -> list[int]:
     """Return the sizes of successive probes, which grow fourfold and together stay within the budget."""
     sizes = [min(MAX_PROBE_BYTES, budget_bytes * 3 // 4)]
     while sizes[0] >= 2 * FIRST_PROBE_BYTES:
-        sizes.insert(0, sizes[0] // 4)
+        sizes.insert(0, sizes[0] // PROBE_GROWTH)
     return [size for size in sizes if size]
 
 
@@ -437,8 +474,7 @@ def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, s
         "fingerprint": _fingerprint(state, runtime.session),
         "run": read_history(runtime.session.run).run,
         "rollbacks": len(read_history(runtime.session.run).rollbacks),
-        "state_bytes": state_bytes(state),
-        "rounded_bytes": rounded_bytes(state),
+        **describe_optimizer(state),
         "step": state.step,
         "level": current_level(runtime),
         "shard_two_ranks": state.shard_two_ranks,
@@ -446,6 +482,31 @@ def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, s
         "parameters": _describe_parameters(state),
         **describe_trained(state, pretrained),
     }
+
+
+def describe_optimizer(state: TrainState) -> dict[str, Any]:
+    """Return the part of `describe_run` that changes in the optimizer's first step.
+
+    With plain moments, as in Adam, SGD and Muon, a worker can start local steps with an empty optimizer.
+    """
+    keys = {key for entries in state.optimizer.state.values() for key in entries}
+    is_plain = keys <= {"step", *rounding.MANTISSA_BITS}
+    return {"state_bytes": state_bytes(state), "rounded_bytes": rounded_bytes(state), "has_plain_moments": is_plain}
+
+
+def copy_initial_weights(state: TrainState) -> rounding.Weights:
+    """Copy the trainable weights as they were built, unless host memory is short or a join would not use them."""
+    trainable = trainable_by_name(state.model)
+    if state.config.sync.codec != AUTO_CODEC or state.config.memory.budget is not None or state.parallel is not None:
+        return {}
+    if tensor_bytes(trainable) > MAX_INITIAL_MEMORY_SHARE * available_memory():
+        return {}
+    return {name: parameter.detach().to("cpu", copy=True).reshape(-1) for name, parameter in trainable.items()}
+
+
+def change_bytes(state: TrainState) -> float:
+    """Predict the size of a rounded change of all trainable weights."""
+    return rounding.PACKED_BYTES * trainable_elements(state.model)
 
 
 def describe_trained(state: TrainState, pretrained: Mapping[str, str]) -> dict[str, Any]:
@@ -470,7 +531,7 @@ def rounded_bytes(state: TrainState) -> int:
     """Predict how much of the `state_bytes` remains to be sent after `Download.fetch_weights`."""
     entries = (entry for each in state.optimizer.state.values() for entry in each.items())
     sizes = [rounding.estimate_packed_bytes(key, value) for key, value in entries if isinstance(value, Tensor)]
-    return round(rounding.PACKED_BYTES * trainable_elements(state.model) + sum(sizes))
+    return round(change_bytes(state) + sum(sizes))
 
 
 def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState, session: Session) -> None:

@@ -51,6 +51,7 @@ from trainingkit.trainer.membership.join_memory import MISSING_BYTES, JoinMemory
 from trainingkit.trainer.membership.lost_hub import HubLost, is_hub_lost, save_alone, writes_alone
 from trainingkit.trainer.membership.regroup import (
     CONNECT_S,
+    Arrival,
     MergeResult,
     RunHandover,
     merge,
@@ -118,7 +119,8 @@ class ElasticWorker:
         self._timeout_s = state.config.sync.timeout_s
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
         self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
-        self.donor = Donor(self.backlog, timeout_s=self._timeout_s)
+        initial = download.copy_initial_weights(state) if self._elastic.open_run else {}
+        self.donor = Donor(self.backlog, timeout_s=self._timeout_s, initial=initial)
         self._join_memory = JoinMemory(loop.state)
         self.standby = Standby(loop, membership)
         self.progress = LoopProgress(0, state.position.state_dict(), is_current=False)
@@ -189,8 +191,7 @@ class ElasticWorker:
             if time.monotonic() - self._reported_at > REPORT_S:
                 self._report_status()
             if state.step <= state.start_step + 2:  # a hidden step updates the optimizer one step late
-                self.donor.hello["state_bytes"] = download.state_bytes(state)
-                self.donor.hello["rounded_bytes"] = download.rounded_bytes(state)
+                self.donor.hello |= download.describe_optimizer(state)
             if state.config.sync.codec == AUTO_CODEC:
                 self.donor.hello["level"] = download.current_level(self._loop.runtime)
             self.donor.hello |= self.standby.describe_for_joiners()
@@ -264,6 +265,7 @@ class ElasticWorker:
                 stages.end("failed")
         self._install(runtime, merged.handover)
         stages.end("install")
+        self._state.job_clock.lose_since(time.monotonic() - sum(stages.seconds.values()))
         failpoint("regroup.installed")
         report_change(
             self._events,
@@ -333,7 +335,7 @@ class ElasticWorker:
             return None
         self._membership.wait_for_other_joiners()
         is_auto = self._state.config.sync.codec == AUTO_CODEC
-        copies_state = hello["can_follow"] and not replica.has_optimizer
+        copies_state = hello["can_follow"] and not replica.has_optimizer and hello["step"] > 0
         can_catch_up = incoming.can_catch_up(hello["state_bytes"], needs_rate=is_auto, copies_state=copies_state)
         hello = self.standby.check_gain(incoming, hello)
         if self.standby.spare is not None:
@@ -346,20 +348,28 @@ class ElasticWorker:
     ) -> None:
         """Download as much as possible while the members train, and say what they will have to pause for."""
         size = format_bytes(hello["state_bytes"])
-        if can_catch_up and hello["can_follow"]:
+        rate = incoming.probed_link().bytes_per_s
+        fetch_weights = partial(incoming.fetch_weights, replica, self.donor.initial, hello["step"])
+        is_auto = self._state.config.sync.codec == AUTO_CODEC
+        may_round = is_auto and hello["state_bytes"] / rate > download.MAX_EXACT_PAUSE_S
+        if may_round and (start := self.standby.stream_start) is not None:
+            self._notify(f"Downloading only the progress, instead of {size}, while the run continues.")
+            # The run takes this many steps during a download, so it would be no closer afterwards.
+            fetch_weights(max(1.0, download.change_bytes(self._state) / rate / start.step_s))
+            return
+        if can_catch_up and hello["can_follow"] and not (may_round and hello["step"] == 0):
             self._notify(
                 f"Catching up with {incoming.hosts} while the run continues. The full training state is {size}."
             )
             if incoming.update(replica, self.progress, should_stop=self._stop.poll):
                 return
-        exact_pause_s = hello["state_bytes"] / incoming.probed_link(hello).bytes_per_s
         pause = f"The run pauses to send up to about {size}."
-        if self._state.config.sync.codec == AUTO_CODEC and exact_pause_s > download.MAX_EXACT_PAUSE_S:
+        if may_round:
             self._notify(
                 "Downloading the weights while the run continues. All hosts then round the training state slightly, "
                 f"so that the run pauses for about {format_bytes(hello['rounded_bytes'])} instead of {size}."
             )
-            incoming.fetch_weights(replica)
+            fetch_weights(download.MAX_ROUNDED_STEPS)
         elif not can_catch_up:
             self._notify(f"The link to {incoming.hosts} is too slow to catch up while the run continues. {pause}")
         elif not hello["can_follow"]:
@@ -455,14 +465,15 @@ class ElasticWorker:
         group = session.control_group
         assert group is not None
         was_current = progress.is_current  # `merge` sets it
-        link = 0.0
+        arrival = Arrival()
         bases = self.donor.bases
         if incoming is not None:
             incoming.finish(replica)
-            link = incoming.bytes_per_s
+            link = dataclasses.astuple(incoming.shared_link()) if incoming.is_saturated else None
+            arrival = Arrival(incoming.bytes_per_s, link, self.standby.stream_start)
             bases = incoming.bases
         state.is_updating = True
-        merged = merge(replica, progress, self.backlog, group, self._handover, link_bytes_per_s=link, bases=bases)
+        merged = merge(replica, progress, self.backlog, group, self._handover, arrival=arrival, bases=bases)
         state.is_updating = False
         self._handover = merged.handover
         if not was_current:

@@ -10,6 +10,9 @@ missed, if the source still has them. Whatever differs after that is sent (`send
 of the tensors), so the result never depends on the replay. For a joiner that has only recent weights, the members
 first round their state, which makes that transfer much smaller (`rounding.py`).
 
+A single host that will stream with its joiner sends nothing. The joiner's weights become the shared ones, and the
+host's later progress is streamed like any local step's. The joiner starts with an empty optimizer.
+
 Training waits meanwhile, so round trips count. Survivors at the same step need about two to connect, and two to merge.
 """
 
@@ -63,6 +66,7 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
 from trainingkit.trainer.loop.runtime import Handover
 from trainingkit.trainer.membership import rounding
+from trainingkit.trainer.membership.admission import StreamStart
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, state_digest
 from trainingkit.trainer.session.session import Session, clear_outcomes
 from trainingkit.trainer.setup.epochs import with_total_steps
@@ -197,6 +201,14 @@ def _count_groups(codec: str, *, on_gpu: bool) -> int:
     return count + 1 if is_hidden else count
 
 
+class Arrival(NamedTuple):
+    """What a joining worker has found out before its admission: see `Download` and `Standby.stream_start`."""
+
+    bytes_per_s: float = 0.0
+    link: Sequence[float] | None = None
+    stream_start: Sequence[Any] | None = None
+
+
 class _MemberProgress(NamedTuple):
     is_current: bool
     step: int
@@ -208,6 +220,9 @@ class _MemberProgress(NamedTuple):
     summary: Sequence[Any] | None
     link_bytes_per_s: float | None
     bases: Sequence[str]
+    link: Sequence[float] | None
+    stream_start: Sequence[Any] | None
+    lacks_last_update: bool
 
 
 @dataclass(frozen=True)
@@ -249,7 +264,7 @@ class MergeResult:
         leader_progress: The most advanced member's `LoopProgress.describe`.
         steps_ahead: See `Replica.sync_state`.
         digest: Identifies this worker's shared state.
-        skipped: The ranks that were a local step behind, and now skip that batch.
+        skipped: The ranks that were behind in their local steps, and now skip those batches.
         joiners_bytes_per_s: The slowest link that a joining worker has measured. It is 0 if one has measured nothing.
     """
 
@@ -268,14 +283,13 @@ def merge(
     group: ProcessGroup,
     handover: RunHandover | None,
     *,
-    link_bytes_per_s: float = 0.0,
+    arrival: Arrival,
     bases: Mapping[str, rounding.Weights],
 ) -> MergeResult:
     """Bring this worker up to date. All members must call this. If it is interrupted, it can be called again.
 
     Args:
         handover: None if this worker has never been a member, and therefore lacks the state of `kit.keep`.
-        link_bytes_per_s: What this worker has measured, if it is joining.
         bases: Those of this worker's `Download` or `Donor`.
 
     Raises:
@@ -294,11 +308,17 @@ def merge(
         cursor=replica.cursor(),
         is_new=handover is None,
         summary=_summarize(request),
-        link_bytes_per_s=None if progress.is_current else link_bytes_per_s,
+        link_bytes_per_s=None if progress.is_current else arrival.bytes_per_s,
         bases=list(bases),
+        link=arrival.link,
+        stream_start=arrival.stream_start,
+        lacks_last_update=replica.lacks_last_update,
     )
     members = [_MemberProgress(*each) for each in all_gather_json(own, group)]
     leader, source = _choose_leader_and_source(members)
+    if _begin_streaming(replica, group, members, bases):
+        backlog.clear()
+        return merge(replica, progress, backlog, group, handover, arrival=arrival, bases=bases)
     described = None
     if rank == leader:
         assert handover is not None
@@ -341,6 +361,7 @@ def merge(
     behind = [index for index, each in enumerate(members) if each.is_current and each.step < leader_progress["step"]]
     skipped = behind if replica.takes_local_steps else []
     link = min((each.link_bytes_per_s for each in members if each.link_bytes_per_s is not None), default=math.inf)
+    table["link"] = table["link"] or min((member.link for member in members if member.link), key=list, default=None)
     return MergeResult(
         leader_progress=leader_progress,
         steps_ahead=leader_progress["step"] - members[source].step,
@@ -349,6 +370,31 @@ def merge(
         joiners_bytes_per_s=link,
         handover=RunHandover.from_table(table),
     )
+
+
+def _begin_streaming(
+    replica: Replica, group: ProcessGroup, members: Sequence[_MemberProgress], bases: Mapping[str, rounding.Weights]
+) -> bool:
+    """Let a single host take local steps from a joiner's weights, if that joiner expects it. Return whether it does."""
+    current = {rank: member for rank, member in enumerate(members) if member.is_current}
+    if any(member.takes_local_steps or member.lacks_last_update for member in current.values()):
+        return False
+    donors = {key: rank for rank, member in current.items() for key in member.bases}
+    for joiner in members:
+        key = next((key for key in joiner.bases if key in donors), None)
+        if joiner.is_current or joiner.stream_start is None or key is None:
+            continue
+        start = StreamStart(*joiner.stream_start)
+        if start.hosts > 1:
+            continue
+        base = bases.get(key)
+        if others := [rank for rank in current if rank != donors[key]]:
+            base = send_value(base, group, source=donors[key], receivers=others, label="")
+        if group.rank() in current:
+            assert base is not None
+            replica.begin_streaming(start, base, ranks=len(current))
+        return True
+    return False
 
 
 def _send_and_replay(
@@ -388,16 +434,19 @@ def _send_rounded(
     grids = None
     if rank == donors[first]:
         parameters = dict(unwrap_model(replica.state.model).named_parameters())
-        grids = rounding.choose_grids(shared.tensors, bases[first], parameters)
+        choices = (rounding.choose_grids(shared.tensors, bases[key], parameters) for key in joiners if key in bases)
+        grids = next(filter(None, choices), {})
     grids = send_value(grids, group, source=donors[first])
     if rank in up_to_date:
         rounding.round_in_place(shared.common_tensors(), grids)
     for key, joiner in joiners.items():
-        message = [shared.outline, rounding.pack(shared.tensors, grids, bases[key])] if rank == donors[key] else None
+        keeps_optimizer = members[joiner].stream_start is not None and members[donors[key]].takes_local_steps
+        tensors = shared.common_tensors() if keeps_optimizer else shared.tensors
+        message = [shared.outline, rounding.pack(tensors, grids, bases[key])] if rank == donors[key] else None
         message = send_value(message, group, source=donors[key], receivers=[joiner], label=COPY_LABEL)
         if rank == joiner:
             outline, packed = message
-            replica.has_optimizer = False  # An older state of its own is replaced too.
+            replica.has_optimizer = keeps_optimizer  # Otherwise an older state of its own is replaced too.
             replica.load(outline, rounding.unpack(packed, bases[key]))
             replica.received_bytes += tensor_bytes(packed)
             replica.copied_bytes += tensor_bytes(packed)
@@ -545,7 +594,7 @@ def report_change(
     continuing = "workers continue" if count > 1 else "worker continues"
     ending = f"{count} {continuing} after step {step}."
     if merged.skipped:
-        ending += f" Rank {', '.join(map(str, merged.skipped))} was one local step behind and skips that batch."
+        ending += f" Rank {', '.join(map(str, merged.skipped))} was behind in its local steps, and skips their batches."
     resized = resized_hosts(old, now.members) if data_per_host else []
     if resized:
         ending += f" With data.per_host, {', '.join(resized)} now repeats or skips some samples."

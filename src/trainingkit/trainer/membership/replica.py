@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from typing import Any
 
 import torch
@@ -41,13 +41,16 @@ from trainingkit.recovery.journal.survey import journal_base
 from trainingkit.recovery.pretrained import PRETRAINED
 from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
+from trainingkit.sync.auto.auto_policy import ONE_HOST_LINK, STATE_VERSION
 from trainingkit.sync.contract import ACCUMULATED, PERIOD, UNFINISHED, UNSENT, is_local_steps
+from trainingkit.sync.every import parse_every
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
 from trainingkit.sync.local_steps.slices import (
     parse_key,
     select,
 )
 from trainingkit.sync.local_steps.state import merges_residuals
+from trainingkit.sync.parameters import trainable_by_name
 from trainingkit.sync.replay import GradientDecoder, apply_round
 from trainingkit.sync.state import AGREED, GRADIENTS_KEY, SyncState
 from trainingkit.trainer.checkpoint.backlog import Cursor, Entry, global_cursor
@@ -59,8 +62,12 @@ from trainingkit.trainer.checkpoint.optimizer_settings import (
 )
 from trainingkit.trainer.checkpoint.rank_state import OPTIMIZER, RestoredState, restore_rank_state
 from trainingkit.trainer.checkpoint.replay import apply_recorded, set_learning_rate
+from trainingkit.trainer.membership.admission import StreamStart
 from trainingkit.trainer.state.lr_schedule import adopt_schedule
 from trainingkit.trainer.state.train_state import TrainState
+
+FIRST_ROUND_WEIGHT = 2.0**40
+"""The members' weight in the first round after `begin_streaming`. A mean with the joiner would halve their progress."""
 
 
 @dataclass
@@ -234,6 +241,37 @@ class Replica:
         for name, flat in self._shared[AGREED]["parameters"].items():
             parameters[name].detach().copy_(flat.view(parameters[name].shape))
 
+    def begin_streaming(self, start: StreamStart, base: Mapping[str, Tensor], *, ranks: int) -> None:
+        """Turn the state of one host's `ranks` into that of local steps whose global model is the older `base`."""
+        trainable = trainable_by_name(unwrap_model(self.state.model))
+        self._local = {name: each.detach().to("cpu", copy=True).reshape(-1) for name, each in trainable.items()}
+        weights = {name: base.get(name, own).to(torch.float32, copy=True) for name, own in self._local.items()}
+        self._tokens = [FIRST_ROUND_WEIGHT]
+        policy = {
+            "version": STATE_VERSION,
+            "rung": start.level,
+            "ranks": ranks,
+            "link": list(astuple(ONE_HOST_LINK)),
+            "window": [start.step_s, 0.0],
+            "code_scale": 1.0,
+            "probed": ONE_HOST_LINK.bytes_per_s,
+            "is_timed": True,
+            "decided": True,
+            "checked": False,
+            "may_grow_batch": True,
+            "unrecorded": "a host has joined on a slow link",
+        }
+        self._shared = {
+            "spec": str(parse_every(start.level)),
+            "steps": 0,
+            "rounds": 0,
+            "detached": False,
+            "fragments": [{"names": list(weights), "tokens": 0.0, "since": 1, "flying": False, "weight": 0.0}],
+            AGREED: {"parameters": weights, "momentum": {}, "mean": {}},
+            GRADIENTS_KEY: {"steps": self._shared.get("steps", 0), "detached": False, "pilot": policy},
+        }
+        self.use_global_weights()
+
     def forget_own_work(self) -> None:
         """Discard this worker's residuals and unsynchronized local steps, because the others trained on without it."""
         self._residuals = ResidualState(own={}, answer={})
@@ -310,9 +348,7 @@ class Replica:
         update = _fold_residuals(self._update, ranks)
         agreed: dict[str, torch.Tensor] = shared[AGREED]["parameters"]
         local = {name: self._local.get(name, flat) for name, flat in agreed.items()}
-        if ranks == 1 and merges_residuals(
-            shared
-        ):  # nothing will be sent, so the residuals go straight into the weights
+        if ranks == 1 and merges_residuals(shared):  # Nothing will be sent, so they go straight into the weights.
             local |= {name: local[name] - residual for name, residual in update["own"].items()}
         if not as_local_steps:
             for name, parameter in unwrap_model(self.state.model).named_parameters():
@@ -335,6 +371,8 @@ class Replica:
         for number in fragments & self._abandoned.keys():
             abandoned = self._abandoned.pop(number)
             self._tokens[number] = max(0.0, self._tokens[number] - abandoned["weight"])
+            if not merges_residuals(self._shared):  # A sparse round has left most of the progress here.
+                continue
             for key in self._shared["fragments"][number]["names"]:
                 name, span = parse_key(key)
                 local = self._local[name].float()

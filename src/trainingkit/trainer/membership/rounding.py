@@ -124,7 +124,7 @@ def _leading_bits(tensor: Tensor, shift: int) -> Tensor:
 def _pack_weight(weight: Tensor, old: Tensor, spacing: float | None) -> dict[str, Any] | None:
     """Describe a weight relative to its base, or return None if it must be sent whole."""
     if spacing is None:
-        return {} if weight.dtype == old.dtype and torch.equal(weight, old) else None
+        return {} if torch.equal(weight, old.to(weight.dtype)) else None
     distance = _grid_points(weight, spacing) - _grid_points(old, spacing)
     magnitude = distance.abs()
     if not magnitude.max() <= MAX_DISTANCE:
@@ -150,7 +150,7 @@ def _unpack_tensor(fields: Mapping[str, Any], old: Tensor | None) -> Tensor:
         else:
             values = (_grid_points(old, fields["spacing"]) + magnitude * sign) * fields["spacing"]
     assert values is not None
-    return values.to(getattr(torch, fields["dtype"])).reshape(fields["shape"])
+    return values.to(getattr(torch, fields["dtype"]), copy=values is old).reshape(fields["shape"])
 
 
 def _deflate(magnitude: Tensor, is_negative: Tensor) -> Tensor:

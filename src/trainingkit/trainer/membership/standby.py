@@ -17,9 +17,11 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
 from trainingkit.core.errors import ClusterError
 from trainingkit.sync.auto.auto_policy import AutoPolicy
-from trainingkit.sync.auto.decision import Job
+from trainingkit.sync.auto.decision import Job, job_overhead_s
 from trainingkit.sync.auto.estimates import describe_job, estimate_compute_s
 from trainingkit.sync.auto.levels import Level, all_levels
+from trainingkit.sync.every import parse_every
+from trainingkit.sync.parameters import trainable_elements
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.balance.build import ranks_that_may_idle
 from trainingkit.trainer.balance.dealer import check_sample_count
@@ -29,7 +31,7 @@ from trainingkit.trainer.membership import admission, spares
 from trainingkit.trainer.membership.download import Download
 from trainingkit.trainer.membership.leaving import find_routes
 from trainingkit.trainer.membership.spares import Load, Pace, SpareChoice, WorkerReport
-from trainingkit.trainer.tuning.compute_dtype import must_wait_for_exchange
+from trainingkit.trainer.tuning.compute_dtype import needs_fp32_retries
 
 MIN_DESCRIBED_STEPS = 2
 """A joiner waits for this many steps of the members, because the first one includes their warm-up."""
@@ -43,11 +45,13 @@ class Standby:
 
     Attributes:
         spare: Why this worker must wait before it joins, or None.
+        stream_start: How the run will stream after this worker has joined, if `check_gain` expects that.
     """
 
     def __init__(self, loop: Loop, membership: Membership) -> None:
         config = loop.state.config
         self.spare: Spare | None = None
+        self.stream_start: admission.StreamStart | None = None
         self._loop = loop
         self._membership = membership
         is_open = bool(membership.elastic and membership.elastic.open_run)
@@ -135,7 +139,8 @@ class Standby:
         This may wait until the members have timed their steps.
         """
         state = self._loop.state
-        link = incoming.probed_link(hello)
+        self.stream_start = None
+        link = incoming.probed_link()
         is_cheap = hello["state_bytes"] <= admission.MAX_TRIAL_S * link.bytes_per_s
         if is_cheap or self._was_recalled or not self._judges_speed or state.config.sync.codec != AUTO_CODEC:
             return hello
@@ -147,8 +152,17 @@ class Standby:
                 return hello
             time.sleep(POLL_S)
             hello = incoming.hello(needs_steps=needs_steps)
-        pause_s = hello["rounded_bytes"] / link.bytes_per_s + admission.REGROUP_TRIPS * link.latency_s
-        self.spare = admission.judge_joiner(job, admission.RunSpeed(*hello["speed"]), link, pause_s)
+        speed = admission.RunSpeed(*hello["speed"])
+        section = state.config.sync
+        has_own_levels = section.replay or section.max_ratio or section.min_density
+        if hello["has_plain_moments"] and not has_own_levels:
+            self.stream_start = admission.plan_streaming(job, speed, incoming.shared_link())
+        if self.stream_start is None:
+            pause_s = hello["rounded_bytes"] / link.bytes_per_s + admission.REGROUP_TRIPS * link.latency_s
+        else:
+            level = Level.from_local_steps(parse_every(self.stream_start.level))
+            pause_s = job_overhead_s(trainable_elements(state.model), level, link)
+        self.spare = admission.judge_joiner(job, speed, link, pause_s)
         self.check_work(hello)
         return hello
 
@@ -282,7 +296,7 @@ class Standby:
         """Describe this run for `decide`. The default `levels` are all that its settings allow."""
         state = self._loop.state
         session = self._loop.session
-        must_wait = must_wait_for_exchange(state.config, session, has_loss_scale=state.scaler is not None)
+        must_wait = needs_fp32_retries(state.config, session, has_loss_scale=state.scaler is not None)
         settings = auto_settings(state.config, session, state.driver, ranks=session.world_size, must_wait=must_wait)
         embeddings = state.config.sync.embeddings is not False
         levels = levels or all_levels(settings.max_every if settings.may_take_local_steps else 1, embeddings=embeddings)

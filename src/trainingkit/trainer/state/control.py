@@ -8,8 +8,10 @@ from __future__ import annotations
 import signal
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
@@ -20,7 +22,10 @@ from torch.distributed import ProcessGroup
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.device import HostCopy
 from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import ControlSum, max_over_ranks, round_timings
+from trainingkit.sync.every import Stream
+from trainingkit.sync.synchronizer import Synchronizer
 from trainingkit.trainer.loss import mean_loss
 
 T = TypeVar("T")
@@ -71,11 +76,17 @@ class Control(NamedTuple):
 _SCALARS = Control._fields.index("speeds")
 
 
+def message_lag(sync: Sync) -> int:
+    """Return how many steps late the ranks read a local step's messages. They can be that far apart without waiting."""
+    local = sync.local if isinstance(sync, Synchronizer) and sync.local_steps else None
+    return local.spec.every.lag if local is not None and isinstance(local.spec.every, Stream) else 1
+
+
 class ControlChannel:
     """Sums a `Control` over ranks asynchronously, so that the latency overlaps with backward.
 
     On a GPU, the loss and the token count are not yet known when backward is queued. A helper thread waits for them and
-    sums them in a second all-reduce, which also overlaps with backward.
+    sums them in a second all-reduce, which also overlaps with backward. During local steps, several are in flight.
 
     Args:
         group: A Gloo group that only the training thread uses, or None in a single process.
@@ -93,16 +104,71 @@ class ControlChannel:
         solo_speeds: Callable[[], list[float]] = list,
     ) -> None:
         self.single_process = group is None
-        self._sum = ControlSum(group, width=_SCALARS + speeds + len(solo_speeds()))
         self._solo_speeds = solo_speeds
+        self._helper = None if loss_group is None else ThreadPoolExecutor(1, thread_name_prefix="loss-sum")
+        self._new_sum = partial(_StepSum, group, speeds, len(solo_speeds()), loss_group, self._helper)
+        self._sums = deque([self._new_sum()])
+
+    def start(self, values: Control, readback: StepReadback | None = None, *, lag: int = 1) -> None:
+        """Start the all-reduce of this rank's values. A `readback` supplies `weighted_loss` and `tokens`.
+
+        Args:
+            lag: How many all-reduces to keep, including this one.
+        """
+        if not self.single_process:
+            self._make_room(lag)
+        self._sums[-1].start(values, self._solo_speeds, readback)
+
+    def wait(self, *, with_loss: bool = True) -> Control:
+        """Wait for all all-reduces, and return the sums of the latest, or zeros before the first one.
+
+        Args:
+            with_loss: If false, no GPU is waited for, and `weighted_loss` and `tokens` may be missing.
+        """
+        *earlier, latest = self._sums
+        for step_sum in earlier:
+            step_sum.wait()
+        return latest.wait(with_loss=with_loss)
+
+    def wait_for_earlier(self, lag: int) -> Control:
+        """Return the sums from `lag` steps before the next all-reduce, or the oldest ones that are kept."""
+        return self._sums[max(0, len(self._sums) - lag)].wait()
+
+    def close(self) -> None:
+        """End the helper thread."""
+        if self._helper is not None:
+            self._helper.shutdown()
+
+    def _make_room(self, lag: int) -> None:
+        """Put an idle all-reduce last. The oldest is reused once the caller has read it."""
+        while len(self._sums) > lag:
+            self._sums.popleft().wait()
+        if len(self._sums) < lag:
+            self._sums.append(self._new_sum())
+        else:
+            self._sums.rotate(-1)
+
+
+class _StepSum:
+    """One all-reduce of a `ControlChannel`. It can be started again once it has finished."""
+
+    def __init__(
+        self,
+        group: ProcessGroup | None,
+        speeds: int,
+        solo_speeds: int,
+        loss_group: ProcessGroup | None,
+        helper: ThreadPoolExecutor | None,
+    ) -> None:
+        self.single_process = group is None
+        self._sum = ControlSum(group, width=_SCALARS + speeds + solo_speeds)
         self._no_speeds = (0.0,) * speeds
         self._result: Control | None = Control(speeds=self._no_speeds)
         self._loss_sum = ControlSum(loss_group, width=2)
-        self._helper = None if loss_group is None else ThreadPoolExecutor(1, thread_name_prefix="loss-sum")
+        self._helper = helper
         self._late_sums: Callable[[], list[float]] | None = None
 
-    def start(self, values: Control, readback: StepReadback | None = None) -> None:
-        """Start the all-reduce of this rank's values. A `readback` supplies `weighted_loss` and `tokens`."""
+    def start(self, values: Control, solo_speeds: Callable[[], list[float]], readback: StepReadback | None) -> None:
         self._late_sums = None
         if readback is not None:
             values = self._start_loss_all_reduce(values, readback)
@@ -112,14 +178,9 @@ class ControlChannel:
         *scalars, speeds, _ = values
         speeds = round_timings(speeds) if self._sum.uses_root else speeds
         self._result = None
-        self._sum.start([*scalars, *(speeds or self._no_speeds), *round_timings(self._solo_speeds())])
+        self._sum.start([*scalars, *(speeds or self._no_speeds), *round_timings(solo_speeds())])
 
     def wait(self, *, with_loss: bool = True) -> Control:
-        """Return the sums of the latest all-reduce, or zeros before the first one.
-
-        Args:
-            with_loss: If false, no GPU is waited for, and `weighted_loss` and `tokens` may be missing.
-        """
         if self._result is None:
             sums = self._sum.finish()
             end = _SCALARS + len(self._no_speeds)
@@ -128,11 +189,6 @@ class ControlChannel:
             weighted_loss, tokens = self._late_sums()
             self._result, self._late_sums = self._result._replace(weighted_loss=weighted_loss, tokens=tokens), None
         return self._result
-
-    def close(self) -> None:
-        """End the helper thread."""
-        if self._helper is not None:
-            self._helper.shutdown()
 
     def _start_loss_all_reduce(self, values: Control, readback: StepReadback) -> Control:
         def read() -> list[float]:

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from trainingkit.cluster.speed import JobClock
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError
@@ -143,6 +144,7 @@ class TrainState:
     recent_norms: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=RECENT_NORMS))
     recent_slopes: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_NORMS))
     is_updating: bool = False
+    job_clock: JobClock = field(default_factory=JobClock)
 
     def __post_init__(self) -> None:
         self.set_precision(self.compute, self.scaler)

@@ -30,6 +30,7 @@ from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.manifest import MODEL, absent_shards
 from trainingkit.recovery.pretrained import load_weights
 from trainingkit.recovery.reading import best_snapshot, check_all_shards, read_improvements
+from trainingkit.trainer.checkpoint.rank_state import find_newest_weights
 from trainingkit.trainer.evaluate import evaluate
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
@@ -89,7 +90,7 @@ def load_trained(
     else:
         model = recipe.build_model(info, weights=False, deferred=True)
     cast_weights(model, recipe.precision.weights)
-    load_weights(snapshot.path, model)
+    load_weights(snapshot.path, model, preferred_prefix="model/" if best else find_newest_weights(snapshot))
     if deferred:
         if recipe.quantization:
             round_to_4bit(model, recipe.quantization)

@@ -105,7 +105,7 @@ def effective_precision(config: KitConfig, session: Session) -> PrecisionSection
 def _can_retry_steps(config: KitConfig, *, several_hosts: bool) -> bool:
     """Return whether every step can be repeated in fp32, which finds the layers that overflow.
 
-    Model parallelism, local steps and a hidden exchange prevent that. Between hosts, "auto" may choose the last two.
+    Model parallelism, named local steps and a hidden exchange prevent that. Between hosts, "auto" may choose the last.
     """
     is_split = isinstance(config, Recipe) and config.parallel.spreads
     may_not_wait = takes_local_steps(config.sync.codec) or config.sync.hidden
@@ -114,15 +114,15 @@ def _can_retry_steps(config: KitConfig, *, several_hosts: bool) -> bool:
     return not (is_split or may_not_wait)
 
 
-def must_wait_for_exchange(config: KitConfig, session: Session, *, has_loss_scale: bool) -> bool:
-    """Return whether the codec "auto" must avoid local and hidden steps, because a rank trains in fp16 by default."""
+def needs_fp32_retries(config: KitConfig, session: Session, *, has_loss_scale: bool) -> bool:
+    """Return whether a rank trains in fp16 by default, so that "auto" must choose steps that can be repeated."""
     section = effective_precision(config, session)
     is_default_fp16 = has_loss_scale and section.compute == "auto" and section.auto_fp16 and not section.emulate
     return is_default_fp16 and _prefers_fp16(config)
 
 
 def _prefers_fp16(config: KitConfig) -> bool:
-    """Return whether fp16 takes precedence over local and hidden steps. It does for LoRA, whose gradients are small."""
+    """Return whether fp16 takes precedence over hidden steps. It does for LoRA, which can stream instead."""
     return isinstance(config, Recipe) and config.lora.rank > 0 and config.sync.max_every in (None, 1)
 
 
