@@ -232,3 +232,29 @@ def test_two_hosts_join_and_one_is_killed_while_another_lags(tmp_path, codec, ki
         (trace,) = read_traces(folders[host])
         steps = [row["step"] for row in trace if row["event"] == "step_end"]
         assert steps == list(range(steps[0], 46))
+
+
+@slow
+@pytest.mark.parametrize("codec", [STREAM, HIDDEN])
+def test_a_host_with_two_workers_is_one_replica(tmp_path, codec):
+    options = {"prunes": True, "arguments": {"max_steps": 45}}
+    folders = [tmp_path / f"h{host}" for host in range(2)]
+    with contextlib.ExitStack() as stack:
+        hosts = Hosts(tmp_path, stack)
+        route = "--invite", "--listen", "127.0.0.1:0"
+        words = *train_words(codec, "off"), "--workers", "2", *route, "--", json.dumps(options)
+        for host, folder in enumerate(folders):
+            folder.mkdir()
+            shutil.copy(SCRIPT, folder)
+            (folder / "hold").touch()
+            hosts.start(host, *words, env={"CONTROL": str(folder), "XDG_CACHE_HOME": str(folder / "cache")})
+            hosts.expect(host, "took step")
+            words = "join", hosts.expect(0, INVITATION)[1], "--allow-code", "--workers", "1"
+        for folder in folders:
+            (folder / "hold").unlink()
+        hosts.finish(0, 0, 1)
+
+    assert "send one message" in hosts.run(0).decisions.read_text()
+    plain_weights, _ = read_result(run_plain(tmp_path, **options))
+    torch.testing.assert_close(read_result(folders[0])[0], plain_weights, rtol=0, atol=0.01)
+    torch.testing.assert_close(read_result(folders[0])[0], read_result(folders[1])[0], rtol=0, atol=0)

@@ -15,6 +15,7 @@ from support.gpu_sync_runs import GivenGradients, device_of
 from trainingkit.cluster.groups import new_group
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
+from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_local import build_local_steps
 from trainingkit.sync.gradients.residuals import extract_residuals, sum_pending_error
@@ -22,7 +23,8 @@ from trainingkit.sync.gradients.step_ddp import StepDDP, backward, wrap_in_ddp
 
 INT4 = "all|int4(block=64)"
 STREAM = f"stream(3)|{INT4}"
-STEPS = 7
+SPARSE = str(LOCAL_STEP_LEVELS[2])
+STEPS = 9
 long = pytest.mark.long
 
 
@@ -110,7 +112,7 @@ def compare_with_one_rank_per_host(context: Context, hosts: str, codec: str, kin
     [
         ("aab", STREAM, "cpu"),
         ("abb", INT4, "cpu"),
-        pytest.param("aabb", STREAM, "cpu", marks=long),
+        pytest.param("aabb", SPARSE, "cpu", marks=long),
         pytest.param("abac", STREAM, "cpu", marks=long),
         pytest.param("abcc", INT4, "cpu", marks=long),
         pytest.param("aaab", f"hidden|{INT4}", "cpu", marks=long),
@@ -137,7 +139,7 @@ def resume_midway(context: Context, hosts: str, codec: str) -> None:
 
 
 @pytest.mark.long_variants
-@pytest.mark.parametrize(("hosts", "codec"), [("aab", STREAM), ("aabc", INT4)])
+@pytest.mark.parametrize(("hosts", "codec"), [("aab", STREAM), ("aabc", INT4), ("aabc", SPARSE)])
 def test_resume_is_exact(pool: Pool, hosts: str, codec: str) -> None:
     pool.run(resume_midway, len(hosts), hosts, codec)
 

@@ -1,0 +1,38 @@
+"""Invited hosts with several workers each train like hosts with one worker and the same batches."""
+
+import contextlib
+
+import pytest
+import torch
+
+from support.elastic_runs import Hosts, final_weights, global_batches, plain_training, settings
+from support.open_runs import INVITATION
+
+pytestmark = pytest.mark.slow
+STEPS = 16
+
+
+def train(folder, workers, *overrides, stops=(STEPS,)):
+    """Train up to each of `stops` in turn, and return the first host's run folder."""
+    with contextlib.ExitStack() as stack:
+        hosts = Hosts(folder, stack)
+        for steps in stops:
+            words = settings(f"run.steps={steps}", "batch.global=12", "batch.size=12", *overrides)
+            route = "--hosts", "2", "--invite", "--listen", "127.0.0.1:0"
+            hosts.start(0, "train", "job.toml", "--workers", workers[0], *words, *route)
+            hosts.start(1, "join", hosts.expect(0, INVITATION)[1], "--allow-code", "--workers", workers[1])
+            hosts.finish(0, 0, 1)
+        return hosts.run(0)
+
+
+@pytest.mark.parametrize(("workers", "codec"), [("21", "none"), ("22", "none"), ("21", "every(1)|none")])
+def test_uncompressed_run_has_the_weights_of_one_process(tmp_path, workers, codec):
+    run = train(tmp_path, workers, f"sync.codec={codec}")
+    expected = plain_training(global_batches(run, [6] * STEPS))
+    torch.testing.assert_close(final_weights(run)[1], dict(expected))
+
+
+def test_two_pairs_stream_and_resume_like_two_workers(tmp_path):
+    overrides = "sync.codec=stream(4, tau=3)|none", "optimizer.momentum=0.9", "step.clip_norm=0.3"
+    pairs, singles = (train(tmp_path / workers, workers, *overrides, stops=(9, STEPS)) for workers in ("22", "11"))
+    torch.testing.assert_close(final_weights(pairs), final_weights(singles))
