@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -13,8 +14,11 @@ import torch.distributed as dist
 from ranks import Context, Pool
 from support.gpu_sync_runs import GivenGradients, device_of
 from trainingkit.cluster.groups import new_group
+from trainingkit.cluster.probe.collectives import measure_growing_all_reduces
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
+from trainingkit.sync.auto import link_probe
+from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_local import build_local_steps
@@ -166,6 +170,23 @@ def test_state_of_separate_ranks_keeps_its_residuals(pool: Pool, codec: str, isl
     before, after, weights = zip(*pool.run(load_state_of_ranks, 4, codec, islands), strict=True)
     torch.testing.assert_close(sum_pending_error(after[::2]), sum_pending_error(before), rtol=1e-4, atol=1e-7)
     torch.testing.assert_close(weights[::2], weights[1::2], rtol=0, atol=0)
+
+
+def probe_link(context: Context, hosts: str) -> tuple[Link | None, set[int]]:
+    with (
+        mock.patch.object(link_probe, "host_key", lambda: hosts[context.rank]),
+        mock.patch.object(link_probe, "measure_growing_all_reduces", wraps=measure_growing_all_reduces) as measure,
+    ):
+        sync = by_host(context, hosts, "auto").sync
+    sync.close()
+    assert sync.policy is not None
+    return sync.policy.measured_link, {call.args[0].size() for call in measure.call_args_list}
+
+
+def test_only_the_first_ranks_probe_the_link(pool: Pool) -> None:
+    links, group_sizes = zip(*pool.run(probe_link, 3, "aab"), strict=True)
+    assert group_sizes == ({2}, set(), {2})
+    assert len(set(links)) == 1 and links[0].bytes_per_s > 0
 
 
 def average_scaled_gradients(context: Context) -> list[float]:

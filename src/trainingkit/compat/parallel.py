@@ -88,6 +88,13 @@ def scale_reductions(model: nn.Module, factor: Callable[[], float]) -> list[Scal
     return [ScaledReduceScatter(group, factor) for group in _list_parameter_groups(model)]
 
 
+FSDP_ENTRY_POINTS = {
+    "torch.distributed.fsdp": "fully_shard",
+    "torch.distributed._composable.replicate_with_fsdp": "replicate",
+}
+"""The functions that put a module under FSDP2, by the module that exports them."""
+
+
 class FsdpAllReduce:
     """The all-reduce between the replicas of one FSDP parameter group.
 

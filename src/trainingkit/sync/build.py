@@ -279,7 +279,8 @@ class _CompressionBuilder:
         gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(ddp))
         with detect_lost_peers():
             plan = self._exchange.plan
-            network = probe_network(group, control, gradient_bytes, model_device(ddp), self.auto.link, plan)
+            senders = self._exchange.senders
+            network = probe_network(group, control, gradient_bytes, model_device(ddp), self.auto.link, plan, senders)
         islands = self._exchange.islands
         if plan.by_host:
             network = replace(network, senders=tuple(ranks[0] for ranks in islands.groups))

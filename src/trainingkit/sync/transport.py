@@ -89,6 +89,7 @@ class ExchangeSetup:
         islands: The islands. Without any, all ranks form a single one.
         reason: A sentence for the user that explains the choice of islands.
         replica: This host's ranks, if each host is one replica.
+        senders: On the first rank of such a host, a group of the first ranks.
     """
 
     exchange: str
@@ -97,6 +98,7 @@ class ExchangeSetup:
     reason: str
     plan: ExchangePlan
     replica: HostReplica | None = None
+    senders: dist.ProcessGroup | None = None
 
     def describe(self) -> dict[str, object]:
         """Return the islands, the reason for them and any chosen owners, for the report and the decision log."""
@@ -290,6 +292,7 @@ def _connect_hosts(
     senders = [ranks[0] for ranks in hosts.groups]
     owners = tuple(map(senders.index, plan.owners))
     communicators: list[Communicator] = []
+    between = None
     for number in range(len(kind.groups(Islands.flat(len(senders))))):
         link = None
         if local_rank == 0:
@@ -300,7 +303,7 @@ def _connect_hosts(
     inside = _new_subgroup(group, hosts.groups, timeout_s, on_device=len(hosts.groups[host]) > 1)
     replica = HostReplica(inside, device, hosts=len(senders), owns_shard=kind.role(communicators).owned is not None)
     reason = "the ranks of each host average their gradients exactly, and send one message"
-    return ExchangeSetup(plan.algorithm, communicators, hosts, reason, plan, replica)
+    return ExchangeSetup(plan.algorithm, communicators, hosts, reason, plan, replica, between)
 
 
 def _require_flat_topology(group: dist.ProcessGroup, choice: IslandChoice) -> DetectedIslands:

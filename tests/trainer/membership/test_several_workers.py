@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import torch
 
-from support.elastic_runs import Hosts, final_weights, global_batches, plain_training, settings
+from support.elastic_runs import INT4, Hosts, final_weights, global_batches, plain_training, settings
 from support.open_runs import INVITATION
 
 pytestmark = pytest.mark.slow
@@ -17,9 +17,9 @@ def train(folder, workers, *overrides, stops=(STEPS,)):
     with contextlib.ExitStack() as stack:
         hosts = Hosts(folder, stack)
         for steps in stops:
-            words = settings(f"run.steps={steps}", "batch.global=12", "batch.size=12", *overrides)
+            words = settings(f"run.steps={steps}", f"batch.size={12 // sum(map(int, workers))}", *overrides)
             route = "--hosts", "2", "--invite", "--listen", "127.0.0.1:0"
-            hosts.start(0, "train", "job.toml", "--workers", workers[0], *words, *route)
+            hosts.start(0, "train", "job.toml", "--resume", "--workers", workers[0], *words, *route)
             hosts.start(1, "join", hosts.expect(0, INVITATION)[1], "--allow-code", "--workers", workers[1])
             hosts.finish(0, 0, 1)
         return hosts.run(0)
@@ -30,6 +30,12 @@ def test_uncompressed_run_has_the_weights_of_one_process(tmp_path, workers, code
     run = train(tmp_path, workers, f"sync.codec={codec}")
     expected = plain_training(global_batches(run, [6] * STEPS))
     torch.testing.assert_close(final_weights(run)[1], dict(expected))
+
+
+def test_journal_keeps_a_message_per_worker_and_says_so(tmp_path):
+    run = train(tmp_path, "21", f"sync.codec={INT4}", "journal.steps=squeezed")
+    assert "each worker of this host sends its own message" in (run.root / "logs/rank-0.log").read_text()
+    assert any(run.journal.iterdir())
 
 
 def test_two_pairs_stream_and_resume_like_two_workers(tmp_path):

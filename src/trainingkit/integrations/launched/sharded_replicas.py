@@ -21,7 +21,7 @@ from torch.amp.grad_scaler import GradScaler
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.rank import Place
 from trainingkit.compat.distributed import work_from_future
-from trainingkit.compat.parallel import FsdpAllReduce, find_all_reduces
+from trainingkit.compat.parallel import FSDP_ENTRY_POINTS, FsdpAllReduce, find_all_reduces
 from trainingkit.compat.tensors import current_backward
 from trainingkit.device import synchronize
 from trainingkit.integrations.launched.loop_driver import WAITS_BECAUSE
@@ -35,10 +35,6 @@ from trainingkit.sync.hooks import ModuleHook, call_uncompiled, keep_with_model,
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS
 from trainingkit.trainer.state.rng import preserved_random_state
 
-ENTRY_POINTS = {
-    "torch.distributed.fsdp": "fully_shard",
-    "torch.distributed._composable.replicate_with_fsdp": "replicate",
-}
 USES_FSDP = "FSDP manages the model"
 
 
@@ -60,11 +56,11 @@ class ShardedReplicas:
         self._scaler: GradScaler | None = None
         self._is_active = True  # The script keeps the wrappers that it has imported.
         undo.callback(setattr, self, "_is_active", False)
-        for name in ENTRY_POINTS:
+        for name in FSDP_ENTRY_POINTS:
             undo.enter_context(after_import(name, self._patch))
 
     def _patch(self, package: Any) -> None:
-        self._undo.enter_context(wrapped(package, ENTRY_POINTS[package.__name__], self._record_module))
+        self._undo.enter_context(wrapped(package, FSDP_ENTRY_POINTS[package.__name__], self._record_module))
 
     def _record_module(self, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         module = original(*arguments, **options)

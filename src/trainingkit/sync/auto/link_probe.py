@@ -108,6 +108,7 @@ def probe_network(
     device: torch.device,
     known: Link | None = None,
     plan: ExchangePlan | None = None,
+    senders: dist.ProcessGroup | None = None,
 ) -> Network:
     """Count the hosts and measure the link between them. All ranks must call this.
 
@@ -118,6 +119,7 @@ def probe_network(
         device: The device of the gradients.
         known: A link measured earlier, which replaces the measurement.
         plan: The compressed exchange. If its topology has rates, they replace the measurement and `known`.
+        senders: On the first rank of a host that is one replica, an idle Gloo group of all such ranks.
     """
     values = RowExchange(control, 1)
     hosts = tuple(map(int, _gather_scalar(values, zlib.crc32(host_key().encode()))))
@@ -130,10 +132,21 @@ def probe_network(
         return Network(hosts, stretch * plain_bytes, Link(rate, plan.topology.latency_s), plan)
     if known is not None:
         return Network(hosts, plain_bytes, known)
+    if plan is None or not plan.by_host or "nccl" in dist.get_backend_config(group):
+        return Network(hosts, plain_bytes, _measure_link(group, values, gradient_bytes, device))
+    # A ring of all ranks would include hops inside the hosts, which hide a part of the delay.
+    own = Link(0.0) if senders is None else _measure_link(senders, RowExchange(senders, 1), gradient_bytes, device)
+    links = RowExchange(control, 2)
+    links.start([own.bytes_per_s, own.latency_s])
+    return Network(hosts, plain_bytes, Link(*max(links.finish() or ())))
+
+
+def _measure_link(group: dist.ProcessGroup, values: RowExchange, gradient_bytes: int, device: torch.device) -> Link:
+    ranks = group.size()
     size, seconds, latency_s = measure_growing_all_reduces(
         group, min(gradient_bytes, MAX_PROBE_BYTES), device, lambda own_s: min(_gather_scalar(values, own_s))
     )
-    return Network(hosts, plain_bytes, Link(ring_bytes(size, ranks) / seconds, latency_s / (ranks - 1) / 2))
+    return Link(ring_bytes(size, ranks) / seconds, latency_s / (ranks - 1) / 2)
 
 
 def _stretch(plan: ExchangePlan, buckets: int) -> float:

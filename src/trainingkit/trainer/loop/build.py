@@ -44,7 +44,7 @@ from trainingkit.sync.transport import prefers_host_replicas
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
-from trainingkit.trainer.loop.topology import may_choose_owners
+from trainingkit.trainer.loop.topology import journal_prevents_host_replicas, may_choose_owners
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.data_position import DataPosition
@@ -235,7 +235,7 @@ def make_sync(
     # Under a memory budget, the GPU's free memory is not available for residuals.
     residuals = "host" if section.residuals == "auto" and config.memory.budget is not None else section.residuals
     host_replicas = all_agree is None and section.islands == AUTO_ISLANDS and prefers_host_replicas(section.codec)
-    needs_all_messages = host_replicas and config.journal.steps != JOURNAL_OFF  # It stores one message per rank.
+    needs_all_messages = host_replicas and journal_prevents_host_replicas(config)
     common: dict[str, Any] = {
         "warmup_steps": section.warmup_steps,
         "timeout_s": section.timeout_s,

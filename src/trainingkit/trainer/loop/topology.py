@@ -17,13 +17,18 @@ from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.parameters import compressed_names, matrix_shapes, trainable_by_name, trainable_elements
-from trainingkit.sync.section import AUTO_CODEC
+from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC
+from trainingkit.sync.transport import prefers_host_replicas
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.planning import fixed_level
 from trainingkit.trainer.state.train_state import TrainState
 
+MESSAGE_PER_WORKER = (
+    "Because journal.steps is set, each worker of this host sends its own message. With journal.steps = 'off', they "
+    "share one, which is faster on a slow link."
+)
 PROBE_BYTES_PER_PARAMETER = 0.5
 """The size of one transfer of the link probe. Two of them are a small part of what a joining host downloads anyway."""
 
@@ -31,6 +36,13 @@ PROBE_BYTES_PER_PARAMETER = 0.5
 def may_choose_owners(config: KitConfig) -> bool:
     """Return whether only some hosts may own shards of the exchange."""
     return config.sync.owners == "auto" and not _equal_shards_setting(config)
+
+
+def journal_prevents_host_replicas(config: KitConfig) -> bool:
+    """Return whether hosts would be replicas without the journal, which stores one message per rank."""
+    section = config.sync
+    is_wanted = section.islands == AUTO_ISLANDS and section.codec != NO_CODEC and prefers_host_replicas(section.codec)
+    return is_wanted and config.journal.steps != JOURNAL_OFF
 
 
 def agree_on_owners(config: KitConfig, session: Session, events: Dispatcher) -> KitConfig:
@@ -45,6 +57,9 @@ def agree_on_owners(config: KitConfig, session: Session, events: Dispatcher) -> 
 
 def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -> Topology | None:
     """Return the topology of invited hosts that each hold whole replicas, or else None. All ranks call this."""
+    shares_link = 1 < session.place.local_world_size < session.world_size and state.parallel is None
+    if shares_link and journal_prevents_host_replicas(state.config):
+        events.defer("sync", MESSAGE_PER_WORKER)
     agent = active_agent()
     group = session.control_group
     if agent is None or group is None or session.world_size == 1 or state.parallel is not None:
