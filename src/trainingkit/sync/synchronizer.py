@@ -48,6 +48,7 @@ from trainingkit.sync.modes.synchronous import SynchronousMode
 from trainingkit.sync.parameters import parameter_names, trainable_by_name
 from trainingkit.sync.protocols import GradientMessages, RoundMessages
 from trainingkit.sync.script.steps import ScriptModel
+from trainingkit.sync.script.waits import read_waits
 from trainingkit.sync.state import GRADIENTS_KEY
 
 NO_LOCAL_STEPS = "no local steps in this run, because "
@@ -500,7 +501,7 @@ class Synchronizer(Sync):
         if self._script is not None:
             self._script.hook_local_steps(local, lambda: self.weight, self._scaler)
         elif self.gradients.policy.needs_measurements:
-            self._round_timer = self._round_timer or RoundTimer(self.gradients.ddp)
+            self._round_timer = self._round_timer or RoundTimer(self.gradients.ddp, read_waits)
             self._round_timer.restart()
             self.gradients.take_transfers()
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
@@ -33,7 +33,6 @@ from trainingkit.device import Clock, device_clock
 from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.hooks import ModuleHook, call_uncompiled
-from trainingkit.sync.script.waits import WaitClock
 
 UNKNOWN = -1.0
 """Marks a value that a rank could not measure. Measured values are not negative."""
@@ -42,6 +41,8 @@ LATENCY_QUANTILE = 0.25
 MIN_TRANSFER_S = 1e-6
 CODEC_TIME_SHARE = 0.5
 """The fraction of the codec's wall time during compute that delays training, since both threads share a processor."""
+ReadWaits = Callable[[], float | None]
+"""Returns the seconds that a script has waited for other ranks so far, or None if no script is timed."""
 
 
 @dataclass(frozen=True)
@@ -177,18 +178,19 @@ def _estimate_rate(busy: Sequence[Transfer], latency_s: float) -> float:
 class _ScriptWaits:
     """Separates a script's own collectives from its computation and from the exchange."""
 
-    def __init__(self) -> None:
+    def __init__(self, read_waits: ReadWaits | None) -> None:
+        self._read_waits = read_waits
         self._read_at_s: float | None = None
         self._waited_s = 0.0
 
     def add_to(self, timings: Measurement, steps: int) -> Measurement:
         """Return the mean timings of the `steps` since the previous call, with `blocked_s` if a script is timed."""
-        clock = WaitClock.current()
-        if clock is None:
+        total_s = None if self._read_waits is None else self._read_waits()
+        if total_s is None:
             return timings
         began_s = self._read_at_s
         self._read_at_s = time.perf_counter()
-        waited_s = clock.read_seconds() - self._waited_s
+        waited_s = total_s - self._waited_s
         self._waited_s += waited_s
         if began_s is None or timings.window_s <= 0:
             return timings
@@ -233,14 +235,21 @@ class StepTimer:
         device_clock: The clock of the model's device.
     """
 
-    def __init__(self, module: nn.Module, meter: WireMeter, clock: StageClock, device_clock: Clock) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        meter: WireMeter,
+        clock: StageClock,
+        device_clock: Clock,
+        read_waits: ReadWaits | None = None,
+    ) -> None:
         self._meter = meter
         self._clock = clock
         self._device_clock = device_clock
         self._hook = module.register_forward_pre_hook(ModuleHook(self._on_forward))
         self._next_began: Any = None
         self._unread: deque[_StepMarks] = deque()
-        self._script_waits = _ScriptWaits()
+        self._script_waits = _ScriptWaits(read_waits)
         self.reset()
 
     @property
@@ -365,7 +374,8 @@ class RoundTimer:
     thread spends on a round between two steps counts as exposed communication.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, read_waits: ReadWaits | None = None) -> None:
+        self._read_waits = read_waits
         self._clock = device_clock(next(module.parameters()).device)
         self._handles = [module.register_forward_pre_hook(ModuleHook(self._on_forward))]
         self._handles += [
@@ -379,7 +389,7 @@ class RoundTimer:
         self._began: Any = None
         self._last_gradient: Any = None
         self._busy_until_s = -math.inf
-        self._script_waits = _ScriptWaits()
+        self._script_waits = _ScriptWaits(self._read_waits)
 
     def mark_forward(self) -> None:
         """Record that a forward pass begins."""

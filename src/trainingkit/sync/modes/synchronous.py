@@ -55,6 +55,7 @@ from trainingkit.sync.parameters import (
 from trainingkit.sync.protocols import BucketMessages, BucketTap, GradientMessages
 from trainingkit.sync.script.loop_checks import ExchangeCheck, UnfreezeWatcher, check_exchanged, check_weight
 from trainingkit.sync.script.steps import GradientTracker, ScriptModel, StepTracker
+from trainingkit.sync.script.waits import read_waits
 from trainingkit.sync.transport import RoundTransport, StatePlacement, model_device
 
 
@@ -137,7 +138,7 @@ class SynchronousMode(Mode):
         self.exchange_check = ExchangeCheck(ddp, self.step_tracker, max_lead)
         self.unfreeze_watcher = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
         self._clock = StageClock()
-        self.timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)))
+        self.timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)), read_waits)
         self._placement = StatePlacement(ddp, residuals, codecs.exchange, communicators)
         self._sent_weight = 1.0
         self._scale: Callable[[], float] = self.read_scale

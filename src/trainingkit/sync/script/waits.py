@@ -46,6 +46,12 @@ def counts_as_wait(function: Callable[P, T]) -> Callable[P, T]:
     return timed
 
 
+def read_waits() -> float | None:
+    """Return this process's total waiting time in seconds, or None if no loop is being timed."""
+    clock = WaitClock.current()
+    return None if clock is None else clock.read_seconds()
+
+
 class WaitClock:
     """Sums the waits of the thread that creates it. PyTorch's blocking calls are wrapped for as long as it lives."""
 
