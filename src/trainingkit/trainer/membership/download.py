@@ -230,7 +230,14 @@ class Download:
         self._latency_s = hello["latency_s"]
         return hello
 
-    def can_catch_up(self, state_bytes: int, *, needs_rate: bool, copies_state: bool) -> bool:
+    def can_catch_up(
+        self,
+        state_bytes: int,
+        *,
+        needs_rate: bool,
+        copies_state: bool,
+        needs_steps: Callable[[Link], bool] = lambda _: False,
+    ) -> bool:
         """Return whether the link is fast enough to replay the steps that the run takes during a download.
 
         This also releases the donors that are much slower than the others.
@@ -238,6 +245,7 @@ class Download:
         Args:
             needs_rate: Whether `bytes_per_s` is needed, for both directions.
             copies_state: Whether `update` will download the whole state, which measures the link too.
+            needs_steps: Whether the members must time steps first, on this link. They then begin during the probes.
         """
         is_large = state_bytes >= MIN_PROBED_STATE_BYTES
         budget_bytes = int(PROBE_SHARE * state_bytes)
@@ -250,6 +258,8 @@ class Download:
             self._keep([rate >= MIN_DONOR_RATE_SHARE * max(rates) for rate in rates])
         self._download_rate = sum(rates)
         self._round_trip_s = max(reply["round_trip_s"] for reply in replies)
+        if replies[0]["is_saturated"] and needs_steps(Link(self._download_rate, self._latency_s)):
+            self.hello(needs_steps=True)
         is_saturated = False
         if needs_rate:
             upload_bytes = max(budget_bytes, MIN_UPLOAD_PROBE_BYTES)

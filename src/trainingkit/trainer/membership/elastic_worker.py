@@ -336,7 +336,12 @@ class ElasticWorker:
         self._membership.wait_for_other_joiners()
         is_auto = self._state.config.sync.codec == AUTO_CODEC
         copies_state = hello["can_follow"] and not replica.has_optimizer and hello["step"] > 0
-        can_catch_up = incoming.can_catch_up(hello["state_bytes"], needs_rate=is_auto, copies_state=copies_state)
+        can_catch_up = incoming.can_catch_up(
+            hello["state_bytes"],
+            needs_rate=is_auto,
+            copies_state=copies_state,
+            needs_steps=partial(self.standby.needs_steps, hello),
+        )
         hello = self.standby.check_gain(incoming, hello)
         if self.standby.spare is not None:
             return None

@@ -19,6 +19,7 @@ from trainingkit.core.errors import ClusterError
 from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.decision import Job, job_overhead_s
 from trainingkit.sync.auto.estimates import describe_job, estimate_compute_s
+from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import Level, all_levels
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.parameters import trainable_elements
@@ -133,6 +134,18 @@ class Standby:
             if self._count_with_joiner() > workers:
                 self.spare = Spare(reason, workers)
 
+    def needs_steps(self, hello: Mapping[str, Any], link: Link) -> bool:
+        """Return whether this joining worker must wait until the members have timed their first steps."""
+        if hello["step"] > 0 or not self._must_forecast(hello, link):
+            return False
+        step_s = estimate_compute_s(self._loop.state.model, self._loop.session.device)
+        return not admission.may_join_untimed(self._describe_job(), link, step_s)
+
+    def _must_forecast(self, hello: Mapping[str, Any], link: Link) -> bool:
+        is_cheap = hello["state_bytes"] <= admission.MAX_TRIAL_S * link.bytes_per_s
+        is_auto = self._loop.state.config.sync.codec == AUTO_CODEC
+        return is_auto and self._judges_speed and not (is_cheap or self._was_recalled)
+
     def check_gain(self, incoming: Download, hello: dict[str, Any]) -> dict[str, Any]:
         """Become a spare if the run would not gain from this joining worker. Return the donor's latest "hello".
 
@@ -141,12 +154,10 @@ class Standby:
         state = self._loop.state
         self.stream_start = None
         link = incoming.probed_link()
-        is_cheap = hello["state_bytes"] <= admission.MAX_TRIAL_S * link.bytes_per_s
-        if is_cheap or self._was_recalled or not self._judges_speed or state.config.sync.codec != AUTO_CODEC:
+        if not self._must_forecast(hello, link):
             return hello
         job = self._describe_job()
-        step_s = estimate_compute_s(state.model, self._loop.session.device)
-        needs_steps = not admission.may_join_untimed(job, link, step_s)
+        needs_steps = self.needs_steps(hello, link)
         while hello.get("speed") is None:
             if self._loop.stop.poll() or (hello["is_waiting"] and (hello["step"] > 0 or not needs_steps)):
                 return hello

@@ -72,7 +72,7 @@ class ScaleSettings(Settings):
     measures a stored single host again. Default: the manual's table."""
     job_steps: int | None = Field(default=None, ge=5, le=ENDLESS)
     """The length of each of those jobs. Default: the job's own, usually 200."""
-    parallel: int = Field(default=1, ge=1, le=16)
+    parallel: int = Field(default=3, ge=1, le=16)
     """How many of those rows run at the same time. Single hosts always do."""
     networks: tuple[Annotated[str, one_of(NETWORKS)], ...] = Field(default=NETWORKS, min_length=1)
     """lan; fast-hub: homes behind NAT with a fast hub; home-hub: homes, the hub among them, and two fast hosts."""
