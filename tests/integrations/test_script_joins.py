@@ -91,7 +91,7 @@ def test_a_host_that_would_not_help_is_a_spare_without_interrupting_the_run(pair
 
 def test_a_single_worker_trains_during_the_download_and_pauses_for_few_bytes(pair):
     parameters = 1 << 18
-    pair.train((0.5, 0.5), parameters=parameters)
+    pair.train((0.5, 0.5), "--set", "sync.max_every=1", parameters=parameters)  # Streaming would need no pause.
     pair.expect(1, "Downloading the weights while the run continues.*has joined(.*?STEP){8}")
     (run,) = (RunFolder(path.parent) for path in pair.lab.disk(1).work.glob("runs/*/metrics"))
     joins = [each.detail for folder in (pair.run, run) for each in changes(folder, "join")]

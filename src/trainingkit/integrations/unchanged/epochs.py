@@ -514,6 +514,7 @@ class TrainerLoop(Callback):
         if not (control.should_log or control.should_evaluate or control.should_save):
             return
         self._has_evaluated |= control.should_evaluate
+        generation = group.generation
         sends_random = control.should_evaluate and self._kit.rank == 0
         uses_weights = control.should_evaluate or control.should_save
         with self._kit.loop.state.clock.excluded():
@@ -531,6 +532,8 @@ class TrainerLoop(Callback):
             failpoint("evaluation.end", self._kit.step_number)
             if not (uses_weights or listens_to_log):
                 return
+            if group.lag > 1 and group.generation == generation:  # The evaluation itself has kept the draws equal.
+                sends_random &= listens_to_log or self._needs_merged_weights()
             first_random, *_ = self._agree(random_state() if sends_random else None)
         if first_random:  # A callback that samples text draws other amounts of random numbers on other hardware.
             set_random_state(first_random)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 import time
+import zlib
 from collections.abc import Callable, Container, Sequence, Sized
 from functools import partial
 from typing import Any
@@ -72,7 +73,11 @@ class SharedEvaluation:
             reports, counts = zip(*group.gather((self._pace.seconds_per_unit, batches)), strict=True)
             if batches > 1 and len(set(counts)) == 1:
                 shares = group.deal([1.0] * batches, [(unit_s, 0.0) for unit_s in reports])
-                return _combine(group.gather(self._evaluate_share(run_loop, set(shares[group.kit.rank]))))
+                summary = self._evaluate_share(run_loop, set(shares[group.kit.rank]))
+                checksum = zlib.crc32(repr(self._random_after_loop).encode())
+                summaries, checksums = zip(*group.gather((summary, checksum)), strict=True)
+                has_drawn_alike = len(set(checksums)) == 1
+                return [*_combine(summaries), None if has_drawn_alike else group.gather(self._random_after_loop)[0]]
             paces = [unit_s or math.inf for unit_s in reports]
             source = 0 if self._needs_first_worker else paces.index(min(paces))
             if own_output is None and (group.kit.rank == source or self._must_evaluate):
@@ -121,7 +126,7 @@ class SharedEvaluation:
 
 
 def _combine(summaries: Sequence[Any]) -> list[Any]:
-    """Return the metrics, the samples and TRL's metrics of all shares. Each worker has the random state already."""
+    """Return the metrics, the samples and TRL's metrics of all shares."""
     parts, samples, tables, has_losses = zip(*summaries, strict=True)
     metrics = {}
     for name, value in parts[0].items():
@@ -133,7 +138,7 @@ def _combine(summaries: Sequence[Any]) -> list[Any]:
     for table in tables:
         for name, values in table.items():
             pending.setdefault(name, []).extend(values)
-    return [metrics, samples[0], pending, None]
+    return [metrics, samples[0], pending]
 
 
 def _has_side_effects(trainer: Any) -> bool:

@@ -18,6 +18,8 @@ from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.state.control import Collectives
 
+CLEAR_GAIN = 1.3
+
 
 class SpeedNotices:
     """Announces the whole job's speed: as a projection once it is known and when it changes, and at the end.
@@ -48,6 +50,11 @@ class SpeedNotices:
         clock.follow(*max(reading for _, reading in rows))
         hosts = [tuple(host) for host, _ in rows]
         return SpeedNotices(hosts, rank, events, clock) if len(set(hosts)) > 1 else None
+
+    @property
+    def are_both_hosts_useful(self) -> bool:
+        """Whether there are two hosts, which are clearly faster than either alone. This is equal on all ranks."""
+        return self._hosts == 2 and (find_speedup(self._solo_speeds) or 0.0) >= CLEAR_GAIN
 
     def control_values(self) -> list[float]:
         """Return this rank's part of `Control.solo_speeds`."""

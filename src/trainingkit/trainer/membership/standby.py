@@ -225,6 +225,8 @@ class Standby:
     def _compare_hosts(self) -> SpareChoice | None:
         """Return the first member's choice of spares. Without one, say if a single host would be faster."""
         loop = self._loop
+        if loop.runtime.lag > 1 and loop.runtime.speed is not None and loop.runtime.speed.are_both_hosts_useful:
+            return None  # The gathers would wait for the other host, and behind the fragments in flight.
         gather = partial(loop.runtime.collectives.gather, doing="comparing the hosts")
         reports = gather(self._report())
         choice = None
