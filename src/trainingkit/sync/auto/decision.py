@@ -7,6 +7,7 @@ and `trainingkit advise` all use these two functions, which are pure.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -92,10 +93,14 @@ class Decision:
         return steps * self.alone_s / (steps * self.alone_s / self.gain + overhead_s)
 
 
-def job_overhead_s(values: float, level: Level, link: Link) -> float:
-    """Predict the seconds that a job with this many trainable values needs outside its steps for a further host."""
-    n_bytes = values * (JOIN_BYTES_PER_VALUE + level.final_bytes_per_value)
-    return n_bytes / link.bytes_per_s + OVERHEAD_TRIPS * link.latency_s
+def job_overhead_s(values: float, level: Level, link: Link, trained_s: float = math.inf) -> float:
+    """Predict the seconds that a job with this many trainable values needs outside its steps for a further host.
+
+    Args:
+        trained_s: How long the job has trained. An early joiner downloads nothing, and may halve that progress.
+    """
+    join_s = min(values * JOIN_BYTES_PER_VALUE / link.bytes_per_s, trained_s / 2)
+    return join_s + values * level.final_bytes_per_value / link.bytes_per_s + OVERHEAD_TRIPS * link.latency_s
 
 
 def without_watched_levels(job: Job) -> Job:

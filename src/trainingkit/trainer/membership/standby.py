@@ -172,7 +172,7 @@ class Standby:
             pause_s = hello["rounded_bytes"] / link.bytes_per_s + admission.REGROUP_TRIPS * link.latency_s
         else:
             level = Level.from_local_steps(parse_every(self.stream_start.level))
-            pause_s = job_overhead_s(trainable_elements(state.model), level, link)
+            pause_s = job_overhead_s(trainable_elements(state.model), level, link, hello["step"] * speed.passes_s)
         self.spare = admission.judge_joiner(job, speed, link, pause_s)
         self.check_work(hello)
         return hello
