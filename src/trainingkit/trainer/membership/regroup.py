@@ -361,7 +361,8 @@ def merge(
     behind = [index for index, each in enumerate(members) if each.is_current and each.step < leader_progress["step"]]
     skipped = behind if replica.takes_local_steps else []
     link = min((each.link_bytes_per_s for each in members if each.link_bytes_per_s is not None), default=math.inf)
-    table["link"] = table["link"] or min((member.link for member in members if member.link), key=list, default=None)
+    probed = members[joiners[0]].link if len(joiners) == 1 else None  # Several joiners have competed for the link.
+    table["link"] = table["link"] or probed
     return MergeResult(
         leader_progress=leader_progress,
         steps_ahead=leader_progress["step"] - members[source].step,
