@@ -139,3 +139,11 @@ def test_a_joiner_that_holds_the_model_trains_after_the_first_host_has_left(tmp_
     hosts.finish(0, 1)
     assert first.wait(DEADLINE_S).code == 0 and "which keeps the result" in first.stdout()
     assert len(losses(hosts.run(1).root)) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--invite", "--set=gpus_per_worker=2"])
+def test_dry_run_shows_the_split(tmp_path, hosts, option):
+    ended = hosts.start(0, *finetune(tmp_path), "--dry-run", option, env=gpus("0,1")).wait(DEADLINE_S)
+    assert "workers = 1\ngpus_per_worker = 2" in ended.stdout, ended.stdout + ended.stderr
+    assert "stays resident on the 2 GPUs" in ended.stdout

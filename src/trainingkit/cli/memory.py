@@ -12,6 +12,7 @@ from cyclopts import Parameter, validators
 from trainingkit.cli.output import print_table, write_json_file
 from trainingkit.cli.progress import display_progress
 from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, recipe_overrides
+from trainingkit.core.logging import print_line
 from trainingkit.core.status import Status
 from trainingkit.core.units import format_bytes
 
@@ -76,6 +77,10 @@ def memory(
     if json_ is not None:
         _write_json(fit, json_)
     _print_prediction(fit)
+    if loaded.splits_over_gpus:
+        print_line(
+            "Note: This prediction ignores gpus_per_worker. `trainingkit train --dry-run` takes it into account."
+        )
     return 0 if fit.fits and fit.host_fits else 1
 
 
