@@ -26,15 +26,15 @@ class StreamingCost(NamedTuple):
 
 STREAMING_COSTS = (
     StreamingCost(1.0, 0.05, 0.26),
-    StreamingCost(0.5, 0.06, 0.27),
-    StreamingCost(0.2, 0.08, 0.28),
-    StreamingCost(0.12, 0.10, 0.29),
-    StreamingCost(0.07, 0.14, 0.30),
-    StreamingCost(0.06, 0.17, 0.35),
-    StreamingCost(0.0, 0.25, 0.50),
+    StreamingCost(0.5, 0.07, 0.30),
+    StreamingCost(0.2, 0.12, 0.34),
+    StreamingCost(0.12, 0.16, 0.345),
+    StreamingCost(0.07, 0.20, 0.35),
+    StreamingCost(0.06, 0.23, 0.40),
+    StreamingCost(0.0, 0.35, 0.60),
 )
-"""Rounded from `trainingkit bench streaming`. Recipes that train from scratch are charged the worst task's cost."""
-SHORT_DELAY_SAVING = 0.03
+"""`trainingkit bench streaming` has measured the rows for 0.2 and 0.07 bits. The others are estimated from them."""
+SHORT_DELAY_SAVING = 0.04
 """The table is for a delay of three steps. A delay of one step saves the median task this much."""
 LOW_RANK = 0.05
 """The typical cost of a rank below `MIN_ACCURATE_RANK` is this, times the ratio of the two ranks."""
@@ -110,7 +110,7 @@ class Pretraining:
 
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
-        if level.streams:  # Four ranks lose over twice as much as two.
+        if level.streams:  # It is charged like the worst task. Four ranks lose over twice as much as two.
             return max(1, self.ranks - 1) * _streaming_cost(level).worst
         staleness = 0.0
         if level.is_stale:
