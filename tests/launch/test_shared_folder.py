@@ -579,6 +579,19 @@ def test_large_open_memory_map_shows_another_hosts_changes(hosts, order):
     assert [path.name for path in reader.work.iterdir()] == ["map"]
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_open_memory_map_outlasts_a_failed_update(hosts, monkeypatch, order):
+    writer, reader = start(hosts)[::order]
+    writer.save({"map": LARGE})
+    reader.execute("import numpy; numpy.memmap('map', mode='r')")
+    writer.execute("import numpy; numpy.memmap('map')[-1] = 0")
+    monkeypatch.setattr(writer.exchange, "_send_piece", lambda connection, *_: connection.close())
+    with pytest.raises(OSError):
+        writer.ask("barrier")
+    reader.stop()
+    assert read(reader.work) == {"map": LARGE}
+
+
 def test_shelf_reaches_the_other_host(hosts):
     first, second = start(hosts, is_project=True)
     first.execute("import shelve\nwith shelve.open('cache') as shelf: shelf['a'] = 1\nbarrier()")

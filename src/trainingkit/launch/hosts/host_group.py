@@ -225,6 +225,8 @@ def rank_order(previous: Sequence[int | None]) -> list[int]:
 
     >>> rank_order([1, 0]), rank_order([1, None]), rank_order([None, None]), rank_order([2, 0])
     ([1, 0], [1, 0], [0, 1], [1, 0])
+    >>> rank_order([0, 2, None, 2])
+    [0, 2, 1, 3]
     """
     returning = {position: previous.index(position) for position in range(len(previous)) if position in previous}
     others = (host for host in range(len(previous)) if host not in returning.values())

@@ -99,7 +99,7 @@ class Claims:
         self._folders |= folders
         return folders
 
-    def names(self, path: Path) -> bool:
+    def covers(self, path: Path) -> bool:
         """Return whether a claim names a path or a folder above it."""
         return any(place in self._clocks for place in (path, *path.parents))
 

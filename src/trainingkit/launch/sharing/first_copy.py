@@ -129,7 +129,9 @@ class FirstCopy(LocalCopy):
             return change._replace(answer="noted", offset=None)
         self.poll()
         self._record(name)
-        if change.offset is not None and contents is None and (change.offset or change.mode == "append"):
+        is_addition = change.offset is not None and (change.offset or change.mode == "append")
+        is_held_open = change.mode in ("update", "native") and self.paths.path(name) in self.claims.mapped
+        if contents is None and (is_addition or (is_held_open and moment == "background")):
             return change._replace(answer="deferred", offset=None)
         with contextlib.suppress(FileExistsError, FileNotFoundError, IsADirectoryError):  # The script was faster.
             if contents is not None and self._can_append(change):
@@ -187,7 +189,7 @@ class FirstCopy(LocalCopy):
             if not is_known:
                 return
             change = Change(name, Stamp(), change.version)  # The other hosts must not keep an older version.
-        if not is_known and change.stamp.kind == "file" and not (self.claims.names(path) or self._is_named(path)):
+        if not is_known and change.stamp.kind == "file" and not (self.claims.covers(path) or self._is_named(path)):
             self._presumed.add(name)
         is_saved = change.stamp.kind in ("file", "link") and change.mode != "append" and change.offset is None
         if is_saved and self._is_from_job(name) and not LOG.search(name):

@@ -136,9 +136,17 @@ class LocalCopy:
         self._watcher.close()
         for path in filter(Placeholder.at, map(self.paths.path, list(self.remote))):
             path.unlink()
-        for path in self.held.values():
-            path.unlink(missing_ok=True)
+        for name in list(self.held):
+            self._restore_held(name)
         shutil.rmtree(self.scratch, ignore_errors=True)
+
+    def _restore_held(self, name: str) -> None:
+        """Put back an open file whose new contents have not arrived, unless another file has taken its place."""
+        if held := self.held.pop(name, None):
+            path = self.paths.path(name)
+            if held.exists() and not path.exists():
+                held.replace(path)
+            held.unlink(missing_ok=True)
 
     def _inspect(self, entry: os.DirEntry[str]) -> None:
         if entry.is_symlink() and is_placeholder_link(entry):
@@ -232,6 +240,7 @@ class LocalCopy:
         path = self.paths.path(name)
         stamp = change.stamp
         digest = change.target
+        self._restore_held(name)
         present = self._stamp(name).kind
         is_held_open = present == "file" and path in self.claims.mapped and change.mode not in ("write", "")
         if present == "folder" and stamp.kind != "folder":
