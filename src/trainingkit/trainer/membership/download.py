@@ -301,7 +301,9 @@ class Download:
         was_slow = tensor_bytes(missing) > change_bytes(replica.state)
         base |= {name: restore_exponents(missing.pop(name)) for name in list(missing)}
         lacking_steps = float(step)
-        while (was_slow or lacking_steps > max_steps) and (change := request_weights()) is not None:
+        while was_slow or lacking_steps > max_steps:
+            if (change := request_weights()) is None:
+                return  # Such an old base would lose progress, so the admission copies the exact state.
             base = rounding.select_weights(rounding.unpack(change, base))
             lacking_steps = ROUNDING_ERROR * lacking_steps if initial else 0.0
             was_slow = False
