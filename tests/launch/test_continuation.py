@@ -4,6 +4,7 @@ import itertools
 import os
 import shlex
 import socket
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -61,6 +62,13 @@ def test_repeated_command_selects_the_newest_matching_run_unless_finished(capsys
     assert "Continuing the unfinished run runs/newer." in capsys.readouterr().out
     Outcome(0, "done", 0, 12).write(run)
     assert started_run(origin(), None) is None
+
+
+@pytest.mark.parametrize("name", ["finetune", "pretrain"])
+def test_repeated_command_continues_a_run_whose_built_in_recipe_had_no_islands(name):
+    run = make_unfinished_run("job", origin=origin("sync.islands=off"))
+    built_in = tomllib.loads((Path(__file__).parents[2] / f"recipes/{name}.toml").read_text())
+    assert started_run(origin(f"sync.islands={built_in['sync']['islands']}"), None) == run
 
 
 @pytest.mark.parametrize("change", ["optimizer.lr=0.5", "run.steps=13", "run.seed=1", "data.path", "model.ref"])

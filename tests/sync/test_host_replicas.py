@@ -17,6 +17,7 @@ from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.probe.collectives import measure_growing_all_reduces
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
+from trainingkit.sync import transport
 from trainingkit.sync.auto import link_probe
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
@@ -155,6 +156,7 @@ def load_state_of_ranks(context: Context, codec: str, islands: Any) -> tuple[Any
     old.train(range(4))
     for part in ("model", "optimizer", "sync"):
         getattr(new, part).load_state_dict(copy.deepcopy(getattr(old, part).state_dict()))
+    assert new.optimizer.state[new.model[2].weight]["step"] > 0  # Rank 0 has it from its neighbor.
     states = [run.sync.state_dict() for run in (old, new)]
     before, after = (extract_residuals(state.get("update", state)) for state in states)
     new.train(range(4, STEPS))
@@ -187,6 +189,17 @@ def test_only_the_first_ranks_probe_the_link(pool: Pool) -> None:
     links, group_sizes = zip(*pool.run(probe_link, 3, "aab"), strict=True)
     assert group_sizes == ({2}, set(), {2})
     assert len(set(links)) == 1 and links[0].bytes_per_s > 0
+
+
+def find_islands(context: Context, hosts: str) -> str:
+    with mock.patch.multiple(transport, host_key=lambda: hosts[context.rank], probe_islands=None):
+        setup = transport.set_up_exchange(context.group, "hosts", timeout_s=60, meter=None, host_replicas=True)
+    return f"{setup.exchange} {setup.islands}"
+
+
+@pytest.mark.parametrize(("hosts", "expected"), [("aabc", "sharded 0,1 + 2 + 3"), ("abcd", "sharded 0,1,2,3")])
+def test_setting_hosts_needs_no_invitation_and_no_probe(pool: Pool, hosts: str, expected: str) -> None:
+    assert pool.run(find_islands, 4, hosts) == [expected] * 4
 
 
 def average_scaled_gradients(context: Context) -> list[float]:

@@ -28,13 +28,15 @@ class PendingMean:
     """A weighted sum over the ranks of a host that is in flight.
 
     Args:
-        sums: [elements + 1] fp32, which is reduced in place. The last element is the weight.
+        sums: This rank's flat fp32 gradients times `weight`. They are reduced in place.
         stream: The stream that waits for the collective on a GPU, so that the caller's does not.
     """
 
-    def __init__(self, sums: Tensor, group: dist.ProcessGroup, stream: SideStream) -> None:
+    def __init__(self, sums: Tensor, weight: float, group: dist.ProcessGroup, stream: SideStream) -> None:
         self._sums = sums
         self._ranks = group.size()
+        self._total = torch.tensor([weight], dtype=torch.float64, device="cpu")
+        self._summing = dist.all_reduce(self._total, group=group, async_op=True)
         work = dist.all_reduce(sums, group=group, async_op=True)
         assert work is not None
         self._done: dist.Work | Event | None = work
@@ -52,8 +54,9 @@ class PendingMean:
         else:
             GROUP_SOCKETS.wait(self._done)
         record_stream(self._sums)
-        total = float(self._sums[-1])
-        out.copy_(self._sums[:-1].div_(total or 1.0))
+        GROUP_SOCKETS.wait(self._summing)
+        total = float(self._total)
+        out.copy_(self._sums.div_(total or 1.0))
         self._done = None
         self._sums = self._sums.new_empty(0)
         return total / self._ranks
@@ -79,13 +82,18 @@ class HostReplica:
         self.owns_shard = owns_shard
         self._stream = SideStream(device)
 
-    def start_mean(self, flat: Tensor, weight: float) -> PendingMean:
-        """Start averaging a copy of flat gradients. Those of a rank with weight zero are ignored, even if NaN."""
-        sums = torch.zeros(flat.numel() + 1, dtype=torch.float32, device=self._device)
+    def start_mean(self, flat: Tensor, weight: float, *, may_resend: bool) -> PendingMean:
+        """Start averaging flat gradients. Those of a rank with weight zero are ignored, even if NaN.
+
+        Args:
+            may_resend: Whether `flat` must stay valid if a rank is lost. If not, fp32 gradients need no copy.
+        """
+        sums = flat.to(self._device, torch.float32, copy=may_resend)
         if weight:
-            sums[:-1].copy_(flat).mul_(weight)
-            sums[-1:].fill_(weight)
-        return PendingMean(sums, self.group, self._stream)
+            sums.mul_(weight)
+        else:
+            sums.zero_()
+        return PendingMean(sums, weight, self.group, self._stream)
 
     @torch.no_grad()
     def average_gradients(self, parameters: Sequence[nn.Parameter], weight: float, scale: float) -> float:

@@ -42,19 +42,45 @@ def merge_host_states(state: Mapping[str, Any], replica: HostReplica) -> State:
 
 
 def align_host_optimizers(optimizer: Optimizer, named: Mapping[str, nn.Parameter], replica: HostReplica) -> None:
-    """Give all ranks the first one's optimizer state. A parameter for which any rank has none starts afresh."""
+    """Give all ranks each parameter's optimizer state from the first rank that has one."""
     if replica.ranks == 1:
         return
     stateful = [name for name, parameter in named.items() if optimizer.state.get(parameter)]
-    common = set(stateful).intersection(*all_gather_json(stateful, replica.group))
-    for name in set(stateful) - common:
-        del optimizer.state[named[name]]
+    by_rank = all_gather_json(stateful, replica.group)
+    common = set(stateful).intersection(*by_rank)
+    for source, names in enumerate(by_rank):
+        for name in sorted(set(names) - common):
+            _copy_optimizer_state(optimizer, named[name], source, replica.group)
+        common.update(names)
     entries = ((f"{name}/{key}", value) for name in common for key, value in optimizer.state[named[name]].items())
     own = {path: value for path, value in entries if isinstance(value, Tensor)}
     for path in _find_differing(own, replica.group):
-        values = own[path].to("cpu", copy=True, memory_format=torch.contiguous_format)
-        dist.broadcast(values.view(-1).view(torch.uint8), group_src=0, group=replica.group)
-        own[path].copy_(values)
+        _broadcast(own[path], 0, replica.group)
+
+
+def _copy_optimizer_state(optimizer: Optimizer, parameter: nn.Parameter, source: int, group: dist.ProcessGroup) -> None:
+    """Create a parameter's state where it is missing, and copy its tensors. A nested state is not copied."""
+    state = optimizer.state[parameter]
+    numbers = {key: value for key, value in state.items() if isinstance(value, int | float)}
+    layouts = {
+        key: [list(value.shape), str(value.dtype).removeprefix("torch."), value.is_cpu]
+        for key, value in state.items()
+        if type(value) is Tensor
+    }
+    numbers, layouts, entries = all_gather_json([numbers, layouts, len(state)], group)[source]
+    if len(numbers) + len(layouts) < entries:
+        return
+    state.update(numbers)
+    for key, (shape, dtype, is_cpu) in sorted(layouts.items()):
+        if key not in state:
+            state[key] = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu" if is_cpu else parameter.device)
+        _broadcast(state[key], source, group)
+
+
+def _broadcast(tensor: Tensor, source: int, group: dist.ProcessGroup) -> None:
+    values = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
+    dist.broadcast(values.view(-1).view(torch.uint8), group_src=source, group=group)
+    tensor.copy_(values)
 
 
 def _fold_owner_residuals(state: Mapping[str, Any], replica: HostReplica) -> State:

@@ -130,7 +130,7 @@ class LoopHooks:
 
     @property
     def host_group(self) -> ProcessGroup | None:
-        """The Gloo group of this rank and those neighbors, or None without any."""
+        """The group of this rank and those neighbors, or None without any."""
         return None
 
     def average_in_host(self, scale: float = 1.0) -> None:

@@ -25,8 +25,9 @@ AUTO_CODEC = "auto"
 """The codec string that lets the rule in `sync.auto` choose."""
 
 AUTO_ISLANDS, NO_ISLANDS = "auto", "off"
+HOST_ISLANDS = "hosts"
 IslandChoice = str | Sequence[Sequence[int]]
-"""`AUTO_ISLANDS`, `NO_ISLANDS`, or a list of ranks for each island."""
+"""`AUTO_ISLANDS`, `HOST_ISLANDS`, `NO_ISLANDS`, or a list of ranks for each island."""
 
 ResidualPlace = Literal["auto", "device", "host"]
 RESIDUAL_PLACES = get_args(ResidualPlace)
@@ -65,7 +66,7 @@ class SyncSection(Section):
     islands: str | list[list[int]] = Field(
         default=AUTO_ISLANDS,
         description="which ranks share a fast network, such as [[0, 1], [2, 3]]; 'auto': each invited host, or else "
-        "measured; 'off': no groups",
+        "measured; 'hosts': each host, unless the model is sharded; 'off': no groups",
     )
     owners: Literal["auto", "all"] = Field(
         default="auto",
@@ -161,12 +162,12 @@ class SyncSection(Section):
     @field_validator("islands", mode="before")
     @classmethod
     def _validate_islands(cls, islands: object) -> object:
-        if isinstance(islands, str) and (choice := match_choice(islands, (AUTO_ISLANDS, NO_ISLANDS))):
+        if isinstance(islands, str) and (choice := match_choice(islands, (AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS))):
             return choice
         if not isinstance(islands, list) or not all(
             isinstance(group, list) and all(type(rank) is int for rank in group) for group in islands
         ):
-            raise ValueError("'auto', 'off', or ranks by island, for example [[0, 1], [2, 3]]")
+            raise ValueError("'hosts', 'auto', 'off', or ranks by island, for example [[0, 1], [2, 3]]")
         try:
             return [list(group) for group in Islands.from_groups(islands, field="sync.islands").groups]
         except ConfigError as error:

@@ -48,7 +48,7 @@ from trainingkit.sync.control import max_over_ranks, next_group_key
 from trainingkit.sync.footprint import MAX_BUCKET_MB, device_bytes_per_parameter
 from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.parameters import trainable_elements
-from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
+from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
 from trainingkit.tuning import Tuner
 
 EXEMPT_CODEC = "all|bf16"
@@ -165,7 +165,7 @@ def set_up_exchange(
     """Find the islands, choose the exchange and create its communicators. All ranks must call this.
 
     Args:
-        choice: "auto", "off", or islands given as ranks within `group`.
+        choice: "auto", "hosts", "off", or islands given as ranks within `group`.
         timeout_s: Timeout of one collective.
         meter: Measures the compressed traffic. Traffic within an island is not counted.
         low_rank: Whether a codec sends low-rank factors. They cannot be sharded, so every rank gathers them all.
@@ -178,12 +178,14 @@ def set_up_exchange(
         ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
     choose_owners = choose_owners and topology is not None and topology.slowest_upload is not None
-    is_invited = topology is not None or active_agent() is not None
-    hosts = _group_by_host(group, topology) if choice == AUTO_ISLANDS and (is_invited or host_replicas) else None
-    if hosts is not None and (is_invited or len(hosts.groups) == 2) and (host_replicas or not low_rank):
+    skips_probe = choice == HOST_ISLANDS or topology is not None or active_agent() is not None
+    if choice == HOST_ISLANDS:
+        choice = AUTO_ISLANDS if host_replicas else NO_ISLANDS
+    hosts = _group_by_host(group, topology) if choice == AUTO_ISLANDS and (skips_probe or host_replicas) else None
+    if hosts is not None and (skips_probe or len(hosts.groups) == 2) and (host_replicas or not low_rank):
         detected = DetectedIslands(hosts, "each host is an island")
-    elif is_invited and choice == AUTO_ISLANDS:
-        detected = DetectedIslands(Islands.flat(group.size()), "no ranks of an invited host share a message")
+    elif skips_probe and choice == AUTO_ISLANDS:
+        detected = DetectedIslands(Islands.flat(group.size()), "no ranks of a host share a message")
     elif low_rank:
         detected = _require_flat_topology(group, choice)
     else:
@@ -259,8 +261,10 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
         dist.destroy_process_group(measuring)
 
 
-def prefers_host_replicas(codec: str) -> bool:
-    """Return whether compression implies a slow link. On a fast one, a host's ranks should divide the codec's work."""
+def prefers_host_replicas(codec: str, choice: IslandChoice = AUTO_ISLANDS) -> bool:
+    """Return whether hosts should be replicas. On a fast link, their ranks should divide the codec's work."""
+    if choice != AUTO_ISLANDS:
+        return choice == HOST_ISLANDS
     return codec == AUTO_CODEC or active_agent() is not None
 
 

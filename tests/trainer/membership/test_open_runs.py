@@ -67,7 +67,9 @@ def test_healed_network_partition_keeps_the_side_with_more_steps(open_run, loser
     "codec", [pytest.param(f"stream(3)|{INT4}", marks=pytest.mark.long), pytest.param(INT4, marks=pytest.mark.slow)]
 )
 def test_hosts_with_several_workers_send_one_message_through_a_loss_and_a_return(open_run, codec):
-    open_run.invite("workers=2", f"sync.codec={codec}", "run.steps=100000", "balance=auto", grace_s=20)
+    open_run.invite(
+        "workers=2", f"sync.codec={codec}", "sync.islands=hosts", "run.steps=100000", "balance=auto", grace_s=20
+    )
     open_run.expect(0, TWO_STEPS)
     open_run.join(1, "--workers", "1")
     open_run.kill(1)

@@ -37,6 +37,7 @@ from trainingkit.launch.hosts.invitations import InviteOptions, read_saved, save
 from trainingkit.launch.hosts.offer import Offer, local_run_folder, shared_table
 from trainingkit.launch.sharing.run_copies import stored_step
 from trainingkit.launch.sharing.shared_data import input_files
+from trainingkit.sync.section import HOST_ISLANDS, NO_ISLANDS
 
 RUNS = Path("runs")
 _NOT_IN_ORIGIN = ("workers", "gpus_per_worker", "run.folder")
@@ -50,6 +51,8 @@ def describe_origin(recipe: Recipe) -> dict[str, str]:
         section = getattr(recipe, f"{name}_section")()
         table[name] = {"kind": getattr(recipe, name)["kind"], **section.model_dump(mode="json", exclude_defaults=True)}
     settings = flatten(table)
+    if recipe.sync.islands == HOST_ISLANDS:  # Earlier releases had "off" in the built-in recipes.
+        settings["sync.islands"] = NO_ISLANDS
     values = {key: [value] for key, value in settings.items() if key not in _NOT_IN_ORIGIN}
     for key, path in input_paths(shared_table(recipe)).items():
         source = Path(str(path).rpartition(":")[0]) if key.endswith(".ref") else path

@@ -111,12 +111,19 @@ class CompressedBuckets:
         if level.codec != PLAIN:
             self._buckets.use(level)
 
-    def send(self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float]) -> Future[torch.Tensor]:
-        """Start averaging a bucket in place. `scale` returns the loss scale of its gradients, and may block."""
+    def send(
+        self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float], may_resend: bool = False
+    ) -> Future[torch.Tensor]:
+        """Start averaging a bucket in place.
+
+        Args:
+            scale: Returns the loss scale of its gradients, and may block.
+            may_resend: See `HostReplica.start_mean`.
+        """
         bucket = self._buckets.get_or_create(shape)
         codec = self._formats.codec(bucket.id, self._level)
         round_ = bucket.round(self._level, self._buckets.owner, codec)
-        host_mean = None if self._replica is None else self._replica.start_mean(buffer, self._weight)
+        host_mean = self._replica and self._replica.start_mean(buffer, self._weight, may_resend=may_resend)
         sent = _InFlightBucket(shape, codec, bucket, round_, buffer, scale, create_bucket_future(buffer), host_mean)
         self.open.append(bucket)
         self._wait_for_other_gpu(buffer)

@@ -355,7 +355,9 @@ class SynchronousMode(Mode):
         self._plain_reference = 0.0
         self._choose_device()
         self._compressed_buckets.begin(self.steps - 1, self.level, self._sent_weight)
-        return [self._compressed_buckets.send(flat, shape, scale=lambda: 1.0) for shape, flat in buckets]
+        return [
+            self._compressed_buckets.send(flat, shape, scale=lambda: 1.0, may_resend=True) for shape, flat in buckets
+        ]
 
     def count_bytes_in_flight(self, known: dict[tuple[Level, bool], int]) -> int:
         """Count the bytes of `send_buffers` as sent already, and return them. The next step corrects any difference.

@@ -39,7 +39,7 @@ from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
 from trainingkit.sync.parameters import parameter_names, trainable_elements
-from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
+from trainingkit.sync.section import NO_ISLANDS
 from trainingkit.sync.transport import prefers_host_replicas
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
@@ -234,7 +234,7 @@ def make_sync(
         return SingleProcess(model)  # also for a part of a model that has nothing to train
     # Under a memory budget, the GPU's free memory is not available for residuals.
     residuals = "host" if section.residuals == "auto" and config.memory.budget is not None else section.residuals
-    host_replicas = all_agree is None and section.islands == AUTO_ISLANDS and prefers_host_replicas(section.codec)
+    host_replicas = all_agree is None and prefers_host_replicas(section.codec, section.islands)
     needs_all_messages = host_replicas and journal_prevents_host_replicas(config)
     common: dict[str, Any] = {
         "warmup_steps": section.warmup_steps,

@@ -17,7 +17,7 @@ from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.parameters import compressed_names, matrix_shapes, trainable_by_name, trainable_elements
-from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC
+from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
 from trainingkit.sync.transport import prefers_host_replicas
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
@@ -41,7 +41,7 @@ def may_choose_owners(config: KitConfig) -> bool:
 def journal_prevents_host_replicas(config: KitConfig) -> bool:
     """Return whether hosts would be replicas without the journal, which stores one message per rank."""
     section = config.sync
-    is_wanted = section.islands == AUTO_ISLANDS and section.codec != NO_CODEC and prefers_host_replicas(section.codec)
+    is_wanted = section.codec != NO_CODEC and prefers_host_replicas(section.codec, section.islands)
     return is_wanted and config.journal.steps != JOURNAL_OFF
 
 

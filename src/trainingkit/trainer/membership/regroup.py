@@ -60,7 +60,7 @@ from trainingkit.recovery.mirror import reconcile_folders
 from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.every import parse_every, split_hidden, takes_local_steps
-from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC, NO_ISLANDS
+from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, HOST_ISLANDS, NO_CODEC, NO_ISLANDS
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
@@ -555,6 +555,8 @@ def resize_state(
     state.balance = balance
     state.link_rates = last.link_rates
     islands = AUTO_ISLANDS if state.config.sync.islands != NO_ISLANDS and _may_have_islands(ranks, last) else NO_ISLANDS
+    if state.config.sync.islands == HOST_ISLANDS:
+        islands = HOST_ISLANDS
     link = Link(*last.link) if last.link else None
     if link is not None and merged.joiners_bytes_per_s < MIN_JOINER_LINK_SHARE * link.bytes_per_s:
         link = None
