@@ -106,6 +106,8 @@ def test_a_second_host_is_never_forecast_to_slow_down_a_split_base(tmp_path, sec
     (on_a_modem,) = comparison.rank(both, Link(7000, 0.1), [2, second_gpus])
     assert at_home.step_s < alone.step_s * (0.8 if second_gpus == 2 else 1.15)
     assert "fastest on 1 of the 2 hosts" in on_a_modem.name and on_a_modem.remedy
+    (with_a_tiny_gpu,) = comparison.rank([both[0], [Device(10**9)]], HOME_LINK, [2, 1])
+    assert with_a_tiny_gpu.only_host == 0
 
 
 def test_no_pipeline_crosses_a_slow_link_if_a_host_holds_the_model(tmp_path, monkeypatch):

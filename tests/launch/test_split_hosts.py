@@ -137,7 +137,9 @@ def test_a_joiner_that_holds_the_model_trains_after_the_first_host_has_left(tmp_
     first = hosts.start(0, *finetune(tmp_path, "lora.rank=0"), "--hosts", "2", *INVITE, env=gpus("0", 15))
     hosts.start(1, "join", hosts.expect(0, INVITATION)[1], env=gpus("2,3", 15))
     hosts.finish(0, 1)
-    assert first.wait(DEADLINE_S).code == 0 and "which keeps the result" in first.stdout()
+    assert first.wait(DEADLINE_S).code == exitcodes.BAD_INPUT and "which keeps the result" in first.stderr()
+    hosts.start(1, "export", "runs/job", "model", env=gpus("2,3", 15))
+    hosts.finish(0, 1)
     assert len(losses(hosts.run(1).root)) == 2
 
 

@@ -54,7 +54,7 @@ def train(folder, settings):
     ("family", "gpus", "settings", "tolerance"),
     [
         ("llama", 2, "", 1e-5),
-        ("llama", 3, "parallel.recompute=full", 1e-5),
+        ("llama", 3, "parallel.recompute=full run.deterministic=true", 1e-5),
         ("llama", 2, "batch.packing=off run.fused_kernels=off", 1e-5),
         ("llama", 2, "batch.packing=sort lora.dora=true", 1e-5),
         ("llama", 2, "model.quantization=nf4", 1e-5),
@@ -147,5 +147,7 @@ def test_every_family_has_its_own_gradients_when_split(family):
         module(**batch).loss.backward()
         return torch.cat([each.grad for each in module.parameters() if each.grad is not None]).cpu()
 
+    with torch.inference_mode():
+        assert model(**batch).loss.item() == pytest.approx(whole(**batch).loss.item(), rel=1e-4)
     expected = gradients(whole)
     assert (gradients(model) - expected).norm() < 1e-3 * expected.norm()

@@ -143,15 +143,16 @@ def _shadowed_on(device: torch.device, module: nn.Module, name: str) -> Iterator
     attributes = vars(module)
     was_shadowed = name in attributes  # by `weights_in_fp32`
     original = getattr(module, name)
-    copy = attributes[name] = original.to(device)
-    copied_version = version(copy)
+    copy = original.to(device)
+    copied_version = None if copy.is_inference() else version(copy)
+    attributes[name] = copy
     try:
         yield
     finally:
         del attributes[name]
         if was_shadowed:
             attributes[name] = original
-    if version(copy) != copied_version:
+    if copied_version is not None and version(copy) != copied_version:
         original.detach().copy_(copy.detach())
 
 

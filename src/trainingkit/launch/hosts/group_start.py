@@ -125,8 +125,7 @@ def train_with_group(
         if choice.only_host == group.index:
             return _train_alone(recipe, run)
         if choice.only_host is not None:
-            print_line(printable(f"The run trains on {group.names[choice.only_host]}, which keeps the result."))
-            return NOT_NEEDED
+            return _leave_run_to(choice.only_host, group)
         if recipe.parallel.spreads:
             offer = replace(offer, recipe=shared_table(recipe), max_hosts=0)
     check_compatibility(recipe, world_size=len(host_of_rank))
@@ -162,6 +161,15 @@ def _train_alone(recipe: Recipe, run: RunFolder) -> Verdict:
     announce_folder(run)
     supervisor = Supervisor(RecipeWorkload(recipe), run, HostGroup.alone())
     return supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, recipe.run.restarts))
+
+
+def _leave_run_to(host: int, group: HostGroup) -> Verdict:
+    """End the command of a host that is not needed. On the first host, success would promise a trained model."""
+    text = printable(f"The run trains faster on {group.names[host]} alone, which keeps the result.")
+    if group.index == 0:
+        raise ConfigError(text, field="--hosts", next_step="Export the model on that host when it has finished.")
+    print_line(text)
+    return NOT_NEEDED
 
 
 def join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool) -> Verdict:

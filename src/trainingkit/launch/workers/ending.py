@@ -21,7 +21,7 @@ FINISHED = Verdict(exitcodes.DONE, "done", "")
 FINISHED_ELSEWHERE = Verdict(
     exitcodes.DONE, "done", "The run has finished on another host. This spare's link is too slow to copy the result."
 )
-NOT_NEEDED = Verdict(exitcodes.DONE, "done", "This host is not needed, because that one is faster alone.")
+NOT_NEEDED = Verdict(exitcodes.DONE, "done", "This host is not needed.")
 STOPS_ALL_HOSTS = "SIGUSR1"
 
 

@@ -122,12 +122,19 @@ class SplitMemory:
         """Return the bytes that a pass adds to another GPU for copies of trainable parameters and their gradients."""
         return 2 * blocks * max(self._trained)
 
-    def _needed(self, gpu: int, blocks: int) -> int:
+    def activation_rooms(self, counts: Sequence[int], capacities: Sequence[int]) -> list[int]:
+        """Return the bytes that are left for activations on GPUs with these numbers of blocks."""
+        return [capacities[gpu] - self._state(gpu, blocks) for gpu, blocks in enumerate(counts)]
+
+    def _state(self, gpu: int, blocks: int) -> int:
         if gpu == 0:
             first = self.on_first_gpu(blocks)
-            return first.frozen + first.training_state + first.optional_exchange + first.temporaries(self._longest)
+            return first.frozen + first.training_state + first.optional_exchange
+        return blocks * max(self._frozen) + self.lent_bytes(blocks)
+
+    def _needed(self, gpu: int, blocks: int) -> int:
         activations = _share_of(self._memory.activations, gpu, blocks).peak(self._longest, blocks)
-        return blocks * max(self._frozen) + self.lent_bytes(blocks) + activations
+        return self._state(gpu, blocks) + max(activations, self._memory.update if gpu == 0 else 0)
 
     def _block_limits(self, capacities: Sequence[float]) -> list[int]:
         counts = range(1, len(self._frozen) + 1)

@@ -80,6 +80,7 @@ def check_memory(
     host, is_pretrained = host_memory(recipe, hosts=hosts), recipe.model_section().is_pretrained()
     may_split = may_split and _can_split(recipe, info) and not recipe.splits_over_gpus
     if recipe.splits_over_gpus and _check_gpu_split(recipe, info):
+        check_workers_fit(recipe.workers, minimum_memory(recipe, info, hosts=hosts)[0].host, available_bytes=host.ram)
         show(f"Estimated memory: the model stays resident on the {recipe.gpus_per_worker} GPUs of a worker.")
         return ()
     depends_on_others = (recipe.parallel.auto and not may_split) or recipe.parallel.pipeline > host.workers

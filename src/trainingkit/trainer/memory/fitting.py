@@ -134,7 +134,9 @@ class MemoryFitter:
         self._memory, self._ranks = self._count_memory(), session().world_size
         self._activations, self._measured_tokens = self._memory.activations, 0
         self._split = gpu_split(state.model)
-        self._split_memory = self._split and SplitMemory(state.model, recipe, self._memory, self._longest_sample)
+        self._split_memory: SplitMemory | None = None
+        if self._split is not None:
+            self._split_memory = SplitMemory(state.model, recipe, self._memory, self._longest_sample)
         self._sizes = ParameterBytes(state.model, recipe)
         self._parameters = sum(self._sizes.shape(each).numel() for each in state.model.parameters())
         self._unexplained = 0 if is_gpu(self._device) else self._process_overhead()
@@ -333,8 +335,16 @@ class MemoryFitter:
         capacity = min(capacity, GPU_SHARE * total_bytes(self._device)) if on_gpu else capacity - PROCESS_BYTES
         if capacity == math.inf:
             return math.inf
-        room = int(capacity) * (len(self._split.blocks) if self._split else 1) - memory.frozen - memory.training_state
-        return max(1, memory.activations.max_tokens(room, self._blocks.always_checkpointed))
+        room = int(capacity) - memory.frozen - memory.training_state
+        activations = memory.activations
+        if self._split and self._split_memory:
+            budget = self._recipe.memory.budget_bytes or math.inf
+            counts = list(self._split.blocks.values())
+            capacities = [int(min(budget, GPU_SHARE * total_bytes(device))) for device in self._split.blocks]
+            rooms = self._split_memory.activation_rooms(counts, capacities)
+            room = rooms[0]
+            activations = SplitActivations.of(activations, counts, rooms)
+        return max(1, activations.max_tokens(room, self._blocks.always_checkpointed))
 
     def _is_left_to_budget(self) -> bool:
         """Return whether to leave checkpointing to `memory.budget`, which is more exact for fixed-length samples."""

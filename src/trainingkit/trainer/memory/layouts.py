@@ -139,6 +139,10 @@ class LayoutComparison:
             alone = self._fastest_alone(hosts, with_replicas=found[0] is None) if len(hosts) > 1 else None
             fits_on_a_host = alone is not None or any(all(map(self._fits_whole, host)) for host in hosts)
             found += [alone, *self._meshes(hosts, link, may_cross=link.rate > SHARDING_RATE or not fits_on_a_host)]
+        elif found[0] is None:
+            index = gpus_per_worker.index(max(gpus_per_worker))
+            if alone := self._replicas([hosts[index]], Link(), [gpus_per_worker[index]]):
+                found.append(replace(alone, name=f"{alone.name} on one host alone", only_host=index))
         ranked = sorted(filter(None, found), key=lambda each: each.sample_s * (MIN_GAIN if each.settings else 1))
         uncut = [each for each in ranked if "pipeline" not in each.settings]
         return uncut if uncut and uncut[0] is not ranked[0] and not self._can_cut() else ranked
