@@ -82,7 +82,8 @@ class Segments:
 
     def as_mask(self) -> Tensor:
         """Return an all-ones `attention_mask` with these sample boundaries attached, for the model's mask function."""
-        mask = torch.ones((1, len(self.keys.batch_indices)), dtype=torch.bool, device=self.keys.device)
+        with torch.inference_mode(False):  # A view of an inference tensor would not lead back to the boundaries.
+            mask = torch.ones((1, len(self.keys.batch_indices)), dtype=torch.bool, device=self.keys.device)
         setattr(mask, _SEGMENTS, self)
         return mask
 
