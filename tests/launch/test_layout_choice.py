@@ -110,11 +110,13 @@ def test_a_second_host_is_never_forecast_to_slow_down_a_split_base(tmp_path, sec
     assert with_a_tiny_gpu.only_host == 0
 
 
-def test_no_pipeline_crosses_a_slow_link_if_a_host_holds_the_model(tmp_path, monkeypatch):
+def test_no_pipeline_crosses_a_slow_link_if_the_first_host_holds_the_model(tmp_path, monkeypatch):
     comparison = compare(tmp_path, "8B", FULL)
     monkeypatch.setattr(comparison, "_can_cut", lambda: True)
     pair = [Device(90 * 10**9)] * 2
-    assert [each.only_host for each in comparison.rank([pair[:1], pair], HOME_LINK)] == [1]
+    (pooled,) = comparison.rank([pair[:1], pair], HOME_LINK)
+    assert pooled.settings["pipeline"] == 3 and "starting the run there" in pooled.remedy
+    assert comparison.rank([pair], Link())[0].sample_s < pooled.sample_s
     assert [each.only_host for each in comparison.rank([[Device(200 * 10**9)], pair[:1]], HOME_LINK)] == [0]
     assert comparison.rank([pair, pair], HOME_LINK)[0].only_host == 0
     assert comparison.rank([pair, pair], Link())[0].only_host is None

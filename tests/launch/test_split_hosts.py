@@ -133,14 +133,12 @@ def test_open_full_finetune_is_refused_with_advice_that_works(tmp_path, hosts):
 
 
 @pytest.mark.slow
-def test_a_joiner_that_holds_the_model_trains_after_the_first_host_has_left(tmp_path, hosts):
-    first = hosts.start(0, *finetune(tmp_path, "lora.rank=0"), "--hosts", "2", *INVITE, env=gpus("0", 15))
+def test_first_host_finishes_the_run_although_only_a_joiner_holds_the_model(tmp_path, hosts):
+    hosts.start(0, *finetune(tmp_path, "lora.rank=0"), "--hosts", "2", *INVITE, env=gpus("0", 15))
     hosts.start(1, "join", hosts.expect(0, INVITATION)[1], env=gpus("2,3", 15))
     hosts.finish(0, 1)
-    assert first.wait(DEADLINE_S).code == exitcodes.BAD_INPUT and "which keeps the result" in first.stderr()
-    hosts.start(1, "export", "runs/job", "model", env=gpus("2,3", 15))
-    hosts.finish(0, 1)
-    assert len(losses(hosts.run(1).root)) == 2
+    hosts.finish(0, 0)
+    assert len(losses(hosts.run(0).root)) == 2
 
 
 @pytest.mark.slow

@@ -110,6 +110,15 @@ def _candidate(name: str, settings: dict[str, Any], decision: Decision, samples:
     return Candidate(name, settings, decision.step_s, sample_s, remedy=decision.remedy)
 
 
+def _prefer_first_host(ranked: list[Candidate]) -> list[Candidate]:
+    """Drop the layouts without the first host if there are others, and say so if one of them was the fastest."""
+    kept = [layout for layout in ranked if not layout.only_host]
+    if kept and kept[0] is not ranked[0]:
+        remedy = "A joining host would be faster alone, so consider starting the run there, without --hosts"
+        kept[0] = replace(kept[0], remedy=remedy)
+    return kept or ranked
+
+
 class LayoutComparison:
     """Predicts the memory and the step time of one recipe under each layout."""
 
@@ -130,6 +139,8 @@ class LayoutComparison:
     ) -> list[Candidate]:
         """Return the layouts that fit on these hosts, the preferred one first.
 
+        The first host's command must end with the model, so another host trains alone only if nothing else fits.
+
         Args:
             gpus_per_worker: Each host's value of that setting. If any host splits a frozen base, all keep replicas.
         """
@@ -137,15 +148,21 @@ class LayoutComparison:
         found = [self._replicas(hosts, link, gpus_per_worker)]
         if max(gpus_per_worker) == 1:
             alone = self._fastest_alone(hosts, with_replicas=found[0] is None) if len(hosts) > 1 else None
-            fits_on_a_host = alone is not None or any(all(map(self._fits_whole, host)) for host in hosts)
-            found += [alone, *self._meshes(hosts, link, may_cross=link.rate > SHARDING_RATE or not fits_on_a_host)]
+            found.append(alone)
+            if alone is not None and alone.only_host:
+                alone = self._fastest_alone(hosts[:1], with_replicas=found[0] is None)
+                found.append(alone)
+            has_replicas = found[0] is not None and any(all(map(self._fits_whole, host)) for host in hosts)
+            needs_pooling = alone is None and not has_replicas
+            found += self._meshes(hosts, link, may_cross=link.rate > SHARDING_RATE or needs_pooling)
         elif found[0] is None:
             index = gpus_per_worker.index(max(gpus_per_worker))
             if alone := self._replicas([hosts[index]], Link(), [gpus_per_worker[index]]):
                 found.append(replace(alone, name=f"{alone.name} on one host alone", only_host=index))
         ranked = sorted(filter(None, found), key=lambda each: each.sample_s * (MIN_GAIN if each.settings else 1))
         uncut = [each for each in ranked if "pipeline" not in each.settings]
-        return uncut if uncut and uncut[0] is not ranked[0] and not self._can_cut() else ranked
+        may_need_cut = any("pipeline" in layout.settings for layout in _prefer_first_host(ranked)[:1])
+        return _prefer_first_host(uncut if uncut and may_need_cut and not self._can_cut() else ranked)
 
     def gpus_per_worker(self, host: Sequence[Device]) -> int:
         """Return the fewest GPUs per worker with which a host keeps a frozen base resident, or 1 if none suffice."""
