@@ -6,7 +6,9 @@ import pytest
 import torch
 
 from support.elastic_runs import INT4, Hosts, final_weights, global_batches, plain_training, settings
+from support.latest_steps import latest_steps
 from support.open_runs import INVITATION
+from trainingkit.core.records import read_records
 
 pytestmark = pytest.mark.slow
 STEPS = 16
@@ -42,3 +44,13 @@ def test_two_pairs_stream_and_resume_like_two_workers(tmp_path):
     overrides = "sync.codec=stream(4, tau=3)|none", "optimizer.momentum=0.9", "step.clip_norm=0.3"
     pairs, singles = (train(tmp_path / workers, workers, *overrides, stops=(9, STEPS)) for workers in ("22", "11"))
     torch.testing.assert_close(final_weights(pairs), final_weights(singles))
+
+
+def test_streaming_hosts_agree_on_their_shares_across_a_resume(tmp_path):
+    overrides = "sync.codec=stream(4, tau=3)|none", "batch.global=16", "balance=auto"
+    train(tmp_path, "21", *overrides, stops=(8, STEPS))
+    files = [tmp_path / f"h{rank // 2}/runs/job/metrics/rank-{rank}.jsonl" for rank in range(3)]
+    tokens = torch.tensor([[step.tokens for step in latest_steps(read_records(file)[0])] for file in files])
+    samples = 16 * tokens / tokens[:, 0].sum()
+    assert samples.sum(dim=0).tolist() == [16] * STEPS
+    assert samples[:, :3].T.tolist() == [[6, 6, 4], [5, 5, 6], [5, 5, 6]]  # No speed has been measured yet.

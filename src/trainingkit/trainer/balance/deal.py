@@ -5,7 +5,8 @@ slowest rank then gives away or swaps samples for as long as that shortens the s
 ranks with the same costs and speeds reach the same deal without communicating.
 
 With a hidden exchange, a rank that finishes early starts the next step early. That lead is carried into the next deal,
-so the ranks are balanced over several steps even if whole samples cannot balance a single one.
+so the ranks are balanced over several steps even if whole samples cannot balance a single one. Hosts that stream
+carry a lead too, but the ranks of one host wait for each other in every step.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ MAX_REFINED_SHARE = 64
 """With more samples per rank, the greedy deal is within about 1% of the best, and is not refined."""
 REFINEMENTS_PER_RANK = 4
 Costs = Sequence[Work] | Sequence[float]
+Hosts = tuple[tuple[int, ...], ...]
+"""The ranks of each host."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +84,7 @@ def deal(
     required: Collection[int] = (),
     leads: Sequence[float] = (),
     excluded: Collection[tuple[int, int]] = (),
+    hosts: Hosts = (),
 ) -> list[list[int]]:
     """Assign samples to ranks so that the slowest finishes early, and return each rank's sorted sample indices.
 
@@ -89,6 +93,7 @@ def deal(
         required: Ranks that get a sample even if that delays the step, as long as there are enough samples.
         leads: The seconds by which each rank starts early.
         excluded: Pairs of a rank and a sample that it does not get, unless it is `required` and has no other.
+        hosts: Groups of ranks that end a step together, without waiting for the other groups.
 
     >>> deal([3, 3, 2, 2, 2], [Speed(1.0), Speed(1.0)])
     [[2, 3, 4], [0, 1]]
@@ -109,6 +114,8 @@ def deal(
         for _ in range(REFINEMENTS_PER_RANK * len(speeds)):
             if not _relieve_slowest(shares, ends, table):
                 break
+    if hosts:
+        _fill_slowest_host(shares, ends, table, hosts)
     for rank in sorted(required):
         donors = [each for each in ranks if len(shares[each]) > (each in required)]
         spare = [(math.isinf(by_sample[n][rank]), sizes[n], n, r) for r in donors for n in shares[r]]
@@ -135,10 +142,19 @@ def deal_seconds(shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequence
 
 
 def next_leads(
-    shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequence[Speed], leads: Sequence[float], slack_s: float
+    shares: Sequence[Sequence[int]],
+    costs: Costs,
+    speeds: Sequence[Speed],
+    leads: Sequence[float],
+    slack_s: float,
+    hosts: Hosts = (),
 ) -> tuple[float, ...]:
     """Return each rank's head start over the slowest rank in the next step, in seconds and capped at `slack_s`."""
     ends = list(map(operator.sub, _rank_seconds(shares, costs, speeds), leads))
+    for host in hosts:
+        host_end = max(ends[rank] for rank in host)
+        for rank in host:
+            ends[rank] = host_end
     return tuple(min(slack_s, max(ends) - end) for end in ends)
 
 
@@ -155,6 +171,23 @@ def _rank_seconds(shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequenc
         speed.fixed_s + math.fsum(seconds[each] for each in share) if share else speed.seconds(0)
         for share, speed, seconds in zip(shares, speeds, _sample_seconds(costs, speeds).tolist(), strict=True)
     ]
+
+
+def _fill_slowest_host(shares: list[list[int]], ends: list[float], table: np.ndarray, hosts: Hosts) -> None:
+    """Give each rank of the slowest host one more sample, if it would otherwise wait that long for its neighbors."""
+    latest_s = max(ends)
+    host = max((each for each in hosts if any(ends[rank] == latest_s for rank in each)), key=len)
+    for rank in host:
+        donors = [each for each, share in enumerate(shares) if each not in host and len(share) > 1]
+        if not donors:
+            return
+        donor = max(donors, key=lambda each: ends[each])
+        sample = shares[donor][int(table[rank, shares[donor]].argmin())]
+        if ends[rank] + table[rank, sample] <= latest_s:
+            shares[donor].remove(sample)
+            shares[rank].append(sample)
+            ends[donor] -= table[donor, sample]
+            ends[rank] += table[rank, sample]
 
 
 def _relieve_slowest(shares: list[list[int]], ends: list[float], table: np.ndarray) -> bool:

@@ -29,7 +29,7 @@ from trainingkit.trainer.balance.batch_split import (
     ideal_shares,
     step_s,
 )
-from trainingkit.trainer.balance.deal import MicroBatchLimit, deal, deal_seconds
+from trainingkit.trainer.balance.deal import Hosts, MicroBatchLimit, deal, deal_seconds
 from trainingkit.trainer.balance.global_loader import GlobalLoader
 from trainingkit.trainer.balance.split_policy import (
     CHANGE_COST_S,
@@ -201,6 +201,11 @@ class Dealer(Balancer):
             change = self._adopt_initial_speeds(group)
         loader.deal_by(self.speeds, self._required, self._slack_s)
         return loader, change
+
+    def set_streaming_hosts(self, hosts: Hosts) -> None:
+        """Name the hosts that need not wait for each other in the next step. Fixed shares ignore them."""
+        if self._dealt is not None and self._tracker is not None:
+            self._dealt.set_streaming_hosts(hosts)
 
     def record_hidden_exchange(self, intervals: Sequence[tuple[str, float, float]]) -> None:
         """Note how long the exchange took on this rank, including any wait for ranks that began it later."""

@@ -19,8 +19,16 @@ import numpy as np
 from trainingkit.data.batch import Batch, RankBatch, collate_for, read_samples, sample_length, select_indices
 from trainingkit.data.contract import Sample, Source
 from trainingkit.data.loader import HostLoader, Loader, Prefetcher
-from trainingkit.trainer.balance.batch_split import Speed, Work
-from trainingkit.trainer.balance.deal import MAX_REFINED_SHARE, CostModel, MicroBatchLimit, deal, next_leads, too_long
+from trainingkit.trainer.balance.batch_split import Speed, Work, ideal_shares, step_s
+from trainingkit.trainer.balance.deal import (
+    MAX_REFINED_SHARE,
+    CostModel,
+    Hosts,
+    MicroBatchLimit,
+    deal,
+    next_leads,
+    too_long,
+)
 
 REFERENCE_SAMPLES = 64
 """The mean cost of this many evenly spaced samples is the unit of work."""
@@ -28,6 +36,8 @@ PREFETCHED_SAMPLES = 8
 """`batch.depth` counts batches of this many samples, so that a large global batch is not read many steps ahead."""
 CARRY_STEPS = 16
 """The ranks' leads return to zero at every multiple of this step, so that a deal needs no state but the position."""
+MAX_HOST_LEAD = 0.5
+"""A streaming host is planned to run at most this many steps ahead. Its messages need the rest of their delay."""
 ShareFunction = Callable[[int], tuple[tuple[Work, ...], list[int]]]
 
 
@@ -96,6 +106,7 @@ class GlobalLoader(Loader):
         self._speeds: tuple[Speed, ...] = (Speed(1.0),) * world_size
         self._required: frozenset[int] = frozenset()
         self._slack_s = 0.0
+        self._hosts: Hosts = ()
         self._longest: tuple[float, ...] = ()
 
     def deal_by(self, speeds: Sequence[Speed], required: frozenset[int], slack_s: float = 0.0) -> None:
@@ -107,6 +118,12 @@ class GlobalLoader(Loader):
         if (tuple(speeds), required, slack_s) != (self._speeds, self._required, self._slack_s):
             self.close()
             self._speeds, self._required, self._slack_s = tuple(speeds), required, slack_s
+
+    def set_streaming_hosts(self, hosts: Hosts) -> None:
+        """Balance these hosts over several steps, from the next step on. All ranks must call this together."""
+        if hosts != self._hosts:
+            self.close()
+            self._hosts = hosts
 
     def limit_lengths(self, longest: Sequence[float]) -> None:
         """Set the longest sample that each rank gets from the next step on. All ranks must call this together."""
@@ -174,14 +191,17 @@ class GlobalLoader(Loader):
         """Return a function that maps a step's data position to its sample costs and this rank's sample indices."""
         speeds, required, rank, samples = self._speeds, self._required, self.rank, self.global_batch
         order, costs_of, level, longest = self.order, self._costs, (0.0,) * len(speeds), self._longest
-        slack_s = self._slack_s if samples <= MAX_REFINED_SHARE * len(speeds) else 0.0
+        hosts = self._hosts
+        slack_s = MAX_HOST_LEAD * step_s(ideal_shares(samples, speeds), speeds) if hosts else self._slack_s
+        if samples > MAX_REFINED_SHARE * len(speeds):
+            slack_s = 0.0
 
         @functools.lru_cache(CARRY_STEPS if slack_s else 1)  # Equal samples repeat their deals.
         def deal_step(
             costs: tuple[Work, ...], leads: tuple[float, ...], excluded: tuple[tuple[int, int], ...]
         ) -> tuple[list[int], tuple[float, ...]]:
-            shares = deal(costs, speeds, required, leads, excluded)
-            return shares[rank], next_leads(shares, costs, speeds, leads, slack_s) if slack_s else level
+            shares = deal(costs, speeds, required, leads, excluded, hosts)
+            return shares[rank], next_leads(shares, costs, speeds, leads, slack_s, hosts) if slack_s else level
 
         @functools.lru_cache(CARRY_STEPS if slack_s else 1)
         def deal_at(position: int) -> tuple[tuple[Work, ...], list[int], tuple[float, ...]]:

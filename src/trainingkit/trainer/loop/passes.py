@@ -14,6 +14,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.data.script_loaders import count_batches, describe_divided_data
+from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.torch_loader import GlobalBatchSampler, with_global_batches
 from trainingkit.trainer.evaluate import evaluate
 from trainingkit.trainer.loop.loop import Loop
@@ -35,6 +36,7 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
     with cpu_default_device():
         loader, split = state.balance.wrap_loader(loader, loop.session.control_group)
     loop.report_split(split)
+    _update_streaming_hosts(loop)
     for batch in loop.skipper.filter(state.position.batches(loader, loop.is_finished), partial(_next_step, loop)):
         micro_batches = [batch] if shares is None else _iterate_share(loop, batch, shares)
         for micro_batch in micro_batches:
@@ -47,6 +49,7 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
                 state.in_loop_body = False
         if not loop.is_closed:
             loop.runtime.saving.end_loop_body(loop.runtime.collectives.any)
+            _update_streaming_hosts(loop)
             loop.mark_step_start()
     if not loop.is_closed and loop.runtime.sync.hidden is not None:  # the code after the loop may use the weights
         with cpu_default_device(), loop.session.watched():
@@ -67,6 +70,12 @@ def iterate_steps(loop: Loop) -> Generator[int]:
         finally:
             state.in_loop_body = False
         loop.runtime.saving.end_loop_body(loop.runtime.collectives.any)
+
+
+def _update_streaming_hosts(loop: Loop) -> None:
+    """Tell the dealer whether hosts can run ahead of each other at the current compression level."""
+    if isinstance(balance := loop.state.balance, Dealer):
+        balance.set_streaming_hosts(loop.runtime.replica_hosts if loop.runtime.lag > 1 else ())
 
 
 def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:

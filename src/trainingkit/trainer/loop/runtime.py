@@ -83,6 +83,7 @@ class Runtime:
 
     Attributes:
         topology: The invited hosts and their links, or None for a single rank, without a tunnel or with a mesh.
+        replica_hosts: The ranks of each host, if each host is one replica and some have several ranks.
         speed: Reports the measured speed, or is None on one host or with a mesh.
     """
 
@@ -111,7 +112,9 @@ class Runtime:
             self.sync, buffer_group = make_replica_sync(
                 state, session, islands=islands, link=link, topology=self.topology
             )
-        owners = self.sync.describe().get("owners")
+        details = self.sync.describe()
+        self.replica_hosts = tuple(map(tuple, details["islands"])) if details.get("host_replicas") else ()
+        owners = details.get("owners")
         state.owned_share = (session.rank in owners) / len(owners) if owners else None
         self.buffers = ModelBuffers(state.model, buffer_group)
         self.backlog = backlog
