@@ -153,12 +153,15 @@ def train_auto_on_slow_link(context: Context, embeddings: bool) -> dict[str, Any
     with pretend_link(context, 1e3) as measured:
         settings = AutoSettings(max_every=4, max_ratio=8.0)
         sync: Any = build_sync(wrapped(model), "auto", auto=settings, optimizer=optimizer, embeddings=embeddings)
+        by_step = {}
         for number in range(18):
             step(model, optimizer, sync, number, context.rank)
+            if measured:
+                by_step[number + 1] = measured.pop()
     with sync.global_weights():
         bits = digest(list(model.parameters()))
     sync.close()
-    return {"changes": sync.policy.changes, "bits": bits, "measured": measured}
+    return {"changes": sync.policy.changes, "bits": bits, "measured": by_step}
 
 
 @pytest.mark.parametrize("streams", [False, True])
@@ -166,8 +169,8 @@ def test_policy_gets_timings_once_per_sync_round_after_warmup(pool: Pool, stream
     one, other = pool.run(train_auto_on_slow_link, 2, streams)
     assert (one["changes"], one["bits"]) == (other["changes"], other["bits"])
     assert [(change.step, change.level.every) for change in one["changes"]] == [(0, 1), (1, 4)]
-    timed = {step: seen for step, seen in enumerate(one["measured"], 1) if seen.window_s > 0}
-    assert list(timed) == (list(range(1, 19)) if streams else [1, 2, 3, 4, 5, 6, 9, 13, 17])
+    timed = {step: seen for step, seen in one["measured"].items() if seen.window_s > 0}
+    assert list(timed) == ([1, 2, 3, 4, 5, 6, 9, 12, 15, 18] if streams else [1, 2, 3, 4, 5, 6, 9, 13, 17])
     assert all(seen.tokens == 1.0 for seen in timed.values()) and any(
         timed[step].rate > 0.0 for step in timed if step > 15
     )

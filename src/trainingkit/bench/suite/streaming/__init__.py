@@ -5,7 +5,7 @@ with all of the steps and with 75% of them. Unchanged scripts train under `train
 `trainingkit train SCRIPT` for the task `chat`. The weights that they save are evaluated.
 
 Most tasks need the Debian packages dataset-fashion-mnist and wordnet-base, and three download a small model.
-The default takes a quarter of an hour. With --json, the same command resumes, and other commands add to the result.
+The default takes about ten minutes. With --json, the same command resumes, and other commands add to the result.
 
 Examples:
   trainingkit bench streaming --json streaming.json

@@ -13,8 +13,6 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,
-    Trainer,
-    TrainingArguments,
     default_data_collator,
     set_seed,
 )
@@ -51,6 +49,8 @@ def evaluate(model: str, data: Path, adapters: Path) -> float:
 
 def main() -> None:
     """Train, and save the adapters in the working directory."""
+    from transformers import Trainer, TrainingArguments  # The evaluation does not need this slow import.
+
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("model")
     parser.add_argument("data", type=Path)

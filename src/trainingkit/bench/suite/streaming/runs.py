@@ -53,6 +53,10 @@ def describe_work(case: Case, settings: StreamingSettings) -> dict[str, Any]:
     """Return what the runs of a case must share to be compared."""
     work: dict[str, Any] = {"task": case.task, "lr_scale": settings.lr_scale}
     if case.task == CHAT and settings.data is not None:
+        if not settings.data.is_file():
+            raise ConfigError(
+                "The file does not exist.", field="--data", found=str(settings.data), next_step="Check its path."
+            )
         work["model"] = settings.model
         work["data"] = hashlib.sha256(settings.data.read_bytes()).hexdigest()
     return work

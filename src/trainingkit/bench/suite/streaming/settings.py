@@ -44,7 +44,7 @@ class StreamingSettings(Settings):
             check(SyncSection, {"codec": codec})
         if CHAT not in self.tasks:
             self.refuse_unused(dict.fromkeys(("model", "data"), "needs --tasks chat"))
-        elif self.data is None or not self.data.is_file():
+        elif self.data is None:
             raise ConfigError("The task `chat` needs a file of chats.", field="--data", next_step="Name that file.")
         elif POWERSGD in (self.method or ()):
             raise ConfigError("The task `chat` cannot use PowerSGD.", field="--method", next_step="Remove one of them.")
