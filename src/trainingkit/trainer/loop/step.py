@@ -256,7 +256,10 @@ class StepEngine:
         if skip_reason is not None:
             self._buffers.discard_backup()
         if not (self._accumulator.kind.is_local and self.next_is_local):
-            self._control = self.wait_for_control()
+            earlier_suspects = self._control.suspect if self._accumulator.kind.is_local else 0.0
+            self._control = self._take_control()
+            if earlier_suspects:
+                self._control = self._control._replace(suspect=earlier_suspects + self._control.suspect)
             if not self._control.has_gradient:
                 raise detached_loss_error("every rank")
         elif self._accumulator.kind.is_hidden and self._control.weight and not self._control.has_gradient:
@@ -380,7 +383,7 @@ class StepEngine:
             if self._accumulator.is_retry:  # Only this rank repeats the step, and it has sent its values already.
                 return
             lag = message_lag(self._sync)
-            self._control = self._read_earlier_control(lag)
+            self._control = self._take_control(lag)
         weight = self._accumulator.weighting.total
         loss = 0.0
         readback = None
@@ -407,10 +410,13 @@ class StepEngine:
         )
         self._channel.start(values, readback, lag=lag)
 
-    def _read_earlier_control(self, lag: int) -> Control:
-        """Return the sums on which a local step acts, without a request that a snapshot has served since."""
-        with NULL_CONTEXT if self._channel.single_process else self._clock.phase("stall"):
-            control = self._channel.wait_for_earlier(lag)
+    def _take_control(self, lag: int = 1) -> Control:
+        """Return the sums on which a step acts, without a request that a snapshot has served since."""
+        if self._channel.single_process:
+            control = self._channel.take(lag)
+        else:
+            with self._clock.phase("stall"):
+                control = self._channel.take(lag)
         is_served = lag > 1 and self._state.step - lag < self._checkpointer.saved_step
         return control._replace(snapshot_due=0.0) if is_served else control
 

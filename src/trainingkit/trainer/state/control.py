@@ -38,7 +38,8 @@ STOP_FILE_REASON = "the file stop"
 class Control(NamedTuple):
     """The slots of the per-step control all-reduce. To add a slot, add a field before `speeds`.
 
-    Each rank fills in its own values and receives the sums, so a flag is nonzero if any rank has set it.
+    Each rank fills in its own values and receives the sums, so a flag is nonzero if any rank has set it. A rank
+    repeats a request until it is served. Only `suspect` is sent once.
 
     Attributes:
         stop: A signal or the stop file asks to interrupt the run.
@@ -108,6 +109,8 @@ class ControlChannel:
         self._helper = None if loss_group is None else ThreadPoolExecutor(1, thread_name_prefix="loss-sum")
         self._new_sum = partial(_StepSum, group, speeds, len(solo_speeds()), loss_group, self._helper)
         self._sums = deque([self._new_sum()])
+        self._no_sums = self._sums[0].wait()
+        self._suspects = 0.0
 
     def start(self, values: Control, readback: StepReadback | None = None, *, lag: int = 1) -> None:
         """Start the all-reduce of this rank's values. A `readback` supplies `weighted_loss` and `tokens`.
@@ -130,9 +133,23 @@ class ControlChannel:
             step_sum.wait()
         return latest.wait(with_loss=with_loss)
 
-    def wait_for_earlier(self, lag: int) -> Control:
-        """Return the sums from `lag` steps before the next all-reduce, or the oldest ones that are kept."""
-        return self._sums[max(0, len(self._sums) - lag)].wait()
+    def take(self, lag: int = 1) -> Control:
+        """Return the sums from `lag` steps before the next all-reduce, to act on them. All ranks must do so alike.
+
+        If the lag has shrunk, they include `suspect` of the skipped steps. If it has grown, they are empty at first.
+        Sums that were taken before do not raise their suspicion or ask for their snapshot again.
+        """
+        if self.single_process:
+            return self._sums[0].wait()
+        due = len(self._sums) - lag
+        if due < 0:
+            return self._no_sums._replace(defer_snapshot=self._sums[0].wait().defer_snapshot)
+        is_repeated = self._sums[due].is_taken
+        for index in range(due + 1):
+            self._suspects += self._sums[index].take_suspects()
+        control = self._sums[due].wait()._replace(suspect=self._suspects)
+        self._suspects = 0.0
+        return control._replace(save=0.0, snapshot_due=0.0) if is_repeated else control
 
     def close(self) -> None:
         """End the helper thread."""
@@ -142,10 +159,11 @@ class ControlChannel:
     def _make_room(self, lag: int) -> None:
         """Put an idle all-reduce last. The oldest is reused once the caller has read it."""
         while len(self._sums) > lag:
-            self._sums.popleft().wait()
+            self._suspects += self._sums.popleft().take_suspects()
         if len(self._sums) < lag:
             self._sums.append(self._new_sum())
         else:
+            self._suspects += self._sums[0].take_suspects()
             self._sums.rotate(-1)
 
 
@@ -166,9 +184,11 @@ class _StepSum:
         self._result: Control | None = Control(speeds=self._no_speeds)
         self._loss_sum = ControlSum(loss_group, width=2)
         self._helper = helper
+        self.is_taken = True
         self._late_sums: Callable[[], list[float]] | None = None
 
     def start(self, values: Control, solo_speeds: Callable[[], list[float]], readback: StepReadback | None) -> None:
+        self.is_taken = False
         self._late_sums = None
         if readback is not None:
             values = self._start_loss_all_reduce(values, readback)
@@ -189,6 +209,13 @@ class _StepSum:
             weighted_loss, tokens = self._late_sums()
             self._result, self._late_sums = self._result._replace(weighted_loss=weighted_loss, tokens=tokens), None
         return self._result
+
+    def take_suspects(self) -> float:
+        """Wait for the sum of `suspect` and return it, or 0 if it has been taken already."""
+        if self.is_taken:
+            return 0.0
+        self.is_taken = True
+        return self.wait().suspect
 
     def _start_loss_all_reduce(self, values: Control, readback: StepReadback) -> Control:
         def read() -> list[float]:
