@@ -10,9 +10,13 @@ from support.elastic_models import Counting
 from support.elastic_runs import changes, check_replicas, expected_seen, global_batches, plain_training, records_of
 from support.open_runs import TWO_STEPS
 from support.promises import read_weights
+from trainingkit.core.logging import LOG
 from trainingkit.core.records import EvalRecord
-from trainingkit.recovery.layout import published_path
+from trainingkit.recovery.layout import newest_good, published_path
+from trainingkit.recovery.manifest import PER_RANK, read_index
+from trainingkit.recovery.writing import rank_file
 from trainingkit.sync.auto.levels import all_levels
+from trainingkit.trainer.checkpoint.rank_state import find_newest_weights
 from trainingkit.trainer.trained.load import evaluate_run, load_trained
 
 pytestmark = pytest.mark.long
@@ -87,3 +91,27 @@ def test_a_snapshot_gives_own_weights_and_the_best_gives_the_evaluated_ones(host
     best = evaluate_run(run.root, best=True, samples=4)
     reported = {record.step: record.metrics["loss"] for record in records_of(run, EvalRecord)}
     assert best["step"] == 10 and best["metrics"]["loss"] == pytest.approx(reported[10], rel=1e-5)
+
+
+def test_damaged_rank_files_give_other_weights_and_a_note(hosts, monkeypatch):
+    hosts.train("2", DELAYED)
+    hosts.finish(0, 0, 1)
+    run = hosts.run(0)
+    monkeypatch.chdir(run.root.parents[1])
+    notes = []
+    monkeypatch.setattr(LOG, "warning", lambda text, *values: notes.append(text % values))
+    snapshot, _ = newest_good(run.snapshots)
+    assert snapshot
+    index = read_index(snapshot.path)
+    assert index
+    state = snapshot.path / rank_file(0)
+
+    def remove_tensors():
+        for name in index.files(PER_RANK):
+            (snapshot.path / name).unlink(missing_ok=True)
+
+    for damage in (remove_tensors, lambda: state.write_text("{"), state.unlink):
+        damage()
+        assert find_newest_weights(snapshot) == "model/" and "The shared model is used" in notes.pop()
+        # Damage that precedes the verification rules out the whole snapshot.
+        assert load_trained(run.root).step == 8 and "step 12 is damaged" in notes.pop()

@@ -25,6 +25,8 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE
+from trainingkit.core.errors import TrainingKitError
+from trainingkit.core.logging import LOG
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.sharded_state import ShardedState
@@ -138,17 +140,28 @@ def with_global_model(training: Mapping[str, Tensor], sync_state: Mapping[str, A
 
 def find_newest_weights(snapshot: SnapshotStatus) -> str:
     """Return the prefix of the weights to use: those of this disk's first rank, if the global model lags far behind."""
+    try:
+        state = read_state(snapshot.path, 0)
+        if state.get(MESH) or not is_local_steps(state.get("sync") or {}):
+            return "model/"
+        every = parse_every(state["sync"]["spec"]).every
+    except (OSError, KeyError, TrainingKitError):
+        return _fall_back_to_shared_weights(snapshot)
+    if not (isinstance(every, Stream) and every.lag > 1):
+        return "model/"
     index = read_index(snapshot.path)
     for rank in range(snapshot.world_size or 0):
         files = index.files(PER_RANK, rank=rank) if index else ()
-        if not (files and all((snapshot.path / name).exists() for name in files)):
-            continue
-        state = read_state(snapshot.path, rank)
-        if state.get(MESH) or not is_local_steps(state["sync"]):
-            break
-        every = parse_every(state["sync"]["spec"]).every
-        if isinstance(every, Stream) and every.lag > 1:
+        if files and all((snapshot.path / name).exists() for name in files):
             return f"rank-{rank}/sync/local/"
+    return _fall_back_to_shared_weights(snapshot)
+
+
+def _fall_back_to_shared_weights(snapshot: SnapshotStatus) -> str:
+    LOG.warning(
+        "A worker's own state of step %d is missing or damaged. The shared model is used, which may be slightly older.",
+        snapshot.step,
+    )
     return "model/"
 
 
