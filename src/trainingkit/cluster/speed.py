@@ -133,11 +133,13 @@ class JobClock:
     Attributes:
         saved_s: How much longer one host would have needed so far.
         fastest_host: The host that the latest measured steps were compared with, or "" if there were none.
+        own_speed: This host's speed alone, relative to that host's.
     """
 
     def __init__(self) -> None:
         self.saved_s = 0.0
         self.fastest_host = ""
+        self.own_speed = 1.0
         self._began_s = time.monotonic()
 
     @property
@@ -154,6 +156,10 @@ class JobClock:
         """Count steps of several hosts."""
         self.saved_s += seconds * (speedup - 1.0)
         self.fastest_host = fastest_host
+
+    def add_step_alone(self, seconds: float) -> None:
+        """Count a step of this host alone, which the fastest host may have left behind."""
+        self.saved_s += seconds * (self.own_speed - 1.0)
 
     def lose_since(self, began_s: float) -> None:
         """Count a pause that one host would not have needed, from a time of `time.monotonic` until now."""

@@ -163,6 +163,8 @@ class Runtime:
             self.host_summary.after_step(metrics, control.speeds, self.traffic)
         if self.speed is not None:
             self.speed.after_step(metrics, control.solo_speeds, self.sync, self._state.steps_left)
+        elif self._state.job_clock.fastest_host:
+            self._state.job_clock.add_step_alone(metrics.seconds)
 
     def report_job_speed(self) -> None:
         """Announce the speed of the finished job, if several hosts have taken part in it."""

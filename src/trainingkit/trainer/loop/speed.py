@@ -85,6 +85,8 @@ class SpeedNotices:
         if speedup := find_speedup(self._solo_speeds):
             fastest = self._names[self._solo_speeds.index(max(self._solo_speeds))]
             self._clock.add_steps(self._uncounted_s, speedup, fastest)
+            if own_speed := self._solo_speeds[self._host]:  # A host without samples has no measurement.
+                self._clock.own_speed = own_speed * speedup
             self._uncounted_s = 0.0
             self._uncounted_steps = 0
 
