@@ -193,12 +193,13 @@ def list_cases():
         words = [name, role, mishap, "script" if job.is_script else "recipe", *filter(options.get, options)]
         if job.streams:
             words.append("streams")
-        # With a delay, the shared weights may make another step the best, and that would have no snapshot to strike.
-        if job.streams and (row // 2 + column) % 2 and not name.startswith("snapshot."):
-            job = replace(job, tau=3, best_step=EVERY)
-            words.append("delayed")
         marks = (pytest.mark.long, pytest.mark.always) if (name, role, kind) in IN_CI else pytest.mark.slow
         yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=marks)
+        # With a delay, the shared weights may make another step the best, and that would have no snapshot to strike.
+        if job.streams and (row // 2 + column) % 2 and not name.startswith("snapshot."):
+            delayed = replace(job, tau=3, best_step=EVERY)
+            words.append("delayed")
+            yield pytest.param(name, victim, mishap, delayed, options, id="-".join(words), marks=pytest.mark.slow)
 
 
 @pytest.mark.usefixtures("preloaded_trainer")
@@ -239,6 +240,49 @@ def test_run_survives_a_mishap_while_both_hosts_start(hosts, name, victim, misha
         run.points[victim].release("worker.loaded")
     run.strike(victim, name, mishap)
     reunite_and_finish(run)
+
+
+POSTPONES_BEST = """
+from unittest.mock import ANY
+import trainingkit.{} as patched
+patched.AUTO_CODEC = ANY
+patched.{}._has_evaluated = property(lambda _: False, lambda *_: None)
+"""
+"""Makes a job copy its best model as "auto" does on a slow link, if the next evaluation is far away."""
+
+
+@pytest.mark.usefixtures("preloaded_trainer")
+@pytest.mark.parametrize("ending", ["stop", "leave", "kill"])
+@pytest.mark.parametrize(
+    "kind", [pytest.param("recipe", marks=pytest.mark.long), pytest.param("script", marks=pytest.mark.slow)]
+)
+def test_a_streaming_joiner_that_is_left_alone_has_the_best_model_or_says_so(hosts, kind, ending):
+    run = MishapRun(hosts, Job(is_script=kind == "script", streams=True, tau=3))
+    copiers = {
+        "recipe": ("trainer.checkpoint.checkpointer", "Checkpointer"),
+        "script": ("integrations.unchanged.epochs", "TrainerLoop"),
+    }
+    for host in (HUB, JOINER):
+        source = run.folder(host) / "mishap_job.py"
+        source.write_text(POSTPONES_BEST.format(*copiers[kind]) + source.read_text())
+    start_hub(run)
+    run.wait_for_steps(HUB, workers=1, count=1)
+    run.start(JOINER)
+    run.wait_for_steps(JOINER, workers=2, count=6)
+    if ending == "kill":
+        run.kill(HUB)
+        run.hurry()
+        hosts.finish(0, JOINER)
+        hosts.expect(JOINER, rf"[Nn]o (current )?host has the best \w+ \(step {EVERY}\)")
+        return
+    if ending == "stop":
+        hosts.run(HUB).stop.touch()
+        hosts.finish(75, HUB, JOINER)
+        run.start(JOINER)
+    else:
+        hosts.commands[HUB].signal(signal.SIGTERM)
+        hosts.finish(75, HUB)
+    run.finish(JOINER)
 
 
 def test_every_failpoint_has_a_scenario_and_only_tests_can_enable_one():

@@ -56,6 +56,7 @@ class _StepMessage(NamedTuple):
         merges: Its `CallbackWeights.list_merges`.
         writes: Its `WriteReport`.
         has_best: Whether it has the best checkpoint.
+        may_be_left: Whether it may have to continue without some of the others, after a stop or a leave.
         listens_to_log: Whether logging runs user code, which may make further requests.
         logs_late: Whether the step gets a log entry when this message is read.
     """
@@ -68,6 +69,7 @@ class _StepMessage(NamedTuple):
     merges: list[int]
     writes: list[Any]
     has_best: bool
+    may_be_left: bool
     listens_to_log: bool
     logs_late: bool
 
@@ -356,7 +358,8 @@ class TrainerLoop(Callback):
         is_missing = trainer.args.load_best_model_at_end and any(has_best) and not all(has_best)
         # On a slow link, the copy takes minutes, and the next evaluation may replace that checkpoint.
         is_slow = self._kit.config.sync.codec == AUTO_CODEC and not group.is_synchronous
-        if is_missing and (self._has_evaluated or not is_slow):
+        is_urgent = any(message.may_be_left and not message.has_best for message in messages)
+        if is_missing and (is_urgent or self._has_evaluated or not is_slow):
             group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
             self._record_best_checkpoint()
         self._log_save_evaluate(listens_to_log=any(message.listens_to_log for message in messages))
@@ -377,6 +380,7 @@ class TrainerLoop(Callback):
         logs_late = logs_late and not any(map(self._callback_weights.listeners, STEP_EVENTS))
         if logs_late:
             trainer.control.should_log = False
+        loop = self._kit.loop
         own = _StepMessage(
             results=list(map(list, source.results)),
             late_report=source.late_report,
@@ -388,6 +392,7 @@ class TrainerLoop(Callback):
             ),
             writes=list(writes),
             has_best=self._outputs.locate_best_checkpoint(trainer),
+            may_be_left=bool(self._kit.stopped) or (loop.is_leave_due and not loop.stop.leaves),
             listens_to_log=listens_to_log,
             logs_late=logs_late,
         )

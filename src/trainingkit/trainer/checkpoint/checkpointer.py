@@ -12,7 +12,7 @@ import math
 import shutil
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -424,35 +424,61 @@ class Checkpointer:
             # The previous best stays protected until the next evaluation replaces it.
             self._improvements = [(self._improvements[0][0], math.inf)]
             self._notify("resume", "The data or eval.samples has changed, so the best validation loss is reset.")
-        if self._needs_best(snapshot.step):
-            self._fetch_best()
+        if self._has_earlier_best(snapshot.step):
+            if not self._session.disks.shared:
+                self._fetch_best()
+            self._look_for_best()
 
-    def share_best(self, step: int, *, is_last: bool = False) -> None:
+    def share_best(
+        self,
+        step: int,
+        *,
+        is_last: bool = False,
+        leaving: Container[int] = (),
+        before_copy: Callable[[], object] = bool,
+    ) -> None:
         """After a change of members, copy the best snapshot to the disks that lack it. All ranks must call this.
 
         Where "auto" takes local steps, a copy takes minutes. It then waits for an evaluation, which may replace it.
+
+        Args:
+            is_last: Whether these members take no further step together, so that the copy cannot wait.
+            leaving: The ranks that the run continues without. It does not pause if only they lack the snapshot.
+            before_copy: Saves the state, if the copy may outlast `run.grace_s`.
         """
         is_slow = self._config.sync.codec == AUTO_CODEC and self._sync.local_steps
         if is_slow and not (self._has_evaluated or is_last):
             return
         may_lack_best = self._may_lack_best
         self._may_lack_best = False
-        if not (may_lack_best and self._needs_best(step)):
+        if not (may_lack_best and self._has_earlier_best(step)):
             return
         self.wait()
-        path = published_path(self._session.run.snapshots, self._improvements[0][0])
-        if all(on_all_ranks(self._session.snapshot_group, path.exists, doing="looking for the best snapshot")):
+        has_best = self._look_for_best()
+        if self._session.disks.shared or not any(has_best):
+            return
+        if all(found or rank in leaving for rank, found in enumerate(has_best)):
             return
         failpoint("best.copy")
         try:
+            before_copy()
             self._fetch_best()
         except NotWritten as error:
             self._notify("snapshot", f"The best snapshot could not be copied to every host. {error.problem}")
 
-    def _needs_best(self, step: int) -> bool:
-        """Return whether each disk needs its own copy of a best snapshot, besides the snapshot of `step`."""
-        has_copies = self._parallel is None and not self._session.disks.shared
-        return has_copies and bool(self._improvements) and self._improvements[0][0] != step
+    def _has_earlier_best(self, step: int) -> bool:
+        """Return whether each disk needs a whole best snapshot, besides the snapshot of `step`."""
+        return self._parallel is None and bool(self._improvements) and self._improvements[0][0] != step
+
+    def _look_for_best(self) -> list[bool]:
+        """Return whether each rank's disk has the best snapshot, and tell the user if none has it."""
+        step = self._improvements[0][0]
+        path = published_path(self._session.run.snapshots, step)
+        has_best = on_all_ranks(self._session.snapshot_group, path.exists, doing="looking for the best snapshot")
+        if not any(has_best):
+            text = f"No current host has the best snapshot (step {step}), so the run continues without it."
+            self._notify("snapshot", f"{text} It is copied if a host that has it joins again.")
+        return has_best
 
     def _fetch_best(self) -> None:
         best, _ = locate(self._snapshots.target, self._notify, step=self._improvements[0][0])

@@ -195,13 +195,15 @@ class SaveCoordinator:
             self._checkpointer.share_best(step, is_last=True)
         if is_outdated or not self._checkpointer.is_saved(step):
             self.save(step, wait=True, is_last=not state.restarting)
+        if state.stopped is not None and not state.restarting:  # Any host may resume alone.
+            self._checkpointer.share_best(step, is_last=True)
         self._checkpointer.collect(has_finished=state.stopped is None or (state.all_done and not state.restarting))
 
     def save(self, step: int, *, wait: bool, is_last: bool = False) -> None:
         """Take a snapshot and start a new journal segment. See `Checkpointer.save` for the errors."""
         self._write_held_record()
         is_stopping = self._state.stopped is not None and not self._state.restarting
-        if not is_stopping:  # A stop has little time, and the resume copies it too.
+        if not is_stopping:  # A stop may have little time, so it saves first.
             self._checkpointer.share_best(step)
         self._snapshot(step, wait=wait, is_last=is_last or is_stopping)
         if self._journal is not None:

@@ -304,7 +304,7 @@ class MembershipChanges:
         """Continue without the chosen workers, or raise `_BecameSpare` on one of them. All members call this."""
         began_s = time.monotonic()
         roster = self._membership.roster
-        leaving.merge_work(self._loop)
+        leaving.merge_work(self._loop, choice.ranks)
         spares = [roster.members[rank] for rank in choice.ranks]
         if self._membership.member in spares:
             self._worker.standby.step_aside(choice.spare)

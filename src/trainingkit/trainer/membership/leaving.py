@@ -13,8 +13,9 @@ and need a majority.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from trainingkit.cluster.membership.membership import LEFT, Membership, describe_members
 from trainingkit.cluster.membership.roster import Member, Policy
@@ -91,12 +92,12 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
         sequel += " With data.per_host, the leaving host's data is no longer trained on."
     loop.events.notify("handover", f"{names} leaves after step {state.step} because of {reason}. {sequel}")
     failpoint("leave.agreed")
-    merge_work(loop)
+    merge_work(loop, [roster.members.index(member) for member in leaving])
     return Departure(leaving, reason)
 
 
-def merge_work(loop: Loop) -> None:
-    """Merge the work in flight and copy the records, so that any worker can leave. All members call this."""
+def merge_work(loop: Loop, leaving: Container[int]) -> None:
+    """Merge the work in flight, and copy what only the `leaving` ranks have. All members call this."""
     runtime = loop.runtime
     session = loop.session
     runtime.saving.save_due()
@@ -104,6 +105,8 @@ def merge_work(loop: Loop) -> None:
     with detect_lost_peers():
         runtime.sync.settle()
     runtime.checkpointer.wait()
+    save = partial(runtime.saving.save, loop.state.step, wait=True)
+    runtime.checkpointer.share_best(loop.state.step, is_last=True, leaving=leaving, before_copy=save)
     mirror_records(session.run, session.disks, session.snapshot_group, barrier=False)
     runtime.collectives.barrier()
 
