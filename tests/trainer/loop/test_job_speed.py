@@ -2,6 +2,7 @@
 
 import contextlib
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -28,8 +29,8 @@ def test_the_speedup_compares_with_the_fastest_host(monkeypatch, workers, before
     now_s = 0.0
     monkeypatch.setattr("time.monotonic", lambda: now_s)
     printed = []
-    events = SimpleNamespace(notify=lambda _event, text: printed.append(text))
-    sync = SimpleNamespace(current_level=Level(PLAIN), policy=None)
+    events: Any = SimpleNamespace(notify=lambda _event, text: printed.append(text))
+    sync: Any = SimpleNamespace(current_level=Level(PLAIN), policy=None)
     hosts = [(key, name) for key, name, _ in workers]
     ranks = [SpeedNotices(hosts, rank, events, JobClock()) for rank in range(len(workers))]
     all_tokens = sum(tokens for *_, tokens in workers)
@@ -50,8 +51,8 @@ def test_the_speedup_compares_with_the_fastest_host(monkeypatch, workers, before
 def test_the_time_after_the_fastest_host_has_left_lowers_the_speedup(monkeypatch):
     monkeypatch.setattr("time.monotonic", lambda: 0.0)
     printed = []
-    events = SimpleNamespace(notify=lambda _event, text: printed.append(text))
-    sync = SimpleNamespace(current_level=Level(PLAIN), policy=None)
+    events: Any = SimpleNamespace(notify=lambda _event, text: printed.append(text))
+    sync: Any = SimpleNamespace(current_level=Level(PLAIN), policy=None)
     clock = JobClock()
     notices = SpeedNotices([("1", "a"), ("2", "b")], 0, events, clock)
     # Alone, a needs 4 s per step and b needs 4/3 s. They take 30 steps of 1 s together, and then a takes 10.
