@@ -145,5 +145,6 @@ def _summarize_checks(checks: Sequence[Check]) -> str:
         )
     for check in missed:
         if not check.name.startswith(JOIN_CHECK):
-            sentences.append(f"`{check.name}` is {check.value:.3g} (goal {check.goal}).")
+            measure, _, run = check.name.partition("@")
+            sentences.append(f"For `{run}`, the {measure.replace('_', ' ')} is {check.value:.3g} (goal {check.goal}).")
     return " ".join(sentences)
