@@ -64,6 +64,6 @@ def _fit(memory: MemoryModel, size: int) -> str:
     if memory.minimum(TOKENS) > size:
         return "refused"
     if streamed := memory.streamed(capacity, TOKENS):
-        return f"streams {streamed / 1e9:.1f} GB"
+        return f"{streamed / 1e9:.1f} GB"
     plain = memory.frozen + memory.training_state + memory.activations.peak(TOKENS, 0)
     return "resident" if plain <= capacity else "checkpoints"
