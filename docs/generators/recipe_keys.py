@@ -42,7 +42,10 @@ def older_defaults() -> str:
         for section in [field.annotation] if registry is None else map(registry.get, registry.names()):
             for key, value in getattr(section, "OLDER_DEFAULTS", {}).items():
                 rows[f"`{name}.{key}`"] = "unset" if value is None else f"`{json.dumps(value)}`"
-    return table(("Key", "Value"), rows.items())
+    keys_by_value: dict[str, list[str]] = {}
+    for key, value in rows.items():
+        keys_by_value.setdefault(value, []).append(key)
+    return table(("Keys", "Value"), ((", ".join(keys), value) for value, keys in keys_by_value.items()))
 
 
 def _kinds(heading: str, registry: Registry[Any]) -> Iterator[str]:
@@ -76,9 +79,12 @@ def _row(key: str, field: FieldInfo) -> tuple[str, str, str]:
     default = "required" if field.is_required() else "unset" if value is None else f"`{json.dumps(value)}`"
     meaning = re.sub(r"(?<![\w`])\[.*\]", r"`\g<0>`", field.description)  # Markdown would read a list as a link.
     choices = _choices(field.annotation)
-    if any(choice != value and repr(choice) not in meaning for choice in choices):
+    unexplained = [choice for choice in choices if repr(choice) not in meaning]
+    if any(choice != value for choice in unexplained):
         lead = "one of" if _is_enumeration(field.annotation) else "accepts"
-        meaning += f"; {lead} " + ", ".join(f"`{json.dumps(choice)}`" for choice in choices)
+        if unexplained != choices:
+            lead = "also accepts"
+        meaning += f"; {lead} " + ", ".join(f"`{json.dumps(choice)}`" for choice in unexplained)
     return f"`{key}`", default, meaning
 
 
