@@ -2,7 +2,7 @@
 
 A run's worth is the share of its steps with which DDP ends equally well. It is interpolated between complete DDP runs
 with all of the steps and with 75% of them. Unchanged scripts train under `trainingkit launch`, or under
-`trainingkit train SCRIPT` for the task `chat`. The weights that they save are evaluated.
+`trainingkit train SCRIPT` for the chat tasks. The weights that they save are evaluated.
 
 Most tasks need the Debian packages dataset-fashion-mnist and wordnet-base, and three download a small model.
 The default takes about ten minutes. With --json, the same command resumes, and other commands add to the result.
@@ -23,7 +23,16 @@ from typing import Any
 from trainingkit.bench.benchmark import Benchmark, Context
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.store import Cases, MeasurementStore
-from trainingkit.bench.suite.streaming.settings import CHAT, DDP, RIVALS, SHORT_DDP, SHORT_SHARE, StreamingSettings
+from trainingkit.bench.suite.streaming.settings import (
+    CHAT,
+    DDP,
+    FULL_CHAT,
+    RIVALS,
+    SHORT_DDP,
+    SHORT_SHARE,
+    TRAINER_TASKS,
+    StreamingSettings,
+)
 from trainingkit.core.status import Status
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, SHORT_DELAY_LEVELS
 
@@ -60,7 +69,7 @@ def measure(settings: StreamingSettings, context: Context) -> MeasurementStore:
 
 
 def _default_level(task: str) -> str:
-    return TRAINER_LEVEL if task == CHAT else LAUNCH_LEVEL
+    return TRAINER_LEVEL if task in TRAINER_TASKS else LAUNCH_LEVEL
 
 
 def _is_stored(store: MeasurementStore, case: str, method: str) -> bool:
@@ -120,6 +129,8 @@ def _check_goals(rows: list[Row]) -> list[Check]:
     goals = []
     if CHAT in worths:
         goals.append(("chat_worth", worths.pop(CHAT), ">= 0.95"))
+    if FULL_CHAT in worths:
+        goals.append(("full_chat_worth", worths.pop(FULL_CHAT), ">= 0.8"))
     if worths:
         goals.append(("median_worth", median(worths.values()), ">= 0.92"))
         goals.append(("lowest_worth", min(worths.values()), ">= 0.8"))

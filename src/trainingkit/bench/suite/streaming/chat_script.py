@@ -1,4 +1,4 @@
-"""An ordinary Trainer script that fine-tunes LoRA adapters of rank 16 on chats, for `bench streaming`."""
+"""An ordinary Trainer script that fine-tunes LoRA adapters or all weights on chats, for `bench streaming`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,13 @@ from transformers import (
     set_seed,
 )
 
-ADAPTERS = "adapters"
-STEPS = 200
+SAVED = "saved"
+LORA_STEPS = 200
+FULL_STEPS = 100
+"""The lengths of the corresponding jobs of `bench scale --parts pace`."""
+LORA_LR = 2e-4
+FULL_LR = 2e-5
+"""The default rates of the recipe `finetune`."""
 BATCH = 8
 TOKENS = 48
 HELD_OUT = 160
@@ -39,16 +44,18 @@ def read_chats(model: str, path: Path) -> Any:
 
 
 @torch.no_grad()
-def evaluate(model: str, data: Path, adapters: Path) -> float:
-    """Return the validation loss of saved adapters."""
-    tuned = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32), adapters)
+def evaluate(model: str, data: Path, saved: Path, *, is_full: bool) -> float:
+    """Return the validation loss of a saved model, or of saved adapters."""
+    tuned = AutoModelForCausalLM.from_pretrained(saved if is_full else model, dtype=torch.float32)
+    if not is_full:
+        tuned = PeftModel.from_pretrained(tuned, saved)
     samples = read_chats(model, data)
     batches = (default_data_collator(samples[start : start + BATCH]) for start in range(0, HELD_OUT, BATCH))
     return fmean(tuned(**batch).loss.item() for batch in batches)
 
 
 def main() -> None:
-    """Train, and save the adapters in the working directory."""
+    """Train, and save the result in the working directory."""
     from transformers import Trainer, TrainingArguments  # The evaluation does not need this slow import.
 
     parser = argparse.ArgumentParser(description=__doc__)
@@ -57,22 +64,25 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--length", type=float, default=1.0, help="multiplies the steps")
     parser.add_argument("--lr-scale", type=float, default=1.0)
+    parser.add_argument("--full", action="store_true", help="train all weights")
     options = parser.parse_args()
     set_seed(options.seed)
-    base = AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32)
-    model = get_peft_model(base, LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"))
+    model = AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32)
+    if not options.full:
+        config = LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM")
+        model = get_peft_model(model, config)
     arguments = TrainingArguments(
         "output",
-        max_steps=round(options.length * STEPS),
+        max_steps=round(options.length * (FULL_STEPS if options.full else LORA_STEPS)),
         per_device_train_batch_size=BATCH,
-        learning_rate=options.lr_scale * 2e-4,
+        learning_rate=options.lr_scale * (FULL_LR if options.full else LORA_LR),
         seed=options.seed,
         save_strategy="no",
         report_to="none",
     )
     trainer = Trainer(model, arguments, train_dataset=read_chats(options.model, options.data)[HELD_OUT:])
     trainer.train()
-    trainer.save_model(ADAPTERS)
+    trainer.save_model(SAVED)
 
 
 if __name__ == "__main__":

@@ -14,11 +14,12 @@ import torch
 
 from trainingkit.bench.suite.streaming import ddp_script
 from trainingkit.bench.suite.streaming.settings import (
-    CHAT,
+    FULL_CHAT,
     POWERSGD,
     RIVALS,
     SHORT_DDP,
     SHORT_SHARE,
+    TRAINER_TASKS,
     StreamingSettings,
 )
 from trainingkit.bench.suite.streaming.tasks import DATA, TASKS
@@ -52,7 +53,7 @@ def check_datasets(tasks: Iterable[str]) -> None:
 def describe_work(case: Case, settings: StreamingSettings) -> dict[str, Any]:
     """Return what the runs of a case must share to be compared."""
     work: dict[str, Any] = {"task": case.task, "lr_scale": settings.lr_scale}
-    if case.task == CHAT and settings.data is not None:
+    if case.task in TRAINER_TASKS and settings.data is not None:
         if not settings.data.is_file():
             raise ConfigError(
                 "The file does not exist.", field="--data", found=str(settings.data), next_step="Check its path."
@@ -68,11 +69,11 @@ def train(cases: Sequence[Case], method: str, settings: StreamingSettings) -> It
     options = [f"--length={SHORT_SHARE if method == SHORT_DDP else 1}", f"--lr-scale={settings.lr_scale}"]
     if method == POWERSGD:
         options.append("--powersgd")
-    if launched := [case for case in cases if case.task != CHAT]:
+    if launched := [case for case in cases if case.task not in TRAINER_TASKS]:
         yield from _launch(launched, codec, options)
     for case in cases:
-        if case.task == CHAT:
-            yield case, _train_chat(codec, [*options, f"--seed={case.seed}"], settings)
+        if case.task in TRAINER_TASKS:
+            yield case, _train_chat(case, codec, options, settings)
 
 
 def _launch(cases: Sequence[Case], codec: str, options: Sequence[str]) -> Iterator[tuple[Case, float]]:
@@ -85,16 +86,20 @@ def _launch(cases: Sequence[Case], codec: str, options: Sequence[str]) -> Iterat
             yield case, task.evaluate()
 
 
-def _train_chat(codec: str, options: Sequence[str], settings: StreamingSettings) -> float:
+def _train_chat(case: Case, codec: str, options: Sequence[str], settings: StreamingSettings) -> float:
     from trainingkit.bench.suite.streaming import chat_script
 
     assert settings.data is not None
     model = str(Path(settings.model).absolute()) if Path(settings.model).is_dir() else settings.model
     data = settings.data.absolute()
+    is_full = case.task == FULL_CHAT
+    options = [*options, f"--seed={case.seed}"]
+    if is_full:
+        options.append("--full")
     with tempfile.TemporaryDirectory() as folder:
         command = ["train", chat_script.__file__, "--workers=2", "--set", f"sync.codec={codec!r}"]
         _run([*command, "--", model, str(data), *options], folder)
-        return chat_script.evaluate(model, data, Path(folder, chat_script.ADAPTERS))
+        return chat_script.evaluate(model, data, Path(folder, chat_script.SAVED), is_full=is_full)
 
 
 def _run(arguments: Sequence[str], folder: str) -> None:

@@ -18,14 +18,16 @@ POWERSGD = "powersgd"
 RIVALS = (DDP, SHORT_DDP, POWERSGD)
 SHORT_SHARE = 0.75
 CHAT = "chat"
+FULL_CHAT = "chat-full"
+TRAINER_TASKS = (CHAT, FULL_CHAT)
 LAUNCHED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
 
 
 class StreamingSettings(Settings):
     """The options of `bench streaming`."""
 
-    tasks: tuple[Annotated[str, one_of((*LAUNCHED_TASKS, CHAT))], ...] = LAUNCHED_TASKS
-    """The tasks. Add `chat` for LoRA with a Trainer script, which needs --data."""
+    tasks: tuple[Annotated[str, one_of((*LAUNCHED_TASKS, *TRAINER_TASKS))], ...] = LAUNCHED_TASKS
+    """The tasks. The chat tasks use a Trainer script, and need --data: `chat` trains LoRA, `chat-full` all weights."""
     method: list[str] | None = None
     """A codec to compare with DDP, or `powersgd` for PyTorch's hook with rank 8. May be repeated. Default: the level
     of "auto" for 0.25 bits per value and step."""
@@ -34,18 +36,18 @@ class StreamingSettings(Settings):
     lr_scale: float = Field(default=1.0, gt=0)
     """Multiplies the learning rates."""
     model: str = "EleutherAI/pythia-14m"
-    """For `chat`: a causal language model on the Hub or in a folder."""
+    """For the chat tasks: a causal language model on the Hub or in a folder."""
     data: Path | None = None
-    """For `chat`: a JSON Lines file with at least 200 chats under the key `messages`."""
+    """For the chat tasks: a JSON Lines file with at least 200 chats under the key `messages`."""
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
         for codec in set(self.method or ()) - set(RIVALS):
             check(SyncSection, {"codec": codec})
-        if CHAT not in self.tasks:
+        if set(self.tasks).isdisjoint(TRAINER_TASKS):
             self.refuse_unused(dict.fromkeys(("model", "data"), "needs --tasks chat"))
         elif self.data is None:
-            raise ConfigError("The task `chat` needs a file of chats.", field="--data", next_step="Name that file.")
+            raise ConfigError("A chat task needs a file of chats.", field="--data", next_step="Name that file.")
         elif POWERSGD in (self.method or ()):
-            raise ConfigError("The task `chat` cannot use PowerSGD.", field="--method", next_step="Remove one of them.")
+            raise ConfigError("A chat task cannot use PowerSGD.", field="--method", next_step="Remove one of them.")
         return self
