@@ -8,7 +8,7 @@ from trainingkit.core.topology import Host, Topology
 from trainingkit.recovery import jsonstate
 from trainingkit.sync.auto.estimates import describe_job
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.trainer.membership.admission import RunSpeed, judge_joiner, may_join_untimed
+from trainingkit.trainer.membership.admission import RunSpeed, judge_joiner, may_join_untimed, prefers_late_join
 from trainingkit.trainer.membership.spares import Load, Pace, WorkerReport, choose_spares, find_faster_host
 
 HOME = Link(2.5e6, 0.03)
@@ -30,6 +30,15 @@ def test_a_home_link_admits_a_second_host_for_lora_but_not_for_bert():
     spare = judge_joiner(BERT, alone(0.125, remaining_s=None), HOME, pause_s=60)
     assert spare and "20 Mbit/s" in spare.reason and "would gain with" in spare.reason
     assert not may_join_untimed(BERT, HOME, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("ping_s", "trainable", "step_s", "trains_at_once"),
+    [(0.06, 21e6, 1.7, True), (0.001, 21e6, 1.7, False), (0.06, 1e5, 1.7, False), (0.06, 21e6, 100.0, False)],
+    ids=["home", "lan", "small-state", "long-steps"],
+)
+def test_first_step_does_not_wait_for_a_host_that_will_stream(ping_s, trainable, step_s, trains_at_once):
+    assert prefers_late_join(LORA, ping_s, trainable, step_s) == trains_at_once
 
 
 def test_a_second_host_that_needs_a_long_period_is_admitted():

@@ -52,6 +52,7 @@ class AgentState:
         busy: The hosts with which this one has exchanged bulk data in the last few seconds.
         is_hub_down: Whether the hub's port has refused or closed the latest attempt to reconnect.
         sent_bytes: All that this host has sent to the others, including what it has forwarded.
+        nearest_ping_ms: The shortest round trip to a host that has connected to this one, or 0 if it is unknown.
     """
 
     hub_ip: str
@@ -66,6 +67,7 @@ class AgentState:
     busy: Sequence[str] = ()
     is_hub_down: bool = False
     sent_bytes: int = 0
+    nearest_ping_ms: int = 0
 
     def next_hop(self, ip: str) -> str:
         """Return the host to which this one sends the traffic for another."""

@@ -161,6 +161,7 @@ SCHEMAS: dict[str, tuple[_Check, ...]] = {
         _list_of(_ip),
         _flag,
         _count,
+        _count,
     ),  # see `local.AgentState`
     # Between an agent and the process that has started it
     "start": (_name, _flag, _count, _addresses, _name, _port, _flag, _flag, _lease),  # see `agent.Settings`

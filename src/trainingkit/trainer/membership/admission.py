@@ -24,6 +24,12 @@ MAX_UNTIMED_STEPS = 3
 
 A run with a longer exchange will stream, and can start to do so without any exchange once its steps are timed.
 """
+INTERNET_PING_S = 0.02
+HOME_BYTES_PER_S = 2.5e6
+"""Until its link has been probed, a host with at least that ping is assumed to have a home's upload rate."""
+ADAM_BYTES_PER_VALUE = 12
+MAX_STEP_ALONE_S = 5.0
+"""With longer steps, the few that precede a late join cost more than waiting for the joiner."""
 LINK_MARGIN = 1.5
 """A probe that competes with the members' exchange is assumed to be too low by this factor."""
 REGROUP_TRIPS = 60
@@ -82,6 +88,17 @@ def _with_joiner(run: RunSpeed) -> tuple[list[float], list[int]]:
 def may_join_untimed(job: Job, link: Link, estimated_step_s: float) -> bool:
     """Return whether a host may join before any step has been timed, because sending it away again costs little."""
     return job.loads(2)[Level(START_CODEC)].transfer_s(link) <= MAX_UNTIMED_STEPS * estimated_step_s
+
+
+def prefers_late_join(job: Job, ping_s: float, trainable: int, estimated_step_s: float) -> bool:
+    """Return whether the members should train while a host loads, instead of waiting for it.
+
+    On a home link, that host will probably ask for timed steps anyway, and then stream without copying the state.
+    """
+    if ping_s < INTERNET_PING_S or trainable * ADAM_BYTES_PER_VALUE <= MAX_TRIAL_S * HOME_BYTES_PER_S:
+        return False
+    may_stream = job.pretraining is None and any(level.streams for level in job.loads(2))
+    return may_stream and estimated_step_s <= MAX_STEP_ALONE_S
 
 
 def judge_joiner(job: Job, run: RunSpeed, link: Link, pause_s: float) -> Spare | None:

@@ -266,9 +266,10 @@ class MembershipChanges:
         session = self._loop.session
         deadline_s = time.monotonic() + FIRST_STEP_WAIT_S
         is_announced = False
+        may_wait = self.awaits_joiner and not self._worker.standby.prefers_late_join()
         while True:
             spares, _ = self._membership.list_outsiders()
-            is_expected = self.awaits_joiner and not (spares or self._worker.donor.is_asked_for_steps)
+            is_expected = may_wait and self.awaits_joiner and not (spares or self._worker.donor.is_asked_for_steps)
             gives_up = not is_expected or self._loop.stop.poll() or time.monotonic() > deadline_s
             # Members see signals, the deadline and joiners at different times, so they act only on the sums.
             ready, given_up = self._loop.runtime.collectives.sum(session.has_joiner(), gives_up)

@@ -96,6 +96,8 @@ TWO_WAY_SHARE = 0.85
 """The share of a probed rate that remains while both hosts send, because acknowledgments then queue behind data."""
 MAX_ROUNDED_STEPS = 32
 """The most steps whose progress the members round for a joiner. It downloads the progress of earlier ones first."""
+WAITED_STEPS = 3
+"""The steps that a download takes besides its transfer: one until the donor's copy, and two until the admission."""
 ROUNDING_ERROR = 0.1
 """The share of a change of the weights that its rounded form lacks, roughly."""
 MAX_INITIAL_MEMORY_SHARE = 0.1

@@ -360,7 +360,7 @@ class ElasticWorker:
         if may_round and (start := self.standby.stream_start) is not None:
             self._notify(f"Downloading only the progress, instead of {size}, while the run continues.")
             # The run takes this many steps during a download, so it would be no closer afterwards.
-            fetch_weights(max(1.0, download.change_bytes(self._state) / rate / start.step_s))
+            fetch_weights(download.WAITED_STEPS + download.change_bytes(self._state) / rate / start.step_s)
             return
         if can_catch_up and hello["can_follow"] and not (may_round and hello["step"] == 0):
             self._notify(

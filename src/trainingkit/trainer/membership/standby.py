@@ -13,6 +13,7 @@ from trainingkit.cluster.channel import printable
 from trainingkit.cluster.membership.membership import LEFT, POLL_S, STATUS, Membership, describe_members, host_names
 from trainingkit.cluster.membership.roster import Member, Spare
 from trainingkit.cluster.membership.states import HostStatus, State
+from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
 from trainingkit.core.errors import ClusterError
@@ -140,6 +141,19 @@ class Standby:
             return False
         step_s = estimate_compute_s(self._loop.state.model, self._loop.session.device)
         return not admission.may_join_untimed(self._describe_job(), link, step_s)
+
+    def prefers_late_join(self) -> bool:
+        """Return whether this member should take its first step although another host is loading."""
+        state = self._loop.state
+        agent = active_agent()
+        if agent is None or state.config.sync.codec != AUTO_CODEC or not self._judges_speed:
+            return False
+        try:
+            ping_s = agent.state().nearest_ping_ms / 1000
+        except OSError:
+            return False
+        step_s = estimate_compute_s(state.model, self._loop.session.device)
+        return admission.prefers_late_join(self._describe_job(), ping_s, trainable_elements(state.model), step_s)
 
     def _must_forecast(self, hello: Mapping[str, Any], link: Link) -> bool:
         is_cheap = hello["state_bytes"] <= admission.MAX_TRIAL_S * link.bytes_per_s
