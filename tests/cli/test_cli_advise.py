@@ -65,6 +65,13 @@ def test_first_line_says_what_would_help_if_the_defaults_gain_nothing(command: C
     assert verdict in answer and remedy in answer
 
 
+def test_a_distant_host_gets_a_forecast_for_scripts_that_log_in_every_step(command: Command):
+    job = "--params 6.3e6 --lora --step-alone 0.67s --link 20mbit --steps 200 --ping"
+    forecast = re.search(r"in every step is only ([\d.]+) times", command("advise", *job.split(), "200ms").stdout)
+    assert float(forecast[1]) == pytest.approx(0.87, rel=0.15)  # as the pace benchmark measures it
+    assert "in every step is only" not in command("advise", *job.split(), "10ms").stdout
+
+
 def test_step_alone_and_ping_equal_a_share_of_the_step_and_half_of_the_ping(command: Command):
     shares = command("advise", *NUMBERS, "--link", "20mbit", "--delay", "30ms")
     assert advise_at_home(command, "--params 1e8 --step-alone 16s --ranks 8") == shares.stdout

@@ -51,3 +51,15 @@ def test_a_job_counts_its_time_alone_its_join_and_its_merge(monkeypatch):
     joiner.add_steps(100.0, 2.0, "a")
     assert joiner.gain() == pytest.approx((40 + 200) / 150)
     assert joiner.gain(remaining_s=30, speedup=2.0, merge_s=20) == pytest.approx((40 + 260) / 200)
+
+
+def test_overall_speed_counts_the_start_and_slow_first_steps_but_not_an_evaluation() -> None:
+    meter = SpeedMeter()
+    for _ in range(3):
+        meter.add(StepTimes(5.0, 1.0, 0.0, 1, 2), "synchronous")
+    assert meter.overall_solo_speed(10.0) == UNKNOWN
+    for step in range(20):
+        seconds = 7.0 if step == 4 else 1.0
+        meter.add(StepTimes(seconds, seconds, 0.0, 1, 2), "streaming")
+    assert meter.solo_speed == pytest.approx(0.5)
+    assert meter.overall_solo_speed(10.0) == pytest.approx((10 + 15 + 20 + 6) / (23 * 2 + 6))

@@ -5,7 +5,8 @@ per second without the other hosts, divided by those of the whole run. A host's 
 and the run's speedup is the inverse of the largest one. This assumes that compute time is proportional to the samples.
 
 The reported figure is the gain in time to the same loss, as in `sync.auto.decision`: a step counts for less if its
-compression level needs extra steps. A kit also counts its evaluations, joins and merges (`JobClock`).
+compression level needs extra steps. A kit also counts its evaluations, joins and merges (`JobClock`). The last report
+of `launch` counts the start and the steps at earlier levels (`SpeedMeter.overall_solo_speed`).
 
 The solo speeds are attached to messages that no step waits for in addition: the control all-reduce of a kit, the
 launchers' reports under `launch`, and the job's store under `compress`.
@@ -75,6 +76,10 @@ class SpeedMeter:
         self.solo_speed = UNKNOWN
         self._host_ranks = host_ranks
         self._level: object = None
+        self._overall_s = 0.0
+        self._overall_alone_s = 0.0
+        self._unmeasured_s = 0.0
+        self._unmeasured_steps = 0
         self._window_s = MIN_WINDOW_S
         self._begin_window()
 
@@ -84,6 +89,8 @@ class SpeedMeter:
         Args:
             extra_steps: The additional steps that the level needs for the same loss, as a fraction.
         """
+        self._unmeasured_s += step.seconds
+        self._unmeasured_steps += 1
         if level != self._level:
             self._level = level
             self._window_s = MIN_WINDOW_S
@@ -98,6 +105,13 @@ class SpeedMeter:
         has_enough_steps = self._steps >= MIN_STEPS or self._seconds >= LONG_S
         if self._steps % period == 0 and has_enough_steps and self._seconds >= self._window_s:
             self._end_window(extra_steps)
+
+    def overall_solo_speed(self, lost_s: float) -> float:
+        """Return the solo speed of all steps so far, in a job that has also lost `lost_s` outside its steps."""
+        if self.solo_speed <= 0:
+            return self.solo_speed
+        seconds = self._overall_s + self._unmeasured_s + lost_s
+        return seconds / (self._overall_alone_s + self._unmeasured_s / self.solo_speed)
 
     def _begin_window(self) -> None:
         self._periods: list[StepTimes] = []
@@ -114,10 +128,20 @@ class SpeedMeter:
         if total.samples > 0 and total.all_samples > 0 and total.compute_s > 0:
             alone_s = total.compute_s * total.all_samples / total.samples + self._host_ranks * total.update_s
             self.solo_speed = (1.0 + extra_steps) * total.seconds / alone_s
+            self._count_window(total.seconds * len(self._periods) / len(periods))
         else:
             self.solo_speed = 0.0
         self._window_s = min(WINDOW_GROWTH * self._window_s, MAX_WINDOW_S)
         self._begin_window()
+
+    def _count_window(self, usual_s: float) -> None:
+        """Count a window that would take `usual_s` without its outlier, and the steps since the previous window."""
+        outlier_s = self._seconds - usual_s  # One host would need it too.
+        alone_step_s = usual_s / self._steps / self.solo_speed
+        self._overall_s += self._unmeasured_s
+        self._overall_alone_s += self._unmeasured_steps * alone_step_s + outlier_s
+        self._unmeasured_s = 0.0
+        self._unmeasured_steps = 0
 
 
 def find_speedup(solo_speeds: Sequence[float]) -> float | None:

@@ -10,6 +10,7 @@ import contextlib
 import gc
 import inspect
 import sys
+import time
 import weakref
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -101,8 +102,8 @@ class Replicas:
                 replica.before_step(optimizer, self._comparison)
                 self._unreported.add(replica)
 
-    def update(self, report: RankReport, others: Iterable[Totals] = ()) -> None:
-        """Put the totals of all DDP models and of `others` into the report."""
+    def update(self, report: RankReport, others: Iterable[Totals] = (), *, is_last: bool = False) -> None:
+        """Put the totals of all DDP models and of `others` into the report. The last one has the whole job's speed."""
         self._update_totals()
         models = [*self._totals, *others]
         report.codec = ", ".join(dict.fromkeys(totals.codec for totals in models if totals.sent_bytes))
@@ -110,7 +111,8 @@ class Replicas:
         report.plain_bytes = sum(totals.plain_bytes for totals in models)
         # Each model's timer sees the waits of the whole process.
         report.waited_s = max((totals.waited_s for totals in models), default=0.0)
-        measured = [totals.solo_speed for totals in models if totals.solo_speed != UNKNOWN]
+        speeds = (totals.overall_solo_speed if is_last else totals.solo_speed for totals in models)
+        measured = [speed for speed in speeds if speed != UNKNOWN]
         report.solo_speed = measured[-1] if measured else UNKNOWN
         report.quality = next((totals.quality for totals in models if totals.quality), "")
         report.link_rate = max((totals.link_rate for totals in models), default=0.0)
@@ -134,6 +136,7 @@ class Replicas:
         aligns = self._sends_only_differences and call.arguments.get("init_sync", True)
         if aligns:
             call.arguments["init_sync"] = False
+        began_s = time.monotonic()
         original(*call.args, **call.kwargs)
         group = ddp_internals.ddp_process_group(ddp)
         with cpu_default_device(), preserved_random_state():
@@ -143,7 +146,7 @@ class Replicas:
                 return
             cleanup = contextlib.ExitStack()
             with destroying_groups_with(cleanup):
-                replica = _Replica(ddp, self._codec, self._find_coupling, has_diverged=has_diverged)
+                replica = _Replica(ddp, self._codec, self._find_coupling, has_diverged=has_diverged, began_s=began_s)
         if not self._wraps_backward:
             self._wraps_backward = True
             self._undo.enter_context(wrapped(torch.Tensor, "backward", self._backward))
@@ -239,6 +242,7 @@ class Totals:
     waited_s: float = 0.0
     link_rate: float = 0.0
     solo_speed: float = UNKNOWN
+    overall_solo_speed: float = UNKNOWN
     quality: str = ""
 
     def read(self, sync: Synchronizer) -> None:
@@ -255,7 +259,11 @@ class Totals:
 
 
 class _Replica:
-    """This rank's replica of one DDP model. All ranks of its group must construct it."""
+    """This rank's replica of one DDP model. All ranks of its group must construct it.
+
+    Args:
+        began_s: When the script called DDP's constructor, as a `time.monotonic` value.
+    """
 
     def __init__(
         self,
@@ -264,6 +272,7 @@ class _Replica:
         find_coupling: Callable[[_Replica], set[Trait]],
         *,
         has_diverged: bool,
+        began_s: float,
     ) -> None:
         self.ddp = ddp
         self.sync = compress_replica(ddp, codec)
@@ -288,6 +297,7 @@ class _Replica:
         self._synchronized_passes = 0
         self._extra_local_passes = 0
         self._gradient: tuple[weakref.ref[torch.Tensor], int] | None = None  # One gradient, and its version.
+        self._start_s = time.monotonic() - began_s
 
     @property
     def has_diverged(self) -> bool:
@@ -352,6 +362,7 @@ class _Replica:
         totals = self.totals
         totals.waited_s = self._timer.waited_s
         totals.solo_speed = self._timer.meter.solo_speed
+        totals.overall_solo_speed = self._timer.meter.overall_solo_speed(self._start_s)
         totals.quality = quality_note(self._timer.level)
         if self.sync is not None:
             totals.read(self.sync)

@@ -203,6 +203,8 @@ def advise(
     values = plain.sent_bytes / ring_bytes(4, profile.ranks)
     gain_of = partial(_job_gain, values=values, link=profile.link, steps=steps)
     answer = _state_answer(job, hosts, profile.link, decision, gain_of)
+    if warning := _warn_of_collectives(job, hosts, profile.link, decision, gain_of):
+        text.append(warning)
     return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text), answer)
 
 
@@ -238,6 +240,20 @@ def _state_answer(
         return answer
     unbalanced = forecast_hosts(replace(job, shares=[1.0] * len(hosts)), hosts, link)
     return f"{answer} Under `launch`, which cannot balance the batch, expect {gain_of(unbalanced):.1f}."
+
+
+def _warn_of_collectives(
+    job: Job, hosts: Sequence[float], link: Link, decision: Decision, gain_of: Callable[[Decision], float]
+) -> str:
+    """Return what a script gains if it waits for one round trip per step, or "" if that changes little."""
+    round_trip_s = 2 * link.latency_s
+    if gain_of(decision) <= 1.0 or round_trip_s <= TOLERABLE_SHARE * decision.step_s:
+        return ""
+    blocked = forecast_hosts(replace(job, shares=[1.0] * len(hosts), blocked_s=round_trip_s), hosts, link)
+    return (
+        f"Under `launch`, a script that reduces its loss in every step is only {gain_of(blocked):.1f} times as fast "
+        "as one worker, because it waits for the round trip. Log less often to avoid that."
+    )
 
 
 def _compare_with_one_rank(decision: Decision, hosts: Sequence[float]) -> str:

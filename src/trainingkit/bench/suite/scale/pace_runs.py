@@ -53,6 +53,7 @@ MIN_BURST_BYTES = 3200
 QUEUE_BYTES = 70_000
 PRINTED = re.compile(r"speed: ([\d.]+) times")
 ADVISED = re.compile(r"about ([\d.]+) times")
+ADVISED_WITH_LOGS = re.compile(r"in every step is only ([\d.]+) times")
 STREAM = re.compile(r"stream\(.*?\)(\|\w+(\(.*?\))?)+")
 SCRIPT = "train.py"
 SCRIPTS = {
@@ -230,6 +231,8 @@ def _ask_for_advice(row: Row) -> float | None:
         command.append("--lora")
     answer = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     gain = ADVISED.search(answer.partition("\n")[0])
+    if row.entry == LAUNCH and row.setup.log_every == 1:
+        gain = ADVISED_WITH_LOGS.search(answer) or gain
     return float(gain[1]) if gain else None
 
 
