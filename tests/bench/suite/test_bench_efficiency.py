@@ -111,6 +111,14 @@ def test_speedup_factors_match_the_formulas(link: str, rate: str, step_s: list[f
     assert "factor" not in rows["Mixed precision"] and result.notes == []
 
 
+def test_a_streamed_level_is_one_stage_and_is_never_hidden() -> None:
+    level = "stream(4, tau=3, keep=0.5)|all|int2"
+    trials, progress = simulate_benchmark(codec=level)
+    assert {Trial.model_validate_json(key).codec for key in trials} == {"none", "auto", level}
+    rows = rows_for_link(summarize_progress(progress), HEADLINE)
+    assert rows["Compression"]["factor"] == pytest.approx(18 / 4, rel=1e-3) and "factor" not in rows["Overlap"]
+
+
 def test_rate_search_extends_past_an_edge_with_at_most_five_trials_per_optimizer() -> None:
     trials = [Trial.model_validate_json(key) for key in simulate_benchmark()[0]]
     tuning = [trial for trial in trials if trial.kind == "curve" and trial.target is None]

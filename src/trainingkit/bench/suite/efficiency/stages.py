@@ -22,7 +22,7 @@ from trainingkit.bench.stats import Interval, first_crossing, mean_interval
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
 from trainingkit.core.units import parse_rate
-from trainingkit.sync.every import split_hidden
+from trainingkit.sync.every import split_hidden, streams
 
 HALF, HEADLINE = "half", "2.5mbit"
 SPEEDS = (1.0, 0.5)
@@ -269,10 +269,14 @@ class Waterfall:
             add("Mixed precision", "this CPU has no fast bf16")
         add("Optimizer", "Muon", muon_lr=self.muon_lr)
         chosen = self.measure(_last_kept_cost(stages).trial.using(codec="auto", balance=True, link=self.link)).codec
-        exposed = split_hidden(chosen)[0].replace(", tau=1", "")
-        overlapped = exposed.replace(")", ", tau=1)", 1) if exposed.startswith("every(") else f"hidden|{exposed}"
-        add("Compression", exposed, codec=exposed)
-        add("Overlap", overlapped, codec=overlapped)
+        if streams(chosen):
+            add("Compression", chosen, codec=chosen)
+            add("Overlap", "part of streaming")
+        else:
+            exposed = split_hidden(chosen)[0].replace(", tau=1", "")
+            overlapped = exposed.replace(")", ", tau=1)", 1) if exposed.startswith("every(") else f"hidden|{exposed}"
+            add("Compression", exposed, codec=exposed)
+            add("Overlap", overlapped, codec=overlapped)
         add("Load balancing", "", balance=True)
         before = _last_kept_cost(stages)
         if (whole := self.whole_run(before)) is None:
