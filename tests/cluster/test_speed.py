@@ -63,3 +63,11 @@ def test_overall_speed_counts_the_start_and_slow_first_steps_but_not_an_evaluati
         meter.add(StepTimes(seconds, seconds, 0.0, 1, 2), "streaming")
     assert meter.solo_speed == pytest.approx(0.5)
     assert meter.overall_solo_speed(10.0) == pytest.approx((10 + 15 + 20 + 6) / (23 * 2 + 6))
+
+
+@pytest.mark.parametrize(("compute_s", "alone_s"), [(7.0, 46), (1.0, 40)], ids=["checkpoint", "stall"])
+def test_overall_speed_of_four_gpus_per_host_charges_only_a_stall(compute_s: float, alone_s: float) -> None:
+    meter = SpeedMeter(host_ranks=4)
+    for step in range(20):
+        meter.add(StepTimes(7.0, compute_s, 0.0, 1, 8) if step == 4 else StepTimes(1.0, 1.0, 0.0, 1, 8), "level")
+    assert find_speedup([4 * meter.overall_solo_speed(0.0)] * 2) == pytest.approx(alone_s / 26)

@@ -128,18 +128,19 @@ class SpeedMeter:
         if total.samples > 0 and total.all_samples > 0 and total.compute_s > 0:
             alone_s = total.compute_s * total.all_samples / total.samples + self._host_ranks * total.update_s
             self.solo_speed = (1.0 + extra_steps) * total.seconds / alone_s
-            self._count_window(total.seconds * len(self._periods) / len(periods))
+            self._count_window(total, len(periods) / len(self._periods))
         else:
             self.solo_speed = 0.0
         self._window_s = min(WINDOW_GROWTH * self._window_s, MAX_WINDOW_S)
         self._begin_window()
 
-    def _count_window(self, usual_s: float) -> None:
-        """Count a window that would take `usual_s` without its outlier, and the steps since the previous window."""
-        outlier_s = self._seconds - usual_s  # One host would need it too.
-        alone_step_s = usual_s / self._steps / self.solo_speed
+    def _count_window(self, usual: StepTimes, share: float) -> None:
+        """Count the steps since the previous window. `usual` sums this `share` of the window, without its outlier."""
+        alone_step_s = usual.seconds / (share * self._steps) / self.solo_speed
+        # Extra computation, such as a checkpoint, would delay all ranks of a single host too.
+        extra_s = sum(times.compute_s for times in self._periods) - usual.compute_s / share
         self._overall_s += self._unmeasured_s
-        self._overall_alone_s += self._unmeasured_steps * alone_step_s + outlier_s
+        self._overall_alone_s += self._unmeasured_steps * alone_step_s + self._host_ranks * max(0.0, extra_s)
         self._unmeasured_s = 0.0
         self._unmeasured_steps = 0
 

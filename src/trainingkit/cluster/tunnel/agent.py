@@ -563,8 +563,8 @@ class Agent:
         elif kind == "query":
             busy = {each.peer_ip for each in _endpoints() if each.is_moving_bulk(SILENCE_S)}
             nearest_s = min((link.fastest_round_trip_s for link in self._downlinks.values()), default=0.0)
-            links = (list(busy)[:MAX_HOSTS], self._is_hub_down, Stream.sent_bytes, round(1000 * nearest_s))
-            stream.send("state", *self._state(), *links)
+            ping_ms = round(1000 * nearest_s)
+            stream.send("state", *self._state(), list(busy)[:MAX_HOSTS], self._is_hub_down, Stream.sent_bytes, ping_ms)
         elif kind in ("announce", "claim"):
             self._own = self._own._replace(**{"lobby_port" if kind == "announce" else "launch": fields[0]})
             self._update_host(self._own)

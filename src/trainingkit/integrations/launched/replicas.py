@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import inspect
+import os
 import sys
 import time
 import weakref
@@ -287,7 +288,7 @@ class _Replica:
         self.parameters = dict.fromkeys(exchanged)
         self._ranks = dist.get_process_group_ranks(ddp.process_group)
         self._exchange_bytes = round(ring_bytes(sum(each.nbytes for each in exchanged), len(self._ranks)))
-        self._timer = LoopTimer(exchanged, len(self._ranks))
+        self._timer = LoopTimer(exchanged, len(self._ranks), int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
         self._drift: DriftCheck | None = DriftCheck(ddp, max_lead=0 if self.driver is None else 1)
         self._exchange_times = ddp_internals.last_exchange_times(ddp)
         self._optimizers_of_step: set[int] = set()

@@ -203,7 +203,7 @@ def advise(
     values = plain.sent_bytes / ring_bytes(4, profile.ranks)
     gain_of = partial(_job_gain, values=values, link=profile.link, steps=steps)
     answer = _state_answer(job, hosts, profile.link, decision, gain_of)
-    if warning := _warn_of_collectives(job, hosts, profile.link, decision, gain_of):
+    if warning := _describe_blocking_script(job, hosts, profile.link, decision, gain_of):
         text.append(warning)
     return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text), answer)
 
@@ -242,7 +242,7 @@ def _state_answer(
     return f"{answer} Under `launch`, which cannot balance the batch, expect {gain_of(unbalanced):.1f}."
 
 
-def _warn_of_collectives(
+def _describe_blocking_script(
     job: Job, hosts: Sequence[float], link: Link, decision: Decision, gain_of: Callable[[Decision], float]
 ) -> str:
     """Return what a script gains if it waits for one round trip per step, or "" if that changes little."""

@@ -40,8 +40,8 @@ class LoopTimer:
         waited_s: The time spent waiting since the first step.
     """
 
-    def __init__(self, parameters: Sequence[nn.Parameter], ranks: int) -> None:
-        self.meter = SpeedMeter()
+    def __init__(self, parameters: Sequence[nn.Parameter], ranks: int, host_ranks: int = 1) -> None:
+        self.meter = SpeedMeter(host_ranks)
         self.level = Level(PLAIN)
         self.waited_s = 0.0
         self._parameters = parameters
