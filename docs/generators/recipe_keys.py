@@ -79,12 +79,9 @@ def _row(key: str, field: FieldInfo) -> tuple[str, str, str]:
     default = "required" if field.is_required() else "unset" if value is None else f"`{json.dumps(value)}`"
     meaning = re.sub(r"(?<![\w`])\[.*\]", r"`\g<0>`", field.description)  # Markdown would read a list as a link.
     choices = _choices(field.annotation)
-    unexplained = [choice for choice in choices if repr(choice) not in meaning]
-    if any(choice != value for choice in unexplained):
+    if any(choice != value and repr(choice) not in meaning for choice in choices):
         lead = "one of" if _is_enumeration(field.annotation) else "accepts"
-        if unexplained != choices:
-            lead = "also accepts"
-        meaning += f"; {lead} " + ", ".join(f"`{json.dumps(choice)}`" for choice in unexplained)
+        meaning += f"; {lead} " + ", ".join(f"`{json.dumps(choice)}`" for choice in choices)
     return f"`{key}`", default, meaning
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from generators.results import RESULTS, load
@@ -125,7 +125,12 @@ def pace() -> str:
         outcome = "The joiner stays out" if stored["stayed_out"] else f"`{stored['level']}`"
         lines.append((row.job.title, ENTRIES[row.entry], row.setup_title, *figures, outcome))
     header = ("Job", "Entry point", "Setup", "Time", "Speedup", "To the same loss", "Printed", "Advised", "Level")
-    return f"{table(header, lines)}\n\n{_summarize_checks(result.checks)}"
+    return f"{table(header, lines)}\n\n{_summarize_checks(result.checks, _describe_pace_row)}"
+
+
+def _describe_pace_row(name: str) -> str:
+    row = Row(name)
+    return f"{row.job.title} ({ENTRIES[row.entry]}, {row.setup_title})"
 
 
 def _describe_run(run: str) -> str:
@@ -134,7 +139,7 @@ def _describe_run(run: str) -> str:
     return f"{MEASURED_NETWORKS[network]}, {MEASURED_PARTS[part]}"
 
 
-def _summarize_checks(checks: Sequence[Check]) -> str:
+def _summarize_checks(checks: Sequence[Check], describe: Callable[[str], str] = str) -> str:
     """Say which goals were missed."""
     missed = [check for check in checks if not check.holds]
     sentences = [f"{len(checks) - len(missed)} of {len(checks)} checks meet the goals below."]
@@ -146,5 +151,6 @@ def _summarize_checks(checks: Sequence[Check]) -> str:
     for check in missed:
         if not check.name.startswith(JOIN_CHECK):
             measure, _, run = check.name.partition("@")
-            sentences.append(f"For `{run}`, the {measure.replace('_', ' ')} is {check.value:.3g} (goal {check.goal}).")
+            figure = f"the {measure.replace('_', ' ')} is {check.value:.3g} (goal {check.goal})"
+            sentences.append(f"For {describe(run)}, {figure}.")
     return " ".join(sentences)
