@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import stat
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
 
+import xxhash
 from pydantic import Field, TypeAdapter
 
 from trainingkit.core.runfolder import RunFolder
@@ -159,5 +159,5 @@ def digest_end(path: Path, n_bytes: int) -> str:
     """Return the digest of up to `SMALL_BYTES` before position `n_bytes` of a file, or "" if it cannot be read."""
     with contextlib.suppress(OSError), open(path, "rb") as file:
         file.seek(max(0, n_bytes - SMALL_BYTES))
-        return hashlib.sha256(file.read(min(n_bytes, SMALL_BYTES))).hexdigest()[:32]
+        return xxhash.xxh3_128_hexdigest(file.read(min(n_bytes, SMALL_BYTES)))
     return ""
