@@ -8,12 +8,11 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pydantic import TypeAdapter
-
 from trainingkit.cluster.network import Address
 from trainingkit.core import toml
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.workers.job_reports import read_report
 from trainingkit.launch.workers.program import default_hash_seed
 
 if TYPE_CHECKING:
@@ -107,10 +106,7 @@ class HostRecord:
     @staticmethod
     def read(run: RunFolder) -> HostRecord:
         """Read the record. A missing or damaged file counts as a single-host run."""
-        try:
-            return TypeAdapter(HostRecord).validate_json(run.hosts.read_bytes())
-        except (OSError, ValueError):
-            return HostRecord()
+        return read_report(HostRecord, run.hosts) or HostRecord()
 
     def write(self, run: RunFolder) -> None:
         """Replace the record atomically."""
@@ -180,10 +176,7 @@ class ScriptRecord:
     @staticmethod
     def read(run: RunFolder) -> ScriptRecord | None:
         """Read the record, or return None if the file is missing or damaged."""
-        try:
-            return TypeAdapter(ScriptRecord).validate_json(run.script.read_bytes())
-        except (OSError, ValueError):
-            return None
+        return read_report(ScriptRecord, run.script)
 
     def write(self, run: RunFolder) -> None:
         """Replace the record atomically."""

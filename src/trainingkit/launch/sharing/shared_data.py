@@ -46,7 +46,7 @@ from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_line
 from trainingkit.core.received_files import is_inside, partial_path, receiving
 from trainingkit.core.status import ProgressEstimator, ShowStatus
-from trainingkit.core.units import format_bytes, format_plural
+from trainingkit.core.units import format_bytes, format_names, format_plural
 from trainingkit.data.dataset_files import find_dataset_files
 from trainingkit.data.files import DataFile, find_files
 from trainingkit.launch.sharing.file_stream import read_line, write_lines
@@ -250,9 +250,7 @@ class DataServer:
         for kind, names in kinds:
             if not names:
                 continue
-            listed = ", ".join(map(repr, names[:10]))
-            if len(names) > 10:
-                listed += f" and {len(names) - 10:,} more"
+            listed = format_names(list(map(repr, names)), 10)
             warnings.append(f"Warning: --share-data also sends files {kind}: {listed}. Move them if they are private.")
         return warnings
 
@@ -462,13 +460,23 @@ class _Client:
 @contextlib.contextmanager
 def _connected(address: Address, keys: Sequence[str], kind: str, show: ShowStatus) -> Iterator[_Client]:
     client: _Client | None = None
-    with (
-        _explained_failures(kind, lambda: client is not None and client.received_bytes > 0),
-        connect(address, timeout_s=STALL_S) as connection,
-        connection.makefile("rb") as stream,
-    ):
-        client = _Client(connection, stream, keys, kind, show)
-        yield client
+    try:
+        with connect(address, timeout_s=STALL_S) as connection, connection.makefile("rb") as stream:
+            client = _Client(connection, stream, keys, kind, show)
+            yield client
+    except OSError as error:
+        raise DownloadInterrupted(
+            f"The download of the shared {kind} was interrupted.",
+            made_progress=client is not None and client.received_bytes > 0,
+            found=error.strerror or str(error),
+            next_step=f"Join again, and the download continues. If the sharing host has left, add --{kind} PATH.",
+        ) from error
+    except ValueError as error:
+        raise ClusterError(
+            f"Another host sent a malformed list of the shared {kind}.",
+            found=str(error).partition("\n")[0],
+            next_step=f"Copy the {kind} here, and join with --{kind} PATH.",
+        ) from error
 
 
 def _fetch_folder(client: _Client, kind: str, max_bytes: int) -> dict[str, Path]:
@@ -588,25 +596,6 @@ def _cache_error(folder: Path, reason: str) -> DataError:
         found=reason,
         next_step="Free some space, or set XDG_CACHE_HOME to a folder on another disk, and join again.",
     )
-
-
-@contextlib.contextmanager
-def _explained_failures(kind: str, made_progress: Callable[[], bool]) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise DownloadInterrupted(
-            f"The download of the shared {kind} was interrupted.",
-            made_progress=made_progress(),
-            found=error.strerror or str(error),
-            next_step=f"Join again, and the download continues. If the sharing host has left, add --{kind} PATH.",
-        ) from error
-    except ValueError as error:
-        raise ClusterError(
-            f"Another host sent a malformed list of the shared {kind}.",
-            found=str(error).partition("\n")[0],
-            next_step=f"Copy the {kind} here, and join with --{kind} PATH.",
-        ) from error
 
 
 def _sha256(path: Path) -> str:

@@ -219,7 +219,7 @@ def write_report(path: Path, report: Any) -> None:
 
 def read_report(kind: type[T], path: Path) -> T | None:
     """Return what `write_report` has written, or None."""
-    with contextlib.suppress(OSError, ValueError, ClusterError):
+    with contextlib.suppress(OSError, ValueError, RecursionError, ClusterError):
         return parse_body(kind, json.loads(path.read_bytes()))
     return None
 
