@@ -21,9 +21,11 @@ import pytest
 from pydantic import TypeAdapter
 
 from support.shared_files import TOKEN, read, write
+from trainingkit.cluster.rank import find_place
 from trainingkit.core.gate import Gate
 from trainingkit.core.received_files import partial_path
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.integrations.launched.process_groups import TunneledGroups
 from trainingkit.integrations.launched.shared_files import fetch_when_opened
 from trainingkit.launch.sharing.claims import CLAIMS
 from trainingkit.launch.sharing.commands import CommandEffects
@@ -34,6 +36,7 @@ from trainingkit.launch.sharing.first_copy import FirstCopy
 from trainingkit.launch.sharing.joined_copy import JoinedCopy
 from trainingkit.launch.sharing.rollback import History
 from trainingkit.launch.sharing.versions import SMALL_BYTES, Change, Manifest, Stamp
+from trainingkit.launch.workers.job_reports import SETTINGS_VARIABLE, JobOptions, WorkerSettings
 
 LARGE = "x" * (SMALL_BYTES + 1)
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -640,3 +643,42 @@ child.start()
 child.join()
 """)
     assert read(second.work)["copy"] == LARGE
+
+
+@pytest.mark.parametrize(("name", "mode"), [("data/a", "r"), ("data/new", "w")])
+def test_first_hosts_absolute_path_fails_with_advice_that_works(hosts, tmp_path, name, mode):
+    first, second = start(hosts)
+    first.save({"data/a": "a"})
+    first.exchange.offer.roots["."] = str(tmp_path / "other disk")
+    second.execute(f"""
+with pytest.raises(FileNotFoundError, match="Only the first host has this path. Use a relative path"):
+    open("{tmp_path}/other disk/{name}", "{mode}")
+open("{name}", "{mode}").close()
+""")
+
+
+def test_joining_hosts_own_file_at_the_first_hosts_path_opens_with_one_warning(hosts, tmp_path, capfd):
+    first, second = start(hosts)
+    first.save({"a": "shared"})
+    write(tmp_path, {"a": "own", "unshared": ""})
+    first.exchange.offer.roots["."] = str(tmp_path)  # It contains the joining host's run folder.
+    second.execute(f"Path('{tmp_path}/unshared').read_text(); Path('a').absolute().read_text()")
+    assert "Warning" not in "".join(capfd.readouterr())
+    second.execute(f"for _ in range(2): assert Path('{tmp_path}/a').read_text() == 'own'")
+    assert "".join(capfd.readouterr()).count("is this host's own file") == 1
+
+
+@pytest.mark.long
+def test_spawned_rank_is_refused_although_files_are_shared(hosts, tmp_path, monkeypatch):
+    _, second = start(hosts)
+    settings = WorkerSettings(JobOptions(), str(tmp_path), ["host"], has_gpu=False)
+    monkeypatch.setenv(SETTINGS_VARIABLE, TypeAdapter(WorkerSettings).dump_json(settings).decode())
+    with contextlib.ExitStack() as undo:
+        TunneledGroups(find_place(), undo)
+        second.execute("""
+code = "import torch; torch.distributed.init_process_group()"
+child = multiprocessing.get_context("spawn").Process(target=exec, args=(code,))
+child.start()
+child.join()
+""")
+    assert "spawns its own ranks" in settings.refusal_file.read_text()

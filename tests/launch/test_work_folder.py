@@ -1,11 +1,13 @@
 """A joining host's folder over several starts of a `launch` job, with a real server on loopback."""
 
 import contextlib
+import glob
 import multiprocessing
 import os
 import resource
 import signal
 import subprocess
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -291,6 +293,18 @@ def test_shared_folder_is_listed_in_the_first_hosts_order(pair, monkeypatch):
         assert [names for _, _, names in os.walk(pair.work / "data") if names] == [list("321")] * 5
     with pytest.raises(FileNotFoundError, match=r"--share \."), as_on_first_host():
         (pair.work / "conf.yaml").read_text()
+
+
+@pytest.mark.long
+def test_spawned_process_lists_in_the_first_hosts_order(pair, monkeypatch):
+    write(pair.first, {f"data/{name}": "" for name in "dbfeagc"})
+    iterdir = Path.iterdir
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "iterdir", lambda path: sorted(iterdir(path), reverse=True))
+        pair.start("data")
+    monkeypatch.setenv(WORK_VARIABLE, str(pair.work))
+    with as_on_first_host(), ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        assert pool.submit(glob.glob, "*", root_dir=pair.work / "data").result() == list("gfedcba")
 
 
 def test_projects_package_is_compared_unless_it_is_sent(pair, monkeypatch):

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import itertools
-import multiprocessing.spawn
 import os
 import re
 import subprocess
@@ -27,7 +25,7 @@ from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.patching import after_import, wrapped
 from trainingkit.launch.sharing.connection import Connection
 from trainingkit.launch.sharing.opening import EXCHANGE_VARIABLE, FileOpener, read_offers
-from trainingkit.launch.sharing.same_program import in_common_order
+from trainingkit.launch.sharing.same_program import in_spawned_processes
 
 MAX_TRANSLATED_DEPTH = 4
 NATIVE_OPENERS = {
@@ -186,28 +184,12 @@ def _follow_programs(opener: FileOpener, undo: contextlib.ExitStack) -> None:
             claim_writes()
         return status
 
-    def prepare_spawn(original: Callable[..., dict[str, Any]], name: str) -> dict[str, Any]:
-        return original(name) | {"trainingkit": _SpawnedHooks()}
-
     undo.enter_context(wrapped(os, "system", system))
     undo.enter_context(wrapped(subprocess.Popen, "__init__", start))
     undo.enter_context(wrapped(subprocess.Popen, "wait", wait))
     undo.enter_context(wrapped(subprocess.Popen, "poll", wait))
-    undo.enter_context(wrapped(multiprocessing.spawn, "get_preparation_data", prepare_spawn))
-
-
-class _SpawnedHooks:
-    """Installs the hooks in the process that unpickles it, such as a DataLoader's worker that is not forked."""
-
-    def __reduce__(self) -> tuple[Callable[[], None], tuple[()]]:
-        return _install_until_exit, ()
-
-
-def _install_until_exit() -> None:
-    undo = contextlib.ExitStack()
-    atexit.register(undo.close)
-    fetch_when_opened(undo)
-    undo.enter_context(in_common_order())
+    # The guard of `process_groups` has the same key, because it calls `fetch_when_opened` itself.
+    undo.enter_context(in_spawned_processes("trainingkit", fetch_when_opened))
 
 
 def _is_own_group(group: object) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 import sys
@@ -15,6 +16,7 @@ from pydantic import TypeAdapter
 
 from trainingkit.cluster.network import Address
 from trainingkit.compat.trainer import replaced
+from trainingkit.core.logging import print_line
 from trainingkit.launch.sharing.claims import CLAIMS
 from trainingkit.launch.sharing.commands import CommandEffects
 from trainingkit.launch.sharing.connection import Connection
@@ -29,6 +31,7 @@ FIRST_STEP = 1 << 32
 """The clock at the first optimizer step. Lower values count collectives."""
 _FILE_TIMES_CLOCK = 5  # CLOCK_REALTIME_COARSE
 _MAX_LINKS = 40
+_PATH_ADVICE = "Use a relative path, or pass this one as an argument or with --env"
 _READS = ("os.utime", "os.chmod", "os.listxattr", "shutil.copyfile")
 _CHANGES = ("os.rename", "os.remove", "os.link", "os.symlink", "os.mkdir", "os.truncate")
 _EVENTS = frozenset(("open", "mmap.__new__", "sqlite3.connect", *_READS, *_CHANGES))
@@ -56,9 +59,11 @@ class FileOpener:
     """Follows a worker's file operations. Reading a file that is no placeholder costs one more system call."""
 
     def __init__(self) -> None:
-        own, _ = read_offers()
+        own, first = read_offers()
         self._address = own.address
         self._roots = tuple(f"{root}/" for root in own.roots.values())
+        self._moved_roots = {f"{first.roots[name]}/": f"{root}/" for name, root in own.roots.items() if own != first}
+        self._has_warned = False
         self._log = Path(os.environ[MARKERS_VARIABLE]).with_name(CLAIMS)
         self._run_folder = f"{self._log.parent}/"
         self._clock = 0
@@ -89,6 +94,7 @@ class FileOpener:
         """Prepare to open a file, for reading or with a kind of claim. Values other than paths are ignored."""
         if not isinstance(file, str | bytes | os.PathLike):
             return
+        self._check_absolute(os.fsdecode(file), mode)
         file = _follow_links(file)
         if mode != "read" and os.path.isdir(file):  # noqa: PTH112  `tempfile` opens the folder of its file.
             return
@@ -145,6 +151,24 @@ class FileOpener:
                 self._ask("move", _absolute(subject, arguments[2]))
                 self._ask("replace", target)
             self._claim("write", target)
+
+    def _check_absolute(self, path: str, mode: str) -> None:
+        """On a joining host, report a shared file that the script names by its path on the first host."""
+        for theirs, ours in self._moved_roots.items():
+            if not f"{path}/".startswith(theirs) or f"{path}/".startswith(self._run_folder):
+                continue
+            opened = Path(path)
+            shared = Path(ours, opened.relative_to(theirs))
+            if mode in ("write", "append"):
+                opened = opened.parent
+                shared = shared.parent
+            if not os.path.lexists(shared):
+                continue
+            if not os.path.lexists(opened):
+                raise FileNotFoundError(errno.ENOENT, f"Only the first host has this path. {_PATH_ADVICE}", path)
+            if not self._has_warned:
+                self._has_warned = True
+                print_line(f"Warning: {path!r} is this host's own file, and not the shared one. {_PATH_ADVICE}.")
 
     def _is_shared(self, path: str) -> bool:
         roots = [root for root in self._roots if f"{path}/".startswith(root)]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import hashlib
 import importlib.util
 import json
 import math
+import multiprocessing.spawn
 import os
 import re
 import sys
@@ -35,6 +37,7 @@ _PER_HOST = re.compile(
 _READS_VARIABLES = re.compile(r"environ\b|getenv|env:")
 _VARIABLE_NAME = re.compile(r"""(?:["'](?=[A-Z][A-Z0-9_]*["'])|(?:environ\[|environ\.get\(|getenv\()["']|env:)(\w+)""")
 
+Install = Callable[[contextlib.ExitStack], None]
 Positions = dict[str, dict[str, int]]
 """For each folder, by name, the position of each entry in the first host's listing."""
 
@@ -140,7 +143,29 @@ def in_common_order() -> Iterator[None]:
             undo.enter_context(replaced(os, "listdir", listings.listdir))
             for owner in scandir_owners():
                 undo.enter_context(replaced(owner, "scandir", listings.scandir))
+            undo.enter_context(in_spawned_processes("trainingkit_order", _order_listings))
         yield
+
+
+def _order_listings(undo: contextlib.ExitStack) -> None:
+    undo.enter_context(in_common_order())
+
+
+def in_spawned_processes(key: str, install: Install) -> contextlib.AbstractContextManager[None]:
+    """Call `install` at the start of each child that is not forked, unless an earlier hook has the same key."""
+    original = multiprocessing.spawn.get_preparation_data
+
+    class Hook:
+        def __reduce__(self) -> tuple[Any, ...]:
+            return _install_until_exit, (install,)
+
+    return replaced(multiprocessing.spawn, "get_preparation_data", lambda name: {key: Hook()} | original(name))
+
+
+def _install_until_exit(install: Install) -> None:
+    undo = contextlib.ExitStack()
+    atexit.register(undo.close)
+    install(undo)
 
 
 @contextlib.contextmanager
