@@ -664,8 +664,16 @@ def test_joining_hosts_own_file_at_the_first_hosts_path_opens_with_one_warning(h
     first.exchange.offer.roots["."] = str(tmp_path)  # It contains the joining host's run folder.
     second.execute(f"Path('{tmp_path}/unshared').read_text(); Path('a').absolute().read_text()")
     assert "Warning" not in "".join(capfd.readouterr())
-    second.execute(f"for _ in range(2): assert Path('{tmp_path}/a').read_text() == 'own'")
+    for _ in range(2):
+        second.execute(f"assert Path('{tmp_path}/a').read_text() == 'own'")
     assert "".join(capfd.readouterr()).count("is this host's own file") == 1
+
+
+def test_save_to_a_new_folder_at_the_first_hosts_path_warns(hosts, tmp_path, capfd):
+    first, second = start(hosts)
+    first.exchange.offer.roots["."] = str(tmp_path / "project")
+    second.execute(f"write(Path('{tmp_path}/project'), {{'out/rank1/shard': ''}})")
+    assert "is this host's own file" in "".join(capfd.readouterr())
 
 
 @pytest.mark.long

@@ -27,7 +27,7 @@ from trainingkit.cluster.rank import Place
 from trainingkit.compat.distributed import PrefixStore, modules_that_create_groups
 from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.launched.nccl_adapter import adapt_to_nccl
-from trainingkit.integrations.launched.shared_files import fetch_when_opened
+from trainingkit.integrations.launched.shared_files import CHILD_HOOK_KEY, fetch_when_opened
 from trainingkit.integrations.patching import wrapped
 
 _CHILD_PATCHES = contextlib.ExitStack()
@@ -119,7 +119,7 @@ class _ChildGuard:
 
 
 def _prepare_child(original: Callable[[str], dict[str, Any]], name: str) -> dict[str, Any]:
-    return original(name) | {"trainingkit": _ChildGuard()}
+    return original(name) | {CHILD_HOOK_KEY: _ChildGuard()}
 
 
 def _guard_child() -> None:

@@ -27,6 +27,8 @@ from trainingkit.launch.sharing.connection import Connection
 from trainingkit.launch.sharing.opening import EXCHANGE_VARIABLE, FileOpener, read_offers
 from trainingkit.launch.sharing.same_program import in_spawned_processes
 
+CHILD_HOOK_KEY = "trainingkit"
+"""Names the hook that calls `fetch_when_opened` in a spawned process. That of `process_groups` takes precedence."""
 MAX_TRANSLATED_DEPTH = 4
 NATIVE_OPENERS = {
     "torch": {"save": "write", "from_file": "native map", "jit.load": "read", "jit.ScriptModule.save": "write"},
@@ -188,8 +190,7 @@ def _follow_programs(opener: FileOpener, undo: contextlib.ExitStack) -> None:
     undo.enter_context(wrapped(subprocess.Popen, "__init__", start))
     undo.enter_context(wrapped(subprocess.Popen, "wait", wait))
     undo.enter_context(wrapped(subprocess.Popen, "poll", wait))
-    # The guard of `process_groups` has the same key, because it calls `fetch_when_opened` itself.
-    undo.enter_context(in_spawned_processes("trainingkit", fetch_when_opened))
+    undo.enter_context(in_spawned_processes(CHILD_HOOK_KEY, fetch_when_opened))
 
 
 def _is_own_group(group: object) -> bool:

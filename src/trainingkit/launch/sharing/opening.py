@@ -63,7 +63,7 @@ class FileOpener:
         self._address = own.address
         self._roots = tuple(f"{root}/" for root in own.roots.values())
         self._moved_roots = {f"{first.roots[name]}/": f"{root}/" for name, root in own.roots.items() if own != first}
-        self._has_warned = False
+        self._warning_marker = Path(os.environ[MARKERS_VARIABLE], "absolute-path")
         self._log = Path(os.environ[MARKERS_VARIABLE]).with_name(CLAIMS)
         self._run_folder = f"{self._log.parent}/"
         self._clock = 0
@@ -158,16 +158,14 @@ class FileOpener:
             if not f"{path}/".startswith(theirs) or f"{path}/".startswith(self._run_folder):
                 continue
             opened = Path(path)
-            shared = Path(ours, opened.relative_to(theirs))
             if mode in ("write", "append"):
                 opened = opened.parent
-                shared = shared.parent
-            if not os.path.lexists(shared):
+            elif not os.path.lexists(Path(ours, opened.relative_to(theirs))):
                 continue
             if not os.path.lexists(opened):
                 raise FileNotFoundError(errno.ENOENT, f"Only the first host has this path. {_PATH_ADVICE}", path)
-            if not self._has_warned:
-                self._has_warned = True
+            with contextlib.suppress(OSError):
+                self._warning_marker.touch(exist_ok=False)  # Only one process of this host succeeds.
                 print_line(f"Warning: {path!r} is this host's own file, and not the shared one. {_PATH_ADVICE}.")
 
     def _is_shared(self, path: str) -> bool:
