@@ -123,6 +123,7 @@ class TrainerLoop(Callback):
         self._merges: list[int] = []
         self._began_synchronous = False
         self._has_evaluated = False  # with the current workers
+        self._has_shared_best = False
         self._counters = TrainerCounters(trainer)
         self._parameters = ScriptParameters(trainer, kit)
         position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
@@ -192,6 +193,7 @@ class TrainerLoop(Callback):
         self._callback_weights.restart()
         self._merges = []
         self._has_evaluated = False
+        self._has_shared_best = False
 
     def _save_progress(self) -> None:
         self._random = random_state()
@@ -356,10 +358,9 @@ class TrainerLoop(Callback):
             group.between_steps(self._callback_weights.copy_first_worker)
         has_best = [message.has_best for message in messages]
         is_missing = trainer.args.load_best_model_at_end and any(has_best) and not all(has_best)
-        # On a slow link, the copy takes minutes, and the next evaluation may replace that checkpoint.
-        is_slow = self._kit.config.sync.codec == AUTO_CODEC and not group.is_synchronous
         is_urgent = any(message.may_be_left and not message.has_best for message in messages)
-        if is_missing and (is_urgent or self._has_evaluated or not is_slow):
+        self._has_shared_best = self._may_share_best
+        if is_missing and (is_urgent or self._may_share_best):
             group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
             self._record_best_checkpoint()
         self._log_save_evaluate(listens_to_log=any(message.listens_to_log for message in messages))
@@ -367,6 +368,12 @@ class TrainerLoop(Callback):
         control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
         if control.should_epoch_stop or control.should_training_stop or reader.position.batches >= reader.epoch_length:
             self._end_epoch()
+
+    @property
+    def _may_share_best(self) -> bool:
+        """Whether a joiner gets the best checkpoint now. On a slow link, it first awaits the next evaluation."""
+        is_slow = self._kit.config.sync.codec == AUTO_CODEC and not self._group.is_synchronous
+        return bool(self._trainer.args.load_best_model_at_end) and (self._has_evaluated or not is_slow)
 
     def _exchange_messages(self, step: _EndedStep) -> list[_StepMessage] | None:
         """Return every worker's message about a step, or None if the workers continue without waiting for them."""
@@ -400,6 +407,7 @@ class TrainerLoop(Callback):
         is_synchronous = group.is_synchronous or self._began_synchronous
         must_wait = is_synchronous or source.rollouts is not None or batches_left <= 0 or self._kit.is_pausing
         must_wait |= self._callback_weights.ends_local_steps(writes)
+        must_wait |= self._may_share_best and not self._has_shared_best
         rows = self._messages.end_step(
             list(step), as_json(own), must_wait=must_wait, is_behind=self._is_behind(step.number)
         )
