@@ -103,8 +103,8 @@ class Replicas:
                 replica.before_step(optimizer, self._comparison)
                 self._unreported.add(replica)
 
-    def update(self, report: RankReport, others: Iterable[Totals] = (), *, is_last: bool = False) -> None:
-        """Put the totals of all DDP models and of `others` into the report. The last one has the whole job's speed."""
+    def update(self, report: RankReport, others: Iterable[Totals] = ()) -> None:
+        """Put the totals of all DDP models and of `others` into the report."""
         self._update_totals()
         models = [*self._totals, *others]
         report.codec = ", ".join(dict.fromkeys(totals.codec for totals in models if totals.sent_bytes))
@@ -112,7 +112,7 @@ class Replicas:
         report.plain_bytes = sum(totals.plain_bytes for totals in models)
         # Each model's timer sees the waits of the whole process.
         report.waited_s = max((totals.waited_s for totals in models), default=0.0)
-        speeds = (totals.overall_solo_speed if is_last else totals.solo_speed for totals in models)
+        speeds = (totals.overall_solo_speed if report.is_last else totals.solo_speed for totals in models)
         measured = [speed for speed in speeds if speed != UNKNOWN]
         report.solo_speed = measured[-1] if measured else UNKNOWN
         report.quality = next((totals.quality for totals in models if totals.quality), "")

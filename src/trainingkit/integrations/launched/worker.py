@@ -161,7 +161,8 @@ class Worker:
         if os.getpid() != self._pid:  # The script has forked.
             return
         self._report_at = time.monotonic() + REPORT_S
-        self._replicas.update(self._report, self._sharded_totals, is_last=is_last)
+        self._report.is_last = is_last
+        self._replicas.update(self._report, self._sharded_totals)
         if self._recorder is not None:
             self._recorder.flush(self._report, is_last=is_last)
         write_report(self._settings.report_file(self._local_rank), self._report)

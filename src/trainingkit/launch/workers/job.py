@@ -219,7 +219,8 @@ class Job:
             if own.ranks and own.ranks[0].training_s > summary_due_s:
                 summary_due_s = 4 * own.ranks[0].training_s
                 has_news = True
-            if has_news and own.exit_code is None:
+            is_ending = any(rank.is_last for host in monitor.reports for rank in host.ranks)
+            if has_news and own.exit_code is None and not is_ending:
                 self._print_summary()
         self._print_summary()
         senders = [monitor.own] if group.index else monitor.reports[1:]
@@ -236,6 +237,8 @@ class Job:
             measured = speed.describe(solo_speeds, quality)
             if "sent" in measured and "sent" in summary:
                 measured["network"] = f"{measured.pop('sent')}; traffic within this machine is not counted"
+            if "speed" in measured and any(rank.is_last for rank in monitor.own.ranks):
+                measured["speed"] += "; this includes the start"
             summary |= measured
         self._status = replace(self._status, steps=steps, summary=summary)
         if monitor.obstacle:

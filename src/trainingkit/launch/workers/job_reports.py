@@ -100,6 +100,7 @@ class RankReport:
         link_rate: The measured bytes per second, or 0.
         uses_attach: Whether the script has a kit, which saves a snapshot when a host is lost.
         solo_speed, quality: See `cluster.speed`, and the `quality_note` of the current level.
+        is_last: Whether the script has ended. The speed is then that of the whole job.
     """
 
     steps: int = 0
@@ -112,6 +113,7 @@ class RankReport:
     uses_attach: bool = False
     solo_speed: float = UNKNOWN
     quality: str = ""
+    is_last: bool = False
 
 
 @dataclass

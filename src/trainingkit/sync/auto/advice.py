@@ -203,6 +203,9 @@ def advise(
     values = plain.sent_bytes / ring_bytes(4, profile.ranks)
     gain_of = partial(_job_gain, values=values, link=profile.link, steps=steps)
     answer = _state_answer(job, hosts, profile.link, decision, gain_of)
+    if steps is not None and gain_of(decision) > 1.0:
+        overhead = format_seconds(job_overhead_s(values, level, profile.link))
+        text.append(f"The first line also counts about {overhead} for the join, the snapshots and the end.")
     if warning := _describe_blocking_script(job, hosts, profile.link, decision, gain_of):
         text.append(warning)
     return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text), answer)
