@@ -1,7 +1,11 @@
 """Measure how much sooner two home hosts reach one host's validation loss, with a real model on real chats.
 
-    python benchmarks/shrink_vocabulary.py EleutherAI/pythia-14m chats.jsonl /tmp/pythia-small
-    python benchmarks/same_loss.py --model /tmp/pythia-small --data chats.jsonl
+    python benchmarks/alpaca_chats.py code_chats.jsonl new_codealpaca.json
+    python benchmarks/shrink_vocabulary.py EleutherAI/pythia-14m code_chats.jsonl pythia-code
+    python benchmarks/same_loss.py --model pythia-code --data code_chats.jsonl
+
+The job needs about 3,500 chats, or it overfits. The stored result used the 4,535 model-generated ones of Code Alpaca
+(data/new_codealpaca.json in github.com/sahil280114/codealpaca at 2f78ddc5), which are for non-commercial use only.
 
 The recipe `finetune` trains LoRA adapters on the hosts of `trainingkit bench scale --parts pace`. Its passes are padded
 to the step time of the 8B QLoRA, and the links shrink with the adapters, which gives a GPU's computation per byte.
@@ -13,8 +17,8 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import json
 import os
+import shlex
 import sys
 import tempfile
 import threading
@@ -26,6 +30,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.bench.result import Result, make_check, make_result, write
 from trainingkit.bench.suite.scale import stand_in, worker
 from trainingkit.bench.suite.scale.pace_jobs import BATCH, HELD_OUT, JOBS, Row
 from trainingkit.bench.suite.scale.pace_runs import open_row
@@ -110,6 +115,12 @@ def run_job(row: Row, machines: Machines, settings: list[str], starting: Any) ->
     return job
 
 
+def describe_result(speedup: float, jobs: list[dict[str, Any]], arguments: list[str]) -> Result:
+    """Return the measurements in the format of the other benchmarks."""
+    command = shlex.join(["python", "benchmarks/same_loss.py", *arguments])
+    return make_result("same-loss", checks=[make_check("speedup", speedup, f">= {GOAL}")], rows=jobs, command=command)
+
+
 def main() -> None:
     """Run the three jobs, and print the speedup to the same loss."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -143,8 +154,7 @@ def main() -> None:
     speedup = (whole["job_s"] - shortfall * (whole["job_s"] - shorter["job_s"])) / pair["job_s"]
     print(f"Two hosts reach the same loss {speedup:.2f} times as soon (printed: {pair['printed']}; goal: {GOAL}).")
     if options.json:
-        result = {"speedup": speedup, "jobs": [pair, whole, shorter]}
-        options.json.write_text(json.dumps(result, indent=1), encoding="utf-8")
+        write(describe_result(speedup, [pair, whole, shorter], sys.argv[1:]), options.json)
 
 
 if __name__ == "__main__":
