@@ -44,6 +44,7 @@ from trainingkit.core.background import in_background
 from trainingkit.core.errors import PeerLost
 
 _CUT_POLL = datetime.timedelta(seconds=0.1)
+_DESTRUCTOR_WAIT_S = 2.0
 _TRACKED: list[dist.ProcessGroup] = []
 _CONNECT_S: list[float] = []
 _BATCHES: list[GlooBatch] = []
@@ -212,7 +213,10 @@ def discard_groups() -> None:
     """Destroy all groups of this process, so that a default group with other ranks can be created."""
     if dist.is_initialized():
         dist.destroy_process_group()
+    discarded = _TRACKED.copy()
     _TRACKED.clear()
+    # Gloo's destructor waits for its collectives, and an interrupted one may stay blocked until its timeout.
+    futures.wait([in_background(discarded.clear, name="discarded-groups")], _DESTRUCTOR_WAIT_S)
     reset_group_names()
 
 
