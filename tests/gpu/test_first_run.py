@@ -18,6 +18,7 @@ from support.families import tiny_checkpoint, tiny_model
 from support.lora_runs import IDS, run_settings
 from trainingkit.cluster import backends
 from trainingkit.cluster.devices import agree_device
+from trainingkit.compat.transformers import restrict_grouped_attention
 from trainingkit.config.recipe import read_recipe
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.runfolder import RunFolder
@@ -67,7 +68,13 @@ def test_deterministic_mode_works_with_auto_precision(tmp_path, base):
 
 
 @pytest.mark.parametrize(
-    ("capability", "setting"), [("7.5", "run.seed=0"), ("7.5", "batch.packing=off"), ("8.9", "precision.compute=fp32")]
+    ("capability", "setting"),
+    [
+        ("7.5", "run.seed=0"),
+        ("7.5", "batch.packing=off"),
+        ("7.5", "precision.frozen=int8"),
+        ("8.9", "precision.compute=fp32"),
+    ],
 )
 def test_grouped_query_attention_avoids_the_sdpa_math_kernel(tmp_path, base, monkeypatch, capability, setting):
     kernels, attend = set(), torch.nn.functional.scaled_dot_product_attention
@@ -78,6 +85,7 @@ def test_grouped_query_attention_avoids_the_sdpa_math_kernel(tmp_path, base, mon
             kernels.add(output.grad_fn.name())
         return output
 
+    restrict_grouped_attention(lambda _key: True)  # as in a new process
     monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", capability)
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", record_attention_kernel)
     finetune_on_gpu(tmp_path, base, setting, *(["batch.size=1"] if "packing" in setting else []))

@@ -91,6 +91,12 @@ def select_attention_kernels(device: torch.device, *, skips_padding: bool) -> No
         disable_cudnn_attention(device)
 
 
+def select_attention_for(model: nn.Module, device: torch.device) -> None:
+    """Select the attention kernels of a transformers model. Call this before its first forward pass."""
+    if _is_transformers_model(model):
+        select_attention_kernels(device, skips_padding=False)
+
+
 def apply_packing(
     model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, *, unused: dict[str, str] | None = None
 ) -> str | None:
@@ -149,8 +155,8 @@ def _prepare_packing(
     model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, unused: dict[str, str]
 ) -> Any:
     """Select the attention kernels, and return a batch for the check, or None if there is no padding to remove."""
-    if is_supported := _is_transformers_model(model):
-        select_attention_kernels(device, skips_padding=False)
+    select_attention_for(model, device)
+    is_supported = _is_transformers_model(model)
     if recipe.batch.packing == "off" or not is_supported:
         unused[PACKING] = "batch.packing is 'off'" if is_supported else "it needs a transformers model"
         return None
