@@ -72,6 +72,13 @@ def test_a_distant_host_gets_a_forecast_for_scripts_that_log_in_every_step(comma
     assert "in every step is only" not in command("advise", *job.split(), "10ms").stdout
 
 
+def test_logging_less_is_not_advised_where_unequal_speeds_prevent_a_gain(command: Command):
+    job = "--params 2e6 --lora --step-alone 0.67s 1.7s --link 20mbit --ping 200ms"
+    advice = " ".join(command("advise", *job.split()).stdout.split())
+    assert "which cannot balance the batch, expect 0." in advice
+    assert "Log less often" not in advice
+
+
 def test_step_alone_and_ping_equal_a_share_of_the_step_and_half_of_the_ping(command: Command):
     shares = command("advise", *NUMBERS, "--link", "20mbit", "--delay", "30ms")
     assert advise_at_home(command, "--params 1e8 --step-alone 16s --ranks 8") == shares.stdout

@@ -206,7 +206,7 @@ def advise(
     if steps is not None and gain_of(decision) > 1.0:
         overhead = format_seconds(job_overhead_s(values, level, profile.link))
         text.append(f"The first line also counts about {overhead} for the join, the snapshots and the end.")
-    if warning := _describe_blocking_script(job, hosts, profile.link, decision, gain_of):
+    if warning := _describe_blocking_script(job, hosts, profile.link, gain_of):
         text.append(warning)
     return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text), answer)
 
@@ -246,16 +246,18 @@ def _state_answer(
 
 
 def _describe_blocking_script(
-    job: Job, hosts: Sequence[float], link: Link, decision: Decision, gain_of: Callable[[Decision], float]
+    job: Job, hosts: Sequence[float], link: Link, gain_of: Callable[[Decision], float]
 ) -> str:
     """Return what a script gains if it waits for one round trip per step, or "" if that changes little."""
     round_trip_s = 2 * link.latency_s
-    if gain_of(decision) <= 1.0 or round_trip_s <= TOLERABLE_SHARE * decision.step_s:
+    unbalanced = replace(job, shares=[1.0] * len(hosts))
+    unblocked = forecast_hosts(unbalanced, hosts, link)
+    if gain_of(unblocked) <= 1.0 or round_trip_s <= TOLERABLE_SHARE * unblocked.step_s:
         return ""
-    blocked = forecast_hosts(replace(job, shares=[1.0] * len(hosts), blocked_s=round_trip_s), hosts, link)
+    blocked = forecast_hosts(replace(unbalanced, blocked_s=round_trip_s), hosts, link)
     return (
         f"Under `launch`, a script that reduces its loss in every step is only {gain_of(blocked):.1f} times as fast "
-        "as one worker, because it waits for the round trip. Log less often to avoid that."
+        f"as one worker, because it waits for the round trip. Log less often to reach {gain_of(unblocked):.1f}."
     )
 
 

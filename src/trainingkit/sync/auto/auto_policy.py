@@ -558,7 +558,7 @@ class AutoPolicy(Policy):
             text += f" (uncompressed: {format_seconds(self._decided_bytes / link.bytes_per_s)})"
         text += f" and a step computes for {format_seconds(self._window.compute_s)}"
         if self._blocked_s > GAIN_TOLERANCE * self._window.compute_s:
-            text += f". The script's own collectives, such as reducing the loss, add {format_seconds(self._blocked_s)}"
+            text += f". Other waits, such as for any collectives in the script, add {format_seconds(self._blocked_s)}"
         if level.accumulate > 1:
             text += f". Each update combines the batches of {level.accumulate} steps"
         is_from_scratch = self._settings.pretraining is not None and not self._costs.finetuning
