@@ -138,7 +138,7 @@ def test_the_stand_in_learns_from_noisy_gradients(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.long
 @pytest.mark.usefixtures("can_lab")
 def test_a_pace_row_is_measured_beside_its_single_host(tmp_path: Path) -> None:
-    options = "--parts pace --rows lora1b-launch-equal --job-steps 8 --json pace.json"
+    options = "--parts pace --rows lora1b-launch-equal --job-steps 70 --json pace.json"  # enough to repay a join
     run_cli(["bench", "scale", *options.split()], cwd=tmp_path, deadline_s=600)
     (row,) = read(tmp_path / "pace.json").rows
     assert row["speedup"] > 0 and row["advised"] > 1 and row["level"] and not row["stayed_out"]
