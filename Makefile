@@ -94,7 +94,7 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
 # These tests often wait for other hosts and for timeouts, so one more worker keeps the cores busy.
-test test-medium test-long test-mishaps: JOBS = $(shell echo $$(($(CORES) + 1)))
+test test-medium test-long test-slow test-mishaps: JOBS = $(shell echo $$(($(CORES) + 1)))
 test-medium: $(VENV)/.dev ## run the unmarked tests that are too slow for `make test`
 	@$(PYTEST) -m medium $(ARGS)
 
@@ -107,9 +107,10 @@ test-cover: $(VENV)/.dev ## run the tests of feature combinations
 test-gpu: $(VENV)/.dev ## run the tests of the CUDA code paths
 	@$(PYTEST) -m "gpu and not slow" --require-gpu --sample $(SAMPLE) $(ARGS)
 
+# A few files hold most of these tests, so idle workers take over cases from busy ones.
 test-slow: $(VENV)/.dev ## run the slow tests
-	@$(PYTEST) -m "gpu and slow" --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS)
-	@$(PYTEST) -m "slow and not (hub or gpu)" $(ARGS)
+	@$(PYTEST) --dist worksteal -m "gpu and slow" --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS); code=$$?; \
+	  $(PYTEST) --dist worksteal -m "slow and not (hub or gpu)" $(ARGS) && exit $$code
 
 test-mishaps: $(VENV)/.dev ## kill, signal and freeze a host at every failpoint; 15 to 30 minutes
 	@$(PYTEST) --dist load tests/trainer/membership/test_failpoints.py $(ARGS)
