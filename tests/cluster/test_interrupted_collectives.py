@@ -1,4 +1,4 @@
-"""Gradient exchanges end after a cut even if Gloo stays blocked, as it does when a message has arrived only in part."""
+"""Collectives end after a cut even if Gloo stays blocked, as it does when a message has arrived only in part."""
 
 import contextlib
 import gc
@@ -9,13 +9,34 @@ import torch.distributed as dist
 from torch import nn
 
 from trainingkit.cluster.groups import GROUP_SOCKETS
+from trainingkit.cluster.messages import all_gather_json, broadcast_row, start_all_reduce
+from trainingkit.core.errors import PeerLost
 from trainingkit.exchange.communicator import Communicator, PendingWork
 from trainingkit.sync.build import build_sync
+from trainingkit.sync.control import ControlSum, RowExchange
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
+from trainingkit.sync.local_steps.merge_optimizers import average
+
+
+def exchange_one_value(channel):
+    channel.start([1.0])
+    return channel.finish()
+
+
+SMALL_COLLECTIVES = {
+    "control sum": lambda group: exchange_one_value(ControlSum(group, 1)),
+    "rows": lambda group: exchange_one_value(RowExchange(group, 1)),
+    "json": lambda group: all_gather_json("text", group),
+    "all-reduce": lambda group: start_all_reduce(torch.ones(1), group).wait(),
+    "broadcast": lambda group: broadcast_row(torch.ones(1), group, 1),
+    "average": lambda group: average([torch.ones(1)], group, torch.device("cpu")),
+}
 
 
 def make_exchange(kind, group):
     """Return a function that runs one exchange and returns its result."""
+    if kind in SMALL_COLLECTIVES:
+        return lambda: SMALL_COLLECTIVES[kind](group)
     if kind == "all-gather":
         communicator, rows = Communicator(group), torch.zeros(group.size(), 8, dtype=torch.uint8)
         return lambda: PendingWork(communicator.all_gather(rows, rows[0].clone())).wait()
@@ -52,7 +73,7 @@ def abandon_exchange(context, kind):
         GROUP_SOCKETS.reset()
         if context.rank == 0:
             GROUP_SOCKETS.cut()
-            with pytest.raises(RuntimeError, match="in the middle of a message"):
+            with pytest.raises(PeerLost if kind == "control sum" else RuntimeError, match="in the middle of a message"):
                 exchange()
             GROUP_SOCKETS.reset()
             dist.destroy_process_group(group)
@@ -67,7 +88,7 @@ def abandon_exchange(context, kind):
         GROUP_SOCKETS.reset(enabled=False)
 
 
-@pytest.mark.parametrize("kind", ["none", "auto", "all-gather"])
+@pytest.mark.parametrize("kind", ["none", "auto", "all-gather", *SMALL_COLLECTIVES])
 def test_interrupted_collective_raises_and_the_process_group_can_be_discarded(pool, kind):
     pool.run(abandon_exchange, 2, kind)
 

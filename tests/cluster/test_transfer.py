@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from trainingkit.cluster import transfer
+from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.transfer import send_bytes, send_tensors, tensor_digest
 
 
@@ -33,6 +34,19 @@ def test_only_receivers_get_the_data(pool, receivers, origins):
     for (tensors, data), origin in zip(pool.run(send_from_rank_1, 3, receivers), origins, strict=True):
         torch.testing.assert_close(tensors, make_mixed_tensors(origin), rtol=0, atol=0)
         assert data == (bytes(range(251)) * 999 if origin == 1 else b"")
+
+
+def send_in_an_elastic_run(context):
+    GROUP_SOCKETS.reset()
+    try:
+        return send_from_rank_1(context, [2])[0]
+    finally:
+        GROUP_SOCKETS.reset(enabled=False)
+
+
+def test_an_interruptible_transfer_reaches_only_its_receiver(pool):
+    expected = [make_mixed_tensors(origin) for origin in (0, 1, 1)]
+    torch.testing.assert_close(pool.run(send_in_an_elastic_run, 3), expected, rtol=0, atol=0)
 
 
 def test_digest_depends_on_bits_shape_and_dtype_but_not_on_strides():

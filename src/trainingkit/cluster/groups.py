@@ -7,8 +7,8 @@ Gloo's `abort()` does not wake a thread that waits in a collective or on a store
 down instead. PyTorch does not expose them. They are identified as the TCP connections that appear in this process while
 a group or a store client is being created.
 
-Gloo does not fail a collective whose last message was only partly transferred when its connection ended. It stays
-blocked until its timeout, so collectives with large messages are awaited through `GroupSockets.wait`.
+Gloo does not fail a collective whose connection ends while its last message is being transferred, however small that
+is. It stays blocked until its timeout, so collectives are awaited through `GroupSockets.wait` or `interruptible`.
 """
 
 from __future__ import annotations
@@ -140,6 +140,24 @@ class GroupSockets:
 
 GROUP_SOCKETS = GroupSockets()
 """Process groups are global to a process, and so are their sockets."""
+
+
+def interruptible(work: Any, group: dist.ProcessGroup, tensor: torch.Tensor) -> dist.Work:
+    """Wrap the work of a collective on `tensor`, so that its `wait` raises soon after `GroupSockets.cut`."""
+    return _InterruptibleWork(work, group) if GROUP_SOCKETS.enabled and tensor.is_cpu else work
+
+
+class _InterruptibleWork(dist.Work):
+    def __init__(self, work: dist.Work, group: dist.ProcessGroup) -> None:
+        super().__init__()
+        self._work = work
+        self._group = group
+
+    def wait(self, timeout: object = None) -> bool:
+        """Wait for the collective, up to the group's timeout."""
+        GROUP_SOCKETS.track(self._work, self._group)
+        GROUP_SOCKETS.wait(self._work)
+        return True
 
 
 def open_default(store: Store, rank: int, ranks: int, timeout_s: float, *, backend: str) -> dist.ProcessGroup:

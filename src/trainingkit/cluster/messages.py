@@ -16,6 +16,7 @@ from typing import Any, Literal
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.groups import interruptible
 from trainingkit.cluster.star import Combine, StarWork, uses_root
 from trainingkit.core.errors import ClusterError
 
@@ -78,8 +79,7 @@ def start_all_gather(rows: torch.Tensor, row: torch.Tensor, group: dist.ProcessG
         work = dist.all_to_all_single(rows, row.repeat(ranks, 1), group=group, async_op=True)
     else:
         work = dist.all_gather(list(rows.unbind()), row, group=group, async_op=True)
-    assert work is not None
-    return work
+    return interruptible(work, group, row)
 
 
 def start_all_reduce(
@@ -92,8 +92,7 @@ def start_all_reduce(
     if group.size() == 2 and values.numel():
         return _PairReduction(values, combine, group)
     work = dist.all_reduce(values, dist.ReduceOp.SUM if op == "sum" else dist.ReduceOp.MAX, group, async_op=True)
-    assert work is not None
-    return work
+    return interruptible(work, group, values)
 
 
 class _PairReduction(dist.Work):
@@ -104,7 +103,8 @@ class _PairReduction(dist.Work):
         self._values = values
         self._combine = combine
         self._rows = values.new_empty(2, *values.shape)
-        self._gathering = dist.all_gather(list(self._rows.unbind()), values, group=group, async_op=True)
+        work = dist.all_gather(list(self._rows.unbind()), values, group=group, async_op=True)
+        self._gathering: dist.Work | None = interruptible(work, group, values)
 
     def wait(self, timeout: object = None) -> bool:
         """Wait for the other rank, up to the group's timeout, and write the result."""
@@ -121,7 +121,13 @@ def broadcast_row(row: torch.Tensor, group: dist.ProcessGroup, src: int) -> None
         own = row if group.rank() == src else torch.zeros_like(row)
         StarWork(own, row, lambda rows: rows[src], group).wait()
     else:
-        dist.broadcast(row, group_src=src, group=group)
+        broadcast_tensor(row, group, src)
+
+
+def broadcast_tensor(tensor: torch.Tensor, group: dist.ProcessGroup, src: int) -> None:
+    """Overwrite a tensor of any size with that of rank `src` within `group`."""
+    work = dist.broadcast(tensor, group_src=src, group=group, async_op=True)
+    interruptible(work, group, tensor).wait()
 
 
 def reduce_max(row: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:

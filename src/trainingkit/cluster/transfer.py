@@ -18,7 +18,9 @@ import torch
 import torch.distributed as dist
 import xxhash
 
-from trainingkit.cluster.messages import SIZE_BYTES, broadcast_row, reduce_max
+from trainingkit.cluster.groups import GROUP_SOCKETS
+from trainingkit.cluster.messages import SIZE_BYTES, broadcast_row, broadcast_tensor, reduce_max
+from trainingkit.cluster.point_to_point import Transfers, TransferWaiter
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.file_copier import Transport
 from trainingkit.core.logging import print_line
@@ -173,7 +175,12 @@ class _Transfer:
         else:
             chunk = torch.empty(sum(sizes), dtype=torch.uint8, device=self._device)
         if len(self._receivers) == self._group.size() - 1:
-            dist.broadcast(chunk, group=self._group, group_src=self._source)
+            broadcast_tensor(chunk, self._group, self._source)
+        elif GROUP_SOCKETS.enabled and chunk.is_cpu:
+            sent = [(receiver, chunk) for receiver in self._receivers] if self.sends else []
+            received = [] if self.sends else [(self._source, chunk)]
+            transfers = Transfers(self._group, sent=sent, received=received)
+            GROUP_SOCKETS.wait(TransferWaiter(self._group).watch(transfers))
         elif self.sends:
             for receiver in self._receivers:
                 dist.send(chunk, group=self._group, group_dst=receiver)

@@ -15,7 +15,8 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.messages import MAX_DIRECT_RANKS, reduce_max, start_all_reduce
+from trainingkit.cluster.groups import interruptible
+from trainingkit.cluster.messages import MAX_DIRECT_RANKS, reduce_max, start_all_gather, start_all_reduce
 from trainingkit.cluster.star import StarWork, uses_root
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import PeerLost
@@ -58,7 +59,8 @@ class ControlSum:
         self._values.copy_(torch.tensor(values, dtype=torch.float64))
         with detect_lost_peers():
             if self._direct:
-                self._work = dist.all_to_all_single(self._rows, self._values, group=self._group, async_op=True)
+                work = dist.all_to_all_single(self._rows, self._values, group=self._group, async_op=True)
+                self._work = interruptible(work, self._group, self._rows)
             else:
                 self._work = start_all_reduce(self._values, self._group)
 
@@ -136,19 +138,13 @@ class RowExchange:
         self._group = group
         self._rows = torch.zeros(dist.get_world_size(group), width, dtype=torch.float64)
         self._uses_root = uses_root(self._rows[0], group)
-        self._direct = 2 < len(self._rows) <= MAX_DIRECT_RANKS and not self._uses_root
-        self._own = torch.zeros_like(self._rows if self._direct else self._rows[0])
+        self._own = torch.zeros_like(self._rows[0])
         self._work: dist.Work | StarWork | None = None
 
     def start(self, row: Sequence[float]) -> None:
         """Send this rank's row. Raises RuntimeError when a peer is lost."""
         self._own.copy_(torch.tensor(round_timings(row) if self._uses_root else row, dtype=torch.float64))
-        if self._uses_root:
-            self._work = StarWork(self._own, self._rows, torch.clone, self._group)
-        elif self._direct:
-            self._work = dist.all_to_all_single(self._rows, self._own, group=self._group, async_op=True)
-        else:
-            self._work = dist.all_gather(list(self._rows.unbind()), self._own, group=self._group, async_op=True)
+        self._work = start_all_gather(self._rows, self._own, self._group)
 
     def finish(self) -> list[list[float]] | None:
         """Return the rows in rank order, or None if `start` was not called. Raise RuntimeError if a peer is lost."""

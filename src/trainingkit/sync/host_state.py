@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.messages import all_gather_json, broadcast_tensor
 from trainingkit.cluster.transfer import tensor_digest
 from trainingkit.sync.contract import UNSENT
 from trainingkit.sync.gradients.residuals import extract_residuals, fold_owner_residuals
@@ -79,7 +79,7 @@ def _copy_optimizer_state(optimizer: Optimizer, parameter: nn.Parameter, source:
 
 def _broadcast(tensor: Tensor, source: int, group: dist.ProcessGroup) -> None:
     values = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
-    dist.broadcast(values.view(-1).view(torch.uint8), group_src=source, group=group)
+    broadcast_tensor(values.view(-1).view(torch.uint8), group, source)
     tensor.copy_(values)
 
 

@@ -27,6 +27,7 @@ import torch
 import torch.distributed as dist
 from torch.futures import Future
 
+from trainingkit.cluster.groups import interruptible
 from trainingkit.cluster.point_to_point import is_gloo_pair
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import Event, HostCopy
@@ -334,7 +335,8 @@ class PlainBuckets:
         """Gather the weights and saved reference weights in rank order. This blocks until the slowest rank arrives."""
         mine = torch.tensor([weight, saved], dtype=torch.float32, device=device)
         rows = [torch.zeros_like(mine) for _ in range(self._ranks)]
-        dist.all_gather(rows, mine, group=self._group)
+        work = dist.all_gather(rows, mine, group=self._group, async_op=True)
+        interruptible(work, self._group, mine).wait()
         weights, references = torch.stack(rows).T.tolist()
         return weights, references
 

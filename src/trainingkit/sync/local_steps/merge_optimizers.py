@@ -22,6 +22,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from trainingkit.cluster.groups import interruptible
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import combined_digest, send_tensors, tensor_digest
 from trainingkit.core.errors import StepError
@@ -83,7 +84,8 @@ def average(tensors: Sequence[Tensor], group: dist.ProcessGroup, device: torch.d
     ranks = dist.get_world_size(group)
     for pieces in _batch_tensors(tensors):
         wire = torch.cat([(piece.reshape(-1).float() / ranks).to(device, torch.bfloat16) for piece in pieces])
-        dist.all_reduce(wire, group=group)
+        work = dist.all_reduce(wire, group=group, async_op=True)
+        interruptible(work, group, wire).wait()
         for piece, mean in zip(pieces, wire.split([piece.numel() for piece in pieces]), strict=True):
             piece.copy_(mean.view(piece.shape))
 
