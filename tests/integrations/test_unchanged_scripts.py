@@ -408,10 +408,26 @@ def test_three_unequal_hosts_with_a_late_join_and_a_kill_of_the_first(hosts, tmp
     assert sum("60" in path.read_text().split() for path in tmp_path.glob("h*/tracked")) == 1
 
 
+AWAIT_JOINER = """
+import time
+from trainingkit.trainer.kit import Kit
+
+def start_once_the_joiner_is_known(kit, *arguments, start=Kit._start):
+    while kit.session.joins is None and not kit.session.expects_joiner():
+        time.sleep(0.02)
+    start(kit, *arguments)
+
+Kit._start = start_once_the_joiner_is_known
+"""
+"""Delays the first host, whose tiny model could be ready before its launcher has polled the joiner."""
+
+
 @pytest.mark.parametrize(("name", "settings"), [case("dpo"), case("mlm")])
 def test_a_host_that_joins_before_the_first_step_leaves_the_plain_result(hosts, tmp_path, name, settings):
     hosts.launch(RELAY, "relay", "--listen", "127.0.0.1:0")
     invitation = hosts.expect(RELAY, INVITATION)[1]
+    for host in (0, 1):
+        (hosts.folder(host) / SCRIPT.name).write_text(AWAIT_JOINER + SCRIPT.read_text())
     hosts.launch(1, "join", invitation, "--allow-code")
     hosts.launch(0, *TRAIN, "--invite", invitation, "--", name, json.dumps(settings))
     hosts.finish(0, 0, 1)
