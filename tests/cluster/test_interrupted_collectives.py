@@ -8,8 +8,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.cluster.groups import GROUP_SOCKETS
+from trainingkit.cluster.groups import GROUP_SOCKETS, forget_groups, is_interruptible, new_group
 from trainingkit.cluster.messages import all_gather_json, broadcast_row, start_all_reduce
+from trainingkit.cluster.network import connect_detached_group
 from trainingkit.core.errors import PeerLost
 from trainingkit.exchange.communicator import Communicator, PendingWork
 from trainingkit.sync.build import build_sync
@@ -65,7 +66,8 @@ def make_exchange(kind, group):
 
 def abandon_exchange(context, kind):
     """Interrupt an exchange on rank 0 and destroy its group, before the other rank starts the same exchange."""
-    group = dist.new_group(backend="gloo")  # its sockets are not recorded, so Gloo does not notice the cut
+    group = new_group([0, 1], 600)  # its sockets are not recorded, so Gloo does not notice the cut
+    forget_groups()
     GROUP_SOCKETS.reset()
     try:
         exchange = make_exchange(kind, group)
@@ -91,6 +93,36 @@ def abandon_exchange(context, kind):
 @pytest.mark.parametrize("kind", ["none", "auto", "all-gather", *SMALL_COLLECTIVES])
 def test_interrupted_collective_raises_and_the_process_group_can_be_discarded(pool, kind):
     pool.run(abandon_exchange, 2, kind)
+
+
+def discard_a_group_without_waiting(context):
+    group = new_group([0, 1], 600)
+    forget_groups()
+    GROUP_SOCKETS.reset()
+    try:
+        if context.rank == 0:
+            ControlSum(group, 1).start([1.0])
+            GROUP_SOCKETS.reset()
+            dist.destroy_process_group(group)
+            del group
+            gc.collect()
+            dist.barrier()
+        else:
+            dist.barrier()
+            assert exchange_one_value(ControlSum(group, 1)) == [2.0]
+        dist.barrier()
+    finally:
+        GROUP_SOCKETS.reset(enabled=False)
+
+
+def test_a_collective_that_was_never_awaited_does_not_block_the_groups_destructor(pool):
+    pool.run(discard_a_group_without_waiting, 2)
+
+
+def test_the_group_of_a_download_is_not_interrupted(monkeypatch):
+    group = connect_detached_group(dist.HashStore(), 0, 1, connect_s=60, timeout_s=60)
+    monkeypatch.setattr(GROUP_SOCKETS, "enabled", True)
+    assert not is_interruptible(group, torch.ones(1))
 
 
 def average_with_and_without_hook(context):

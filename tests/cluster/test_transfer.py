@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from trainingkit.cluster import transfer
-from trainingkit.cluster.groups import GROUP_SOCKETS
+from trainingkit.cluster.groups import GROUP_SOCKETS, new_group
 from trainingkit.cluster.transfer import send_bytes, send_tensors, tensor_digest
 
 
@@ -37,11 +37,14 @@ def test_only_receivers_get_the_data(pool, receivers, origins):
 
 
 def send_in_an_elastic_run(context):
+    group = new_group(range(3), 60)
+    tensors = make_mixed_tensors(context.rank)
     GROUP_SOCKETS.reset()
     try:
-        return send_from_rank_1(context, [2])[0]
+        send_tensors(tensors, group, source=1, receivers=[2])
     finally:
         GROUP_SOCKETS.reset(enabled=False)
+    return tensors
 
 
 def test_an_interruptible_transfer_reaches_only_its_receiver(pool):

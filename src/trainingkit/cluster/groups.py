@@ -142,20 +142,26 @@ GROUP_SOCKETS = GroupSockets()
 """Process groups are global to a process, and so are their sockets."""
 
 
+def is_interruptible(group: dist.ProcessGroup, tensor: torch.Tensor) -> bool:
+    """Return whether a cut ends the transfers of `tensor`. Detached groups, as for a joiner's download, outlast it."""
+    return GROUP_SOCKETS.enabled and tensor.is_cpu and group in _SOCKETS
+
+
 def interruptible(work: Any, group: dist.ProcessGroup, tensor: torch.Tensor) -> dist.Work:
-    """Wrap the work of a collective on `tensor`, so that its `wait` raises soon after `GroupSockets.cut`."""
-    return _InterruptibleWork(work, group) if GROUP_SOCKETS.enabled and tensor.is_cpu else work
+    """Track the work of a collective on `tensor`, and return one whose `wait` raises soon after a cut."""
+    if not is_interruptible(group, tensor):
+        return work
+    GROUP_SOCKETS.track(work, group)
+    return _TrackedWork(work)
 
 
-class _InterruptibleWork(dist.Work):
-    def __init__(self, work: dist.Work, group: dist.ProcessGroup) -> None:
+class _TrackedWork(dist.Work):
+    def __init__(self, work: dist.Work) -> None:
         super().__init__()
         self._work = work
-        self._group = group
 
     def wait(self, timeout: object = None) -> bool:
         """Wait for the collective, up to the group's timeout."""
-        GROUP_SOCKETS.track(self._work, self._group)
         GROUP_SOCKETS.wait(self._work)
         return True
 

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 import xxhash
 
-from trainingkit.cluster.groups import GROUP_SOCKETS
+from trainingkit.cluster.groups import GROUP_SOCKETS, is_interruptible
 from trainingkit.cluster.messages import SIZE_BYTES, broadcast_row, broadcast_tensor, reduce_max
 from trainingkit.cluster.point_to_point import Transfers, TransferWaiter
 from trainingkit.core.errors import PeerLost
@@ -176,7 +176,7 @@ class _Transfer:
             chunk = torch.empty(sum(sizes), dtype=torch.uint8, device=self._device)
         if len(self._receivers) == self._group.size() - 1:
             broadcast_tensor(chunk, self._group, self._source)
-        elif GROUP_SOCKETS.enabled and chunk.is_cpu:
+        elif is_interruptible(self._group, chunk):
             sent = [(receiver, chunk) for receiver in self._receivers] if self.sends else []
             received = [] if self.sends else [(self._source, chunk)]
             transfers = Transfers(self._group, sent=sent, received=received)
