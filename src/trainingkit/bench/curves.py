@@ -14,6 +14,7 @@ import hashlib
 import math
 import multiprocessing
 import os
+import socket
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -28,7 +29,7 @@ from trainingkit.bench.rank import Rank, Replica
 from trainingkit.bench.stats import first_crossing
 from trainingkit.bench.workers import Call, Worker, prepare_call
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.cluster.network import Address, bound_address, listen
+from trainingkit.cluster.network import Address
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
@@ -143,9 +144,11 @@ def train_on_loopback(
         ClusterError: If a rank fails.
     """
     multiprocessing.set_forkserver_preload([function.__module__, *PRELOADED])
-    with listen(Address("127.0.0.1", 0)) as listener:
-        address = bound_address(listener)
-    with prepare_call(function, job) as call:
+    with socket.socket() as reservation, prepare_call(function, job) as call:
+        # While this socket is bound, the kernel assigns its port to no other, but rank 0 can still listen on it.
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("", 0))  # on all addresses, like PyTorch's store
+        address = Address("127.0.0.1", reservation.getsockname()[1])
         launched_s = time.time()
         workers: Any = start_processes(_run_rank, (call, job, ranks, address), ranks, False, start_method="forkserver")
         try:
