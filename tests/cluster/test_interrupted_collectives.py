@@ -102,7 +102,10 @@ def discard_a_group_without_waiting(context):
     try:
         if context.rank == 0:
             ControlSum(group, 1).start([1.0])
+            late = start_all_reduce(torch.ones(1), group)
             GROUP_SOCKETS.reset()
+            with pytest.raises(RuntimeError, match="in the middle of a message"):
+                late.wait()
             dist.destroy_process_group(group)
             del group
             gc.collect()
@@ -110,12 +113,13 @@ def discard_a_group_without_waiting(context):
         else:
             dist.barrier()
             assert exchange_one_value(ControlSum(group, 1)) == [2.0]
+            start_all_reduce(torch.ones(1), group).wait()
         dist.barrier()
     finally:
         GROUP_SOCKETS.reset(enabled=False)
 
 
-def test_a_collective_that_was_never_awaited_does_not_block_the_groups_destructor(pool):
+def test_abandoned_collectives_block_neither_a_later_wait_nor_the_groups_destructor(pool):
     pool.run(discard_a_group_without_waiting, 2)
 
 

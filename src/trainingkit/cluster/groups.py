@@ -100,9 +100,13 @@ class GroupSockets:
             with self._lock:
                 self._in_flight[work] = group
 
-    def wait(self, work: Any) -> None:
-        """Wait for a collective. If it is tracked, raise RuntimeError soon after `cut`, even if Gloo stays blocked."""
-        is_tracked = self.enabled and work in self._in_flight
+    def wait(self, work: Any, *, was_tracked: bool = False) -> None:
+        """Wait for a collective. If it is tracked, raise RuntimeError soon after `cut`, even if Gloo stays blocked.
+
+        Args:
+            was_tracked: Also raise if `reset` has abandoned the collective before this call.
+        """
+        is_tracked = self.enabled and (was_tracked or work in self._in_flight)
         while is_tracked and not work.is_completed():
             was_cut = self._is_cut or work not in self._in_flight
             with contextlib.suppress(RuntimeError):  # a timeout, or a failure that is raised again below
@@ -156,13 +160,15 @@ def interruptible(work: Any, group: dist.ProcessGroup, tensor: torch.Tensor) -> 
 
 
 class _TrackedWork(dist.Work):
+    """A tracked collective. Of the methods of `Work`, it supports only `wait`."""
+
     def __init__(self, work: dist.Work) -> None:
         super().__init__()
         self._work = work
 
     def wait(self, timeout: object = None) -> bool:
         """Wait for the collective, up to the group's timeout."""
-        GROUP_SOCKETS.wait(self._work)
+        GROUP_SOCKETS.wait(self._work, was_tracked=True)
         return True
 
 

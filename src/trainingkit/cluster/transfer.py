@@ -174,23 +174,28 @@ class _Transfer:
             chunk = torch.cat([piece.to(self._device) for piece in pieces])
         else:
             chunk = torch.empty(sum(sizes), dtype=torch.uint8, device=self._device)
-        if len(self._receivers) == self._group.size() - 1:
-            broadcast_tensor(chunk, self._group, self._source)
-        elif is_interruptible(self._group, chunk):
-            sent = [(receiver, chunk) for receiver in self._receivers] if self.sends else []
-            received = [] if self.sends else [(self._source, chunk)]
-            transfers = Transfers(self._group, sent=sent, received=received)
-            GROUP_SOCKETS.wait(TransferWaiter(self._group).watch(transfers))
-        elif self.sends:
-            for receiver in self._receivers:
-                dist.send(chunk, group=self._group, group_dst=receiver)
-        else:
-            dist.recv(chunk, group=self._group, group_src=self._source)
+        self._send_or_receive(chunk)
         if self.receives:
             for piece, received in zip(pieces, chunk.split(sizes), strict=True):
                 piece.copy_(received)
         if self._device.type != "cpu":
             torch.accelerator.synchronize(self._device)  # NCCL returns before the data arrives, and the caller times it
+
+    def _send_or_receive(self, chunk: torch.Tensor) -> None:
+        if len(self._receivers) == self._group.size() - 1:
+            broadcast_tensor(chunk, self._group, self._source)
+        elif is_interruptible(self._group, chunk):
+            waiter = TransferWaiter(self._group)
+            if self.sends:
+                for receiver in self._receivers:
+                    GROUP_SOCKETS.wait(waiter.watch(Transfers(self._group, sent=[(receiver, chunk)])))
+            else:
+                GROUP_SOCKETS.wait(waiter.watch(Transfers(self._group, received=[(self._source, chunk)])))
+        elif self.sends:
+            for receiver in self._receivers:
+                dist.send(chunk, group=self._group, group_dst=receiver)
+        else:
+            dist.recv(chunk, group=self._group, group_src=self._source)
 
     def _agree(self, chunk_bytes: int) -> int:
         """Wait until every rank has the last chunk, and return the smallest size that any proposes for the next."""

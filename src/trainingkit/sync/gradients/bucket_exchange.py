@@ -254,6 +254,7 @@ class PlainBuckets:
         self._factor = 1.0
         self.reference_weight = 1.0
         self._correction: Future[torch.Tensor] | None = None
+        self._correction_work: dist.Work | None = None
         self._added: list[BucketShape] = []
         self._adds_residuals = False
 
@@ -350,6 +351,7 @@ class PlainBuckets:
         else:
             work = dist.all_reduce(factors, group=self._group, async_op=True)
         assert work is not None
+        self._correction_work = interruptible(work, self._group, factors) if factors.is_cpu else None
 
         def divide(done: Future[list[torch.Tensor]]) -> torch.Tensor:
             done.value()  # It raises if the collective has failed.
@@ -361,6 +363,8 @@ class PlainBuckets:
     def _finish(self, done: Future[torch.Tensor], *, check_finite: bool) -> torch.Tensor:
         buffer = done.value()
         if self._correction is not None:
+            if self._correction_work is not None:
+                self._correction_work.wait()  # Unlike the future, it raises if the connection is cut.
             correction = self._correction.wait()
             if not correction.is_cpu or float(correction) != 1.0:  # reading it would wait for the GPU
                 buffer.mul_(correction.to(buffer.device))
