@@ -14,7 +14,6 @@ import hashlib
 import math
 import multiprocessing
 import os
-import socket
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +28,7 @@ from trainingkit.bench.rank import Rank, Replica
 from trainingkit.bench.stats import first_crossing
 from trainingkit.bench.workers import Call, Worker, prepare_call
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.cluster.network import Address
+from trainingkit.cluster.network import Address, reserved_port
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
@@ -144,11 +143,8 @@ def train_on_loopback(
         ClusterError: If a rank fails.
     """
     multiprocessing.set_forkserver_preload([function.__module__, *PRELOADED])
-    with socket.socket() as reservation, prepare_call(function, job) as call:
-        # While this socket is bound, the kernel assigns its port to no other, but rank 0 can still listen on it.
-        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reservation.bind(("", 0))  # on all addresses, like PyTorch's store
-        address = Address("127.0.0.1", reservation.getsockname()[1])
+    with reserved_port() as port, prepare_call(function, job) as call:
+        address = Address("127.0.0.1", port)
         launched_s = time.time()
         workers: Any = start_processes(_run_rank, (call, job, ranks, address), ranks, False, start_method="forkserver")
         try:
