@@ -25,7 +25,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.device import gpus, unreserved_bytes
 from trainingkit.models.fused import FUSED, find_fusions
 from trainingkit.models.packing import Form, attention, remove_padding
-from trainingkit.models.packing.layout import Layout
+from trainingkit.models.packing.layout import PackedLayout
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.override import weights_in_fp32
@@ -94,7 +94,7 @@ def test_grouped_query_attention_avoids_the_sdpa_math_kernel(tmp_path, base, mon
 
 def test_long_bidirectional_attention_avoids_the_cudnn_backend(monkeypatch):
     monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", "9.0")
-    layout, x = Layout(np.array([150, 10]), 150, GPU), torch.randn(160, 1, 8, device=GPU).half()
+    layout, x = PackedLayout(np.array([150, 10]), 150, GPU), torch.randn(160, 1, 8, device=GPU).half()
     output = attention._varlen(attention.Segments(layout, layout), x, x, x, causal=False, scale=None)
     first = x[:150, 0].float()
     torch.testing.assert_close(output[:150, 0], ((first @ first.T / 8**0.5).softmax(1) @ first).half())

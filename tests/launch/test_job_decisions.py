@@ -11,12 +11,12 @@ import time
 import pytest
 
 from trainingkit.cluster.tunnel.local import AgentState
-from trainingkit.cluster.tunnel.protocol import Host
+from trainingkit.cluster.tunnel.protocol import ConnectedHost
 from trainingkit.launch.hosts.last_lines import MAX_LINE_CHARS, MAX_LINES, lines_to_send, quote
 from trainingkit.launch.hosts.silent_hosts import SilencePolicy
 from trainingkit.launch.workers.saves import SaveDetector, handles_signal
 
-FIRST, SECOND, SPARE, RELAY = (Host(f"127.64.0.{number}") for number in range(1, 5))
+FIRST, SECOND, SPARE, RELAY = (ConnectedHost(f"127.64.0.{number}") for number in range(1, 5))
 
 
 @pytest.mark.parametrize(

@@ -15,11 +15,11 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts import layout
 from trainingkit.trainer.memory.layouts import LayoutComparison
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.worker_memory import Device, Link
+from trainingkit.trainer.worker_memory import Device, SlowestLink
 
 RTX_4090 = Device(capacity=22_400_000_000, flops=165e12, spare_ram=60 * 10**9)
 SHAPES = {"8B": (4096, 14336, 32), "14B": (5120, 17408, 40), "32B": (5120, 27648, 64), "70B": (8192, 28672, 80)}
-HOME_LINK = Link(19e6 / 8, 0.03)
+HOME_LINK = SlowestLink(19e6 / 8, 0.03)
 NF4, FULL = "model.quantization=nf4", "lora.rank=0"
 
 
@@ -65,16 +65,16 @@ def hosts(tmp_path):
 
 def test_full_finetuning_needs_enough_hosts_and_is_never_sharded_across_them(tmp_path):
     comparison = compare(tmp_path, "8B", FULL)
-    count, slow = comparison.hosts_needed([RTX_4090]), Link(100e6 / 8, 0.02)
+    count, slow = comparison.hosts_needed([RTX_4090]), SlowestLink(100e6 / 8, 0.02)
     assert 1 < count * RTX_4090.capacity / (16 * 8e9) < 1.7
     assert [each.settings["pipeline"] for each in comparison.rank([[RTX_4090]] * count, slow)] == [count]
     assert not comparison.rank([[RTX_4090]] * 5, slow)
-    assert any("shard" in each.settings for each in comparison.rank([[Device(40 * 10**9)] * 8], Link()))
+    assert any("shard" in each.settings for each in comparison.rank([[Device(40 * 10**9)] * 8], SlowestLink()))
 
 
 @pytest.mark.long
 def test_a_pipeline_replaces_streaming_only_if_it_fits_and_the_model_can_be_cut(tmp_path, monkeypatch):
-    comparison, link = compare(tmp_path, "14B"), Link(100e6 / 8, 0.02)
+    comparison, link = compare(tmp_path, "14B"), SlowestLink(100e6 / 8, 0.02)
 
     def ranked_layout_names(capacity, *, can_cut=True):
         monkeypatch.setattr(comparison, "_can_cut", lambda: can_cut)
@@ -100,10 +100,10 @@ def test_a_host_splits_a_base_over_the_fewest_gpus_that_hold_it(tmp_path, monkey
 @pytest.mark.parametrize("second_gpus", [1, 2])
 def test_a_second_host_is_never_forecast_to_slow_down_a_split_base(tmp_path, second_gpus):
     comparison = compare(tmp_path, "14B")
-    (alone,) = comparison.rank([[RTX_4090] * 2], Link(), [2])
+    (alone,) = comparison.rank([[RTX_4090] * 2], SlowestLink(), [2])
     both = [[RTX_4090] * 2, [RTX_4090] * second_gpus]
     (at_home,) = comparison.rank(both, HOME_LINK, [2, second_gpus])
-    (on_a_modem,) = comparison.rank(both, Link(7000, 0.1), [2, second_gpus])
+    (on_a_modem,) = comparison.rank(both, SlowestLink(7000, 0.1), [2, second_gpus])
     assert at_home.step_s < alone.step_s * (0.8 if second_gpus == 2 else 1.15)
     assert "fastest on 1 of the 2 hosts" in on_a_modem.name and on_a_modem.remedy
     (with_a_tiny_gpu,) = comparison.rank([both[0], [Device(10**9)]], HOME_LINK, [2, 1])
@@ -116,10 +116,10 @@ def test_no_pipeline_crosses_a_slow_link_if_the_first_host_holds_the_model(tmp_p
     pair = [Device(90 * 10**9)] * 2
     (pooled,) = comparison.rank([pair[:1], pair], HOME_LINK)
     assert pooled.settings["pipeline"] == 3 and "starting the run there" in pooled.remedy
-    assert comparison.rank([pair], Link())[0].sample_s < pooled.sample_s
+    assert comparison.rank([pair], SlowestLink())[0].sample_s < pooled.sample_s
     assert [each.only_host for each in comparison.rank([[Device(200 * 10**9)], pair[:1]], HOME_LINK)] == [0]
     assert comparison.rank([pair, pair], HOME_LINK)[0].only_host == 0
-    assert comparison.rank([pair, pair], Link())[0].only_host is None
+    assert comparison.rank([pair, pair], SlowestLink())[0].only_host is None
     assert comparison.rank([pair[:1], pair[:1]], HOME_LINK)[0].settings["pipeline"] == 2
 
 

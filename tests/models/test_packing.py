@@ -21,7 +21,7 @@ from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.fused import FUSED, find_fusions
 from trainingkit.models.packing import Form, remove_padding, tiled
 from trainingkit.models.packing.attention import use_packed_sdpa
-from trainingkit.models.packing.layout import Layout, group_by_length
+from trainingkit.models.packing.layout import PackedLayout, group_by_length
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 
 IGNORED = -100
@@ -311,7 +311,7 @@ def test_length_groups_contain_each_sample_and_restore_the_packed_row(lengths, p
     lengths, prefix = np.array(lengths), min(prefix, *lengths)
     tokens = np.arange(len(lengths) * 12).reshape(-1, 12)
     tokens[:, :prefix] = tokens[0, :prefix]
-    layout, groups = Layout(lengths, 12, torch.device("cpu"), prefix), group_by_length(lengths, call_cost)
+    layout, groups = PackedLayout(lengths, 12, torch.device("cpu"), prefix), group_by_length(lengths, call_cost)
     row = tokens.ravel()[layout.batch_indices]
     spread, collect = layout.regroup(groups)
     assert len(row) == lengths.sum() - prefix * (len(lengths) - 1)

@@ -41,8 +41,8 @@ from trainingkit.netlab.spec import (
     PREFIX_LENGTH,
     PRIVATE_ADDRESS,
     ROUTER_ADDRESS,
+    LabLink,
     LabSpec,
-    Link,
     host_address,
     host_name,
     plan_links,
@@ -100,7 +100,7 @@ class Network:
     """
 
     spec: LabSpec
-    links: tuple[Link, ...]
+    links: tuple[LabLink, ...]
     hosts: tuple[HostNamespaces, ...]
     netem: bool
     relays: dict[int, RelayProcess]
@@ -135,7 +135,7 @@ def build_network(spec: LabSpec) -> Network:
 
 
 def shape_link(
-    network: Network, link: Link, rate_bps: int | None, upload_bps: int | None, *, first: bool = False
+    network: Network, link: LabLink, rate_bps: int | None, upload_bps: int | None, *, first: bool = False
 ) -> None:
     """Set the rates of both directions of a link. Pass `first` if its devices have no queueing discipline yet."""
     namespaces = None if link.host is None else network.hosts[link.host]
@@ -164,7 +164,7 @@ def shape_link(
     _run_batch("tc", far, router)
 
 
-def connect_link(link: Link, *, connected: bool) -> None:
+def connect_link(link: LabLink, *, connected: bool) -> None:
     """Attach a link to its switch, or detach it."""
     _run_batch("ip", [f"link set {link.far} " + (f"master {link.far_switch}" if connected else "nomaster")], None)
 
@@ -217,7 +217,7 @@ def _make_namespaces(name: str) -> HostNamespaces:
         os.close(home_uts)
 
 
-def _host_commands(link: Link, router: HostNamespaces | None, *, has_tap: bool) -> list[str]:
+def _host_commands(link: LabLink, router: HostNamespaces | None, *, has_tap: bool) -> list[str]:
     """Return the `ip` commands for a host's end of its link. With loss, netem must see individual frames."""
     assert link.host is not None
     far_namespace = os.getpid() if router is None else f"/proc/{os.getpid()}/fd/{router.net}"
@@ -237,7 +237,7 @@ def _host_commands(link: Link, router: HostNamespaces | None, *, has_tap: bool) 
     ]
 
 
-def _set_up_router(spec: LabSpec, link: Link, router: HostNamespaces) -> None:
+def _set_up_router(spec: LabSpec, link: LabLink, router: HostNamespaces) -> None:
     """Connect a host's router to the parent namespace, and load its NAT rules."""
     assert link.host is not None
     commands = [
@@ -276,7 +276,7 @@ def nat_rules(spec: LabSpec, host: int) -> list[str]:
     return lines
 
 
-def _parent_commands(spec: LabSpec, links: Sequence[Link], *, taps: dict[int, tuple[int, int]]) -> list[str]:
+def _parent_commands(spec: LabSpec, links: Sequence[LabLink], *, taps: dict[int, tuple[int, int]]) -> list[str]:
     lines = ["link set lo up"]
     for switch in plan_switches(spec):
         lines += [f"link add {switch} type bridge forward_delay 0 mcast_snooping 0", *_link_up_commands(switch)]
@@ -367,7 +367,9 @@ def _try_batch(
         ) from error
 
 
-def _open_taps(link: Link, hosts: Sequence[HostNamespaces], routers: Mapping[int, HostNamespaces]) -> tuple[int, int]:
+def _open_taps(
+    link: LabLink, hosts: Sequence[HostNamespaces], routers: Mapping[int, HostNamespaces]
+) -> tuple[int, int]:
     segments = link.loss == 0
     try:
         if link.host is None:
@@ -386,7 +388,7 @@ def _open_taps(link: Link, hosts: Sequence[HostNamespaces], routers: Mapping[int
         ) from error
 
 
-def _start_relay(link: Link, files: tuple[int, int], *, seed: int) -> RelayProcess:
+def _start_relay(link: LabLink, files: tuple[int, int], *, seed: int) -> RelayProcess:
     memory = mmap.mmap(-1, MEMORY_BYTES)
     pid = os.fork()
     if pid:

@@ -309,7 +309,7 @@ def _check_range(field: str, value: float, low: float, high: float) -> None:
 
 
 @dataclass(frozen=True)
-class Link:
+class LabLink:
     """A link from a host or island (`near`) to its switch (`far`).
 
     Args:
@@ -338,15 +338,15 @@ class Link:
         return self.delay_s == 0 and self.loss == 0
 
 
-def plan_links(spec: LabSpec) -> tuple[Link, ...]:
+def plan_links(spec: LabSpec) -> tuple[LabLink, ...]:
     """Return one link per host, followed by one per island."""
     rates, uploads, between = spec.link_bps, spec.upload_bps, spec.between_bps
     hosts = [
-        Link(host, DEVICE, f"h{host}", None, f"sw{island}", rates[host], spec.delay_s, spec.loss, uploads[host])
+        LabLink(host, DEVICE, f"h{host}", None, f"sw{island}", rates[host], spec.delay_s, spec.loss, uploads[host])
         for host, island in enumerate(spec.island_of)
     ]
     uplinks = [
-        Link(None, f"up{island}", f"core{island}", f"sw{island}", CORE, between, spec.between_delay_s, 0.0, between)
+        LabLink(None, f"up{island}", f"core{island}", f"sw{island}", CORE, between, spec.between_delay_s, 0.0, between)
         for island in range(len(spec.islands))
     ]
     return (*hosts, *uplinks)

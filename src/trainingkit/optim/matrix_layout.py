@@ -53,7 +53,7 @@ def _input_layers(model: nn.Module) -> Sequence[nn.Module]:
 
 
 @dataclass(frozen=True)
-class Layout:
+class MatrixLayout:
     """Describes how a weight tensor stores its matrices.
 
     Args:
@@ -81,16 +81,16 @@ class Layout:
         return out // self.parts, rest
 
 
-PLAIN = Layout()
+PLAIN = MatrixLayout()
 
 
-def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Layout]:
+def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, MatrixLayout]:
     """Return the layouts of the weights that are not plain [out, in] matrices.
 
     Args:
         split_qkv: Treat a fused query-key-value projection as three matrices.
     """
-    by_weight: dict[Tensor, Layout] = {}
+    by_weight: dict[Tensor, MatrixLayout] = {}
     modules = dict(model.named_modules())
     for name, module in modules.items():
         weight, turned = getattr(module, "weight", None), _is_transposed(module)
@@ -100,12 +100,12 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Lay
             continue
         if not isinstance(weight, Tensor) or weight.dim() != 2:
             continue
-        out, width = Layout(turned).shape(weight.shape)
+        out, width = MatrixLayout(turned).shape(weight.shape)
         owner, _, layer_name = name.rpartition(".")
         fused = isinstance(module, nn.MultiheadAttention) or (
             layer_name in FUSED_QKV_NAMES and not hasattr(modules[owner], INTERLEAVED_QKV_MARKER)
         )
-        layout = Layout(turned, 3 if split_qkv and fused and out == 3 * width else 1)
+        layout = MatrixLayout(turned, 3 if split_qkv and fused and out == 3 * width else 1)
         if layout != PLAIN:
             by_weight[weight] = layout
     return by_weight

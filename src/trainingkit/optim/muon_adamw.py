@@ -25,7 +25,7 @@ from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.compat.modules import reference_muon
 from trainingkit.device import gpu_supports
 from trainingkit.optim import muon_update
-from trainingkit.optim.matrix_layout import Layout
+from trainingkit.optim.matrix_layout import MatrixLayout
 
 Group = dict[str, Any]
 
@@ -48,7 +48,7 @@ class MuonAdamW(Optimizer):
 
     where_missing: Mapping[str, Any] = MappingProxyType({muon_update.TRANSPOSE_SETTING: False})
 
-    def __init__(self, groups: Iterable[Group], layouts: Mapping[Tensor, Layout] | None = None) -> None:
+    def __init__(self, groups: Iterable[Group], layouts: Mapping[Tensor, MatrixLayout] | None = None) -> None:
         self._layouts = layouts or {}
         super().__init__(groups, {})
         if any(group.get("ns_form") == "auto" for group in self.param_groups):

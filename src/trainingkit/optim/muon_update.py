@@ -36,7 +36,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from trainingkit.models.parameters import parameter_of
-from trainingkit.optim.matrix_layout import PLAIN, Layout
+from trainingkit.optim.matrix_layout import PLAIN, MatrixLayout
 from trainingkit.optim.sharded_matrices import ShardLayout, apply_on_owners, is_dtensor, local_tensor, shard_layout
 
 Coefficients = tuple[float, float, float]
@@ -70,7 +70,10 @@ BATCH_ELEMENTS = 1 << 24
 
 
 def step(
-    group: Group, parameters: Sequence[Tensor], state: Mapping[Tensor, dict[str, Any]], layouts: Mapping[Tensor, Layout]
+    group: Group,
+    parameters: Sequence[Tensor],
+    state: Mapping[Tensor, dict[str, Any]],
+    layouts: Mapping[Tensor, MatrixLayout],
 ) -> None:
     """Apply one update in place.
 
@@ -89,7 +92,7 @@ def step(
             _apply_update(parameter, update, layout.shape(parameter_of(parameter).shape), group)
 
 
-def _used_layout(layout: Layout, group: Group) -> Layout:
+def _used_layout(layout: MatrixLayout, group: Group) -> MatrixLayout:
     return PLAIN if layout.turned and not group.get(TRANSPOSE_SETTING) else layout
 
 
@@ -130,7 +133,10 @@ def _balanced_batches(
 
 
 def _orthogonalize_shards(
-    parts: Sequence[Tensor], shardings: Sequence[ShardLayout | None], weight_layouts: Sequence[Layout], group: Group
+    parts: Sequence[Tensor],
+    shardings: Sequence[ShardLayout | None],
+    weight_layouts: Sequence[MatrixLayout],
+    group: Group,
 ) -> Sequence[Tensor]:
     """Return this rank's shards of the orthogonalized updates."""
     sharded = [sharding for sharding in shardings if sharding is not None]
@@ -175,7 +181,9 @@ def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, sha
     return gradient.lerp(momentum, group["momentum"]) if group["nesterov"] else momentum
 
 
-def _orthogonalize_weights(updates: Sequence[Tensor], layouts: Sequence[Layout], group: Group) -> Sequence[Tensor]:
+def _orthogonalize_weights(
+    updates: Sequence[Tensor], layouts: Sequence[MatrixLayout], group: Group
+) -> Sequence[Tensor]:
     """Orthogonalize every matrix in the unsharded updates."""
     split = [layout.matrices(update) for update, layout in zip(updates, layouts, strict=True)]
     orthogonalize = _orthogonalize_stacked if group.get("ns_polynomials") == "polar_express" else _orthogonalize

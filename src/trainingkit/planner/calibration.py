@@ -20,7 +20,7 @@ from trainingkit.planner.cluster.spec import (
     Calibration,
     Cluster,
     Gpu,
-    Host,
+    HostSpec,
     list_hosts,
     typical_workers,
     with_hosts,
@@ -180,7 +180,7 @@ def _fit_link(
     return _with_slowest_link(cluster, gbit), f"The run measured a link of {_as_mbit(gbit)}."
 
 
-def _fit_host_speed(run: ObservedRun, cluster: Cluster, host: Host, observed: ObservedHost) -> Host:
+def _fit_host_speed(run: ObservedRun, cluster: Cluster, host: HostSpec, observed: ObservedHost) -> HostSpec:
     """Return `host` with its speed factor fitted so that the predicted compute time matches the measured one."""
     alone = with_hosts(cluster, [host.model_copy(update={"speed": 1.0})])
     micros = run.layout.micro_batches(run.job.global_batch)
@@ -259,7 +259,9 @@ def recorded_cluster(run: ObservedRun) -> Cluster:
     Raises:
         ConfigError: If the records do not name a GPU of the catalog.
     """
-    hosts = [Host(name=host.name, gpu=_recorded_device(host), devices=len(host.ranks), gbit=1.0) for host in run.hosts]
+    hosts = [
+        HostSpec(name=host.name, gpu=_recorded_device(host), devices=len(host.ranks), gbit=1.0) for host in run.hosts
+    ]
     workers = typical_workers(run.job.precision) if run.hosts[0].device == "cpu" else None
     base = Cluster(gpu=hosts[0].gpu, nodes=1, per_node=1, island=1, far_gbit=1.0, far_share=TCP_SHARE, workers=workers)
     return with_hosts(base, hosts)
@@ -280,7 +282,7 @@ def matched_cluster(run: ObservedRun, stated: Cluster) -> Cluster:
     _check_devices(run, stated)
     if not has_same_hosts(run, stated):
         gbit = stated.far_gbit * stated.per_node
-        hosts = [Host(name=host.name, gpu=stated.gpu, devices=len(host.ranks), gbit=gbit) for host in run.hosts]
+        hosts = [HostSpec(name=host.name, gpu=stated.gpu, devices=len(host.ranks), gbit=gbit) for host in run.hosts]
         return with_hosts(stated, hosts)
     named = {(host.name, host.devices): host for host in list_hosts(stated)}
     keys = [(host.name, len(host.ranks)) for host in run.hosts]

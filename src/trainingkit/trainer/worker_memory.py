@@ -52,7 +52,7 @@ class Device:
 
 
 @dataclass(frozen=True)
-class Link:
+class SlowestLink:
     """The slowest link between workers, in bytes per second and seconds of one-way latency."""
 
     rate: float = BUS_RATE

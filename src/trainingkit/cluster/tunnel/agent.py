@@ -41,8 +41,8 @@ from trainingkit.cluster.tunnel.links import (
     PING_S,
     SILENCE_S,
     Downlink,
-    Link,
     Rejected,
+    TunnelLink,
     Uplink,
     accept_extra_lane,
 )
@@ -53,7 +53,7 @@ from trainingkit.cluster.tunnel.protocol import (
     PORT_IN_USE,
     REFUSED,
     UNREACHABLE,
-    Host,
+    ConnectedHost,
     connection_error,
 )
 from trainingkit.cluster.tunnel.streams import (
@@ -139,10 +139,10 @@ class Agent:
         self._ip, self._local_listener = _claim_address()
         self._client_context = tls_context(bytes.fromhex(settings.secret), is_server=False)
         self._client_context.set_alpn_protocols([MEMBER_PROTOCOL])
-        self._own = Host(self._ip, direct_host=settings.direct_host, direct_port=settings.direct_port)
+        self._own = ConnectedHost(self._ip, direct_host=settings.direct_host, direct_port=settings.direct_port)
         self._hosts = {self._ip: self._own}
         self._launch = ""
-        self._sent_hosts: list[Host] = []
+        self._sent_hosts: list[ConnectedHost] = []
         self._hub: Uplink | None = None
         self._uplinks: dict[str, Uplink] = {}
         self._downlinks: dict[str, Downlink] = {}
@@ -235,7 +235,7 @@ class Agent:
             context.set_alpn_protocols([MEMBER_PROTOCOL])
         spawn(accept_tls(listener, context, self._serve_agent, self._result_of))
 
-    def _links(self) -> list[Link]:
+    def _links(self) -> list[TunnelLink]:
         return list(filter(None, (self._hub, *self._uplinks.values(), *self._downlinks.values())))
 
     async def _watch_for_stalls(self) -> None:
@@ -289,26 +289,26 @@ class Agent:
                     raise
         return await self._open_over(self._hub or self._downlinks.get(target), target, port)
 
-    async def _open_over(self, link: Link | None, target: str, port: int) -> Endpoint:
+    async def _open_over(self, link: TunnelLink | None, target: str, port: int) -> Endpoint:
         try:
             async with asyncio.timeout(OPEN_S):
                 endpoint = Endpoint((await self._trunk_to(target, link)).open(self._ip, target, port), target)
                 await endpoint.wait_until_accepted()
         except OSError as error:
             if error.errno == connection_error(EXHAUSTED).errno:
-                address = self._hosts.get(target, Host(target)).real_address or self._hub_host()
+                address = self._hosts.get(target, ConnectedHost(target)).real_address or self._hub_host()
                 self._report_limit(f"The host at {address} has too many open files for a connection. {_FILES_ADVICE}")
             raise
         return endpoint
 
-    async def _trunk_to(self, target: str, link: Link | None) -> Trunk:
+    async def _trunk_to(self, target: str, link: TunnelLink | None) -> Trunk:
         if target in self._ended:
             raise connection_error(REFUSED)
         if link is None:
             raise connection_error(UNREACHABLE)
         return await link.trunk()
 
-    def _direct_link(self, target: str) -> Link | None:
+    def _direct_link(self, target: str) -> TunnelLink | None:
         links = (self._uplinks.get(target), self._downlinks.get(target))
         return next((link for link in links if link is not None and link.steady_s > 0 and link.has_trunk), None)
 
@@ -361,10 +361,10 @@ class Agent:
         control.send("welcome", self._ip, self._fan_out_port, ip in self._ended)
         if self._hub is None:
             self._ended.discard(ip)
-            self._update_host(self._hosts.get(ip, Host(ip))._replace(real_address=real_address))
+            self._update_host(self._hosts.get(ip, ConnectedHost(ip))._replace(real_address=real_address))
             if previous is None:
                 self._report("host_joined", f"A host at {real_address} has connected.")
-        ending = await link.run(lambda offer: self._update_host(Host(ip, real_address, *offer)))
+        ending = await link.run(lambda offer: self._update_host(ConnectedHost(ip, real_address, *offer)))
         if self._downlinks.get(ip) is link:
             del self._downlinks[ip]
             if self._hub is None:
@@ -404,7 +404,7 @@ class Agent:
             await asyncio.sleep(deadline - time.monotonic())
         return (has_survivor() or not self._settings.is_relay) and ip not in self._downlinks
 
-    def _update_host(self, host: Host) -> None:
+    def _update_host(self, host: ConnectedHost) -> None:
         """On the hub, update a host's entry, assign the training lock if it is free, and notify all hosts."""
         if self._hub is None:
             self._hosts[host.ip] = host
@@ -417,7 +417,7 @@ class Agent:
             for link in self._downlinks.values():
                 link.send_hosts(message)
 
-    def _heard_hosts(self) -> list[Host]:
+    def _heard_hosts(self) -> list[ConnectedHost]:
         return [host for ip, host in self._hosts.items() if ip == self._ip or not self._downlinks[ip].is_silent]
 
     async def _watch_for_silence(self) -> None:
@@ -469,7 +469,7 @@ class Agent:
             self._report("hub_ended", f"The command on {self._hub_name()} has ended. Trying to reconnect.")
             (hub.control or Stream()).close()
         else:
-            self._hosts, self._launch = {entry[0]: Host(*entry) for entry in message[1]}, message[2]
+            self._hosts, self._launch = {entry[0]: ConnectedHost(*entry) for entry in message[1]}, message[2]
             Trunk.share_window(len(self._hosts))
             is_newer = False
             for host in self._hosts.values():
@@ -531,7 +531,7 @@ class Agent:
         addresses = [str(Address(*candidate)) for candidate in candidates]
         return f"{role} at {' or '.join(addresses)}"
 
-    def _on_direct_message(self, host: Host, message: list[Any]) -> None:
+    def _on_direct_message(self, host: ConnectedHost, message: list[Any]) -> None:
         uplink = self._uplinks[host.ip]
         if message[0] == "goodbye":
             (uplink.control or Stream()).close()
@@ -542,7 +542,7 @@ class Agent:
         elif message[0] == "welcome" and not uplink.peer_ip:
             self._report("direct", f"Connected directly to the host at {host.direct_host}.")
 
-    def _on_direct_failure(self, host: Host, _error: OSError) -> None:
+    def _on_direct_failure(self, host: ConnectedHost, _error: OSError) -> None:
         if host.ip not in self._hosts:
             self._uplinks.pop(host.ip).stop()
 

@@ -49,7 +49,7 @@ class Rejected(ConnectionError):
     """Raised when the other agent passes authentication but refuses this agent's connection."""
 
 
-class Link:
+class TunnelLink:
     """Base class of `Uplink` and `Downlink`, the two ends of a link between agents.
 
     Args:
@@ -111,7 +111,7 @@ class Link:
         self._heard_at = now
 
 
-class Uplink(Link):
+class Uplink(TunnelLink):
     """The dialing side of a link. `run` keeps it connected.
 
     Args:
@@ -346,7 +346,7 @@ async def accept_extra_lane(lane: Stream, ip: str, trunk_number: int) -> None:
     trunk.add_lane(lane)
 
 
-class Downlink(Link):
+class Downlink(TunnelLink):
     """The listening side of a link. It lasts as long as one control connection.
 
     Args:

@@ -18,7 +18,7 @@ from trainingkit.cluster.tunnel.protocol import (
     MAX_MESSAGE_BYTES,
     OK,
     UNREACHABLE,
-    Host,
+    ConnectedHost,
     agent_socket_name,
     connection_error,
     decode,
@@ -59,7 +59,7 @@ class AgentState:
     fan_out_port: int
     steady_s: float
     times_reported_ended: int
-    hosts: list[Host]
+    hosts: list[ConnectedHost]
     direct: list[str]
     ended_hubs: list[str]
     launch: str = ""
@@ -138,7 +138,7 @@ class LocalAgent:
     def state(self, *, timeout_s: float = REQUEST_S) -> AgentState:
         """Return the agent's view of the hub and the other hosts. Raise OSError if it does not answer."""
         _, hub_ip, port, steady_ms, times, hosts, *rest = self._request(timeout_s, "query")
-        return AgentState(hub_ip, port, steady_ms / 1000, times, [Host(*each) for each in hosts], *rest)
+        return AgentState(hub_ip, port, steady_ms / 1000, times, [ConnectedHost(*each) for each in hosts], *rest)
 
     def announce(self, port: int) -> None:
         """Advertise to current and future hosts that they can join the run at `port`. Port 0 stops advertising."""

@@ -39,7 +39,7 @@ class ProtocolError(ConnectionError):
     """The other side sent something that is not an expected message. The error never quotes it."""
 
 
-class Host(NamedTuple):
+class ConnectedHost(NamedTuple):
     """A host that is connected to the hub.
 
     Args:
@@ -133,7 +133,7 @@ SCHEMAS: dict[str, tuple[_Check, ...]] = {
     # Control connections
     "welcome": (_ip, _port, _flag),  # sender, its fan-out port, whether it had reported the receiver as ended
     "rejected": (_text,),
-    "offer": (_port, _name, _port, _name),  # the last four fields of `Host`
+    "offer": (_port, _name, _port, _name),  # the last four fields of `ConnectedHost`
     "hosts": (_hosts, _name),  # the hosts that the hub hears, and the launch that may train
     "ping": (),
     "goodbye": (),  # the sender's launcher and workers have ended

@@ -20,7 +20,7 @@ from trainingkit.device import host_values, is_gpu
 from trainingkit.models.forward_wrappers import Forward
 from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing import CPU_STACK_COST, GPU_STACK_COST
-from trainingkit.models.packing.layout import Layout, last_positions, right_padded_lengths, shift_left
+from trainingkit.models.packing.layout import PackedLayout, last_positions, right_padded_lengths, shift_left
 from trainingkit.models.packing.stack import TOKEN_INPUTS, Form, PaddingRemover
 
 PADDING = "padding"
@@ -90,7 +90,7 @@ class ScriptPaddingRemover(PaddingRemover):
         self._padding_gradients = []
         return bool(flags) and bool(torch.stack(flags).any())
 
-    def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, Layout]:
+    def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, PackedLayout]:
         """Return the layouts for a call with these keyword arguments, or none if it must run as it is."""
         inputs = {name: value for name, value in batch.items() if not _is_scalar(value)}
         self._mask = inputs.get("attention_mask")
@@ -121,7 +121,7 @@ class ScriptPaddingRemover(PaddingRemover):
                 self.skips.add(PADDING)
         if not skips or not skips <= self.skips:
             return {}
-        layout = Layout(lengths, mask.shape[1], tokens.device, copies=copies, starts=starts)
+        layout = PackedLayout(lengths, mask.shape[1], tokens.device, copies=copies, starts=starts)
         return {False: layout} if len(layout.batch_indices) <= (1 - self._min_skipped) * mask.size else {}
 
     def _is_text(self, inputs: Mapping[str, Any]) -> bool:

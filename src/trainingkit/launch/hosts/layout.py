@@ -27,7 +27,7 @@ from trainingkit.launch.hosts.host_group import GATHER_S, HostGroup, open_endpoi
 from trainingkit.launch.workers.worker_count import with_gpu_split
 from trainingkit.trainer.memory.check import LayoutNeeded, host_memory
 from trainingkit.trainer.setup.open_data import open_data, open_data_once
-from trainingkit.trainer.worker_memory import SHARDING_RATE, Device, Link
+from trainingkit.trainer.worker_memory import SHARDING_RATE, Device, SlowestLink
 
 if TYPE_CHECKING:
     from trainingkit.trainer.memory.layouts import Candidate
@@ -75,7 +75,7 @@ class LayoutChoice:
 @dataclass(frozen=True)
 class _HostMeasurement:
     devices: list[Device]
-    link: Link
+    link: SlowestLink
     on_gpu: bool
     gpus_per_worker: int = 1
 
@@ -102,7 +102,7 @@ def check_with_layout(
     may_split = (hosts > 1 or has_gpus) and not (is_range or recipe.parallel.auto or has_snapshots(run))
     with contextlib.suppress(LayoutNeeded):
         return LayoutChoice(), check_start(recipe, run, hosts=hosts, resuming=resuming, may_split=may_split)
-    choice = _choose(recipe, [_measure_host(recipe, Link())] * hosts)
+    choice = _choose(recipe, [_measure_host(recipe, SlowestLink())] * hosts)
     heading = "Layout on equal hosts with fast links" if hosts > 1 else "Layout"
     print_line(f"{prefix}{heading}: {choice.reason}")
     return choice, check_start(choice.apply(recipe), run, hosts=hosts, resuming=resuming)
@@ -180,20 +180,20 @@ def chosen_settings(recipe: Recipe, run: RunFolder) -> dict[str, Any]:
     return {key: value for key, value in toml.load(run.recipe).get("parallel", {}).items() if key in keys}
 
 
-def _measure_link(group: HostGroup, order: Sequence[int]) -> Link:
+def _measure_link(group: HostGroup, order: Sequence[int]) -> SlowestLink:
     """Measure the link from the previous host of a ring. All hosts must call this."""
-    link = Link()
+    link = SlowestLink()
     with open_endpoints(group) as endpoints:
         source = endpoints[order[order.index(group.index) - 1]]
         with contextlib.suppress(OSError):  # The other hosts' measurements remain.
             if source.address is not None:
                 bits, round_trips_s = measure_download(source.address, source.token, LINK_WARMUP_S, LINK_TRIAL_S)
-                link = Link(bits / 8, min(round_trips_s) / 2)
+                link = SlowestLink(bits / 8, min(round_trips_s) / 2)
         group.gather_from_all(True)  # This host's server must stay open until the next host has measured.
     return link
 
 
-def _measure_host(recipe: Recipe, link: Link) -> _HostMeasurement:
+def _measure_host(recipe: Recipe, link: SlowestLink) -> _HostMeasurement:
     import torch
 
     from trainingkit.cluster.probe.devices import matmul_flops, measure_gpus
@@ -223,7 +223,7 @@ def _measure_host(recipe: Recipe, link: Link) -> _HostMeasurement:
 def _choose(recipe: Recipe, hosts: Sequence[_HostMeasurement]) -> LayoutChoice:
     from trainingkit.trainer.memory.layouts import LayoutComparison
 
-    link = Link(min(each.link.rate for each in hosts), max(each.link.latency_s for each in hosts))
+    link = SlowestLink(min(each.link.rate for each in hosts), max(each.link.latency_s for each in hosts))
     if recipe.parallel.auto and link.rate > SHARDING_RATE:
         return LayoutChoice(reason="the links are fast, so the planner compares all meshes.")
     comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=hosts[0].on_gpu)
@@ -231,7 +231,7 @@ def _choose(recipe: Recipe, hosts: Sequence[_HostMeasurement]) -> LayoutChoice:
     devices = [device for each in hosts for device in each.devices]
     reason = _describe(ranked) + " Usable memory: "
     reason += " + ".join(format_bytes(each.capacity) for each in devices)
-    reason += f"; slowest link: {8e-6 * link.rate:,.1f} Mbit/s." if link != Link() else "."
+    reason += f"; slowest link: {8e-6 * link.rate:,.1f} Mbit/s." if link != SlowestLink() else "."
     if not ranked:
         return LayoutChoice({}, reason)
     best = ranked[0]

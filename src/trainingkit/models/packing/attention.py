@@ -32,7 +32,7 @@ from trainingkit.compat.transformers import (
 from trainingkit.core.logging import LOG
 from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.kernels.layers import attention_spans
-from trainingkit.models.packing.layout import Layout, group_by_length
+from trainingkit.models.packing.layout import PackedLayout, group_by_length
 from trainingkit.models.packing.tiled import attend_in_numba, can_use_numba, with_tiles
 from trainingkit.models.speedups import TALLY, VARLEN_ATTENTION
 
@@ -76,8 +76,8 @@ class VarlenSupport:
 class Segments:
     """The sample boundaries of the queries and keys in a packed row. They differ only in cross-attention."""
 
-    queries: Layout
-    keys: Layout
+    queries: PackedLayout
+    keys: PackedLayout
     varlen: VarlenSupport = field(default_factory=VarlenSupport)
 
     def as_mask(self) -> Tensor:
@@ -114,7 +114,7 @@ class _Groups:
 
 
 class _GroupedRow:
-    def __init__(self, layout: Layout, groups: list[np.ndarray]) -> None:
+    def __init__(self, layout: PackedLayout, groups: list[np.ndarray]) -> None:
         self._layout = layout
         self.shapes = [(len(samples), int(layout.lengths[samples].max())) for samples in groups]
         to_groups, to_row = layout.regroup(groups)
@@ -296,7 +296,7 @@ def _varlen(
 
 def _varlen_matches_sdpa(device: torch.device, dtype: torch.dtype, head_dim: int, *, causal: bool) -> bool:
     lengths = [19, 7, 12]
-    layout = Layout(np.array(lengths), max(lengths), device)
+    layout = PackedLayout(np.array(lengths), max(lengths), device)
     values = torch.randn((4, sum(lengths), 2, head_dim), generator=torch.Generator().manual_seed(0), device="cpu")
     *inputs, upstream = (each.to(device, dtype).requires_grad_() for each in values)
     samples = zip(*(each.float().transpose(0, 1).split(lengths, 1) for each in inputs), strict=True)

@@ -18,7 +18,7 @@ MAX_CUTS = 64
 """The maximum number of lengths at which `group_by_length` considers a cut, which bounds its quadratic search."""
 
 
-class Layout:
+class PackedLayout:
     """Concatenates a batch's samples into one packed row. A prefix common to all samples is stored only once.
 
     Args:
@@ -63,7 +63,7 @@ class Layout:
             self.batch_indices += starts[self.batch_indices // width]
             self.padded_sources = shift_left(self.sources, -starts)
 
-    def to(self, device: torch.device) -> Layout:
+    def to(self, device: torch.device) -> PackedLayout:
         """Return the same layout with its indices on `device`."""
         moved = copy.copy(self)
         moved.device = device

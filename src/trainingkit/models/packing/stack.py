@@ -24,7 +24,7 @@ from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, w
 from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing.attention import Segments, VarlenSupport, register_packed_attention
 from trainingkit.models.packing.layout import (
-    Layout,
+    PackedLayout,
     group_by_length,
     last_positions,
     right_padded_lengths,
@@ -71,7 +71,7 @@ class PaddingRemover:
         self.computed_tokens = 0
         self._has_encoder = bool(model.config.is_encoder_decoder)
         self._has_dropout = any(map(dropout_rates, model.modules()))
-        self._layouts: dict[bool, Layout] = {}
+        self._layouts: dict[bool, PackedLayout] = {}
         self._base_attention = attention_implementation(model.config.get_text_config())
         configs = {id(each.config): each.config for each in model.modules() if hasattr(each, "config")}
         self._configs = [c for c in configs.values() if attention_implementation(c) == self._base_attention]
@@ -102,7 +102,7 @@ class PaddingRemover:
         for hook in self._hooks:
             hook.remove()
 
-    def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, Layout]:
+    def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, PackedLayout]:
         """Return the batch's packed layouts. Key False is for the inputs, and True for a seq2seq decoder's labels.
 
         The result is empty if the batch is computed as it is.
@@ -128,9 +128,9 @@ class PaddingRemover:
                 lengths = np.maximum(last_labels, 1)
             if self.form is Form.SHARED and not (self._has_dropout and training):  # Each copy has its own noise.
                 prefix = min(shared_prefix(host[name], lengths) for name in host.keys() - {"labels", "attention_mask"})
-        layouts = {False: Layout(lengths, tokens.shape[1], device, prefix)}
+        layouts = {False: PackedLayout(lengths, tokens.shape[1], device, prefix)}
         if self._has_encoder and labels.ndim == 2:
-            layouts[True] = Layout(last_positions(labels != IGNORED) + 1, labels.shape[1], device)
+            layouts[True] = PackedLayout(last_positions(labels != IGNORED) + 1, labels.shape[1], device)
         return layouts if any(len(each.batch_indices) < each.sources.size for each in layouts.values()) else {}
 
     def current_lengths(self) -> np.ndarray | None:
@@ -142,7 +142,7 @@ class PaddingRemover:
         """Let the enclosed code call a stack with only these samples of the model's current batch."""
         whole = self._layouts
         self._layouts = {
-            key: Layout(layout.lengths[samples], layout.width, layout.device, layout.prefix)
+            key: PackedLayout(layout.lengths[samples], layout.width, layout.device, layout.prefix)
             for key, layout in whole.items()
         }
         try:
@@ -178,7 +178,7 @@ class PaddingRemover:
             self._running = False
 
     def _run_packed(
-        self, stack: Any, forward: Forward, inputs: dict[str, Any], layout: Layout, memory: Layout | None
+        self, stack: Any, forward: Forward, inputs: dict[str, Any], layout: PackedLayout, memory: PackedLayout | None
     ) -> Any:
         batch_indices = layout.index(layout.batch_indices)
         if inputs.get("position_ids") is None:
@@ -197,7 +197,9 @@ class PaddingRemover:
             output["pooler_output"] = stack.pooler(output["last_hidden_state"])
         return output
 
-    def _run_sorted(self, forward: Forward, inputs: dict[str, Any], layout: Layout, memory: Layout | None) -> Any:
+    def _run_sorted(
+        self, forward: Forward, inputs: dict[str, Any], layout: PackedLayout, memory: PackedLayout | None
+    ) -> Any:
         groups = group_by_length(layout.lengths, self.call_cost)
         outputs = []
         for samples in groups:
@@ -263,7 +265,7 @@ def _wants_layer_outputs(stack: Any, inputs: Mapping[str, Any]) -> bool:
     return any(inputs.get(name) or getattr(stack.config, name, False) for name in names)
 
 
-def _default_positions(stack: Any, inputs: Mapping[str, Any], layout: Layout) -> Tensor:
+def _default_positions(stack: Any, inputs: Mapping[str, Any], layout: PackedLayout) -> Tensor:
     """Return the position ids of the padded batch. RoBERTa and its relatives do not start at 0."""
     embeddings: Any = getattr(stack, "embeddings", None)
     if hasattr(embeddings, "create_position_ids_from_input_ids"):
@@ -271,17 +273,17 @@ def _default_positions(stack: Any, inputs: Mapping[str, Any], layout: Layout) ->
     return torch.arange(layout.width, device=layout.device)[None]
 
 
-def _is_per_token(value: Any, layout: Layout) -> bool:
+def _is_per_token(value: Any, layout: PackedLayout) -> bool:
     return isinstance(value, Tensor) and value.shape[:2] in (layout.sources.shape, (1, layout.width))
 
 
-def _pack_into_row(value: Any, layout: Layout, batch_indices: Tensor) -> Any:
+def _pack_into_row(value: Any, layout: PackedLayout, batch_indices: Tensor) -> Any:
     if not _is_per_token(value, layout):
         return value
     return value.expand(len(layout.lengths), *value.shape[1:]).flatten(0, 1).index_select(0, batch_indices)[None]
 
 
-def _to_padded(outputs: list[Any], layout: Layout, sources: np.ndarray) -> Any:
+def _to_padded(outputs: list[Any], layout: PackedLayout, sources: np.ndarray) -> Any:
     """Restore the padded shape of a layer stack's outputs. `sources` [samples, width] indexes their joined tokens."""
     index_on = cache(lambda device: layout.to(device).index(sources.ravel()))
 

@@ -36,7 +36,7 @@ from trainingkit.planner.cluster.spec import (
     WIDER_PRECISION,
     Cluster,
     Gpu,
-    Host,
+    HostSpec,
     probed_workers,
     with_hosts,
     with_islands,
@@ -181,7 +181,9 @@ def _listed_cluster(entries: list[Any], common: Mapping[str, Any]) -> Cluster:
         changes = settings.device | ({"memory_gib": settings.memory_gib} if settings.memory_gib else {})
         gpu = _with_overrides(gpu_named(settings.gpu, field=f"{field}.gpu"), changes)
         name = settings.name or f"host {index} ({gpu.name})"
-        hosts.append(Host(name=name, gpu=gpu, devices=settings.per_node, gbit=settings.node_gbit, speed=settings.speed))
+        hosts.append(
+            HostSpec(name=name, gpu=gpu, devices=settings.per_node, gbit=settings.node_gbit, speed=settings.speed)
+        )
     rest = {key: value for key, value in common.items() if key not in defaults}
     return with_hosts(cluster_of({**rest, "gpu": hosts[0].gpu.name, "per_node": 1, "island": 1}), hosts)
 
@@ -322,7 +324,7 @@ def probed_cluster(table: Mapping[str, Any]) -> Cluster:
     return with_islands(cluster, table.get("links", []), names)
 
 
-def _probed_host(table: Mapping[str, Any], names: list[str], name: str, gpu: Gpu) -> Host:
+def _probed_host(table: Mapping[str, Any], names: list[str], name: str, gpu: Gpu) -> HostSpec:
     """Describe one probed host. Its link rate is the lower median over the other hosts."""
     ranks = [rank for rank, each in enumerate(names) if each == name]
     rates = [median(each["flops"]) for each in table.get("training", [])]
@@ -331,7 +333,7 @@ def _probed_host(table: Mapping[str, Any], names: list[str], name: str, gpu: Gpu
         ends = {names[link["source"]], names[link["target"]]}
         for peer in ends - {name} if name in ends else ():
             by_peer.setdefault(peer, []).append(link)
-    return Host(
+    return HostSpec(
         name=name,
         gpu=gpu.model_copy(update={"memory_gib": table["hosts"][ranks[0]]["ram_bytes"] / 2**30 / len(ranks)}),
         devices=len(ranks),

@@ -177,7 +177,7 @@ def probed_workers(
     )
 
 
-class Host(Section):
+class HostSpec(Section):
     """One machine of a cluster whose machines may differ."""
 
     name: str = Field(description="name in messages")
@@ -220,7 +220,7 @@ class Cluster(Section):
     workers: Workers | None = Field(default=None, description="measurements of CPU workers; unset for GPUs")
     far_share: float = Field(default=FAR_SHARE, gt=0, le=1, description="share of `far_gbit` that collectives reach")
     speed: float = Field(default=1.0, gt=0, description="compute speed relative to the cost model's for `gpu`")
-    hosts: tuple[Host, ...] = Field(default=(), description="the hosts in rank order; set by `with_hosts`")
+    hosts: tuple[HostSpec, ...] = Field(default=(), description="the hosts in rank order; set by `with_hosts`")
     calibration: Calibration = Field(default=Calibration(), description="constants fitted to a run")
 
     def __hash__(self) -> int:
@@ -242,16 +242,16 @@ class Cluster(Section):
         return self.far_gbit * 1e9 / 8
 
 
-def list_hosts(cluster: Cluster) -> tuple[Host, ...]:
+def list_hosts(cluster: Cluster) -> tuple[HostSpec, ...]:
     """Return the hosts in rank order, deriving them from the cluster's totals if `cluster.hosts` is empty."""
     gbit = cluster.far_gbit * cluster.per_node
     return cluster.hosts or tuple(
-        Host(name=f"host {index}", gpu=cluster.gpu, devices=cluster.per_node, gbit=gbit, speed=cluster.speed)
+        HostSpec(name=f"host {index}", gpu=cluster.gpu, devices=cluster.per_node, gbit=gbit, speed=cluster.speed)
         for index in range(cluster.nodes)
     )
 
 
-def with_hosts(cluster: Cluster, hosts: Sequence[Host]) -> Cluster:
+def with_hosts(cluster: Cluster, hosts: Sequence[HostSpec]) -> Cluster:
     """Replace a cluster's hosts, and set its common figures to the slowest device and link and the smallest memory.
 
     Hosts with different device counts are divided into equal nodes, none of which spans two hosts.

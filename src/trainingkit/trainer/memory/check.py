@@ -22,7 +22,7 @@ from trainingkit.core.units import format_bytes
 from trainingkit.device import find_cuda, gpu_memory, unreserved_bytes
 from trainingkit.device.gpus import have_same_formats
 from trainingkit.recovery.diskspace import free_bytes
-from trainingkit.trainer.worker_memory import PROCESS_BYTES, HostMemory, Link, MinimumMemory
+from trainingkit.trainer.worker_memory import PROCESS_BYTES, HostMemory, MinimumMemory, SlowestLink
 
 if TYPE_CHECKING:
     import torch
@@ -195,7 +195,7 @@ def _advise_pooling(estimate: LaunchEstimate, info: DataInfo) -> list[str]:
         return []
     comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=bool(host.gpus))
     devices = host_devices(recipe, host)
-    if host.hosts > 1 and len(host.gpus) > 1 and comparison.rank([devices], Link()):
+    if host.hosts > 1 and len(host.gpus) > 1 and comparison.rank([devices], SlowestLink()):
         return ["Or split the model over this machine's GPUs: start the run without --invite, or add --hosts 2."]
     if not (count := comparison.hosts_needed(devices)):
         return []

@@ -55,7 +55,7 @@ from trainingkit.trainer.worker_memory import (
     SHARDING_RATE,
     Device,
     HostMemory,
-    Link,
+    SlowestLink,
 )
 
 EFFICIENCY = 0.6
@@ -101,7 +101,7 @@ def _group_by_worker(host: Sequence[Device], gpus_per_worker: int) -> list[Seque
     return [host[worker::workers] for worker in range(workers)]
 
 
-def _exchange_link(link: Link) -> forecast.Link:
+def _exchange_link(link: SlowestLink) -> forecast.Link:
     return forecast.Link(link.rate, link.latency_s)
 
 
@@ -135,7 +135,7 @@ class LayoutComparison:
         self._recomputed_flops = 2 * sum(each.numel() for each in body_matrices(model))
 
     def rank(
-        self, hosts: Sequence[Sequence[Device]], link: Link, gpus_per_worker: Sequence[int] | None = None
+        self, hosts: Sequence[Sequence[Device]], link: SlowestLink, gpus_per_worker: Sequence[int] | None = None
     ) -> list[Candidate]:
         """Return the layouts that fit on these hosts, the preferred one first.
 
@@ -157,7 +157,7 @@ class LayoutComparison:
             found += self._meshes(hosts, link, may_cross=link.rate > SHARDING_RATE or needs_pooling)
         elif found[0] is None:
             index = gpus_per_worker.index(max(gpus_per_worker))
-            if alone := self._replicas([hosts[index]], Link(), [gpus_per_worker[index]]):
+            if alone := self._replicas([hosts[index]], SlowestLink(), [gpus_per_worker[index]]):
                 found.append(replace(alone, name=f"{alone.name} on one host alone", only_host=index))
         ranked = sorted(filter(None, found), key=lambda each: each.sample_s * (MIN_GAIN if each.settings else 1))
         uncut = [each for each in ranked if "pipeline" not in each.settings]
@@ -178,13 +178,15 @@ class LayoutComparison:
     def hosts_needed(self, host: Sequence[Device]) -> int | None:
         """Return how many hosts like this one (at least two) fit the model with a margin, or None if it never fits."""
         host = [replace(each, capacity=int(0.95 * each.capacity)) for each in host]
-        return next((n for n in range(2, MAX_HOSTS + 1) if self._pipeline([host] * n, Link(), n * len(host))), None)
+        return next(
+            (n for n in range(2, MAX_HOSTS + 1) if self._pipeline([host] * n, SlowestLink(), n * len(host))), None
+        )
 
     def _fits_whole(self, device: Device) -> bool:
         memory = self._memory(1)
         return memory.minimum(self._longest) <= device.capacity and not memory.streamed(device.capacity, self._longest)
 
-    def _meshes(self, hosts: Sequence[Sequence[Device]], link: Link, *, may_cross: bool) -> list[Candidate]:
+    def _meshes(self, hosts: Sequence[Sequence[Device]], link: SlowestLink, *, may_cross: bool) -> list[Candidate]:
         """Return the meshes over all devices. Each replica stays inside a host, unless a pipeline `may_cross` links."""
         devices = [device for host in hosts for device in host]
         inside = math.gcd(*map(len, hosts))
@@ -199,14 +201,14 @@ class LayoutComparison:
         found = []
         for index, host in enumerate(hosts):
             has_replicas = with_replicas and all(map(self._fits_whole, host))
-            replicas = self._replicas([host], Link(), [1]) if has_replicas else None
-            for layout in filter(None, [replicas, *self._meshes([host], Link(), may_cross=False)]):
+            replicas = self._replicas([host], SlowestLink(), [1]) if has_replicas else None
+            for layout in filter(None, [replicas, *self._meshes([host], SlowestLink(), may_cross=False)]):
                 found.append(replace(layout, name=f"{layout.name} on one host alone", only_host=index))
         # The first host is preferred, because its user expects the result there.
         return min(found, key=lambda each: each.sample_s * (USEFUL_GAIN if each.only_host else 1), default=None)
 
     def _replicas(
-        self, hosts: Sequence[Sequence[Device]], link: Link, gpus_per_worker: Sequence[int]
+        self, hosts: Sequence[Sequence[Device]], link: SlowestLink, gpus_per_worker: Sequence[int]
     ) -> Candidate | None:
         workers_by_host = list(map(_group_by_worker, hosts, gpus_per_worker))
         workers = [gpus for host in workers_by_host for gpus in host]
@@ -242,7 +244,7 @@ class LayoutComparison:
         copy_s = 2 * (streamed / BUS_RATE + max(0, streamed - gpus[0].spare_ram) / DISK_RATE)
         return self._sample * (flops / speed + copy_s / per_pass)
 
-    def _pipeline(self, hosts: Sequence[Sequence[Device]], link: Link, stages: int) -> Candidate | None:
+    def _pipeline(self, hosts: Sequence[Sequence[Device]], link: SlowestLink, stages: int) -> Candidate | None:
         devices, given = [device for host in hosts for device in host], self._recipe
         settings = {"pipeline": stages, "micro_batches": max(stages, given.parallel.micro_batches)}
         if given.batch.global_size is None and given.batch.size % settings["micro_batches"]:
@@ -286,7 +288,7 @@ class LayoutComparison:
         step_s += 2 * link.latency_s if crossings else 0.0
         return self._mesh_candidate(f"{name} of {stages} stages", settings, degrees, step_s, link)
 
-    def _sharded(self, devices: Sequence[Device], link: Link, shards: int) -> Candidate | None:
+    def _sharded(self, devices: Sequence[Device], link: SlowestLink, shards: int) -> Candidate | None:
         settings: dict[str, Any] = {"shard": shards}
         if (recipe := self._allowed(settings, len(devices))) is None:
             return None
@@ -341,7 +343,7 @@ class LayoutComparison:
         return recipe
 
     def _mesh_candidate(
-        self, name: str, settings: dict[str, Any], degrees: Degrees, compute_s: float, link: Link
+        self, name: str, settings: dict[str, Any], degrees: Degrees, compute_s: float, link: SlowestLink
     ) -> Candidate:
         """Forecast a mesh whose replicas each compute for `compute_s` per step. None of them can stand by."""
         samples = self._recipe.with_layout(settings).samples_per_step(degrees.data_ranks)

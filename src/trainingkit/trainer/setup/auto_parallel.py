@@ -33,7 +33,7 @@ from trainingkit.device import gpu_name, total_bytes
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.planner import Answer
 from trainingkit.planner.cluster import Cluster, cluster_of, gpu_named, probed_cluster
-from trainingkit.planner.cluster.spec import TCP_SHARE, Host, with_hosts, with_islands
+from trainingkit.planner.cluster.spec import TCP_SHARE, HostSpec, with_hosts, with_islands
 from trainingkit.planner.launch import recipe_settings
 from trainingkit.planner.output import plan_table
 from trainingkit.planner.search import Plan
@@ -232,7 +232,9 @@ def describe_cluster(gpus: Sequence[RankGpu], links: Sequence[PairLink]) -> Clus
         except ConfigError:
             return None
         gpu = slowest.model_copy(update={"memory_gib": min(gpu.memory_bytes for gpu in own) / 2**30})
-        hosts.append(Host(name=key.partition(" ")[0], gpu=gpu, devices=len(own), gbit=gbit or gpu.far_gbit * len(own)))
+        hosts.append(
+            HostSpec(name=key.partition(" ")[0], gpu=gpu, devices=len(own), gbit=gbit or gpu.far_gbit * len(own))
+        )
     table = {"gpu": hosts[0].gpu.name, "per_node": hosts[0].devices}
     if links:
         table["latency_us"] = max(link.latency_s for link in links) * 1e6
