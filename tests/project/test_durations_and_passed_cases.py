@@ -40,6 +40,7 @@ def test_crashes(): pathlib.Path("fixed").exists() or os._exit(1)
 def run_pytest(folder, *options):
     """Return the exit code and the names of the tests that passed."""
     words = ["-p", "durations", "-p", "scheduling", "-p", "passed_cases", "-rp", *options]
+    words.append("--basetemp=temporary")  # pytest would otherwise delete the files of earlier runs, which takes long.
     environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = run_cli(words, cwd=folder, command=(sys.executable, "-m", "pytest"), env=environment)
     return done.code, set(re.findall(r"PASSED \S+::test_(\w+)", done.stdout))
