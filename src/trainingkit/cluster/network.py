@@ -366,7 +366,7 @@ def borrowed_socket(descriptor: int, inode: int) -> Iterator[socket.socket]:
 
 
 def enlarge_send_buffers(sockets: Iterable[tuple[int, int]]) -> None:
-    """Let these entries of `open_sockets` keep more bytes in flight, up to the system's limit. A tunnel needs none."""
+    """Enlarge the send buffer of each socket, given as (descriptor, inode). Do nothing if a tunnel is active."""
     if active_agent() is not None:
         return
     for descriptor, inode in sockets:

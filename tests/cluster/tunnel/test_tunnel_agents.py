@@ -102,6 +102,10 @@ def kill(tunnel: Tunnel) -> None:
     tunnel.wait()
 
 
+def is_connected(tunnel: Tunnel) -> bool:
+    return tunnel.state().steady_s > 0
+
+
 def wait_for(condition: Callable[[], object], what: str) -> None:
     until(condition, deadline_s=DEADLINE_S, what=what, every_s=0.05)
 
@@ -271,7 +275,7 @@ def test_the_host_limit_is_reported_on_both_sides(hosts) -> None:
     wait_for(lambda: any(f"limit of {MAX_HOSTS}" in event.text for event in events), "the hub's report")
     controls[0].sendall(encode("goodbye"))
     wait_for(lambda: "host_left" in [event.kind for event in events], "the free place")
-    assert hosts.join(hub).is_connected()
+    assert is_connected(hosts.join(hub))
 
 
 def test_the_limit_on_open_files_is_reported_on_both_sides(hosts) -> None:
@@ -340,7 +344,7 @@ def test_killed_hub_appears_unresponsive_and_hosts_reconnect_on_return(hosts) ->
     other.announce(server.port)
     kill(hub)
     wait_for(lambda: events, "the loss")
-    assert (try_connect(one, server), try_connect(one, on_hub), one.is_connected()) == ("silence", "silence", False)
+    assert (try_connect(one, server), try_connect(one, on_hub), is_connected(one)) == ("silence", "silence", False)
     returned = hosts.hub(hub.address, secret=hub.invitation.secret)
     wait_for(lambda: returned.lobbies() == [server] and len(events) > 1, "the reconnection")
     assert (try_connect(one, server), try_connect(one, on_hub), one.state().ended_hubs) == ("ok", "refused", [hub.ip])
@@ -415,7 +419,7 @@ def test_restarted_tunnel_hub_waits_for_a_busy_port_and_joining_host_gets_advice
         joining = pool.submit(hosts.join, returned, on_event=events.append)
         wait_for(lambda: events, "the advice")
         hosts.hub(port, secret=earlier.invitation.secret)
-        assert joining.result().is_connected() and "--public" in events[0].text
+        assert is_connected(joining.result()) and "--public" in events[0].text
 
 
 def test_a_wildcard_port_accepts_an_ipv6_public_address(hosts) -> None:
@@ -507,7 +511,7 @@ def test_tunnel_encrypts_traffic_and_notifies_a_host_wrongly_reported_as_dead(ho
     assert len(wire) > 13_000 and not any(each in wire for each in (b"private", b"register", hub.invitation.secret))
     proxy.fail()
     wait_for(lambda: try_connect(hub, server) == "refused", "the mistaken refusal")
-    assert not joiner.is_connected()
+    assert not is_connected(joiner)
     proxy.is_up = True
-    wait_for(joiner.is_connected, "the reconnection")
+    wait_for(lambda: is_connected(joiner), "the reconnection")
     assert (joiner.state().times_reported_ended, try_connect(hub, server)) == (1, "ok")

@@ -242,10 +242,6 @@ class Tunnel:
         """Return the addresses of the other connected hosts, including the hub."""
         return [host.ip for host in self.state().hosts if host.ip != self.ip]
 
-    def is_connected(self) -> bool:
-        """Return whether the hub is answering now."""
-        return self.state().steady_s > 0
-
     def state(self) -> AgentState:
         """Return the agent's view of the hub and the other hosts. Raise ClusterError if the agent has exited."""
         try:

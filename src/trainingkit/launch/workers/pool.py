@@ -233,7 +233,7 @@ class WorkerPool:
             handler.proc.send_signal(signal.SIGKILL)
 
     def hold_signals(self, must_hold: Callable[[Worker, signal.Signals], bool]) -> None:
-        """From now on, let `poll` deliver each signal once `must_hold` is false. The grace period still applies."""
+        """Delay each signal while `must_hold(worker, signal)` is true. The grace period still applies."""
         self._must_hold = must_hold
 
     def poll(self) -> list[Worker]:
