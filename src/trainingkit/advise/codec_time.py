@@ -90,7 +90,7 @@ class CodecBenchmark:
             exempt_codec: The codec of all other parameters.
             exchange: The exchange algorithm. By default it depends on the number of ranks.
             shapes: The shapes of the matrices, which low-rank codecs need.
-            compiles: Whether to compile the kernels now. `loads` does not need them.
+            compiles: Whether to compile the kernels now. `exchange_loads` does not need them.
         """
         codecs = {level.codec: Codec(level.codec) for level in levels if level.codec != PLAIN}
         exempt = Codec(exempt_codec)
