@@ -47,6 +47,7 @@ class PassedCases:
         line = f"{_file_digest(item.path)} {item.nodeid}"
         if line in self._earlier:
             item.add_marker(pytest.mark.skip(reason=self._reason))
+            item.user_properties.append(("passed_earlier", True))  # `--require-gpu` accepts this skip.
         elif not item.nodeid.startswith(UNRECORDED_FOLDERS):
             item.user_properties.append(("record", line))
 

@@ -78,6 +78,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
 
 def _must_run(item: pytest.Item) -> bool:
     """Return whether `--require-gpu` forbids skipping this test."""
+    if "passed_earlier" in dict(item.user_properties):
+        return False
     if not (item.config.getoption("--require-gpu") and item.get_closest_marker("gpu")):
         return False
     import torch

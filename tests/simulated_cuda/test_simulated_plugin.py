@@ -46,6 +46,14 @@ def test_a_missing_compiler_skips_unless_required(tmp_path: Path, options: tuple
     assert "no-such-compiler is not installed" in output
 
 
+@pytest.mark.gpu(simulated=True)
+def test_require_gpu_accepts_a_case_that_passed_earlier(tmp_path: Path) -> None:
+    options = ("-p", "scheduling", "-p", "passed_cases", "--passed=record", "--require-gpu")
+    cache = str(Path(os.environ[LIBRARY_VARIABLE]).parents[1])
+    assert "1 failed, 1 passed" in run_inner_pytest(tmp_path, *options, XDG_CACHE_HOME=cache)
+    assert "1 failed, 1 skipped" in run_inner_pytest(tmp_path, *options, XDG_CACHE_HOME=cache)
+
+
 def test_cuda_is_simulated_only_in_gpu_only_pytest_sessions() -> None:
     assert all(map(selects_only_gpu_tests, ["gpu", "gpu and not slow", "not (slow or hub) and gpu"]))
     assert not any(map(selects_only_gpu_tests, ["", "not gpu", "gpu and slow or long", "not (slow and gpu and long)"]))
