@@ -144,6 +144,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Run one test with its fixtures. Time spent waiting does not count toward its timeout."""
+    if not item.path.is_relative_to(_TESTS):
+        # A test has started this pytest, and holds the lock. Queuing behind an `alone` test would deadlock.
+        return (yield)
     with _exclusive_test_lock() if item.get_closest_marker("alone") else _shared_test_lock():
         return (yield)
 

@@ -83,3 +83,10 @@ def test_only_cases_that_passed_on_this_source_are_skipped(tmp_path, workers):
 
     (tmp_path / "test_resumed.py").write_text(RESUMED_TESTS + "# An edit.\n")
     assert run_pytest(tmp_path, *options) == (0, {"passes", *unfinished})
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_nested_pytest_does_not_wait_for_the_lock_of_an_alone_test(tmp_path):
+    (tmp_path / "test_nested.py").write_text("def test_passes(): pass\n")
+    assert run_pytest(tmp_path) == (0, {"passes"})
