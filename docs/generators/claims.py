@@ -90,9 +90,10 @@ def render() -> str:
         ),
         (
             "19.7x per dollar",
-            UNMEASURED,
-            "The link and the baseline decide such a factor. Several hosts take more machine time than one. "
-            "`bench efficiency` measures it.",
+            PARTLY,
+            "[All techniques together](efficiency.md#cost) gained "
+            f"{_figure('efficiency', 'total_factor', '.0f')}x per machine-second over fp32 DDP, depending on the link. "
+            "One host costs less still.",
         ),
         (
             "82% less energy",
