@@ -91,7 +91,7 @@ def render() -> str:
         (
             "19.7x per dollar",
             PARTLY,
-            "[All techniques together](efficiency.md#cost) gained "
+            "[All techniques together](efficiency.md#cost) gained an estimated "
             f"{_figure('efficiency', 'total_factor', '.0f')}x per machine-second over fp32 DDP, depending on the link. "
             "One host costs less still.",
         ),
