@@ -199,7 +199,26 @@ def test_one_worker_skips_a_step_on_a_batch_of_its_own(tmp_path, codec):
     ],
 )
 def test_two_hosts_join_and_one_is_killed_while_another_lags(tmp_path, codec, killed, step):
-    options = {"prunes": True, "arguments": {"max_steps": 45}}
+    check_kill_while_a_host_lags(tmp_path, codec, killed, step)
+
+
+@long
+def test_a_host_logs_the_learning_rate_of_a_step_that_only_another_has_taken(tmp_path):
+    check_kill_while_a_host_lags(tmp_path, DELAYED, 0, 33, leads_to=35)
+
+
+@long
+def test_a_host_logs_the_gradient_norm_of_a_synchronous_step_that_only_another_has_applied(tmp_path):
+    check_kill_while_a_host_lags(tmp_path, "none", 0, 35, leads_to=35, loses_exchange=True)
+
+    _, log = read_result(tmp_path / "h1")
+    _, plain_log = read_result(tmp_path / "plain")
+    expected = [entry.get("grad_norm", 0) for entry in plain_log]
+    assert [entry.get("grad_norm", 0) for entry in log] == pytest.approx(expected, rel=1e-4)
+
+
+def check_kill_while_a_host_lags(tmp_path, codec, killed, step, **options):
+    options |= {"prunes": True, "arguments": {"max_steps": 45}}
     survivors = sorted({0, 1, 2} - {killed})
     folders = [tmp_path / f"h{host}" for host in range(3)]
     with contextlib.ExitStack() as stack:

@@ -6,6 +6,7 @@ of its callbacks, both in the folder `$CONTROL`. While that has a file `hold`, t
 A host dies in `$KILLED_STEP`, once another is a step ahead if that is possible. `$LAGGING_STEP` waits for that.
 """
 
+import gc
 import json
 import os
 import signal
@@ -30,6 +31,8 @@ DEFAULTS = {
     "traces": True,
     "far_ahead": [],  # Each has a step, and the rank that must begin the second after it before the other begins it.
     "held_out": 4,
+    "leads_to": None,  # The step that the third host applies before the kill, while the lagging one makes no progress.
+    "loses_exchange": False,  # Whether the lagging host takes part in its step's exchange, but misses the result.
 }
 OPTIONS = DEFAULTS | json.loads(sys.argv[1])
 trips = 0
@@ -58,6 +61,39 @@ def kill_host():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def is_kill_due(step, control):
+    if OPTIONS["leads_to"]:
+        return any(CONTROL.parent.glob(f"*/computed-{OPTIONS['leads_to']}"))
+    return control.should_log or any(CONTROL.parent.glob(f"*/began-{step + 1}-*"))
+
+
+def wait_for_interruption():
+    from trainingkit.trainer.kit import Kit
+
+    kit = next(each for each in gc.get_objects() if type(each) is Kit)
+    while not kit.session.membership.interrupted:
+        time.sleep(0.01)
+
+
+def lag(step):
+    """Fall behind the other hosts in `step`, until one of them is killed."""
+    from trainingkit.core.errors import PeerLost
+    from trainingkit.core.failpoints import add_handler
+
+    def lose_exchange(name, completed_steps):
+        if (name, completed_steps) == ("step.exchanged", step - 1):
+            wait_for_interruption()
+            raise PeerLost("The last message was lost with its sender.")
+
+    if OPTIONS["loses_exchange"]:
+        add_handler(lose_exchange)
+    elif OPTIONS["leads_to"]:
+        wait_for_interruption()
+    else:
+        while not (CONTROL.parent / "killed").exists():
+            time.sleep(0.01)
+
+
 class Trace(hf.TrainerCallback):
     def write(self, event, state, model):
         weights = torch.cat([model.first.weight, model.second.weight]).flatten().tolist()
@@ -74,13 +110,15 @@ class Trace(hf.TrainerCallback):
         (CONTROL / f"began-{step}-{rank()}").touch()
         while [step, 1 - rank()] in OPTIONS["ahead"] and not (CONTROL / f"began-{step + 1}-{1 - rank()}").exists():
             time.sleep(0.01)
-        while str(step) == os.environ.get("LAGGING_STEP") and not (CONTROL.parent / "killed").exists():
-            time.sleep(0.01)
+        if str(step) == os.environ.get("LAGGING_STEP"):
+            lag(step)
 
     def on_pre_optimizer_step(self, args, state, control, model, **_):
         assert model.first.weight.grad is not None
         self.write("pre_optimizer_step", state, model)
         step = state.global_step + 1
+        if "KILLED_STEP" not in os.environ:
+            (CONTROL / f"computed-{step}").touch()
         if str(step) == os.environ.get("KILLED_STEP") and step % args.eval_steps == 0:
             kill_host()  # The update before an evaluation would wait for the lagging host.
 
@@ -100,7 +138,7 @@ class Trace(hf.TrainerCallback):
         while (CONTROL / "hold").exists() and time.monotonic() < deadline:
             time.sleep(0.01)
         if str(step) == os.environ.get("KILLED_STEP"):
-            while not (control.should_log or list(CONTROL.parent.glob(f"*/began-{step + 1}-*"))):
+            while not is_kill_due(step, control):
                 time.sleep(0.01)
             kill_host()
 

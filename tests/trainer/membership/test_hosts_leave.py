@@ -19,7 +19,7 @@ from support.elastic_runs import (
     settings,
     world_sizes,
 )
-from trainingkit.core.records import StartRecord
+from trainingkit.core.records import StartRecord, StepRecord
 from trainingkit.report.rundata import read_run
 from trainingkit.report.summary import ending
 from trainingkit.trainer.callbacks.recording import TRACKER_ID_FILE
@@ -90,6 +90,15 @@ def test_local_steps_lose_only_the_unsynchronized_work_of_the_dead_host(hosts, s
     assert resumed_after >= 6
     kept = [batch[BATCH:] if 4 <= step < resumed_after else batch for step, batch in enumerate(batches)]
     torch.testing.assert_close(weights["seen"], expected_seen(kept), rtol=0, atol=LR / (BATCH * ranks) / 8)
+
+
+@pytest.mark.long
+def test_a_step_whose_round_is_interrupted_records_its_own_learning_rate(hosts):
+    warmup = 'schedule={kind = "constant", warmup_steps = 10}'
+    hosts.train("1:2", f"sync.codec=every(4)|{INT4}", warmup, strikes={1: "update:8:SIGKILL"})
+    hosts.finish(0, 0)
+    rates = {each.step: each.lr for each in records_of(hosts.run(0), StepRecord)}
+    assert rates == pytest.approx({step: LR * min(1, step / 10) for step in range(1, 13)})
 
 
 @pytest.mark.long

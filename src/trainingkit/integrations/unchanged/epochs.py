@@ -51,7 +51,7 @@ class _StepMessage(NamedTuple):
 
     Attributes:
         results, late_report: Those of its `TrainerSource`.
-        norm: The norm of the gradient that it has clipped.
+        norm: The norm of the gradient that it has clipped, or None if a failure has prevented its update.
         seconds, pace: Its `WorkerGroup.own_seconds` and its `Pace.report`.
         merges: Its `CallbackWeights.list_merges`.
         writes: Its `WriteReport`.
@@ -96,9 +96,10 @@ class _EndedStep(NamedTuple):
 
 
 def _mean_norm(messages: Sequence[_StepMessage]) -> float | None:
-    """Return the mean norm of the workers' own gradients, or None if no worker had samples."""
-    shares = sum(message.share for message in messages)
-    return sum(message.share * (message.norm or 0.0) for message in messages) / shares if shares else None
+    """Return the mean norm of the gradients that the workers have applied, or None if none of them had samples."""
+    norms = [(message.share, message.norm) for message in messages if message.norm is not None]
+    shares = sum(share for share, _ in norms)
+    return sum(share * norm for share, norm in norms) / shares if shares else None
 
 
 class TrainerLoop(Callback):
@@ -131,7 +132,7 @@ class TrainerLoop(Callback):
         self._checkpoint: Any = call["resume_from_checkpoint"]
         self._batches: list[MicroBatch] = []
         self._norm: float | None = None
-        self._lr: float | None = None
+        self._recent_lrs: dict[int, float] = {}  # by step
         self._has_ended = False
         self._must_restore = False  # Whether `_progress` was loaded, but not yet applied to the Trainer.
         if self._checkpoint and not position.batches:
@@ -167,8 +168,8 @@ class TrainerLoop(Callback):
         trainer.control.should_training_stop = True
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the progress after the latest step whose callbacks have all run."""
-        return self._progress
+        """Return the progress after the latest step whose callbacks have all run, and the recent learning rates."""
+        return self._progress | {"lrs": as_json(sorted(self._recent_lrs.items()))}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue from the progress of a snapshot or another worker, before the next step."""
@@ -181,6 +182,7 @@ class TrainerLoop(Callback):
                     next_step="Undo the change, or start a new run in another run.folder.",
                 )
         self._progress = state_dict
+        self._recent_lrs = dict(state_dict.get("lrs", ()))  # Earlier releases did not store them.
         self._must_restore = True
 
     def on_step_end(self, kit: Any, metrics: StepMetrics) -> None:
@@ -293,16 +295,29 @@ class TrainerLoop(Callback):
             self._batches += batches
         if self._checkpoint:
             self._load_checkpoint_random_state()
+        self._norm = None
         self._fire("on_step_begin")
         self._parameters.store_unfrozen()
         self._random = random_state()
+
+    @property
+    def _lr(self) -> float | None:
+        """The learning rate of the Trainer's latest step."""
+        return self._recent_lrs.get(self._trainer.state.global_step)
+
+    def _record_lr(self) -> None:
+        """Record the next step's learning rate, and keep those of the steps that another worker may still lack."""
+        next_step = self._trainer.state.global_step + 1
+        oldest_step = next_step - self._group.lag
+        self._recent_lrs = {step: lr for step, lr in self._recent_lrs.items() if step >= oldest_step}
+        self._recent_lrs[next_step] = private.learning_rate(self._trainer)
 
     def _update(self) -> bool:
         """Compute and apply the step, and return whether it was completed."""
         kit = self._kit
         counters_before = self._counters.read()
         session = kit.session
-        self._lr = private.learning_rate(self._trainer)
+        self._record_lr()
 
         def fire_unless_replayed(event: str, *_: object) -> None:
             if kit.session is session:
@@ -335,6 +350,8 @@ class TrainerLoop(Callback):
         trainer = self._trainer
         reader = self._reader
         group = self._group
+        if self._kit.leader_progress is not None:  # After a failure, the schedule may have jumped past this step.
+            self._recent_lrs |= dict(self._leader_state().get("lrs", ()))
         for batch in self._batches:
             private.count_inputs(trainer, batch.inputs)
         self._batches = []
@@ -416,7 +433,8 @@ class TrainerLoop(Callback):
             return None
         messages = [_StepMessage._make(row) for row in rows]
         self._receive(step, rows, is_current=not group.is_new or group.is_alone)
-        if not group.is_synchronous and (norm := _mean_norm(messages)) is not None:
+        has_common_norm = group.is_synchronous and self._norm is not None
+        if not has_common_norm and (norm := _mean_norm(messages)) is not None:
             self._norm = norm
         return messages
 

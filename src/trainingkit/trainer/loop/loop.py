@@ -314,14 +314,15 @@ class Loop:
 
     def report_interrupted(self) -> None:
         """Report a step that was applied before a peer failure interrupted it, using this rank's local metrics."""
-        attempt = self.runtime.engine.unreported
-        self.runtime.engine.unreported = None
-        if attempt is None:
+        engine = self.runtime.engine
+        if engine.unreported is None:
             return
+        attempt, lrs = engine.unreported
+        engine.unreported = None
         state = self.state
         state.step = attempt.step
         seconds, phases = state.clock.lap()
-        lr = max((float(group["lr"]) for group in state.optimizer.param_groups), default=0.0)
+        lr = max(lrs, default=0.0)
         metrics = StepMetrics(state.step, attempt.loss, attempt.tokens, lr, attempt.grad_norm, seconds, phases)
         metrics.local_loss = attempt.loss
         metrics.local_tokens = attempt.tokens

@@ -73,7 +73,7 @@ class StepEngine:
 
     Attributes:
         loss_source: The source for loss functions.
-        unreported: The attempt whose update has been applied, until the caller has reported its step.
+        unreported: The attempt whose update has been applied, and its learning rates, until the caller reports it.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class StepEngine:
         notify: Callable[[str], object],
         solo_speeds: Callable[[], list[float]],
     ) -> None:
-        self.unreported: Attempt | None = None
+        self.unreported: tuple[Attempt, list[float]] | None = None
         self._synchronous = SynchronousStep(state, sync, buffers)
         self._local = LocalStep(state, sync, buffers)
         self._hidden = None if sync.hidden is None else HiddenStep(state, sync, buffers, late_update)
@@ -244,7 +244,7 @@ class StepEngine:
         groups, read_probe = self._probed
         state.is_updating = skip_reason is None
         if self._accumulator.kind.update(is_skipped=skip_reason is not None):
-            self.unreported = attempt
+            self.unreported = attempt, lrs
             failpoint("step.applied", state.step)
         stats = self._sync.commit() if skip_reason is None else self._accumulator.kind.abort()
         clock.add(("update",), self._update_began, clock.mark())
