@@ -203,17 +203,18 @@ def test_two_hosts_join_and_one_is_killed_while_another_lags(tmp_path, codec, ki
 
 
 @long
-def test_a_host_logs_the_learning_rate_of_a_step_that_only_another_has_taken(tmp_path):
-    check_kill_while_a_host_lags(tmp_path, DELAYED, 0, 33, leads_to=35)
+def test_a_host_logs_the_learning_rate_of_a_step_that_only_another_host_has_taken(tmp_path):
+    check_kill_while_a_host_lags(tmp_path, DELAYED, 0, 33, leader_step=35)
 
 
 @long
-def test_a_host_logs_the_gradient_norm_of_a_synchronous_step_that_only_another_has_applied(tmp_path):
-    check_kill_while_a_host_lags(tmp_path, "none", 0, 35, leads_to=35, loses_exchange=True)
+def test_a_host_logs_the_gradient_norm_of_a_synchronous_step_that_only_another_host_has_applied(tmp_path):
+    check_kill_while_a_host_lags(tmp_path, "none", 0, 35, leader_step=35, loses_exchange=True)
 
     _, log = read_result(tmp_path / "h1")
     _, plain_log = read_result(tmp_path / "plain")
     expected = [entry.get("grad_norm", 0) for entry in plain_log]
+    assert any(expected)
     assert [entry.get("grad_norm", 0) for entry in log] == pytest.approx(expected, rel=1e-4)
 
 

@@ -31,7 +31,7 @@ DEFAULTS = {
     "traces": True,
     "far_ahead": [],  # Each has a step, and the rank that must begin the second after it before the other begins it.
     "held_out": 4,
-    "leads_to": None,  # The step that the third host applies before the kill, while the lagging one makes no progress.
+    "leader_step": None,  # The kill waits until a third host has computed this step.
     "loses_exchange": False,  # Whether the lagging host takes part in its step's exchange, but misses the result.
 }
 OPTIONS = DEFAULTS | json.loads(sys.argv[1])
@@ -62,8 +62,8 @@ def kill_host():
 
 
 def is_kill_due(step, control):
-    if OPTIONS["leads_to"]:
-        return any(CONTROL.parent.glob(f"*/computed-{OPTIONS['leads_to']}"))
+    if OPTIONS["leader_step"]:
+        return any(CONTROL.parent.glob(f"*/computed-{OPTIONS['leader_step']}"))
     return control.should_log or any(CONTROL.parent.glob(f"*/began-{step + 1}-*"))
 
 
@@ -75,19 +75,20 @@ def wait_for_interruption():
         time.sleep(0.01)
 
 
-def lag(step):
-    """Fall behind the other hosts in `step`, until one of them is killed."""
+def fall_behind():
+    """Fall behind the other hosts in the current step, until one of them is killed."""
     from trainingkit.core.errors import PeerLost
     from trainingkit.core.failpoints import add_handler
 
-    def lose_exchange(name, completed_steps):
-        if (name, completed_steps) == ("step.exchanged", step - 1):
+    def lose_exchange(name, _completed_steps):
+        if name == "step.exchanged" and OPTIONS["loses_exchange"]:
+            OPTIONS["loses_exchange"] = False
             wait_for_interruption()
             raise PeerLost("The last message was lost with its sender.")
 
     if OPTIONS["loses_exchange"]:
         add_handler(lose_exchange)
-    elif OPTIONS["leads_to"]:
+    elif OPTIONS["leader_step"]:
         wait_for_interruption()
     else:
         while not (CONTROL.parent / "killed").exists():
@@ -111,7 +112,7 @@ class Trace(hf.TrainerCallback):
         while [step, 1 - rank()] in OPTIONS["ahead"] and not (CONTROL / f"began-{step + 1}-{1 - rank()}").exists():
             time.sleep(0.01)
         if str(step) == os.environ.get("LAGGING_STEP"):
-            lag(step)
+            fall_behind()
 
     def on_pre_optimizer_step(self, args, state, control, model, **_):
         assert model.first.weight.grad is not None

@@ -51,7 +51,7 @@ class _StepMessage(NamedTuple):
 
     Attributes:
         results, late_report: Those of its `TrainerSource`.
-        norm: The norm of the gradient that it has clipped, or None if a failure has prevented its update.
+        norm: The norm of the gradient that it has clipped, or None if it has not applied the step itself.
         seconds, pace: Its `WorkerGroup.own_seconds` and its `Pace.report`.
         merges: Its `CallbackWeights.list_merges`.
         writes: Its `WriteReport`.
@@ -96,10 +96,10 @@ class _EndedStep(NamedTuple):
 
 
 def _mean_norm(messages: Sequence[_StepMessage]) -> float | None:
-    """Return the mean norm of the gradients that the workers have applied, or None if none of them had samples."""
-    norms = [(message.share, message.norm) for message in messages if message.norm is not None]
-    shares = sum(share for share, _ in norms)
-    return sum(share * norm for share, norm in norms) / shares if shares else None
+    """Return the mean norm of the workers' own gradients, or None if no worker with samples has reported one."""
+    reported = [(message.share, message.norm) for message in messages if message.norm is not None]
+    shares = sum(share for share, _ in reported)
+    return sum(share * norm for share, norm in reported) / shares if shares else None
 
 
 class TrainerLoop(Callback):
@@ -132,6 +132,7 @@ class TrainerLoop(Callback):
         self._checkpoint: Any = call["resume_from_checkpoint"]
         self._batches: list[MicroBatch] = []
         self._norm: float | None = None
+        self._next_lr = 0.0
         self._recent_lrs: dict[int, float] = {}  # by step
         self._has_ended = False
         self._must_restore = False  # Whether `_progress` was loaded, but not yet applied to the Trainer.
@@ -186,8 +187,11 @@ class TrainerLoop(Callback):
         self._must_restore = True
 
     def on_step_end(self, kit: Any, metrics: StepMetrics) -> None:
-        """Note the gradient norm for the Trainer's log."""
+        """Note the gradient norm and the learning rate for the Trainer's log."""
         self._norm = metrics.grad_norm
+        oldest_step = metrics.step - self._group.lag  # After a failure, a lagging worker needs the rates since then.
+        self._recent_lrs = {step: lr for step, lr in self._recent_lrs.items() if step >= oldest_step}
+        self._recent_lrs[metrics.step] = self._next_lr
 
     def on_world_change(self, kit: Any) -> None:
         """Forget what only the previous workers have agreed on."""
@@ -305,19 +309,12 @@ class TrainerLoop(Callback):
         """The learning rate of the Trainer's latest step."""
         return self._recent_lrs.get(self._trainer.state.global_step)
 
-    def _record_lr(self) -> None:
-        """Record the next step's learning rate, and keep those of the steps that another worker may still lack."""
-        next_step = self._trainer.state.global_step + 1
-        oldest_step = next_step - self._group.lag
-        self._recent_lrs = {step: lr for step, lr in self._recent_lrs.items() if step >= oldest_step}
-        self._recent_lrs[next_step] = private.learning_rate(self._trainer)
-
     def _update(self) -> bool:
         """Compute and apply the step, and return whether it was completed."""
         kit = self._kit
         counters_before = self._counters.read()
         session = kit.session
-        self._record_lr()
+        self._next_lr = private.learning_rate(self._trainer)
 
         def fire_unless_replayed(event: str, *_: object) -> None:
             if kit.session is session:
@@ -351,7 +348,7 @@ class TrainerLoop(Callback):
         reader = self._reader
         group = self._group
         if self._kit.leader_progress is not None:  # After a failure, the schedule may have jumped past this step.
-            self._recent_lrs |= dict(self._leader_state().get("lrs", ()))
+            self._recent_lrs = dict(self._leader_state().get("lrs", ()))
         for batch in self._batches:
             private.count_inputs(trainer, batch.inputs)
         self._batches = []
@@ -433,9 +430,10 @@ class TrainerLoop(Callback):
             return None
         messages = [_StepMessage._make(row) for row in rows]
         self._receive(step, rows, is_current=not group.is_new or group.is_alone)
-        has_common_norm = group.is_synchronous and self._norm is not None
-        if not has_common_norm and (norm := _mean_norm(messages)) is not None:
+        if not group.is_synchronous and (norm := _mean_norm(messages)) is not None:
             self._norm = norm
+        if self._norm is None:
+            self._norm = next((message.norm for message in messages if message.norm is not None), None)
         return messages
 
     def _is_behind(self, step: int) -> bool:

@@ -314,15 +314,14 @@ class Loop:
 
     def report_interrupted(self) -> None:
         """Report a step that was applied before a peer failure interrupted it, using this rank's local metrics."""
-        engine = self.runtime.engine
-        if engine.unreported is None:
+        attempt = self.runtime.engine.unreported
+        self.runtime.engine.unreported = None
+        if attempt is None:
             return
-        attempt, lrs = engine.unreported
-        engine.unreported = None
         state = self.state
         state.step = attempt.step
         seconds, phases = state.clock.lap()
-        lr = max(lrs, default=0.0)
+        lr = max(self.runtime.engine.lrs, default=0.0)
         metrics = StepMetrics(state.step, attempt.loss, attempt.tokens, lr, attempt.grad_norm, seconds, phases)
         metrics.local_loss = attempt.loss
         metrics.local_tokens = attempt.tokens

@@ -73,7 +73,8 @@ class StepEngine:
 
     Attributes:
         loss_source: The source for loss functions.
-        unreported: The attempt whose update has been applied, and its learning rates, until the caller reports it.
+        unreported: The attempt whose update has been applied, until the caller has reported its step.
+        lrs: The parameter groups' learning rates in the latest step, from before the schedule advanced.
     """
 
     def __init__(
@@ -95,7 +96,8 @@ class StepEngine:
         notify: Callable[[str], object],
         solo_speeds: Callable[[], list[float]],
     ) -> None:
-        self.unreported: tuple[Attempt, list[float]] | None = None
+        self.unreported: Attempt | None = None
+        self.lrs: list[float] = []
         self._synchronous = SynchronousStep(state, sync, buffers)
         self._local = LocalStep(state, sync, buffers)
         self._hidden = None if sync.hidden is None else HiddenStep(state, sync, buffers, late_update)
@@ -240,11 +242,11 @@ class StepEngine:
         """
         state = self._state
         clock = self._clock
-        lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
+        self.lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
         state.is_updating = skip_reason is None
         if self._accumulator.kind.update(is_skipped=skip_reason is not None):
-            self.unreported = attempt, lrs
+            self.unreported = attempt
             failpoint("step.applied", state.step)
         stats = self._sync.commit() if skip_reason is None else self._accumulator.kind.abort()
         clock.add(("update",), self._update_began, clock.mark())
@@ -275,7 +277,7 @@ class StepEngine:
             committed=skip_reason is None,
             reason=skip_reason,
             stats=stats,
-            lrs=lrs,
+            lrs=self.lrs,
             groups=groups,
             probe=read_probe(),
             control=self._control,
