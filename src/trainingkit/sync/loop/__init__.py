@@ -1,0 +1,1 @@
+"""Protect the weights of a user's training loop while the ranks take local steps."""
