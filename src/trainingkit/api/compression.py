@@ -17,13 +17,13 @@ from trainingkit.codec.spec import split_flags
 from trainingkit.config.rules import Feature, check_features
 from trainingkit.core.logging import LOG
 from trainingkit.optim.check_optimizer import unwrap_optimizer
-from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync, unused_codec_notice
 from trainingkit.sync.build_local import build_for_script
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.driver.speed import SpeedLog
 from trainingkit.sync.every import split_hidden, streams, takes_local_steps
 from trainingkit.sync.hooks import keep_with_model
+from trainingkit.sync.loop_contract import COMPRESS
 from trainingkit.sync.parameters import trainable_parameters
 from trainingkit.sync.resume.checkpoints import add_replica_checkpoints
 from trainingkit.sync.section import AUTO_CODEC
@@ -124,7 +124,7 @@ def compress(
     elif takes_local_steps(codec):
         sync = build_for_script(model, optimizer, codec, **settings)
     else:
-        sync = build_sync(model, codec, optimizer=optimizer, auto=AutoSettings(for_script=True), **settings)
+        sync = build_sync(model, codec, optimizer=optimizer, contract=COMPRESS, **settings)
     if not sharded:
         add_replica_checkpoints(sync, model, optimizer)
         if _may_span_hosts(sync):

@@ -36,6 +36,7 @@ from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.hooks import ModuleHook
+from trainingkit.sync.loop_contract import COMPRESS
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.resume.checkpoints import add_checkpoints
 from trainingkit.sync.script.loop_checks import check_weight
@@ -68,13 +69,15 @@ def compress_sharded(
     status_group = None
     if takes_local_steps(codec):
         view: Any = ShardOptimizerView(optimizer, shards) if optimizer is not None else None
-        inner = build_local_steps(shards, view, codec, group=group, all_agree=script_model.all_agree, **settings)
+        inner = build_local_steps(
+            shards, view, codec, group=group, all_agree=script_model.all_agree, contract=COMPRESS, **settings
+        )
         if group.size() > 1:
             status_group = new_group(dist.get_process_group_ranks(group), settings["timeout_s"])
     else:
         # The script owns its gradients, and may keep them across exchanges.
         ddp = wrap_in_ddp(shards, group, bucket_mb=None, kind=StepDDP, bucket_views=False)
-        inner = build_sync(ddp, codec, **settings)
+        inner = build_sync(ddp, codec, contract=COMPRESS, **settings)
     inner.follow_script(status_group, script_model)
     return add_checkpoints(ShardedSync(script_model, shards, inner), script_model, group)
 

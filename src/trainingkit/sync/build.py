@@ -50,11 +50,21 @@ from trainingkit.sync.auto.policy import (
 )
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import RowExchange, detect_lost_peers
-from trainingkit.sync.every import FINAL_CODEC, FP32_CODEC, Hidden, parse_hidden, split_hidden, streams
+from trainingkit.sync.every import (
+    FINAL_CODEC,
+    FP32_CODEC,
+    Hidden,
+    parse_every,
+    parse_hidden,
+    split_hidden,
+    streams,
+    takes_local_steps,
+)
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 from trainingkit.sync.gradients.resumed_buckets import REBUILD_STEPS, ResumedBuckets
 from trainingkit.sync.gradients.step_ddp import StepDDP, VectorsLastDDP
+from trainingkit.sync.loop_contract import RECIPE, LoopContract
 from trainingkit.sync.modes.hidden import BATCH_NORMS, can_hide, check_hiding, has_room_to_hide, has_stateful_buffers
 from trainingkit.sync.modes.synchronous import SynchronousMode
 from trainingkit.sync.parameters import (
@@ -106,6 +116,7 @@ def build_sync(
     topology: Topology | None = None,
     choose_owners: bool = True,
     host_replicas: bool = False,
+    contract: LoopContract = RECIPE,
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
 
@@ -121,13 +132,14 @@ def build_sync(
         islands: Groups of ranks that share a fast network, or "off". "auto" uses the hosts, or measures the links.
         auto: Limits for the codec "auto".
         adaptive: Let each bucket use its own number format within the codec's total bytes. Requires `normalise`.
-        optimizer: Required for the prefix "hidden|". It also allows "auto" to switch to local steps, and the loop must
-            then call `commit` or `abort` at every step, unless `auto.for_script` is set.
+        optimizer: Required for the prefix "hidden|". It also allows "auto" to switch to local steps.
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
         embeddings: Also compress embeddings and the output head. By default, only "auto" does.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
         shard_two_ranks, topology, choose_owners: See `core.exchange_plan.plan_exchange`.
         host_replicas: See `set_up_exchange`. The loop must then call `average_in_host` in local steps.
+        contract: What the loop guarantees. If it names no optimizers, hidden and local steps begin with synchronous
+            ones that use the same codec, and the loop's driver starts them later.
 
     Raises:
         ConfigError: If the model is not wrapped in DDP, has sparse gradients or already has a communication hook, or if
@@ -141,6 +153,9 @@ def build_sync(
             expected="torch.nn.parallel.DistributedDataParallel",
             next_step=_wrapping_advice(model),
         )
+    defers_prefix = not contract.names_optimizers and (takes_local_steps(codec) or split_hidden(codec)[1])
+    if defers_prefix:
+        codec = parse_every(codec).message_codec if takes_local_steps(codec) else split_hidden(codec)[0]
     prefix = parse_hidden(codec)
     if prefix != Hidden() and not isinstance(model, StepDDP):
         raise ConfigError(
@@ -193,6 +208,8 @@ def build_sync(
         residuals=residuals,
         tuner=tuner,
         always_hides=hidden,
+        defers_prefix=defers_prefix,
+        contract=contract,
     )
     mode = builder.build(optimizer)
     ranks = dist.get_process_group_ranks(ddp_process_group(model))
@@ -200,10 +217,10 @@ def build_sync(
     may_stream = optimizer is not None and any(level.streams for level in mode.policy.levels)
     # Hidden and local steps never run together, so they share one group for their small messages.
     group = new_group(ranks, timeout_s) if may_hide or may_stream else None
-    sync = Synchronizer(mode, [] if optimizer is None else [optimizer], group, mode.replica)
+    sync = Synchronizer(mode, [] if optimizer is None else [optimizer], group, mode.replica, contract=contract)
     if may_hide and group is not None:
         sync.allow_hiding(group, prefix if hidden else None)
-    if sync.may_switch and auto.for_script:
+    if sync.may_switch and not contract.reports_steps:
         sync.follow_script(new_group(ranks, timeout_s))
     elif builder.hides_in_script:
         sync.follow_script(None)
@@ -246,6 +263,8 @@ class _CompressionBuilder:
     residuals: str
     tuner: Tuner | None
     always_hides: bool
+    defers_prefix: bool
+    contract: LoopContract
     _codecs: dict[str, Codec] = field(default_factory=dict)
     _compiled: set[tuple[str, bool]] = field(default_factory=set)
 
@@ -266,13 +285,13 @@ class _CompressionBuilder:
         if self.codec != AUTO_CODEC:
             return build_fixed_policy(self.codec, warmup_steps=self.warmup_steps, normalise=self.normalise)
         ddp = self.ddp
-        local_steps = optimizer is not None or self.auto.watches_loop
+        local_steps = optimizer is not None or not self.contract.names_optimizers
         hides = can_hide(ddp, optimizer) and not self.adaptive
         if self.auto.replay is not None:
             return build_replay_policy(
                 self.auto.replay, self._compile, embeddings=self.embeddings, local_steps=local_steps, can_hide=hides
             )
-        levels = list_auto_levels(self.auto, local_steps=local_steps)
+        levels = list_auto_levels(self.auto, self.contract, local_steps=local_steps)
         group = ddp_process_group(ddp)
         self._add_codecs(levels)
         control = new_group(dist.get_process_group_ranks(group), self.timeout_s)
@@ -296,7 +315,7 @@ class _CompressionBuilder:
             can_hide=hides and self._is_safe_to_hide(optimizer),
             finetuning=self.auto.finetuning,
         )
-        if self.auto.watches_loop and ddp.broadcast_buffers:
+        if self.contract.agrees_every_step and ddp.broadcast_buffers:
             norms = [module for module in ddp.modules() if isinstance(module, BATCH_NORMS)]
             costs = replace(costs, buffer_bytes=sum(buffer.nbytes for norm in norms for buffer in norm.buffers()))
         return AutoPolicy(
@@ -304,6 +323,7 @@ class _CompressionBuilder:
             self.auto,
             network,
             costs,
+            contract=self.contract,
             load=cache(self._predict_load),
             rows_exchange=RowExchange(control, Measurement.width()),
             prepare=self._compile,
@@ -388,11 +408,11 @@ class _CompressionBuilder:
         setup = self._exchange
         low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
         reorders_buckets = bool(ddp.static_graph) or not ddp.find_unused_parameters  # after the first backward pass
-        always_compresses = low_rank or policy.slow_link or self.auto.always_compresses
-        is_named_local = self.auto.watches_loop and self.auto.always_compresses
-        is_lossless = (self.always_hides or is_named_local) and FP32_CODEC in self._codecs
+        always_compresses = low_rank or policy.slow_link or self.defers_prefix
+        is_lossless = (self.always_hides or self.defers_prefix) and FP32_CODEC in self._codecs
         exempt = self._codecs[FP32_CODEC] if is_lossless else self._exempt_codec
-        resumes_buckets = self.auto.for_script and not self.always_hides
+        has_script_buckets = not self.contract.reports_steps and not isinstance(ddp, StepDDP)
+        resumes_buckets = has_script_buckets and not self.always_hides
         try:
             compressed = SynchronousMode(
                 ddp,

@@ -30,6 +30,7 @@ from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.local_steps.fragment import AllAgree, assign_layers, build_fragments, decide_alone
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, build_correction
+from trainingkit.sync.loop_contract import COMPRESS, RECIPE, LoopContract
 from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.parameters import (
     compressed_names,
@@ -74,6 +75,7 @@ def build_local_steps(
     topology: Topology | None = None,
     choose_owners: bool = True,
     host_replicas: bool = False,
+    contract: LoopContract = RECIPE,
 ) -> Sync:
     """Build a synchronizer for local steps, starting from rank 0's weights. All ranks must call this.
 
@@ -140,6 +142,7 @@ def build_local_steps(
         bucket_bytes=bucket_bytes,
         all_agree=all_agree,
         correction=correction,
+        contract=contract,
     )
 
 
@@ -154,6 +157,7 @@ def assemble_sync(
     bucket_bytes: int,
     all_agree: AllAgree = decide_alone,
     correction: LrCorrection | None = None,
+    contract: LoopContract = RECIPE,
 ) -> Synchronizer:
     """Build the synchronizer on an existing transport, for replicas that are already equal. Nothing is sent.
 
@@ -167,7 +171,7 @@ def assemble_sync(
     """
     fragments = build_fragments(named, spec.every, wire, bucket_bytes=bucket_bytes, all_agree=all_agree)
     local = LocalMode(model, [optimizer], spec, fragments, wire, ranks=ranks, correction=correction)
-    return Synchronizer(local, [optimizer], replica=wire and wire.replica)
+    return Synchronizer(local, [optimizer], replica=wire and wire.replica, contract=contract)
 
 
 def build_for_script(
@@ -181,7 +185,7 @@ def build_for_script(
         group = ddp_process_group(model)
     else:
         group = dist.group.WORLD if dist.is_initialized() else None
-    sync = build_local_steps(model, optimizer, text, group=group, timeout_s=timeout_s, **settings)
+    sync = build_local_steps(model, optimizer, text, group=group, timeout_s=timeout_s, contract=COMPRESS, **settings)
     ranks = dist.get_process_group_ranks(group) if group is not None else [0]
     sync.follow_script(new_group(ranks, timeout_s) if len(ranks) > 1 else None)
     return sync

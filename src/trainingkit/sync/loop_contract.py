@@ -27,7 +27,7 @@ class LoopContract:
     Args:
         runs_user_code: Whether code that TrainingKit does not control may read or write the weights.
         reports_steps: Whether the loop calls `begin`, and `commit` or `abort`. Otherwise hooks detect its steps.
-        takes_equal_steps: Whether all ranks take the same number of steps, so that local steps can be timed and changed.
+        takes_equal_steps: Whether all ranks take equally many steps, so that local steps can be timed and changed.
         agrees_every_step: Whether the ranks exchange a status in each backward pass that DDP would synchronize. That
             keeps them within one step of each other. DDP then still runs, and only its exchange is bypassed.
         names_optimizers: Whether the optimizers are known at the start. Otherwise the first steps must show them.

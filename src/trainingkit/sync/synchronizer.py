@@ -40,6 +40,7 @@ from trainingkit.sync.host_state import align_host_optimizers, merge_host_states
 from trainingkit.sync.local_steps.fragment import build_fragments, group_into_buckets
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, corrects_lr
 from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
+from trainingkit.sync.loop_contract import RECIPE, LoopContract
 from trainingkit.sync.loop_traits import Steps, find_obstacle, read_traits
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.hidden import HiddenMode
@@ -64,6 +65,7 @@ class Synchronizer(Sync):
         optimizers: The model's optimizers, if they are known yet (`bind_optimizers`).
         correction_group: A Gloo group that is idle during local steps, if the policy may start `stream`.
         replica: This host's ranks, if each host is one replica.
+        contract: What the training loop guarantees, and what it was promised.
 
     Attributes:
         local: The local mode while it is active, otherwise None.
@@ -76,8 +78,11 @@ class Synchronizer(Sync):
         optimizers: Sequence[Optimizer] = (),
         correction_group: dist.ProcessGroup | None = None,
         replica: HostReplica | None = None,
+        *,
+        contract: LoopContract = RECIPE,
     ) -> None:
         super().__init__(base_mode.module, ranks=base_mode.ranks)
+        self.contract = contract
         self.local = base_mode if isinstance(base_mode, LocalMode) else None
         self._base_mode = base_mode
         self._synchronous = base_mode if isinstance(base_mode, SynchronousMode) else None

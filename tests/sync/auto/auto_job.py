@@ -18,6 +18,7 @@ from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.loop_contract import RECIPE, LoopContract
 
 Shapes = tuple[tuple[int, int], ...]
 DISTILGPT2: Shapes = ((50257, 768), (1024, 768), *((768, 2304), (768, 768), (768, 3072), (3072, 768)) * 6)
@@ -80,12 +81,13 @@ class Job:
     can_hide: bool = True
     slowness: Sequence[float] = ()
     settings: AutoSettings = field(default_factory=AutoSettings)
+    contract: LoopContract = RECIPE
 
     def __post_init__(self) -> None:
         self.used: list[Level] = []
         self.compiled: set[str] = set()
         self._random = random.Random(0)
-        levels = list_auto_levels(self.settings, local_steps=True)
+        levels = list_auto_levels(self.settings, self.contract, local_steps=True)
         self.policy = AutoPolicy(
             levels,
             self.settings,
@@ -97,6 +99,7 @@ class Job:
                 self.can_hide,
                 self.settings.finetuning,
             ),
+            contract=self.contract,
             load=self.load,
             rows_exchange=cast(Any, EqualRanks(self.slowness or [1.0] * self.ranks)),
             prepare=lambda level: self.compiled.add(level.codec),

@@ -16,6 +16,7 @@ from trainingkit.sync.auto.auto_policy import STABLE_STEPS
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, is_watched, released_levels, stored_levels
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.auto.quality_floor import FIRST_RETRY_STEPS
+from trainingkit.sync.loop_contract import COMPRESS, RECIPE
 
 
 def find_level_change_steps(job: Job) -> list[int]:
@@ -167,8 +168,8 @@ def test_streaming_resumes_and_respects_uncompressed_embeddings() -> None:
 
 
 def test_script_waits_for_several_timed_steps_before_starting_local_steps() -> None:
-    for for_script, start in ((False, 1), (True, 6)):
-        job = Job(0.05, SMOLLM2_LORA, settings=AutoSettings(for_script=for_script)).run(8)
+    for contract, start in ((RECIPE, 1), (COMPRESS, 6)):
+        job = Job(0.05, SMOLLM2_LORA, contract=contract).run(8)
         assert [level.local_steps for level in job.used].index(True) == start
 
 

@@ -42,13 +42,13 @@ from trainingkit.launch.workers.job_reports import UNCOMPRESSED, RankReport
 from trainingkit.sync.alignment import align_model
 from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.levels import LevelChange
-from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.auto.rule import quality_note
 from trainingkit.sync.build import NOTHING_COMPRESSED, build_sync, unused_codec_notice
 from trainingkit.sync.driver.speed import LoopTimer
 from trainingkit.sync.every import parse_every, split_hidden, streams, takes_local_steps
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import call_uncompiled, keep_with_model
+from trainingkit.sync.loop_contract import LAUNCH
 from trainingkit.sync.loop_traits import Trait
 from trainingkit.sync.parameters import sparse_names, unsupported_names
 from trainingkit.sync.script.drift import DriftCheck
@@ -426,16 +426,14 @@ def compress_replica(ddp: DistributedDataParallel, setting: str) -> Synchronizer
     if names := sparse_names(ddp.module) + unsupported_names(ddp.module):
         notify(f"Note: This model is not compressed, because codecs do not support the gradient of {names[0]}.")
         return None
-    # Hidden and local steps begin with synchronous ones, which use the same codec.
     spec = parse_every(codec) if takes_local_steps(codec) else None
-    gradient_codec = split_hidden(codec)[0] if spec is None else spec.message_codec
     sync = build_sync(
         ddp,
-        gradient_codec,
+        codec,
         timeout_s=_read_timeout_s(ddp),
         normalise="normalise" in flags,
         embeddings=True if "embeddings" in flags or (spec and spec.every.embeddings) else None,
-        auto=AutoSettings(for_script=True, watches_loop=True, always_compresses=gradient_codec != codec),
+        contract=LAUNCH,
         residuals=SPARE_GPU,
         host_replicas=prefers_host_replicas(codec),
     )

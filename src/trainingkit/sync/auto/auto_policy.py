@@ -45,6 +45,7 @@ from trainingkit.sync.auto.policy import AutoSettings, Policy
 from trainingkit.sync.auto.quality_floor import QualityFloor
 from trainingkit.sync.auto.rule import SLACK, Choice, forecast_choice, quality_note
 from trainingkit.sync.control import RowExchange
+from trainingkit.sync.loop_contract import LoopContract
 
 STATE_VERSION = 3
 """The version of the saved state. Versions 1 (which has no number) and 2 hold a level, but no link or compute time."""
@@ -71,10 +72,10 @@ ONE_HOST_LINK = Link(1e12)
 """Stands for the link between the ranks of one host, which is not probed."""
 
 
-def list_auto_levels(settings: AutoSettings, *, local_steps: bool) -> tuple[Level, ...]:
+def list_auto_levels(settings: AutoSettings, contract: LoopContract, *, local_steps: bool) -> tuple[Level, ...]:
     """Return the levels that "auto" may choose, followed by those needed to resume runs of earlier releases."""
     max_every = settings.max_every if local_steps else 1
-    released = released_levels(1 if settings.for_script else max_every)
+    released = released_levels(max_every if contract.reports_steps else 1)
     return tuple(dict.fromkeys((*stored_levels(max_every), *released)))
 
 
@@ -83,6 +84,7 @@ class AutoPolicy(Policy):
 
     Args:
         levels: The result of `list_auto_levels`. The rule may also choose their hidden forms.
+        contract: If it names no optimizers, local steps wait for `review_loop`.
         load: Predicts the traffic at one of `levels`, until DDP has formed its buckets.
         rows_exchange: Gathers the measurements of all ranks.
         prepare: Compiles a level's kernels. All ranks call it before the level's first exchange.
@@ -104,6 +106,7 @@ class AutoPolicy(Policy):
         network: Network,
         costs: JobCosts,
         *,
+        contract: LoopContract,
         load: PredictLoad,
         rows_exchange: RowExchange,
         prepare: Callable[[Level], None],
@@ -113,6 +116,7 @@ class AutoPolicy(Policy):
         self.slow_link = network.slow_link is not None
         self.on_change: Callable[[LevelChange], None] = self._log_change
         self._settings = settings
+        self._contract = contract
         self._network = network
         self._costs = costs
         self._predict_load = load
@@ -122,7 +126,7 @@ class AutoPolicy(Policy):
         self._refusal: Callable[[], str] = lambda: ""
         self._unprepared: Level | None = None
         self._pending_refusal = ""
-        self._awaits_review = settings.watches_loop
+        self._awaits_review = not contract.names_optimizers
         self._restart()
         self.changes = [self.first_change(0)]
 
@@ -239,14 +243,14 @@ class AutoPolicy(Policy):
         limits = {} if self._limits_lifted else self._limits()
         default = MAX_EVERY
         if self._from_first_release:
-            default = 1 if settings.for_script else RELEASED_MAX_EVERY
+            default = RELEASED_MAX_EVERY if self._contract.reports_steps else 1
         local_steps = local_steps and settings.may_take_local_steps and not self._no_local_steps
         max_every = (settings.max_every or default) if local_steps else 1
         levels = all_levels(
             max_every,
             embeddings=self.embeddings,
-            saves_shared_weights=settings.switches_once,
-            is_lockstep=settings.watches_loop,
+            saves_shared_weights=not self._contract.shares_between_steps,
+            is_lockstep=self._contract.agrees_every_step,
         )
         levels = [level for level in levels if level in self.levels and self._floor.allows(level)]
         return [level for level in levels if within_limits(level, **limits)]
@@ -511,7 +515,7 @@ class AutoPolicy(Policy):
         current = self.level
         decision = self._forecast(self.link)
         # Local steps that cannot be changed later must not rest on the first step.
-        is_too_early = self._awaits_review or (self._settings.switches_once and not self._checked)
+        is_too_early = self._awaits_review or not (self._contract.takes_equal_steps or self._checked)
         # Ending them may take minutes, so they do not rest on a guess about the warm-up either.
         self._awaits_warm_step = share < 1.0 and decision.choice.level.local_steps and not current.local_steps
         is_provisional = self._awaits_warm_step or (is_too_early and decision.choice.level.local_steps)

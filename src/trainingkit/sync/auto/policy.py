@@ -207,7 +207,6 @@ class AutoSettings:
         max_every: Maximum steps between exchanges. None allows `levels.MAX_EVERY`. Setting it favors local steps.
         replay: The `decisions.jsonl` of a run whose level changes are replayed.
         shared: Fraction of codec time that delays training. It is 1 if both use the same cores.
-        for_script: Detect the steps of a loop that calls neither `commit` nor `abort` (`ScriptDriver`).
         may_hide: Whether the rule may hide the exchange. That takes two more copies of the trainable weights, and a
             loop that neither reads nor writes the weights between steps.
         local_workers: The number of workers that share this host's memory.
@@ -216,8 +215,6 @@ class AutoSettings:
         pretraining: Describes the run if it is known to start from random weights.
         may_take_local_steps: Whether the rule may choose local steps. Unlike `max_every`, it lets a snapshot have them.
         balances: Whether load balancing will divide the batch by the hosts' speeds.
-        watches_loop: Whether the caller finds the optimizers later, and then calls `AutoPolicy.review_loop`.
-        always_compresses: Whether a named codec also applies to the first steps, in which DDP rebuilds its buckets.
     """
 
     max_ratio: float | None = None
@@ -225,7 +222,6 @@ class AutoSettings:
     max_every: int | None = None
     replay: Path | None = None
     shared: float = 1.0
-    for_script: bool = False
     may_hide: bool = True
     local_workers: int = 1
     link: Link | None = None
@@ -233,13 +229,6 @@ class AutoSettings:
     pretraining: Pretraining | None = None
     may_take_local_steps: bool = True
     balances: bool = False
-    watches_loop: bool = False
-    always_compresses: bool = False
-
-    @property
-    def switches_once(self) -> bool:
-        """Whether local steps can be neither measured nor changed, because the ranks may take unequal numbers."""
-        return self.for_script and not self.watches_loop
 
 
 def build_fixed_policy(codec: str, *, warmup_steps: int | None, normalise: bool) -> FixedPolicy:
