@@ -32,6 +32,7 @@ from trainingkit.kernels import new_flag
 from trainingkit.sync.every import FINAL_CODEC, Every, Stream, is_sparse_stream
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
+from trainingkit.sync.local_steps.pull import PullMeter
 from trainingkit.sync.local_steps.slices import (
     WeightSlice,
 )
@@ -72,6 +73,7 @@ class ModelBucket:
         recomputes: bool = False,
     ) -> None:
         self.slices = slices
+        self.pull = PullMeter()
         self._every = every
         self._wire = wire
         self.sizes = {key: piece.values.numel() for key, piece in slices.items()}
@@ -303,6 +305,7 @@ class ModelBucket:
             self.write(self.global_weights)
             return
         self.add_to_local(torch.sub(self.global_weights, launched, out=mean))
+        self.pull.record(mean)
 
     def find_written(self) -> torch.Tensor:
         """Return a flat mask of the elements that user code has changed, in a model that held the global weights."""

@@ -32,6 +32,7 @@ from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.bucket_parts import BucketPart
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.local_steps.pull import MAX_COSINE
 from trainingkit.sync.parameters import ignored_parameters
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
@@ -124,6 +125,7 @@ class Rounds:
         self, fragments: Sequence[Fragment], module: nn.Module | None, optimizers: Sequence[Optimizer], costs: StepCosts
     ) -> None:
         self.fragments = tuple(fragments)
+        self.is_pulled_apart = False
         self.started = 0
         self.tap: RoundTap | None = None
         self.status_exchange: StatusExchange | None = None
@@ -152,6 +154,7 @@ class Rounds:
                 self._launch_round(fragment)
             if fragment.is_due:
                 self._wait_and_apply(fragment)
+        self.is_pulled_apart |= sum(bucket.pull.cosine - MAX_COSINE for bucket in self.buckets) > 0
 
     def reset_non_finite(self) -> None:
         """Reset every fragment that contains NaN or Inf to the global model."""

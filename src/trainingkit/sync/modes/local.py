@@ -131,6 +131,11 @@ class LocalMode(Mode):
         """Whether there are other ranks and the spec names a codec."""
         return self._wire is not None and self.spec.codec is not None
 
+    @property
+    def is_pulled_apart(self) -> bool:
+        """Whether sync rounds have kept correcting this rank in one direction. It stays true, and ranks may differ."""
+        return self.schedule.is_pulled_apart
+
     def begin(self) -> None:
         """Start a step."""
         if self.correction is not None and not self.detached:
