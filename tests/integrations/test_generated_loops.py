@@ -1,19 +1,28 @@
-"""Under `launch`, generated DDP loops train the program that plain DDP trains.
+"""Under `launch` and `compress`, generated DDP loops train and save the program that plain DDP trains.
 
-With equal data on all ranks, no compression and no rate correction, every training pass must use DDP's weights.
+With equal data on all ranks, no compression and no rate correction, every training pass must use DDP's weights, until
+the script writes values that it has derived from the older, shared weights. The saved weights are a few steps old.
 With unequal data, the loss, the optimizers' settings and the ranks' decisions are compared.
+In both cases, checkpoints must reproduce their evaluations, and restored weights must stay.
 """
 
+import contextlib
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 
-from support.generated_loops import STEPS, Loop, Traits, launched
+from support.generated_loops import STEPS, CompressedLoop, Loop, Traits, launched
 from support.slow_link import pretend_link
+from trainingkit.core.logging import LOG
 from trainingkit.sync.modes.local import LocalMode
 
-SEEDS = 500
+LAUNCH = "launch"
+COMPRESS = "compress"
+SEEDS = {LAUNCH: 500, COMPRESS: 200}
+MAX_AGE = 7
+"""The longest period plus its delay, in steps."""
 SEEDS_PER_TEST = 20
 SPARSE_CODEC = "topk(0.125, chunk=32)|int2"
 """The models are smaller than a chunk of "auto", which would send all of their values."""
@@ -25,10 +34,12 @@ KNOWN_FAULTS = {
     "ignored_experts": Traits(wrappers="expert"),
     "toggled_optimizers": Traits(optimizers="toggled"),
     "frozen_pass_and_direct_forward": Traits(call="forward", habits={"frozen_pass": 0}),
+    "head_fitted_after_training": Traits(ending="fit_head"),
+    "restored_best_weights": Traits(ending="restore_best"),
 }
 
 
-def train_both_ways(context, traits, codec, has_equal_data):
+def train_both_ways(context, way, traits, codec, has_equal_data):
     plain = Loop(traits, has_equal_data=has_equal_data).train()
     local_steps = set()
     end_step = LocalMode.end_step
@@ -37,39 +48,63 @@ def train_both_ways(context, traits, codec, has_equal_data):
         local_steps.add(loop.step)
         return end_step(mode, **keywords)
 
-    with (
-        pretend_link(context, 200.0),
-        launched(codec, checks_drift=True) as notices,
-        mock.patch.object(LocalMode, "end_step", count_step),
-    ):
-        loop = Loop(traits, has_equal_data=has_equal_data)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(pretend_link(context, 200.0))
+        stack.enter_context(mock.patch.object(LocalMode, "end_step", count_step))
+        if way == LAUNCH:
+            notices = stack.enter_context(launched(codec, checks_drift=True))
+            loop = Loop(traits, has_equal_data=has_equal_data)
+        else:
+            notices = []
+            stack.enter_context(mock.patch.object(LOG, "warning", lambda text, *values: notices.append(text % values)))
+            loop = CompressedLoop(traits, codec, has_equal_data=has_equal_data)
+            stack.callback(loop.sync.close)
         ours = loop.train()
-    return plain, ours | {"notices": " ".join(notices), "local_steps": len(local_steps)}
+    return plain, ours | {"notices": " ".join(notices), "local_steps": local_steps}
 
 
-def check_loop(pool, traits, *, ranks=2, is_auto=False, is_sparse=False):
+def assert_weights_of_ddp(plain, ours):
+    local_steps = ours["local_steps"]
+    writes = [passes for step, passes in ours["writes"].items() if local_steps & {step - 1, step, step + 1}]
+    exact = slice(min(writes, default=None))
+    own, expected = (np.concatenate(run["passes"][exact]) for run in (ours, plain))
+    np.testing.assert_allclose(own, expected, rtol=0, atol=1e-4)
+    if not writes:
+        errors = (plain["history"][-MAX_AGE - 1 :] - ours["final_weights"]).abs().amin(0)
+        assert errors.max() < 1e-4, "each saved weight is DDP's of a recent step"
+
+
+def check_loop(pool, way, traits, *, ranks=2, is_auto=False, is_sparse=False):
     """Compare a loop with plain DDP, and return whether most of its steps were local ones."""
     settings = f"4, tau={3 if traits.period % 2 else 1}, keep=0.5" if is_sparse else traits.period
     codec = f"stream({settings})|{SPARSE_CODEC if is_sparse else 'all|int4'}"
-    exact = pool.run(train_both_ways, ranks, traits, f"stream({settings},correct_lr=false)|none", True)
+    exact = pool.run(train_both_ways, ranks, way, traits, f"stream({settings},correct_lr=false)|none", True)
+    unequal = pool.run(train_both_ways, ranks, way, traits, "auto" if is_auto else codec, False)
+    for plain, ours in (*unequal, *exact):
+        for first, second in ours["reproduced"]:
+            assert first == pytest.approx(second, rel=1e-4, abs=1e-7), "the saved model is the reported one"
+        assert ours["loss"] < 1.25 * plain["loss"] + 0.02 * plain["initial_loss"]
     for plain, ours in exact:
-        torch.testing.assert_close(ours["weights"], plain["weights"], rtol=0, atol=1e-4)
-    unequal = pool.run(train_both_ways, ranks, traits, "auto" if is_auto else codec, False)
+        assert_weights_of_ddp(plain, ours)
     _, first = unequal[0]
     for plain, ours in unequal:
         assert ours["settings"] == plain["settings"]
         assert ours["decisions"] == first["decisions"]
-        assert ours["loss"] < 1.25 * plain["loss"] + 0.02 * plain["initial_loss"]
         assert "drifted" not in ours["notices"]
-    return all(ours["local_steps"] > STEPS / 2 for _, ours in (*exact, *unequal))
+        if way == LAUNCH:
+            assert torch.equal(ours["compared"], first["compared"])
+    if traits.split == "shuffled":
+        assert "apart" not in first["notices"]
+    elif traits.wrappers != "expert" and len(first["local_steps"]) > 2 * STEPS:  # An expert absorbs the difference.
+        assert "apart" in first["notices"]
+    return all(len(ours["local_steps"]) > len(ours["history"]) / 2 for _, ours in (*exact, *unequal))
 
 
-def check_seed(pool, seed):
-    traits = Traits.draw(seed)
+def check_seed(pool, way, seed):
+    traits = Traits.draw(seed) if way == LAUNCH else Traits.draw(seed).for_compress()
+    is_auto = seed % 4 == 3 or (way == COMPRESS and seed % 4 == 2)
     try:
-        return check_loop(
-            pool, traits, ranks=3 if seed % 10 == 9 else 2, is_auto=seed % 4 == 3, is_sparse=seed % 4 == 1
-        )
+        return check_loop(pool, way, traits, ranks=3 if seed % 10 == 9 else 2, is_auto=is_auto, is_sparse=seed % 4 == 1)
     except Exception as error:
         error.add_note(f"Seed {seed}: {traits}")
         raise
@@ -77,16 +112,31 @@ def check_seed(pool, seed):
 
 @pytest.mark.parametrize("name", KNOWN_FAULTS)
 def test_loop_streams_and_matches_ddp(pool, name):
-    assert check_loop(pool, KNOWN_FAULTS[name])
+    assert check_loop(pool, LAUNCH, KNOWN_FAULTS[name])
+
+
+@pytest.mark.parametrize("ending", ["restore_best", "copy_best", "fit_head"])
+@pytest.mark.long_variants
+def test_compressed_loop_saves_what_it_has_restored_or_evaluated(pool, ending):
+    assert check_loop(pool, COMPRESS, Traits(ending=ending), is_auto=True)
+
+
+@pytest.mark.long
+@pytest.mark.always
+@pytest.mark.parametrize("is_auto", [False, True])
+@pytest.mark.parametrize("way", SEEDS)
+def test_streaming_ends_if_ranks_have_separate_data(pool, way, is_auto):
+    check_loop(pool, way, Traits(split="separate"), is_auto=is_auto)
 
 
 @pytest.mark.parametrize(
-    "first",
+    ("way", "first"),
     [
-        pytest.param(first, marks=pytest.mark.slow if first else [pytest.mark.long, pytest.mark.always])
-        for first in range(0, SEEDS, SEEDS_PER_TEST)
+        pytest.param(way, first, marks=pytest.mark.slow if first else [pytest.mark.long, pytest.mark.always])
+        for way, seeds in SEEDS.items()
+        for first in range(0, seeds, SEEDS_PER_TEST)
     ],
 )
-def test_generated_loops_match_ddp(pool, first):
-    streamed = [check_seed(pool, seed) for seed in range(first, first + SEEDS_PER_TEST)]
+def test_generated_loops_match_ddp(pool, way, first):
+    streamed = [check_seed(pool, way, seed) for seed in range(first, first + SEEDS_PER_TEST)]
     assert sum(streamed) >= SEEDS_PER_TEST / 3, "synchronous steps would pass the comparisons trivially"

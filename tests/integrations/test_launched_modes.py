@@ -165,17 +165,6 @@ def run_script(context, codec, habits, rate=2e3, before_end=tuple):
         }
 
 
-def assert_agreement(first, second, codec):
-    """Under local steps, only the weights outside evaluations may differ, by little against what training moved."""
-    own = () if codec == HIDDEN else ("weights", "average")
-    assert {**first, **dict.fromkeys(own)} == {**second, **dict.fromkeys(own)}
-    torch.manual_seed(0)
-    initial = nn.Linear(64, 64).weight.detach().flatten()
-    for key in own:
-        one, other = (torch.tensor(result[key][: len(initial)]) for result in (first, second))
-        assert one.dist(other) < 0.5 * one.dist(initial)
-
-
 @pytest.mark.parametrize(
     ("codec", "habits"),
     [
@@ -196,7 +185,7 @@ def assert_agreement(first, second, codec):
 def test_ranks_agree_on_evaluations_scales_and_schedules(pool, codec, habits):
     first, second = pool.run(run_script, 2, codec, habits)
     plain, _ = pool.run(run_script, 2, "none", habits.replace("unfreezing", "unfreezing rewrapping"))
-    assert_agreement(first, second, codec)
+    assert first == second
     assert STARTED[codec] in first["notices"] and "waits" not in first["notices"]
     assert first["scale"] == plain["scale"]
     assert first["loss"] < plain["loss"] + 0.05 < 0.2  # The untrained model has about 1.
@@ -273,7 +262,7 @@ def run_with_steps_that_become_longer(context):
 
 def test_auto_changes_the_message_of_a_launched_script(pool):
     first, second = pool.run(run_with_steps_that_become_longer, 2)
-    assert_agreement(first, second, AUTO)
+    assert first == second
     assert re.search(
         r"stream\(4, .*topk.*stream\(4, keep=0.5\)\|all\S+ from step \d+: the compute time", first["notices"]
     )
@@ -291,7 +280,7 @@ def test_ranks_that_disagree_on_a_skip_return_to_one_model(pool, codec):
 
 def test_weights_that_the_script_writes_during_streaming_are_kept(pool):
     first, second = pool.run(run_script, 2, STREAM, "late_write")
-    assert_agreement(first, second, STREAM)
+    assert first == second
     assert all(6.5 < bias < 7.0 for bias in first["weights"][-4:])
 
 
@@ -301,10 +290,14 @@ def test_weights_that_the_script_writes_during_streaming_are_kept(pool):
         ("n = 0\nfor p in ps: n += p.grad.norm()\nif step > 9 and float(n) > 5: skip()", True),
         ("self.n = accelerator.clip_grad_norm_(ps, 1)\nif self.n >= 3: skip()", True),
         ("if args.max_grad_norm > 0: n = clip_grad_norm_(ps, 1)\nif not isfinite(n): skip()", False),
+        ("n = clip_grad_norm_(ps, 1)\nif n > 50: print(n)", False),
+        ("n = clip_grad_norm_(ps, 1)\nif n > 50: print(n); skipped += 1", True),
+        ("n = clip_grad_norm_(ps, 1)\nif not is_spike(n): optimizer.step()", True),
+        ("def unused():\n  if clip_grad_norm_(ps, 1) > 5: skip()", False),
     ],
 )
 def test_only_comparisons_of_gradients_count(source, expected):
-    assert compares_gradients(source) is expected
+    assert compares_gradients(source, is_module=True) is expected
 
 
 def train_folds(context, codec):
@@ -473,9 +466,9 @@ def stop_early_on_a_moving_average(context):
         return compute_loss(ema, 1).item(), " ".join(notices)
 
 
-def test_early_stopping_on_a_moving_average_stays_synchronous(pool):
+def test_ranks_agree_on_a_moving_average_while_streaming(pool):
     first, second = pool.run(stop_early_on_a_moving_average, 2)
-    assert first == second and "moving average" in first[1]
+    assert first == second and STARTED[STREAM] in first[1] and "waits" not in first[1]
 
 
 def train_in_a_subgroup(context):
@@ -518,6 +511,6 @@ def evaluate_compiled(context, kind):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["wrapper", "module", "in_place"])
-def test_compiled_models_agree_on_an_evaluation_and_keep_their_own_weights(pool, kind):
+def test_compiled_models_agree_on_an_evaluation_and_keep_their_addresses(pool, kind):
     first, second = pool.run(evaluate_compiled, 2, kind)
     assert first == second

@@ -1,10 +1,10 @@
-"""DDP training loops that are drawn from independent traits, and run under plain DDP or with the hooks of `launch`."""
+"""DDP training loops that are drawn from independent traits, and run under plain DDP, `launch` or `compress`."""
 
 import contextlib
 import copy
 import io
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from unittest import mock
 
@@ -14,9 +14,12 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+import trainingkit
 from trainingkit.integrations.launched import replicas
 
 STEPS = 36
+SEPARATE_STEPS = 90
+"""Ranks with separate data train for longer, so that their pull shows."""
 WIDTH = 16
 EVALUATION_STEPS = 5
 CHOICES = {
@@ -28,6 +31,8 @@ CHOICES = {
     "accumulation": ("none", "none", "no_sync", "synchronized"),
     "ddp_option": ("", "", "gradient_as_bucket_view", "find_unused_parameters"),
     "evaluation": ("wrapper", "module", "parts", "training_mode", "with_gradients", "sharded"),
+    "split": (*["shuffled"] * 9, "separate"),
+    "ending": ("evaluate_first", "save_first", "restore_best", "copy_best", "fit_head"),
 }
 READS = (
     "average",
@@ -73,6 +78,8 @@ class Traits:
     accumulation: str = "none"
     ddp_option: str = ""
     evaluation: str = "wrapper"
+    split: str = "shuffled"
+    ending: str = "evaluate_first"
     habits: dict = field(default_factory=dict)
     period: int = 4
 
@@ -82,6 +89,12 @@ class Traits:
         choices = {name: source.choice(values) for name, values in CHOICES.items()}
         habits = {name: source.choice([0, *range(0, 20)]) for name in source.sample(HABITS, source.randint(1, 3))}
         return cls(**choices, habits=habits, period=source.choice((2, 3, 4, 6)))
+
+    def for_compress(self):
+        """Return the nearest traits that `compress` documents: one wrapper and one optimizer, from start to end."""
+        habits = {name: step for name, step in self.habits.items() if name not in (*PHASES, "new_optimizer", "tie")}
+        wrappers = "one" if self.wrappers == "two" else self.wrappers
+        return replace(self, wrappers=wrappers, optimizers="joint", habits=habits)
 
 
 class Backbone(nn.Module):
@@ -102,6 +115,9 @@ class Loop:
     Attributes:
         passes: The weights that each layer has used in each training pass.
         decisions: The values that DDP makes equal on all ranks, and on which the script bases decisions.
+        compared: The weights and their moving average after each step.
+        writes: For each step in which the script wrote weights, the number of earlier entries in `passes`.
+        reproduced: Pairs of values that must be equal, such as an evaluation and that of a reloaded checkpoint.
     """
 
     def __init__(self, traits, *, has_equal_data):
@@ -112,11 +128,19 @@ class Loop:
         self.data = torch.Generator().manual_seed(1 if has_equal_data else 1 + self.rank)
         self.passes = []
         self.decisions = []
+        self.compared = []
+        self.writes = {}
+        self.reproduced = []
+        self.history = []
         self.step = 0
+        self.is_separate = traits.split == "separate" and not has_equal_data
+        self.steps = SEPARATE_STEPS if self.is_separate else STEPS
         self.model = nn.Sequential(Backbone(), nn.Linear(WIDTH, 4))
         self.critic = nn.Linear(4, 4)
         self.teacher = torch.randn(WIDTH, 4) / 4
         self.validation = torch.randn(240, WIDTH)
+        # The hosts' labels contradict each other, and their mean is the truth.
+        self.label_bias = torch.randn(WIDTH, 4) / 2 * (self.rank - (dist.get_world_size() - 1) / 2) * self.is_separate
         if "tie" in traits.habits:
             self.model[0].second.weight.data = self.model[0].first.weight.data
         # Experts that mirror each other give the backbone equal gradients on all ranks.
@@ -135,7 +159,7 @@ class Loop:
         return self.traits.habits.get(habit) == self.step - delay
 
     def does(self, habit):
-        return self.traits.habits.get(habit, STEPS + 1) <= self.step
+        return self.traits.habits.get(habit, self.steps + 1) <= self.step
 
     def wrap(self):
         options = {self.traits.ddp_option: True} if self.traits.ddp_option else {}
@@ -176,7 +200,7 @@ class Loop:
 
     def backward(self, call, factor=1.0):
         inputs = torch.randn(64, WIDTH, generator=self.data)
-        targets = inputs @ self.teacher
+        targets = inputs @ (self.teacher + self.label_bias)
         with torch.no_grad():
             if self.does("frozen_pass"):
                 targets += 0.01 * self.model[0](inputs, is_frozen=True)[:, :4]
@@ -206,6 +230,7 @@ class Loop:
         self.backward(self.call_wrappers, factor)
         trained = [weight for weight in self.model.parameters() if weight.grad is not None]
         if self.does("perturb"):
+            self.writes.setdefault(self.step, len(self.passes))
             backup = self.read_weights()
             for weight in trained:
                 weight.data.add_(weight.grad, alpha=0.05)
@@ -329,25 +354,106 @@ class Loop:
                 return self.validate(lambda inputs: self.model[1](self.model[0](inputs)))
             return self.validate(self.call_wrappers if kind == "wrapper" else self.model)
 
+    def reload(self):
+        """Save the model, and return a new one from that checkpoint."""
+        file = io.BytesIO()
+        torch.save(self.model.state_dict(), file)
+        with torch.random.fork_rng():
+            saved = nn.Sequential(Backbone(), nn.Linear(WIDTH, 4))
+        saved.load_state_dict(torch.load(io.BytesIO(file.getvalue())))
+        return saved
+
+    @torch.no_grad()
+    def check_checkpoint(self):
+        saved = self.reload() if self.traits.ending == "save_first" else None
+        reported = self.validate(self.model.eval())
+        self.reproduced.append((reported, self.validate(saved or self.reload())))
+
+    def diverge_and_restore(self):
+        """Ruin the model, restore it, and take steps that change nothing. Sync rounds must not undo the restoring."""
+        best = self.reload()
+        self.traits = replace(self.traits, habits={})
+        self.teacher.neg_()
+        for _ in range(8):
+            self.take_step()
+        self.teacher.neg_()
+        if self.traits.ending == "restore_best":
+            self.model.load_state_dict(best.state_dict())
+        else:
+            self.write_weights([weight.detach() for weight in best.parameters()])
+        for optimizer in self.optimizers:
+            for group in optimizer.param_groups:
+                group["lr"] = 0.0
+        for _ in range(8):
+            self.take_step()
+        self.settle()
+        self.reproduced.append((self.validate(best), self.validate(self.reload())))
+
+    @torch.no_grad()
+    def fit_head(self):
+        features = self.model.eval()[0](self.validation)
+        head = torch.linalg.lstsq(features, self.validation @ self.teacher).solution
+        losses = [self.validate(lambda _: features @ head), self.validate(lambda rows: self.reload()[0](rows) @ head)]
+        self.reproduced.append(losses)
+
+    def settle(self):
+        """Do what the way in asks of a script after its last step."""
+
     def train(self):
-        for self.step in range(STEPS):
+        for step in range(self.steps):
+            self.step = step
             self.change_phase()
             self.take_step()
             self.read()
+            if self.step % (2 * EVALUATION_STEPS) == EVALUATION_STEPS - 1:
+                self.check_checkpoint()
+            before = flatten(self.model.parameters())
+            self.compared.append(flatten([self.model[0].first.weight, self.average[2]]))
             self.write()
+            self.history.append(flatten(self.model.parameters()))
+            if not torch.equal(before, self.history[-1]) or self.does("clamp"):
+                self.writes.setdefault(self.step, len(self.passes))
+        passes = list(self.passes)
+        final_weights = flatten(self.reload().parameters())
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        settings = [(group["lr"], group["weight_decay"]) for group in groups]
+        if self.traits.ending in ("restore_best", "copy_best"):
+            self.settle()
+            self.diverge_and_restore()
         for _ in range(6 if "train_alone" in self.traits.habits and self.rank == 0 else 0):
             self.model.zero_grad()
             self.backward(self.model.train())
             for optimizer in self.optimizers:
                 optimizer.step()
+        if self.traits.ending == "fit_head":
+            self.fit_head()
+        self.check_checkpoint()
+        self.settle()
         dist.barrier()
-        saved = nn.Sequential(Backbone(), nn.Linear(WIDTH, 4))
-        saved.load_state_dict(self.model.state_dict())
-        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         return {
-            "weights": torch.cat([*self.passes, nn.utils.parameters_to_vector(saved.parameters()).detach()]),
+            "passes": [weights.numpy() for weights in passes],
+            "writes": self.writes,
+            "final_weights": final_weights,
+            "history": torch.stack(self.history),
+            "compared": torch.stack(self.compared),
+            "reproduced": self.reproduced,
             "decisions": self.decisions,
-            "settings": [(group["lr"], group["weight_decay"]) for group in groups],
+            "settings": settings,
             "initial_loss": self.initial_loss,
-            "loss": self.validate(saved),
+            "loss": self.validate(self.reload()),
         }
+
+
+class CompressedLoop(Loop):
+    """The same script with calls of `compress` and `settle`."""
+
+    def __init__(self, traits, codec, *, has_equal_data):
+        super().__init__(traits, has_equal_data=has_equal_data)
+        self.sync = trainingkit.compress(self.wrappers[0], codec, optimizer=self.optimizers[0])
+
+    def settle(self):
+        self.sync.settle()
+
+
+def flatten(tensors):
+    return torch.cat([tensor.detach().flatten() for tensor in tensors])

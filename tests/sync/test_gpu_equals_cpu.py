@@ -22,6 +22,7 @@ from trainingkit.device import allocated_bytes
 from trainingkit.sync import transport
 from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change
 from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.loop_contract import COMPRESS
 
 ISLANDS = [[0, 1], [2, 3]]
 DILOCO = f"every(2, tau=1, outer_lr=0.7, outer_momentum=0.9, decay=0.5)|{INT4}"
@@ -96,7 +97,7 @@ def test_compressed_sync_matches_on_gpu_and_cpu_for_larger_configurations(
 def load_on_one_rank(context: Context, kind: str) -> list[str]:
     """Replace a weight between a script's local steps. Return digests of its state dict after each step."""
     digests = []
-    with closing(Run(context, kind, DILOCO)) as run:
+    with closing(Run(context, kind, DILOCO, contract=COMPRESS)) as run:
         run.sync.follow_script(dist.new_group(backend="gloo"))
         for step in range(5):
             if (step, context.rank) == (1, 1):

@@ -138,6 +138,22 @@ def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     return torch._disable_dynamo(function)  # pyright: ignore[reportPrivateImportUsage]
 
 
+def without_subclass_functions() -> AbstractContextManager[None]:
+    """Return a context in which the `__torch_function__` of tensor subclasses is not called."""
+    return torch._C.DisableTorchFunctionSubclass()
+
+
+def allows_graph_breaks() -> bool:
+    """Return whether the code that Dynamo is tracing was compiled without `fullgraph`. Call it only while compiling."""
+    from torch._dynamo.symbolic_convert import InstructionTranslator
+
+    return not InstructionTranslator.current_tx().one_graph
+
+
+# This is `torch.compiler.assume_constant_result`, without its import of Dynamo.
+vars(allows_graph_breaks)["_dynamo_marked_constant"] = True
+
+
 def raised_recompile_limit(graphs: int) -> AbstractContextManager[Any]:
     """Return a context in which Dynamo keeps at least this many graphs per function. Only its config can be patched."""
     return torch._dynamo.config.patch(recompile_limit=max(graphs, torch._dynamo.config.recompile_limit))

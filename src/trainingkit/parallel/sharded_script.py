@@ -90,6 +90,8 @@ class ShardedScriptModel(ScriptModel):
         timeout_s: Timeout of one collective.
     """
 
+    is_sharded = True
+
     def __init__(
         self, module: nn.Module, optimizer: Optimizer | None, shards: LocalShards, mesh: DeviceMesh, timeout_s: float
     ) -> None:
@@ -211,18 +213,9 @@ class ShardedSync(ReplicaSync):
         finally:
             sharded.set_requires_gradient_sync(True)
 
-    @contextlib.contextmanager
-    def global_weights(self) -> Iterator[None]:
-        """With local steps, temporarily replace this replica's weights with those of the global model."""
-        if not self.local_steps:
-            yield
-            return
-        with self._inner.global_weights():
-            self._model.after_write()
-            try:
-                yield
-            finally:
-                self._model.after_write()
+    def global_weights(self) -> contextlib.AbstractContextManager[None]:
+        """With local steps, temporarily replace this replica's weights with the shared ones."""
+        return self._inner.global_weights()
 
     def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore the state, which includes this rank's shards under local steps."""

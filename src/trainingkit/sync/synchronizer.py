@@ -8,24 +8,28 @@ optimizer states and applies the residuals. The hidden and the local mode borrow
 synchronous mode. `sync.build_local` builds a synchronizer with only the local mode, which then has its own.
 
 Only `switch_mode` decides when local steps start, change and end. Each driver calls it where its ranks are in step.
+Every method that merges or reads this rank's own weights does so through the guard (`sync.loop`).
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import ddp_process_group, is_under_join
 from trainingkit.core.errors import StepError
-from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange, is_released
+from trainingkit.core.logging import LOG
+from trainingkit.sync.auto.auto_policy import AutoPolicy
+from trainingkit.sync.auto.levels import DENSE_STREAM_LEVELS, PLAIN, FormatChoice, Level, LevelChange, is_released
 from trainingkit.sync.auto.measurement import Measurement, RoundTimer
 from trainingkit.sync.auto.policy import Policy
 from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
@@ -40,8 +44,10 @@ from trainingkit.sync.host_state import align_host_optimizers, merge_host_states
 from trainingkit.sync.local_steps.fragment import build_fragments, group_into_buckets
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, corrects_lr
 from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
+from trainingkit.sync.loop.agreement import agree_on_traits
+from trainingkit.sync.loop.guard import LoopGuard
+from trainingkit.sync.loop.traits import Steps, find_obstacle, read_traits
 from trainingkit.sync.loop_contract import RECIPE, LoopContract
-from trainingkit.sync.loop_traits import Steps, find_obstacle, read_traits
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.hidden import HiddenMode
 from trainingkit.sync.modes.local import LocalMode
@@ -68,6 +74,7 @@ class Synchronizer(Sync):
         contract: What the training loop guarantees, and what it was promised.
 
     Attributes:
+        guard: Protects the weights from local steps on behalf of user code.
         local: The local mode while it is active, otherwise None.
         may_switch: Whether the policy may start and end local steps.
     """
@@ -95,7 +102,7 @@ class Synchronizer(Sync):
         self._host_weight: float | None = None
         self._round_timer: RoundTimer | None = None
         self._in_hidden_step = False
-        self._is_launched = False
+        self.guard = self._build_guard(None)
         self._named_spec: EverySpec | None = None
         levels = () if self.policy is None else self.policy.levels
         self._has_local_levels = any(level.local_steps for level in levels)
@@ -103,6 +110,13 @@ class Synchronizer(Sync):
         if self.may_switch:
             self.gradients.policy.set_local_steps_check(self._refusal_reason)
             self.switch_mode()
+
+    def _build_guard(self, model: ScriptModel | None) -> LoopGuard:
+        module = self.module.module if isinstance(self.module, DistributedDataParallel) else self.module
+        model = model or ScriptModel(module, next(iter(self._optimizers), None))
+        guard = LoopGuard(model, self._optimizers, self.contract)
+        guard.follow(self.local)
+        return guard
 
     # Modes and drivers
 
@@ -135,7 +149,7 @@ class Synchronizer(Sync):
         self._optimizers = optimizers
         self._correction_group = correction_group
         self._named_spec = spec
-        self._is_launched = True
+        self.guard.optimizers = optimizers
 
     def allow_hiding(self, group: dist.ProcessGroup, prefix: Hidden | None) -> None:
         """Add the hidden mode. See `HiddenMode` for the arguments."""
@@ -144,14 +158,16 @@ class Synchronizer(Sync):
 
     def follow_script(self, group: dist.ProcessGroup | None, model: ScriptModel | None = None) -> None:
         """Let hooks drive the steps. See `LoopHooks.follow_script`."""
-        optimizer = next(iter(self._optimizers), None)
-        self._script = ScriptDriver(
-            self._hidden, optimizer, group=group, model=model, between_steps=self._between_script_steps
-        )
+        if model is not None:
+            self.guard.close()
+            self.guard = self._build_guard(model)
+        self._script = ScriptDriver(self.guard, self._hidden, group=group, between_steps=self._between_script_steps)
         if self._synchronous is not None and model is not None:
             self._synchronous.track_sharded(model)
         if self.local is not None:
             self._activate_local(self.local)
+        if self.may_switch and self.local is None and self.gradients.policy.slow_link:
+            self.guard.watch(self._named)
         if self.may_switch:
             # The tracker keeps this object alive as long as the model, even if the script drops it.
             self.gradients.step_tracker.add(self._script, self.module, prepend=True)
@@ -219,6 +235,7 @@ class Synchronizer(Sync):
 
     def begin(self) -> None:
         """Choose the step's mode, and start the step."""
+        self.guard.reclaim()
         if self._script is None and self.may_switch:
             if self._find_unfrozen():
                 self.switch_mode(permits_local_steps=False)  # They start again, with those parameters.
@@ -253,7 +270,7 @@ class Synchronizer(Sync):
     def average_in_host(self, scale: float = 1.0) -> None:
         """Average a local or hidden step's gradients within this host. See `LoopHooks.average_in_host`."""
         if self._replica is not None and self.has_neighbors:
-            named = self._named if self._is_launched else trainable_by_name(self.module)
+            named = self._named if self.contract.agrees_every_step else trainable_by_name(self.module)
             self._host_weight = self._replica.average_gradients(list(named.values()), self.weight, scale)
 
     def any_in_host(self, condition: bool) -> bool:
@@ -290,7 +307,11 @@ class Synchronizer(Sync):
         began_s = time.perf_counter()
         weight = self.weight if self._host_weight is None else self._host_weight
         self._host_weight = None
-        stats = self._step_mode.end_step(taken=taken, weight=weight)
+        if self.contract.reports_steps:
+            self.guard.count_step()
+        # A script's hooks have ended its step already.
+        with nullcontext() if self._script is not None else self._merging(is_checked=True):
+            stats = self._step_mode.end_step(taken=taken, weight=weight)
         if not self._policy_sees_steps:
             return stats
         if self.local is not None:
@@ -323,17 +344,24 @@ class Synchronizer(Sync):
 
     def global_weights(self) -> AbstractContextManager[None]:
         """Temporarily give the model the weights that all ranks share. A single rank may do this."""
+        if self._active_mode is self.local:
+            return self.guard.showing()
         return self._active_mode.global_weights()
 
     def shared_weights(self) -> AbstractContextManager[None]:
         """Return the context for user code that may read or write the weights. See `LoopHooks.shared_weights`."""
-        if self.local is not None and self._script is None:
-            return self.local.global_weights(keeps_writes=True)
-        return self.global_weights()
+        return self.guard.lending() if self._active_mode is self.local else self.global_weights()
 
+    @cpu_default_device()
     def settle(self) -> bool:
         """Merge outstanding local steps or apply a delayed update, and return whether the model changed."""
-        return self._active_mode.settle()
+        if self.local is None and self._script is not None and self._script.has_fallen_back:
+            self._allow_unequal_steps(self._script, has_finished=True)
+        with self._merging():
+            return self._active_mode.settle()
+
+    def _merging(self, *, is_checked: bool = False) -> AbstractContextManager[None]:
+        return nullcontext() if self.local is None else self.guard.merging(is_checked=is_checked)
 
     def finish_update(self) -> bool:
         """Apply the delayed update of a hidden step, if one is pending."""
@@ -370,7 +398,7 @@ class Synchronizer(Sync):
             if self.local is not None:
                 self._end_local_steps(merges=merges)
             return
-        if self.local is None and self._is_launched:
+        if self.local is None and self.contract.agrees_every_step:
             self._named = self.gradients.exchanged_by_name()
         elif self.local is None:
             if not self.gradients.policy.needs_measurements:  # A replay does not call `_refusal_reason`.
@@ -381,8 +409,9 @@ class Synchronizer(Sync):
 
     def _start_local_steps(self, spec: EverySpec) -> None:
         """Take local steps from the next step on, or change their settings. All ranks must call this."""
-        local = self._build_local(spec) if self.local is None else self._change_local_steps(self.local, spec)
-        self._activate_local(local)
+        with self.guard.merging(is_checked=self.local is None):
+            local = self._build_local(spec) if self.local is None else self._change_local_steps(self.local, spec)
+            self._activate_local(local)
 
     def _find_unfrozen(self) -> list[nn.Parameter]:
         """Return the parameters that have become trainable since local steps began."""
@@ -397,19 +426,23 @@ class Synchronizer(Sync):
             StepError: If the optimizers cannot be merged. The local steps then continue.
         """
         assert self.local is not None
-        if merges:
-            with ExitStack() as undo:
-                for parameter in self._find_unfrozen():  # No local step has trained it, so the final round omits it.
-                    parameter.requires_grad_(False)
-                    undo.callback(parameter.requires_grad_, True)
-                self._active_mode.settle()
-            self.local.merge_replicas()
-        else:
-            self.local.rest()
-        if not self._policy_sees_steps:
-            self.gradients.steps += self.local.steps
-        self._drop_local()
+        with self.guard.merging():
+            if merges:
+                self._merge_replicas(self.local)
+            else:
+                self.local.rest()
+            if not self._policy_sees_steps:
+                self.gradients.steps += self.local.steps
+            self._drop_local()
         self.gradients.rejoin()
+
+    def _merge_replicas(self, local: LocalMode) -> None:
+        with ExitStack() as undo:
+            for parameter in self._find_unfrozen():  # No local step has trained it, so the final round omits it.
+                parameter.requires_grad_(False)
+                undo.callback(parameter.requires_grad_, True)
+            self._active_mode.settle()
+        local.merge_replicas()
 
     def end_hiding(self) -> None:
         """Apply a script's pending update, and remove its hidden mode. All ranks must call this."""
@@ -427,17 +460,58 @@ class Synchronizer(Sync):
 
     @cpu_default_device()
     def _between_script_steps(self) -> None:
-        """Let a script start local steps. They never end, because its ranks may take unequal numbers of them."""
+        """Let a script start local steps. They end only if the guard rules them out, because nothing can time them."""
+        script = self._script
+        assert script is not None
         # Under `join`, a rank without batches runs no forward pass, and commits in its communication hook instead.
-        if self.local is None and not is_under_join(self.gradients.ddp):
+        if is_under_join(self.gradients.ddp):
+            return
+        if script.local_hooks is not None:
+            if script.local_hooks.agree_to_end():
+                self._end_script_local_steps(script)
+        elif script.has_fallen_back:
+            self._allow_unequal_steps(script, has_finished=False)
+        else:
             self.gradients.commit_open_step()
             self.switch_mode()
 
+    def _end_script_local_steps(self, script: ScriptDriver) -> None:
+        scaler = self.scaler
+        self._end_local_steps()
+        self.scaler = scaler
+        if not script.has_fallen_back and isinstance(self.policy, AutoPolicy):
+            self.policy.review_loop(self.exchanges, self._report_fallback())
+        script.fall_back(scaler)
+
+    def _allow_unequal_steps(self, script: ScriptDriver, *, has_finished: bool) -> None:
+        """Take local steps again while only some ranks have batches left. The script may have relied on that."""
+        if self.gradients.detached or is_under_join(self.gradients.ddp):
+            return
+        self.gradients.commit_open_step()
+        if script.compare_ranks(has_finished=has_finished):
+            self._cover({*self._named, *trainable_by_name(self.gradients.ddp.module)})
+            self._start_local_steps(parse_every(str(DENSE_STREAM_LEVELS[-1])))
+
+    def _report_fallback(self) -> str:
+        """Warn a script of the guard's findings, because it rarely logs the policy's decisions. Return the reason."""
+        obstacle = find_obstacle(self.guard.agreed_traits, Steps.LOCAL)
+        if ddp_process_group(self.gradients.ddp).rank() == 0:
+            LOG.warning("Every step waits for its gradient exchange, because %s.", obstacle)
+        return NO_LOCAL_STEPS + obstacle
+
     def _refusal_reason(self) -> str:
         """Return the reason why local steps are not possible, or "". All ranks must call this."""
-        traits = () if self._script is None else read_traits(self.gradients.ddp, self._optimizers)
+        traits = () if self.contract.reports_steps else read_traits(self.gradients.ddp, self._optimizers)
         if obstacle := find_obstacle(traits, Steps.LOCAL):
             return NO_LOCAL_STEPS + obstacle
+        if self.contract.runs_user_code:
+            self.guard.inspect_optimizers()
+            agree_on_traits(self.guard, ddp_process_group(self.gradients.ddp))
+        if obstacle := find_obstacle(self.guard.agreed_traits, Steps.LOCAL):
+            if self._script is None:
+                return NO_LOCAL_STEPS + obstacle
+            self._script.fall_back()
+            return self._report_fallback()
         try:
             self._check_mergeable()
         except StepError as error:
@@ -471,7 +545,7 @@ class Synchronizer(Sync):
             wire,
             ranks=self.ranks,
             correction=correction,
-            is_bypassed=self._is_launched,
+            is_bypassed=self.contract.agrees_every_step,
         )
         local.adopt()
         return local
@@ -503,8 +577,9 @@ class Synchronizer(Sync):
     def _activate_local(self, local: LocalMode) -> None:
         """Make `local` the active mode. A script's steps need hooks, and the trainer's may need timing."""
         self.local = local
+        self.guard.follow(local)
         if self._script is not None:
-            self._script.hook_local_steps(local, lambda: self.weight, self._scaler)
+            self._script.hook_local_steps(lambda: self.weight, self._scaler, can_end=self.may_switch)
         elif self.gradients.policy.needs_measurements:
             self._round_timer = self._round_timer or RoundTimer(self.gradients.ddp, read_waits)
             self._round_timer.restart()
@@ -515,6 +590,7 @@ class Synchronizer(Sync):
         if self.local is not None:
             self.local.remove_hooks()
         self.local = None
+        self.guard.follow(None)
 
     def _unhook_local(self) -> None:
         if self._script is not None:
@@ -596,6 +672,7 @@ class Synchronizer(Sync):
 
     def state_views(self) -> dict[str, Any]:
         """Return the state of the active mode. After a switch to local steps, it includes the gradient residuals."""
+        self.guard.reclaim()  # The views include this rank's own weights.
         state = self._active_mode.state_views()
         if self.local is not None and self._synchronous is not None:
             state[GRADIENTS_KEY] = self._gradient_mode.state_views()
@@ -611,6 +688,10 @@ class Synchronizer(Sync):
         Raises:
             CheckpointError: If the state belongs to a different model.
         """
+        with self.guard.merging(is_checked=True):
+            self._restore_mode(state_dict)
+
+    def _restore_mode(self, state_dict: dict[str, Any]) -> None:
         if self._replica is not None:
             state_dict = self._equalize_in_host(state_dict, self._replica)
         if not self.may_switch:
@@ -640,6 +721,8 @@ class Synchronizer(Sync):
 
     def salvage(self) -> dict[str, Any]:
         """Close all modes after a rank was lost, and recover their state. See `LoopHooks.salvage`."""
+        self.guard.reclaim()
+        self.guard.close()
         self._unhook_local()
         state = (self._hidden or self._base_mode).salvage()
         if self.local is None or self._synchronous is None:
@@ -650,10 +733,13 @@ class Synchronizer(Sync):
         """Switch permanently to plain DDP. All ranks must call this."""
         if self.local is not None and self._synchronous is not None:
             self._end_local_steps()
-        self._active_mode.detach()
+        with self._merging():
+            self._active_mode.detach()
 
     def close(self) -> None:
         """Remove the hooks and stop the exchange threads. No backward pass may follow."""
+        self.guard.reclaim()
+        self.guard.close()
         if self._synchronous is None:
             self._active_mode.close()
         else:

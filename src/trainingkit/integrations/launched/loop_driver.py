@@ -1,10 +1,10 @@
 """Give a launched script hidden or local steps for as long as its loop permits them.
 
-    forward            acts on what the ranks have agreed: aligns written weights, and lets the synchronizer switch
+    forward            takes this rank's own weights back, aligns what the script has written, and may switch modes
     end of backward    sends this rank's status, and reads the statuses of the previous step
-    optimizer.step()   adopts what the script has written, updates the weights, and runs the sync round
+    optimizer.step()   updates the own weights, runs the sync round, and lends the new shared weights
 
-The model holds this rank's own weights, as under `compress`. Only a pass in `evaluations` sees others.
+Between steps, all ranks therefore hold the same weights. This driver finds the steps, and `sync.loop` does the rest.
 
 Steps are counted in the backward passes that DDP would have synchronized. All ranks of a valid script run the
 same sequence of those, so our collectives match even if the ranks' optimizer steps do not.
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -27,21 +28,30 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.compat.checkpoint import is_initializing_optimizer
-from trainingkit.compat.ddp import ddp_process_group, is_under_join
+from trainingkit.compat.ddp import ddp_process_group, is_in_forward, is_under_join
 from trainingkit.compat.tensors import preserved_versions
 from trainingkit.core.errors import PeerLost
-from trainingkit.integrations.launched.evaluations import EvaluationInterceptor
 from trainingkit.integrations.launched.loop_watch import LoopWatch
-from trainingkit.integrations.launched.rank_status import RankStatus, SharedOverflow, StatusChannel, find_disagreements
-from trainingkit.integrations.launched.realignment import align_optimizer, align_written_weights, has_unequal_state
+from trainingkit.integrations.launched.overflow import SharedOverflow
 from trainingkit.optim.trial_step import wraps_another_optimizer
 from trainingkit.sync.alignment import align_tensors
 from trainingkit.sync.auto.auto_policy import AutoPolicy
-from trainingkit.sync.control import ControlSum
 from trainingkit.sync.every import EverySpec, Hidden
-from trainingkit.sync.hooks import before_update_hook, call_uncompiled, keep_with_model, weak_hook
+from trainingkit.sync.hooks import ModuleHook, before_update_hook, call_uncompiled, keep_with_model, weak_hook
 from trainingkit.sync.local_steps.merge_optimizers import can_merge_state, optimizer_parameters
-from trainingkit.sync.loop_traits import Steps, Trait, find_obstacle
+from trainingkit.sync.loop.agreement import (
+    PendingStatuses,
+    RankStatus,
+    agree_on_findings,
+    align_optimizer,
+    find_disagreements,
+    has_unequal_state,
+    realign,
+    send_status,
+    sum_rates,
+)
+from trainingkit.sync.loop.passes import PassInterceptor
+from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle
 from trainingkit.sync.script.steps import StepListener
 from trainingkit.sync.script.waits import counts_as_wait
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
@@ -49,8 +59,71 @@ from trainingkit.sync.used_parameters import keeping_used_parameters_local
 
 ATTRIBUTE = "launched_loop_driver"
 WAITS_BECAUSE = "Note: Every step waits for its gradient exchange, because "
+HOW_TO_WAIT = 'To exchange gradients in every step, use --codec "auto+synchronous".'
 MANAGES_REPLICAS = frozenset((Trait.USES_JOIN, Trait.OWN_REDUCTION, Trait.OPTIMIZER_COMMUNICATES))
 """With these traits, a script may let its ranks differ on purpose."""
+
+
+@dataclass
+class _Agreed:
+    """The state that is equal on all ranks.
+
+    Args:
+        boundary_passes: The number of synchronized backward passes at the latest boundary between two of them.
+        local_passes: The number of those passes since local steps began.
+        may_restore_own_weights: Whether local steps may have ended between a perturbation and its undoing.
+        statuses, writers: The exchanges in flight, from the end of a step and from its start.
+    """
+
+    boundary_passes: int
+    local_passes: int = 0
+    is_refused: bool = False
+    must_align_weights: bool = False
+    must_align_optimizers: bool = False
+    may_restore_own_weights: bool = False
+    statuses: PendingStatuses = list
+    writers: PendingStatuses = list
+
+
+@dataclass
+class _Step:
+    """Where this rank is in its step.
+
+    Args:
+        optimizer: The optimizer whose `step` is running.
+        unaligned: An optimizer whose states are merged after that step.
+        has_forward: Whether a training pass has run since the latest update.
+        is_alone: Whether the current update follows a pass that bypassed DDP, so that no other rank shares it.
+        has_backward: Whether the latest event was the end of a backward pass.
+        updates, has_loaded_optimizer: What the next status reports.
+    """
+
+    optimizer: Optimizer | None = None
+    unaligned: Optimizer | None = None
+    has_forward: bool = False
+    is_alone: bool = False
+    has_backward: bool = False
+    is_round_due: bool = False
+    updates: int = 0
+    has_loaded_optimizer: bool = False
+
+
+@dataclass
+class _Observed:
+    """What the driver has learned since DDP last built its reducer.
+
+    Args:
+        exchanged: The parameters of that reducer.
+        reads_before_update: Whether the loop uses the weights between backward and the update, as SAM does.
+    """
+
+    exchanged: Sequence[nn.Parameter]
+    watch: LoopWatch
+    passes: PassInterceptor
+    overflow: SharedOverflow
+    is_reviewed: bool = False
+    trains_in_eval_mode: bool = False
+    reads_before_update: bool = False
 
 
 class LoopDriver(StepListener):
@@ -60,7 +133,7 @@ class LoopDriver(StepListener):
         spec: The settings of local steps, or None for hidden steps and for "auto".
         notify: Prints a line for the user.
         find_coupling: Returns the traits that involve the script's other models.
-        has_diverged: Whether the script has seen weights that differ between ranks, and may have kept copies.
+        has_diverged: Whether the ranks have had their own weights and optimizer states. A script may keep copies.
     """
 
     def __init__(
@@ -82,28 +155,16 @@ class LoopDriver(StepListener):
         self._steps = Steps.HIDDEN if spec is None and self._policy is None else Steps.LOCAL
         ranks = dist.get_process_group_ranks(ddp_process_group(self._ddp))
         self._group = new_group(ranks, timeout_s)
-        self._channel = StatusChannel(self._group)
-        self._writers = ControlSum(self._group, width=1)
+        self._guard = sync.guard
+        self._traits = sync.guard.agreed_traits
         self._optimizers: list[Optimizer] = []  # The watch, the synchronizer and the correction share this list.
         sync.bind_loop(self._optimizers, new_group(ranks, timeout_s) if self._steps is Steps.LOCAL else None, spec)
         self._while_active = contextlib.ExitStack()
-        # These are equal on all ranks.
-        self._traits: set[Trait] = set()
-        self._is_refused = False
-        self._must_align_weights = False
-        self._must_align_optimizers = False
-        self._boundary_passes = sync.gradients.passes
-        self._local_passes = 0
-        self._may_restore_own_weights = False  # Local steps may have ended between a perturbation and its undoing.
-        # These describe this rank.
-        self._stepping: Optimizer | None = None
-        self._unaligned: Optimizer | None = None
-        self._has_loaded_optimizer = False
-        self._updates = 0
-        self._is_round_due = False
-        self._trains_in_eval_mode = False
-        self._start_watching()
+        self._agreed = _Agreed(sync.gradients.passes)
+        self._step = _Step()
+        self._loop = self._start_watching()
         self._pre_hook = register_optimizer_step_pre_hook(before_update_hook(weak_hook(self._on_update)))
+        self._state_dict_hook = self._ddp.module.register_state_dict_pre_hook(ModuleHook(self._before_state_dict))
         sync.gradients.step_tracker.add(self, self._ddp, prepend=True)
         # If the script wraps the module again, `close` must run on all ranks, whenever each has freed the old wrapper.
         keep_with_model(self._ddp.module, ATTRIBUTE, self)
@@ -111,18 +172,18 @@ class LoopDriver(StepListener):
     @property
     def passes_per_step(self) -> int:
         """The number of backward passes in a step that plain DDP would synchronize."""
-        return self._watch.passes_per_step
+        return self._loop.watch.passes_per_step
 
     @property
     def has_equal_replicas(self) -> bool:
         """Whether all ranks must hold the same weights in this step."""
         if self._sync.local is not None:
             return False
-        return not (self.has_diverged and (self._watch.written or self._watch.find_written()))
+        return not (self.has_diverged and (self._guard.written or self._guard.find_written()))
 
     def align_weights(self) -> None:
         """Give all ranks the weights of rank 0. All ranks must call this."""
-        align_tensors(self._watch.parameters, self._group)
+        align_tensors(self._guard.parameters, self._group)
 
     def wait(self) -> None:
         """Wait for the messages in flight before this process closes its connections, which others may still need."""
@@ -130,12 +191,12 @@ class LoopDriver(StepListener):
             self._sync.rest()
         if self._sync.local is not None:
             every = self._sync.local.spec.every
-            missing = f"up to {every.steps + every.lag - 1} local steps of the others"
+            missing = f"up to {every.steps + every.lag - 1} steps"
             if every.kept_fraction:
                 missing += ", and the small changes that were not sent yet"
             self._notify(
-                f"Note: A rank's final weights lack {missing}, "
-                'because `launch` cannot know which step is the last. To merge every step, use --codec "all|int4".'
+                f"Note: The final weights lack {missing}, because `launch` cannot know which step is the last. "
+                + HOW_TO_WAIT
             )
 
     @cpu_default_device()
@@ -149,42 +210,85 @@ class LoopDriver(StepListener):
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         """Prepare a forward pass with gradients, unless it is an evaluation."""
         if self._is_training:
-            call_uncompiled(self._before_training_pass)
+            call_uncompiled(self._before_wrapped_pass)
 
     @contextlib.contextmanager
     def backward(self) -> Iterator[None]:
-        """Wrap a backward pass, so that the trial weights of a hidden step leave after it even under `no_sync`."""
-        if self._sync.hidden is None or not self._is_training:
+        """Wrap a backward pass, which needs the weights of its forward pass, even under `no_sync`."""
+        if self._sync.hidden is not None and self._is_training:
+            # Another backward pass may have run since this model's forward pass.
+            with self._sync.hidden.trial.loaded():
+                yield
+        elif self._step.has_forward or self._step.is_round_due:
+            call_uncompiled(self._guard.reclaim)
             yield
-            return
-        with self._sync.hidden.trial.loaded():  # Another backward pass may have run since this model's forward pass.
+            call_uncompiled(self._after_any_backward)
+        else:
             yield
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Note which of the model's optimizers is stepping. The steps of an optimizer inside it do not count."""
         call_uncompiled(partial(self._enter_step, optimizer))
 
+    def enter_update(self) -> None:
+        """Give the model this rank's own weights, because one of its optimizers is about to step."""
+        if not is_initializing_optimizer():
+            call_uncompiled(self._reclaim_for_update)
+
     def after_step(self, optimizer: Optimizer) -> None:
         """Finish a step of one of the model's optimizers."""
-        if optimizer is self._stepping:
+        if optimizer is self._step.optimizer:
             call_uncompiled(partial(self._after_update, optimizer))
 
     @property
     def _is_training(self) -> bool:
-        return self._ddp.module.training or self._trains_in_eval_mode
+        return self._ddp.module.training or self._loop.trains_in_eval_mode
+
+    def _before_training_pass(self) -> None:
+        self._step.has_forward = True
+        self._step.has_backward = False
+        if is_in_forward(self._ddp):  # `ddp.forward` skips the wrapper's hooks.
+            self._before_wrapped_pass()
+
+    def _after_any_backward(self) -> None:
+        """Offer the shared weights, in case no update follows: the script may accumulate gradients, or skip a step."""
+        self._loop.passes.after_backward()
+        may_stream = self._steps is Steps.LOCAL and not (self._loop.is_reviewed or self._agreed.is_refused)
+        if self._sync.local is None and not may_stream:
+            return
+        if self._loop.overflow.is_skip_due and not self._loop.reads_before_update:
+            self._guard.lend()
+        elif not self._loop.reads_before_update:
+            self._guard.lend_on_read()
+            self._step.has_backward = self._guard.awaits_read
+
+    def _before_state_dict(self, *_: object) -> None:
+        if not self._loop.passes.awaits_backward and self._step.optimizer is None:
+            self._guard.lend()
+
+    def _reclaim_for_update(self) -> None:
+        # The first steps are synchronous, so they show this habit before it can get the wrong weights.
+        if self._step.has_backward and not self._guard.awaits_read and not self._loop.is_reviewed:
+            self._loop.reads_before_update = True
+        self._step.has_backward = False
+        self._guard.reclaim()
 
     @cpu_default_device()
-    def _before_training_pass(self) -> None:
+    def _before_wrapped_pass(self) -> None:
+        self._step.has_forward = True
+        self._step.has_backward = False
+        was_lent = self._guard.is_lent
+        self._guard.reclaim()
         if is_under_join(self._ddp):  # The ranks may never reach the same step again.
             self._traits.add(Trait.USES_JOIN)
             self._refuse()
-        elif self._boundary_passes != self._sync.gradients.passes and self._sync.hidden is None:
-            self._boundary_passes = self._sync.gradients.passes
-            with preserved_versions(self._exchanged):
+        elif self._agreed.boundary_passes != self._sync.gradients.passes and self._sync.hidden is None:
+            self._agreed.boundary_passes = self._sync.gradients.passes
+            with preserved_versions(self._loop.exchanged):
                 if self._sync.local is None:
                     self._between_synchronous_passes()
                 else:
-                    self._between_local_passes()
+                    self._between_local_passes(is_checked=was_lent)
 
     @counts_as_wait
     @cpu_default_device()
@@ -192,108 +296,127 @@ class LoopDriver(StepListener):
     def _after_local_backward(self) -> None:
         self._run_overdue_round()
         self._sync.average_in_host()
-        self._overflow.zero_nonfinite_gradients()
-        self._local_passes += 1
-        if self._local_passes % self.passes_per_step == 0:
-            self._is_round_due = True
+        self._loop.overflow.zero_nonfinite_gradients()
+        self._agreed.local_passes += 1
+        if self._agreed.local_passes % self.passes_per_step == 0:
+            self._step.is_round_due = True
             previous = self._receive_statuses()
-            has_overflowed = self._overflow.end_step(previous)
+            has_overflowed = self._loop.overflow.end_step(previous)
             self._send_status(has_overflowed=has_overflowed)
 
     def _enter_step(self, optimizer: Optimizer) -> None:
         is_own = bool(optimizer_parameters(optimizer, self._sync.gradients.names))
-        if self._stepping is None and is_own and not is_initializing_optimizer():
-            self._stepping = optimizer
+        if self._step.optimizer is None and is_own and not is_initializing_optimizer():
+            self._step.optimizer = optimizer
+            self._reclaim_for_update()
 
     def _on_update(self, optimizer: Optimizer) -> None:
-        if optimizer is self._stepping:
+        if optimizer is self._step.optimizer:
             call_uncompiled(partial(self._before_update, optimizer))
 
     @cpu_default_device()
     def _before_update(self, optimizer: Optimizer) -> None:
-        self._trains_in_eval_mode = not self._ddp.module.training
+        self._reclaim_for_update()  # A closure has run its backward pass since.
+        self._loop.trains_in_eval_mode = not self._ddp.module.training
         exchanged = self._sync.gradients.unfreeze_watcher.exchanged
         has_gradient = any(weight.grad is not None for weight in optimizer_parameters(optimizer, set(exchanged)))
         is_replaced = self._sync.hidden is not None and optimizer not in self._optimizers
         if is_replaced:  # Hidden steps are bound to one optimizer.
             self._end_mode()
         if self._sync.hidden is not None or not has_gradient:
-            self._stepping = None
+            self._step.optimizer = None
+            self._guard.lend()
             return
-        has_new_reducer = exchanged is not self._exchanged and self._sync.local is None
+        has_new_reducer = exchanged is not self._loop.exchanged and self._sync.local is None
         if is_replaced or has_new_reducer:
-            self._evaluations.close()
-            self._start_watching()
+            self._loop.passes.close()
+            self._loop = self._start_watching()
             return
-        self._watch.before_update(optimizer)
-        self._watch.traits |= self._find_coupling()
-        self._evaluations.before_update()
+        self._guard.check_writes()
+        self._step.is_alone = self._step.has_forward and not (
+            self._loop.watch.has_new_passes or self._step.is_round_due
+        )
+        self._step.has_forward = False
+        self._loop.watch.before_update(optimizer)
+        self._guard.traits |= self._find_coupling()
+        self._loop.passes.before_update()
         if self._sync.local is not None:
-            self._overflow.before_update(optimizer)
+            self._loop.overflow.before_update(optimizer)
             if self._sync.local.correction is not None:
-                self._sync.local.correction.is_paused = self._watch.is_unsynchronized
-        elif self._may_restore_own_weights:
-            self._may_restore_own_weights = False
+                self._sync.local.correction.is_paused = self._step.is_alone or self._loop.watch.is_unsynchronized
+        elif self._agreed.may_restore_own_weights:
+            self._agreed.may_restore_own_weights = False
             self._exchange_statuses()
             self._realign()
-        elif self._steps is Steps.LOCAL and optimizer not in self._optimizers and not self._is_reviewed:
+        elif self._steps is Steps.LOCAL and optimizer not in self._optimizers and not self._loop.is_reviewed:
             self._align_resumed_state(optimizer)
 
     @cpu_default_device()
     def _after_update(self, optimizer: Optimizer) -> None:
-        self._stepping = None
-        self._updates += 1
+        self._step.optimizer = None
+        self._step.updates += 1
         is_new = optimizer not in self._optimizers
-        self._watch.after_update(optimizer)
+        self._loop.watch.after_update(optimizer)
         local = self._sync.local
         if is_new:
             optimizer.register_load_state_dict_post_hook(weak_hook(self._on_optimizer_load))
         if is_new and local is not None and local.correction is not None:
             local.correction.install()
-        if optimizer is self._unaligned:
+        if optimizer is self._step.unaligned:
             self._align_after_step(optimizer)
-        if self._is_round_due and optimizer is self._optimizers[-1]:
-            self._run_round()
-        self._watch.record_weights()
-        if self._watch.reduces_own_gradients:
+        if local is None:
+            self._guard.record_weights()
+        else:
+            self._merge_update(optimizer)
+        if self._loop.watch.reduces_own_gradients:
             self._traits.add(Trait.OWN_REDUCTION)
             self._refuse()
 
-    def _on_write(self, names: set[str]) -> None:
-        if self._sync.local is not None and not self._is_reshaped:
-            self._sync.local.schedule.adopt_replaced(names)
+    def _merge_update(self, optimizer: Optimizer) -> None:
+        with self._guard.merging(is_checked=True, lends=True):
+            if self._step.is_round_due and optimizer is self._optimizers[-1]:
+                self._run_round()
+            elif self._step.is_alone or self._loop.watch.is_unsynchronized:
+                trained = {weight for weight in optimizer_parameters(optimizer) if weight.grad is not None}
+                self._guard.adopt_alone(trained)
 
     def _on_optimizer_load(self, _optimizer: Optimizer) -> None:
-        self._has_loaded_optimizer = True
+        self._step.has_loaded_optimizer = True
 
     # Synchronous steps
 
-    def _start_watching(self) -> None:
-        self._exchanged = self._sync.gradients.unfreeze_watcher.exchanged
-        self._shapes = [parameter.shape for parameter in self._exchanged]
-        self._watch = LoopWatch(self._sync.gradients, self._optimizers, self._on_write)
-        self._evaluations = EvaluationInterceptor(self._sync, self._watch, self._before_training_pass)
-        self._overflow = SharedOverflow(self._ddp.module, self._exchanged)
-        self._is_reviewed = False
+    def _start_watching(self) -> _Observed:
+        exchange = self._sync.gradients
+        exchanged = exchange.unfreeze_watcher.exchanged
+        self._guard.watch(exchange.exchanged_by_name())
+        passes = PassInterceptor(
+            self._guard, is_wrapped_call=partial(is_in_forward, self._ddp), on_training_pass=self._before_training_pass
+        )
+        watch = LoopWatch(exchange, self._guard, self._optimizers)
+        return _Observed(exchanged, watch, passes, SharedOverflow(self._ddp.module, exchanged))
 
     def _between_synchronous_passes(self) -> None:
         keeps_diverging = not self._traits.isdisjoint((Trait.UNEQUAL_SETTINGS, Trait.WRITES_WEIGHTS))
         if self.has_diverged and (keeps_diverging or self._agree_on_writes()):
             self._exchange_statuses()
             self._realign()
-        if self._is_refused or not self._watch.is_complete or self._sync.gradients.unfreeze_watcher.find_unfrozen():
+        if (
+            self._agreed.is_refused
+            or not self._loop.watch.is_complete
+            or self._sync.gradients.unfreeze_watcher.find_unfrozen()
+        ):
             return
         self._sync.gradients.commit_open_step()
-        if self._is_reviewed and self._sync.requested_local_steps() is None:
+        if self._loop.is_reviewed and self._sync.requested_local_steps() is None:
             return
-        self._watch.review()
+        self._loop.watch.review()
         self._exchange_statuses()
         if find_obstacle(self._traits, self._steps):
             self._refuse()
             return
-        if self._policy is not None and not self._is_reviewed:
+        if self._policy is not None and not self._loop.is_reviewed:
             self._policy.review_loop(self._sync.exchanges, "")
-        self._is_reviewed = True
+        self._loop.is_reviewed = True
         if self._steps is Steps.HIDDEN:
             self._start_hidden_steps()
         elif self._sync.requested_local_steps() is not None:
@@ -303,34 +426,30 @@ class LoopDriver(StepListener):
         """Remove the differences that the script has brought back from local steps."""
         if not MANAGES_REPLICAS.isdisjoint(self._traits):
             return
-        if self._must_align_weights:
-            align_written_weights(self._watch.parameters, self._watch.digest_before_writes(), self._group)
-            self._watch.record_weights()
-        if self._must_align_optimizers:
-            for optimizer in filter(can_merge_state, self._optimizers):
-                align_optimizer(optimizer, self._watch.parameters, self._group)
+        agreed = self._agreed
+        realign(self._guard, self._group, weights=agreed.must_align_weights, optimizers=agreed.must_align_optimizers)
         self._forget_writes()
 
     def _align_resumed_state(self, optimizer: Optimizer) -> None:
         """Merge optimizer states that each rank has saved during local steps. Synchronous steps need equal ones."""
-        if self._is_refused or wraps_another_optimizer(optimizer):
+        if self._agreed.is_refused or wraps_another_optimizer(optimizer):
             return
-        if not has_unequal_state(optimizer, self._watch.parameters, self._group):
+        if not has_unequal_state(optimizer, self._guard.parameters, self._group):
             return
         if type(optimizer).__module__.startswith("torch.optim."):
-            align_optimizer(optimizer, self._watch.parameters, self._group)
+            align_optimizer(optimizer, self._guard.parameters, self._group)
         else:
-            self._unaligned = optimizer
+            self._step.unaligned = optimizer
 
     def _align_after_step(self, optimizer: Optimizer) -> None:
         """Merge an unknown optimizer's states and its first update, unless that step has shown it to be sharded."""
-        self._unaligned = None
-        if not any(all_gather_json(Trait.OPTIMIZER_COMMUNICATES in self._watch.traits, self._group)):
-            align_optimizer(optimizer, self._watch.parameters, self._group)
+        self._step.unaligned = None
+        if not any(all_gather_json(Trait.OPTIMIZER_COMMUNICATES in self._guard.traits, self._group)):
+            align_optimizer(optimizer, self._guard.parameters, self._group)
             self.align_weights()
 
     def _start_hidden_steps(self) -> None:
-        self._evaluations.close()
+        self._loop.passes.close()
         self._while_active.enter_context(keeping_used_parameters_local(self._ddp))
         self._sync.allow_hiding(self._group, Hidden())
         self._sync.follow_script(None)
@@ -346,21 +465,21 @@ class LoopDriver(StepListener):
         self._while_active.enter_context(keeping_used_parameters_local(self._ddp))
         self._sync.gradients.bypass(self._after_local_backward)
         self._while_active.callback(self._sync.gradients.bypass, None)
-        self._while_active.callback(self._overflow.close)
-        self._local_passes = 0
+        self._while_active.callback(self._loop.overflow.close)
+        self._agreed.local_passes = 0
         self.has_diverged = True
         self._notify(
-            f"The ranks now take local steps with {self._sync.local.spec}. Each trains and saves its own weights, "
-            'which get the progress of the others as it arrives. To merge every step, use --codec "all|int4".'
+            f"The ranks now take local steps with {self._sync.local.spec}. Between steps, the script sees the shared "
+            f"weights, which are equal on all ranks but a few steps old. {HOW_TO_WAIT}"
         )
 
-    def _between_local_passes(self) -> None:
+    def _between_local_passes(self, *, is_checked: bool) -> None:
         assert self._sync.local is not None
-        if self._local_passes % self.passes_per_step == 0 and self._agree_on_writes():
+        if self._agreed.local_passes % self.passes_per_step == 0 and self._agree_on_writes(is_checked=is_checked):
             self._align_written()
         if find_obstacle(self._traits, Steps.LOCAL):
             self._refuse()
-            self._may_restore_own_weights = self._traits - {Trait.SEVERAL_EXCHANGES} == {Trait.WRITES_WEIGHTS}
+            self._agreed.may_restore_own_weights = self._traits - {Trait.SEVERAL_EXCHANGES} == {Trait.WRITES_WEIGHTS}
         elif self._sync.gradients.unfreeze_watcher.find_unfrozen():
             self._end_mode()
         elif self._policy is not None:
@@ -371,105 +490,84 @@ class LoopDriver(StepListener):
             elif str(requested) != str(self._sync.local.spec):
                 self._align_written()
                 self._sync.switch_mode()
-                self._watch.record_weights()
 
     @counts_as_wait
     def _run_round(self) -> None:
-        self._is_round_due = False
-        with preserved_versions(self._exchanged):
-            self._sync.commit()
+        self._step.is_round_due = False
+        self._sync.commit()
 
     def _run_overdue_round(self) -> None:
         """Run the sync round of a step that the script has skipped."""
-        if self._is_round_due:
-            self._watch.check_weights()
-            self._run_round()
-            self._watch.record_weights()
+        if self._step.is_round_due:
+            with self._guard.merging():
+                self._run_round()
 
     @counts_as_wait
-    def _agree_on_writes(self) -> bool:
+    def _agree_on_writes(self, *, is_checked: bool = False) -> bool:
         """Return whether the ranks align written weights now: at once if all have written, and otherwise a step later.
 
         Only a rank that has written waits for the others' flags of this step.
         """
-        (previous_writers,) = self._writers.finish()
-        self._watch.check_weights()
+        previous_writers = sum(status.has_written for status in self._agreed.writers())
+        if not is_checked:
+            self._guard.check_writes()
         is_due = 0 < previous_writers < self._sync.ranks
-        has_written = (bool(self._watch.written) or self._has_loaded_optimizer) and not is_due
-        self._writers.start([has_written])
+        has_written = (bool(self._guard.written) or self._step.has_loaded_optimizer) and not is_due
+        self._agreed.writers = send_status(RankStatus(has_written=has_written), self._group)
         if not has_written:
             return is_due
-        (writers,) = self._writers.finish()
-        return writers == self._sync.ranks
+        return all(status.has_written for status in self._agreed.writers())
 
     @counts_as_wait
     def _align_written(self) -> None:
-        """Give all ranks rank 0's values of the parameters that any of them has written. All ranks must call this."""
-        assert self._sync.local is not None
-        rounds = self._sync.local.schedule
+        """Give all ranks the values that any of them has written. All ranks must call this."""
         self._run_overdue_round()
-        self._watch.check_weights()
-        own = {"written": sorted(self._watch.written), "traits": [trait.name for trait in self._watch.traits]}
-        reports = all_gather_json(own, self._group)
-        self._traits.update(Trait[name] for report in reports for name in report["traits"])
-        if names := {name for report in reports for name in report["written"]}:
-            rounds.adopt_replaced(names - self._watch.written)
-            rounds.align(self._group)
-            align_tensors(self._watch.find_masks(), self._group)
-            self._watch.record_weights()
+        agree_on_findings(self._guard, self._group)
         self._forget_writes()
-
-    @property
-    def _is_reshaped(self) -> bool:
-        """Whether the script has resized a parameter, for example an embedding, so that no sync round fits it."""
-        return self._shapes != [parameter.shape for parameter in self._exchanged]
 
     # Agreement
 
     def _send_status(self, *, has_overflowed: bool = False) -> None:
-        rates = [float(group.get("lr") or 0.0) for optimizer in self._optimizers for group in optimizer.param_groups]
         status = RankStatus(
-            traits=frozenset(self._watch.traits),
+            traits=frozenset(self._guard.traits),
             has_overflowed=has_overflowed,
-            has_written=bool(self._watch.written),
-            has_loaded_optimizer=self._has_loaded_optimizer,
-            updates=self._updates,
-            lr=sum(rates),
-            digests=self._evaluations.take_digests(),
+            has_written=bool(self._guard.written),
+            has_loaded_optimizer=self._step.has_loaded_optimizer,
+            steps=self._step.updates,
+            lr=sum_rates(self._optimizers),
         )
-        self._updates = 0
-        self._has_loaded_optimizer = False
-        self._channel.send(status)
+        self._step.updates = 0
+        self._step.has_loaded_optimizer = False
+        self._agreed.statuses = send_status(status, self._group)
 
     def _receive_statuses(self) -> Sequence[RankStatus]:
-        statuses = self._channel.receive()
+        statuses = self._agreed.statuses()
+        self._agreed.statuses = list
         disagreements = find_disagreements(statuses)
         self._traits.update(disagreements, *(status.traits for status in statuses))
-        self._must_align_weights |= any(status.has_written for status in statuses) or bool(disagreements)
-        self._must_align_optimizers |= any(status.has_loaded_optimizer for status in statuses) or bool(disagreements)
-        if statuses:
-            others = [status for rank, status in enumerate(statuses) if rank != self._group.rank()]
-            self._evaluations.compare_digests([digest for status in others for digest in status.digests])
+        self._agreed.must_align_weights |= any(status.has_written for status in statuses) or bool(disagreements)
+        self._agreed.must_align_optimizers |= any(status.has_loaded_optimizer for status in statuses) or bool(
+            disagreements
+        )
         return statuses
 
     def _exchange_statuses(self) -> None:
-        self._watch.check_weights()
+        self._guard.check_writes()
         self._send_status()
         self._receive_statuses()
 
     def _forget_writes(self) -> None:
-        self._watch.written.clear()
-        self._must_align_weights = False
-        self._must_align_optimizers = False
+        self._agreed.must_align_weights = False
+        self._agreed.must_align_optimizers = False
 
     def _refuse(self) -> None:
         """Exchange gradients for as long as this wrapper is used, and say why."""
         self._end_mode()
         if not self.has_diverged or not MANAGES_REPLICAS.isdisjoint(self._traits):
             self._remove_hooks()
-        if self._is_refused:
+        if self._agreed.is_refused:
             return
-        self._is_refused = True
+        self._agreed.is_refused = True
         obstacle = find_obstacle(self._traits, self._steps)
         # Under `join`, some ranks may not get here, so the level must not change.
         if self._policy is None or Trait.USES_JOIN in self._traits:
@@ -483,16 +581,16 @@ class LoopDriver(StepListener):
             self._sync.end_hiding()
         if self._sync.local is None:
             return
+        self._guard.reclaim()
         self._receive_statuses()
-        if self._is_reshaped:
+        if self._guard.is_reshaped:
             self._sync.switch_mode(permits_local_steps=False, merges=False)
             self.align_weights()
             return
         self._align_written()
         self._keep_common_optimizers()
         self._sync.switch_mode(permits_local_steps=False)
-        self._watch.record_weights()
-        self._updates = 0
+        self._step.updates = 0
 
     def _keep_common_optimizers(self) -> None:
         """Forget the optimizers that cannot be merged, such as one with which a rank has trained alone."""
@@ -511,7 +609,9 @@ class LoopDriver(StepListener):
 
     def _remove_hooks(self) -> None:
         self.has_diverged = False
-        self._evaluations.close()
+        self._loop.passes.close()
+        self._guard.close()
         self._pre_hook.remove()
+        self._state_dict_hook.remove()
         vars(self._ddp.module).pop(ATTRIBUTE, None)
         self._sync.gradients.step_tracker.remove(self)

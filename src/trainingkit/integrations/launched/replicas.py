@@ -48,8 +48,8 @@ from trainingkit.sync.driver.speed import LoopTimer
 from trainingkit.sync.every import parse_every, split_hidden, streams, takes_local_steps
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import call_uncompiled, keep_with_model
+from trainingkit.sync.loop.traits import Trait
 from trainingkit.sync.loop_contract import LAUNCH
-from trainingkit.sync.loop_traits import Trait
 from trainingkit.sync.parameters import sparse_names, unsupported_names
 from trainingkit.sync.script.drift import DriftCheck
 from trainingkit.sync.script.loop_checks import ExchangeCheck
@@ -338,6 +338,8 @@ class _Replica:
 
     def before_step(self, optimizer: Optimizer, comparison: StartComparison) -> None:
         """Count a step, in which several optimizers may update parts of the model."""
+        if self.driver is not None:  # It would take the comparisons below for reads of the script.
+            self.driver.enter_update()
         if self._has_exchanged():
             self._exchanges += 1
         elif self._steps and id(optimizer) not in self._optimizers_of_step:

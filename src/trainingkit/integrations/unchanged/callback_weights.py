@@ -27,7 +27,8 @@ from trainingkit.integrations.unchanged.user_state import WEIGHT_NAMES, find_use
 from trainingkit.integrations.unchanged.worker_group import WorkerGroup
 from trainingkit.sync.alignment import align_tensors
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.modes.local import LocalMode, WriteExtent
+from trainingkit.sync.loop.loan import WriteExtent
+from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.parameters import trainable_by_name, trainable_parameters
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
 
@@ -187,9 +188,11 @@ class CallbackWeights:
 
     @cpu_default_device()
     def _record_write(self, local: LocalMode) -> None:
-        if local.last_write is WriteExtent.NONE:
+        sync = self._kit.loop.runtime.sync
+        assert isinstance(sync, Synchronizer)
+        if sync.guard.last_write is WriteExtent.NONE:
             return
-        self._write = max(self._write, local.last_write)
+        self._write = max(self._write, sync.guard.last_write)
         self._digest = combined_digest(tensor_digest(bucket.global_weights) for bucket in local.schedule.buckets)
 
     def _finish_hidden_update(self, event: str) -> None:

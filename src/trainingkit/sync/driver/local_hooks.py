@@ -1,46 +1,59 @@
 """Run local steps inside a user's training loop, without calls from that loop.
 
-`sync.script` detects taken and skipped steps, `ReplacementDetector` detects loaded checkpoints, and `GlobalStateDict`
-puts the global model into saved ones. In `settle`, a rank that has run out of batches keeps joining the others' rounds.
+`sync.script` detects taken and skipped steps, the guard protects the weights, and `SharedStateDict` puts the shared
+weights into checkpoints. The ranks may take unequal numbers of steps, so their statuses travel with the sync rounds.
+In `settle`, a rank that has run out of batches learns from them that it must keep joining the others' rounds.
 """
 
 from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import ignored_names
 from trainingkit.compat.tensors import local_tensor
+from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.sync.alignment import align_tensors, persistent_buffers
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.every import Stream
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.bucket import ModelBucket
-from trainingkit.sync.local_steps.fragment import Fragment, named_parameters
-from trainingkit.sync.local_steps.rounds import Rounds, StatusExchange
+from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.local_steps.rounds import Rounds
+from trainingkit.sync.loop.agreement import (
+    STATUS_BYTES,
+    PendingStatuses,
+    RankStatus,
+    find_disagreements,
+    send_status,
+    sum_rates,
+)
+from trainingkit.sync.loop.guard import LoopGuard
+from trainingkit.sync.loop.passes import PassInterceptor
+from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.local import LocalMode
-from trainingkit.sync.script.steps import ScriptModel, StepCounter
+from trainingkit.sync.script.steps import StepCounter
 from trainingkit.sync.script.waits import counts_as_wait
-from trainingkit.sync.script.writes import same_bits, sample_view
 
-REPLACED_FACTOR = 10.0
-"""A parameter counts as replaced if it moved this many times further than in its largest optimizer step."""
-
+HARMFUL_TRAITS = frozenset((Trait.OPAQUE_STATE, Trait.PULLED_APART))
+"""With these traits, local steps train a worse model. The other traits only let the ranks' evaluations differ."""
+HARM_NOTICE = 'Local steps may train a much worse model, because %s. To avoid them, use the codec "auto+synchronous".'
+MERGE_NOTICE = 'Every step now waits for a merge, because %s. The codec "auto+synchronous" is faster for such a loop.'
 FIRST_STEP_NOTICE = (
     "Ranks now take local steps and synchronize every %d steps. After the last step, call sync.settle() "
-    "on all ranks to merge their models. Until then, model.state_dict() returns the "
-    "global model of the last sync round."
+    "on all ranks to merge their models. Until then, evaluations and model.state_dict() get the "
+    "shared weights of the last sync round."
 )
 
 
@@ -50,21 +63,26 @@ class LocalHooks(Mode):
     Args:
         group: A dedicated Gloo group with one rank per replica, or None for a single replica.
         weight: Returns this rank's weight in the current step.
+        can_end: Whether the caller can return to exchanging gradients, and then tells the user why.
     """
 
     def __init__(
-        self, mode: LocalMode, model: ScriptModel, group: dist.ProcessGroup | None, weight: Callable[[], float]
+        self, guard: LoopGuard, group: dist.ProcessGroup | None, weight: Callable[[], float], *, can_end: bool
     ) -> None:
+        model = guard.model
         assert model.optimizer is not None
-        (optimizer,) = mode.optimizers  # For a sharded model, its parameters are the local shards.
-        rounds = mode.schedule
+        assert guard.local is not None
+        self._guard = guard
         self._model = model
-        self._mode = mode
-        self._rounds = rounds
+        self._mode = guard.local
+        self._rounds = guard.local.schedule
         self._weight = weight
-        self._status_exchange = rounds.status_exchange = StatusExchange(group) if group is not None else None
-        self._detector = ReplacementDetector(named_parameters(rounds.fragments), optimizer)
-        self._global_state = GlobalStateDict(model, rounds, self._detector)
+        self._has_warned = can_end
+        self._statuses = None if group is None else RoundStatuses(guard, self._mode, group)
+        self._rounds.observer = self._statuses
+        self._state_dict = SharedStateDict(guard, self._rounds)
+        self._passes = PassInterceptor(guard)
+        guard.record_weights()
         self._handles = [
             model.optimizer.register_step_pre_hook(self._before_step),
             model.optimizer.register_step_post_hook(self._after_step),
@@ -91,8 +109,14 @@ class LocalHooks(Mode):
         module = self._mode.module
         if not isinstance(module, DistributedDataParallel) or module.broadcast_buffers:
             self._align_buffers()
-        self.record_weights()
+        self._after_merge()
         return merged
+
+    def agree_to_end(self) -> bool:
+        """Between two steps, return whether the loop rules out local steps, and all ranks can end them right here."""
+        if self._statuses is None or not find_obstacle(self._guard.agreed_traits, Steps.LOCAL):
+            return False
+        return not self.steps.unreported and self._statuses.agree_to_switch()
 
     def rest(self) -> None:
         """Wait for the sync rounds in flight."""
@@ -100,17 +124,17 @@ class LocalHooks(Mode):
 
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
-        """Temporarily replace this rank's weights with the global model's."""
+        """Temporarily replace this rank's weights with the shared ones."""
         if not self._mode.detached:
             self._pause()
-        with self._mode.global_weights():
+        with self._guard.showing():
             yield
 
     def stats(self) -> dict[str, Any]:
         """Return the mode's settings and totals, including the bytes of status messages and replaced weights."""
         stats = self._mode.stats()
-        if self._status_exchange is not None:
-            stats["sent_bytes"] += self._status_exchange.sent_bytes
+        if self._statuses is not None:
+            stats["sent_bytes"] += self._statuses.sent_bytes
         return stats
 
     def state_views(self) -> dict[str, Any]:
@@ -118,6 +142,8 @@ class LocalHooks(Mode):
         state = self._mode.state_views()
         if self.steps.unreported:
             state["unreported"] = self.steps.unreported
+        if self._merges_every_step:
+            state["pulled_apart"] = True
         return state
 
     @cpu_default_device()
@@ -125,7 +151,9 @@ class LocalHooks(Mode):
         """Restore the mode's state, including this rank's weights."""
         self._mode.restore(state_dict)
         self.steps.restart(unreported=state_dict.get("unreported", 0))
-        self.record_weights()
+        if state_dict.get("pulled_apart"):
+            self._guard.agreed_traits.add(Trait.PULLED_APART)
+        self._after_merge()
 
     @cpu_default_device()
     def detach(self) -> None:
@@ -133,11 +161,11 @@ class LocalHooks(Mode):
         self._mode.check_detachable()
         self.settle()
         self._mode.detach()
-        self.record_weights()
+        self._after_merge()
 
     def remove(self) -> None:
         """Remove the step hooks, and let `model.state_dict()` return the rank's own weights again."""
-        self._global_state.active = False
+        self._state_dict.active = False
         self._remove_step_hooks()
 
     def close(self) -> None:
@@ -147,6 +175,7 @@ class LocalHooks(Mode):
 
     def _remove_step_hooks(self) -> None:
         self.steps.close()
+        self._passes.close()
         for handle in self._handles:
             handle.remove()
 
@@ -154,7 +183,7 @@ class LocalHooks(Mode):
     def _pause(self) -> None:
         """Process skipped steps and overwritten weights before the script evaluates the model or exits."""
         self.steps.flush()
-        self._before_step()
+        self._guard.check_writes()
 
     @cpu_default_device()
     def _join_remaining_rounds(self) -> None:
@@ -163,73 +192,154 @@ class LocalHooks(Mode):
         Raises:
             PeerLost: If another rank has failed.
         """
-        if self._status_exchange is None:
+        if self._statuses is None:
             return
         while True:
-            replaced = any(fragment.replaced for fragment in self._rounds.fragments)
-            pending = self._status_exchange.announce(
-                self._rounds.started, training=False, steps=self._mode.steps, replaced=replaced
-            )
-            status = pending()
-            if not status.training:
+            statuses = self._statuses.announce_finish()
+            if all(status.has_finished for status in statuses):
                 break
-            self._rounds.next_status = pending
             started = self._rounds.started
             while self._rounds.started == started:
-                self._mode.end_step(taken=False)
-        while self._mode.steps < status.steps:
-            self._mode.end_step(taken=False)
+                self._count_step(taken=False)
+        while self._mode.steps < max(status.steps for status in statuses):
+            self._count_step(taken=False)
         self._rounds.rest()  # the shards of a replica wait together, even if only some have replaced weights
-        if status.replaced:
-            self._rounds.align(self._status_exchange.group)
+        if any(status.has_written for status in statuses):
+            sent_bytes = self._rounds.align(self._statuses.group)
+            self._statuses.sent_bytes += sent_bytes
 
     def _align_buffers(self) -> None:
         """Give all replicas the buffers of the first one, as DDP does before a forward pass. All must call this."""
         ignored = ignored_names(self._model.module)
         buffers = {name: each for name, each in persistent_buffers(self._model.module).items() if name not in ignored}
-        if buffers and self._status_exchange is not None:
+        if buffers and self._statuses is not None:
             with detect_lost_peers():
-                align_tensors(buffers, self._status_exchange.group)
+                align_tensors(buffers, self._statuses.group)
 
-    def record_weights(self) -> None:
-        """Record weights that the synchronizer wrote, so that they are not mistaken for a loaded checkpoint."""
+    def _after_merge(self) -> None:
         self._model.after_write()
-        self._detector.record_weights()
-        self._global_state.active = not self._mode.detached
+        self._state_dict.active = not self._mode.detached
 
-    @cpu_default_device()
     def _before_step(self, *_: object) -> None:
-        if self._mode.detached:
-            return
-        self._model.before_read()
-        names = self._model.union_over_shards(self._detector.detect_replaced())
-        if names:
-            self._rounds.adopt_replaced(names)
+        if not self._mode.detached:
+            self._guard.check_writes()
 
-    @cpu_default_device()
     def _after_step(self, *_: object) -> None:
         if not self._mode.detached:
-            self._detector.after_step()
+            self._passes.before_update()  # A closure makes its passes inside the step.
+            self._guard.record_update()
 
     @counts_as_wait
     @cpu_default_device()
     def _on_step_end(self, taken: bool) -> None:
         if self._mode.detached:
             return
-        if (
-            not self._mode.steps
-            and self._status_exchange is not None
-            and dist.get_rank(self._status_exchange.group) == 0
-        ):
+        if not self._mode.steps and self._is_first_replica:
             LOG.warning(FIRST_STEP_NOTICE, self._mode.spec.every.steps)
-        if not taken:
-            self._before_step()  # weights loaded just before a skipped step would otherwise pass for training
-        self._mode.end_step(taken=taken, weight=self._model.replica_weight(self._weight()))
-        self.record_weights()
+        self._guard.count_step()
+        # Weights that were loaded just before a skipped step would otherwise pass for training.
+        with self._guard.merging(is_checked=taken):
+            self._count_step(taken=taken, weight=self._model.replica_weight(self._weight()))
+        self._after_merge()
+
+    def _count_step(self, *, taken: bool, weight: float = 0.0) -> None:
+        self._mode.end_step(taken=taken, weight=weight)
+        if self._merges_every_step:
+            self._mode.settle()
+        obstacle = find_obstacle(self._guard.agreed_traits & HARMFUL_TRAITS, Steps.LOCAL)
+        if obstacle and self._is_first_replica and not self._has_warned:
+            self._has_warned = True
+            LOG.warning(MERGE_NOTICE if self._merges_every_step else HARM_NOTICE, obstacle)
+
+    @property
+    def _merges_every_step(self) -> bool:
+        """Whether streaming has ended. `every(H)` is a published algorithm, which keeps its results."""
+        return isinstance(self._mode.spec.every, Stream) and Trait.PULLED_APART in self._guard.agreed_traits
+
+    @property
+    def _is_first_replica(self) -> bool:
+        return self._statuses is not None and self._statuses.group.rank() == 0
 
 
-class GlobalStateDict:
-    """Makes `state_dict()` of a model and its submodules return the global model of the last sync round.
+class RoundStatuses:
+    """Exchanges one status per sync round, in the same order on all ranks, and acts on it when the round is applied.
+
+    A rank may send a status early, to ask whether the others have finished or can switch modes. If they have not, that
+    status becomes the one of its next round.
+
+    Attributes:
+        sent_bytes: Bytes that this rank has sent on `group`.
+    """
+
+    def __init__(self, guard: LoopGuard, mode: LocalMode, group: dist.ProcessGroup) -> None:
+        self.group = group
+        self.sent_bytes = 0
+        self._guard = guard
+        self._mode = mode
+        self._early: PendingStatuses | None = None
+        self._in_flight: dict[Fragment, PendingStatuses] = {}
+
+    def before_launch(self, fragment: Fragment) -> None:
+        """Send the status of a round, unless that has been done."""
+        self._in_flight[fragment] = self._early or self._send([fragment])
+        self._early = None
+
+    def after_apply(self, fragment: Fragment) -> None:
+        """Read the statuses of a round, and give all ranks the weights of its fragment that any has replaced."""
+        statuses = self._receive(self._in_flight.pop(fragment, list))
+        self._guard.agreed_traits.update(*(status.traits for status in statuses))
+        if any(status.has_written for status in statuses):
+            self.sent_bytes += self._mode.schedule.align_fragment(fragment, self.group)
+
+    def announce_finish(self) -> list[RankStatus]:
+        """Say that this rank has no more batches, and wait for the statuses of the others."""
+        pending = self._early or self._send(self._mode.fragments, has_finished=True)
+        statuses = self._receive(pending)
+        self._early = None if all(status.has_finished for status in statuses) else pending
+        return statuses
+
+    def agree_to_switch(self) -> bool:
+        """Return whether all ranks call this after the same step, with the same learning rates."""
+        if self._early is not None:
+            return False
+        pending = self._send(self._mode.fragments, can_switch=True)
+        statuses = self._receive(pending)
+        if all(status.can_switch for status in statuses) and not find_disagreements(statuses):
+            return True
+        self._early = pending
+        return False
+
+    def _send(
+        self, fragments: Sequence[Fragment], *, has_finished: bool = False, can_switch: bool = False
+    ) -> PendingStatuses:
+        status = RankStatus(
+            traits=frozenset(self._guard.traits),
+            has_written=any(fragment.replaced for fragment in fragments),
+            has_finished=has_finished,
+            can_switch=can_switch,
+            steps=self._mode.steps,
+            rounds=self._mode.rounds,
+            lr=sum_rates(self._guard.optimizers) if can_switch else 0.0,
+        )
+        self.sent_bytes += STATUS_BYTES
+        return send_status(status, self.group)
+
+    def _receive(self, pending: PendingStatuses) -> list[RankStatus]:
+        statuses = pending()
+        rounds = {status.rounds for status in statuses}
+        if len(rounds) > 1:
+            raise CheckpointError(
+                "The ranks resumed from different states, so their shared weights differ.",
+                field="sync.rounds",
+                found=f"between {min(rounds)} and {max(rounds)} sync rounds",
+                expected="the same number on all ranks",
+                next_step="Call sync.load_state_dict() on every rank, with states from the same checkpoint.",
+            )
+        return statuses
+
+
+class SharedStateDict:
+    """Makes `state_dict()` of a model and its submodules return the shared weights of the last sync round.
 
     This covers `save_pretrained` and the checkpoints of Trainer, Lightning and Accelerate. Weights that the script has
     changed since the last step are returned unchanged.
@@ -238,10 +348,11 @@ class GlobalStateDict:
         active: Whether local steps are in progress. If not, state dicts are left unchanged.
     """
 
-    def __init__(self, model: ScriptModel, rounds: Rounds, detector: ReplacementDetector) -> None:
+    def __init__(self, guard: LoopGuard, rounds: Rounds) -> None:
+        model = guard.model
         self.active = True
         self._rounds = rounds
-        self._detector = detector
+        self._guard = guard
         parameters = {name: parameter for parameter, name in model.names().items()}
         self._places: dict[int, list[tuple[Fragment, ModelBucket, str]]] = {}
         for fragment in rounds.fragments:
@@ -251,22 +362,22 @@ class GlobalStateDict:
         self._cache: weakref.WeakValueDictionary[tuple[int, int], torch.Tensor] = weakref.WeakValueDictionary()
         for part in model.module.modules():
             if any(id(parameter) in self._places for parameter in part.parameters(recurse=False)):
-                part.register_state_dict_post_hook(ModuleHook(self._insert_global_weights))
+                part.register_state_dict_post_hook(ModuleHook(self._insert_shared_weights))
 
-    def _insert_global_weights(self, module: nn.Module, state: dict[str, Any], prefix: str, _metadata: object) -> None:
+    def _insert_shared_weights(self, module: nn.Module, state: dict[str, Any], prefix: str, _metadata: object) -> None:
         if not self.active:
             return
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
             local = state.get(prefix + name)
             if isinstance(local, torch.Tensor) and local is not parameter and id(parameter) in self._places:
-                state[prefix + name] = self._global_value(parameter, local)
+                state[prefix + name] = self._shared_value(parameter, local)
 
-    def _global_value(self, parameter: nn.Parameter, local: torch.Tensor) -> torch.Tensor:
-        """Return a parameter's global value, or `local` if that is up to date. Tied parameters share one tensor."""
+    def _shared_value(self, parameter: nn.Parameter, local: torch.Tensor) -> torch.Tensor:
+        """Return a parameter's shared value, or `local` if that is up to date. Tied parameters share one tensor."""
         places = self._places[id(parameter)]
         is_behind = any(fragment.since or fragment.in_flight for fragment, _, _ in places)
         _, bucket, key = places[0]
-        if not is_behind or self._detector.is_modified(bucket.slices[key].parameter):
+        if not is_behind or self._guard.is_written(bucket.slices[key].name):
             return local
         cache_key = (id(parameter), self._rounds.started)
         value = self._cache.get(cache_key)
@@ -276,64 +387,3 @@ class GlobalStateDict:
                 local_tensor(value).view(-1)[bucket.slices[key].span].copy_(bucket.global_weights[bucket.spans[key]])
             self._cache[cache_key] = value
         return value
-
-
-class ReplacementDetector:
-    """Detects weights that a script replaces between local steps, such as those of a loaded checkpoint.
-
-    A sample of each parameter is compared with its value after the last step. Changes on the scale of an optimizer step
-    (clamping, masking, manual weight decay) count as training, and sync rounds average them as usual. After the first
-    step, parameters that `optimizer` does not hold are ignored, because another optimizer may update them.
-    """
-
-    def __init__(self, named: Mapping[str, nn.Parameter], optimizer: Optimizer) -> None:
-        self._named = named
-        self._optimizer = optimizer
-        self._index = {id(parameter): index for index, parameter in enumerate(named.values())}
-        counts = [sample_view(parameter).numel() for parameter in named.values()]
-        self._reference = self._samples()
-        device = self._reference.device
-        self._counts = torch.tensor(counts, device=device)
-        self._owner = torch.repeat_interleave(torch.arange(len(counts)), torch.tensor(counts)).to(device)
-        self._largest_step = torch.zeros(len(counts), dtype=torch.float32, device=device)
-        self._has_stepped = False
-
-    def record_weights(self) -> None:
-        """Record the current weights as the baseline for detecting later changes."""
-        self._reference = self._samples()
-
-    def after_step(self) -> None:
-        """Record the size of the optimizer step taken since the last call of `detect_replaced`."""
-        now = self._samples()
-        self._largest_step = torch.maximum(self._largest_step, self._measure_changes(now).nan_to_num(0.0, 0.0, 0.0))
-        self._reference = now
-        self._has_stepped = True
-
-    def detect_replaced(self) -> set[str]:
-        """Return the names of replaced parameters, and take the current weights as the reference."""
-        now = self._samples()
-        if same_bits(now, self._reference):
-            return set()
-        far = self._measure_changes(now) > REPLACED_FACTOR * self._largest_step
-        self._reference = now
-        optimized = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
-        return {
-            name
-            for (name, parameter), moved in zip(self._named.items(), far.tolist(), strict=True)
-            if moved and (id(parameter) in optimized or not self._has_stepped)
-        }
-
-    def is_modified(self, parameter: nn.Parameter) -> bool:
-        """Return whether the script has changed a parameter at all since the last step."""
-        index = self._index[id(parameter)]
-        reference = self._reference[self._owner == index]
-        return not same_bits(sample_view(parameter).float(), reference)
-
-    def _samples(self) -> torch.Tensor:
-        """Return the `sample_view` of each parameter, concatenated in fp32."""
-        return torch.cat([sample_view(parameter).float() for parameter in self._named.values()])
-
-    def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:
-        """Return each parameter's mean absolute change since its weights were last recorded."""
-        total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._reference).abs())
-        return total / self._counts

@@ -321,7 +321,8 @@ class ModelBucket:
         if self._is_committed:
             self._forget_overwritten_progress(mask)
         for copy, span in zip(own, self.spans.values(), strict=True):
-            copy.copy_(torch.where(mask[span].view(copy.shape), written[span].view(copy.shape), copy))
+            old = copy.to(written.device)
+            copy.copy_(torch.where(mask[span].view(copy.shape), written[span].view(copy.shape), old))
 
     def add_to_local(self, change: torch.Tensor) -> None:
         """Add a flat tensor to the local weights."""

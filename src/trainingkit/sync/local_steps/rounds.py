@@ -3,28 +3,23 @@
 A round is applied a fixed number of steps after it starts, not when it arrives, so results do not depend on network
 timing. NaN and Inf are never sent: the affected rank restarts from the global model. If a round's sum overflows, all
 ranks drop it and include its updates in the next round.
-
-In a script, ranks also exchange a status whenever a round starts or one of them calls `settle`. It lets ranks with
-unequal numbers of batches end with the same model: a rank that finishes early learns that it must keep joining the
-others' rounds. It also tells them when a script has replaced weights, which `align_replaced` then gives to all ranks.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.cluster.messages import all_gather_json, start_all_reduce
+from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import send_tensors, tensor_digest
-from trainingkit.core.errors import CheckpointError, PeerLost, StepError
+from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
 from trainingkit.sync.contract import SyncStats
@@ -37,8 +32,6 @@ from trainingkit.sync.parameters import ignored_parameters
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
 
-STATUS_BYTES = 20
-
 FINAL_ROUND_ATTEMPTS = 2
 """Number of attempts at the final round in `settle`."""
 
@@ -48,63 +41,14 @@ UNEVEN_BATCHES_NOTE = (
 )
 
 
-class GroupStatus(NamedTuple):
-    """The status of all ranks combined.
+class RoundObserver(Protocol):
+    """Sends a status with each sync round, for a loop whose ranks may take unequal numbers of steps."""
 
-    Attributes:
-        training: Whether any rank has not called `settle` yet.
-        steps: The highest step count.
-        replaced: Whether any rank's script has replaced weights since the last round.
-    """
+    def before_launch(self, fragment: Fragment) -> None:
+        """Handle the start of a fragment's round."""
 
-    training: bool
-    steps: int
-    replaced: bool
-
-
-class StatusExchange:
-    """Exchanges one status per sync round, in the same order on all ranks.
-
-    Args:
-        group: A dedicated Gloo group of the synchronized ranks.
-
-    Attributes:
-        sent_bytes: Bytes that this rank has sent on that group.
-    """
-
-    def __init__(self, group: dist.ProcessGroup) -> None:
-        self.group = group
-        self.sent_bytes = 0
-
-    def announce(
-        self, rounds: int, *, replaced: bool, training: bool = True, steps: int = 0
-    ) -> Callable[[], GroupStatus]:
-        """Start exchanging this rank's status, and return a function that waits for it. All ranks must call this.
-
-        Args:
-            rounds: The number of earlier sync rounds. It differs between ranks only if they loaded different states,
-                in which case the returned function raises CheckpointError.
-        """
-        values = torch.tensor([training, steps, replaced, rounds, -rounds], dtype=torch.int32)
-        self.sent_bytes += STATUS_BYTES
-        work = start_all_reduce(values, self.group, "max")
-
-        @functools.cache
-        def wait() -> GroupStatus:
-            with detect_lost_peers():
-                work.wait()
-            any_training, max_steps, any_replaced, most, negated_fewest = values.tolist()
-            if most != -negated_fewest:
-                raise CheckpointError(
-                    "The ranks resumed from different states, so their global models differ.",
-                    field="sync.rounds",
-                    found=f"between {-negated_fewest} and {most} sync rounds",
-                    expected="the same number on all ranks",
-                    next_step="Call sync.load_state_dict() on every rank, with states from the same checkpoint.",
-                )
-            return GroupStatus(bool(any_training), max_steps, bool(any_replaced))
-
-        return wait
+    def after_apply(self, fragment: Fragment) -> None:
+        """Handle the end of that round."""
 
 
 class Rounds:
@@ -117,8 +61,7 @@ class Rounds:
     Attributes:
         started: Number of rounds started, summed over fragments.
         tap: Optional callback that records each round before it is applied (`sync.protocols.RoundMessages`).
-        status_exchange: Exchanges the ranks' status with each round. Only scripts use it.
-        next_status: A status that was already exchanged for the next round.
+        observer: Is told when rounds start and end.
     """
 
     def __init__(
@@ -128,12 +71,10 @@ class Rounds:
         self.is_pulled_apart = False
         self.started = 0
         self.tap: RoundTap | None = None
-        self.status_exchange: StatusExchange | None = None
-        self.next_status: Callable[[], GroupStatus] | None = None
+        self.observer: RoundObserver | None = None
         self._module = module
         self._optimizers = optimizers
         self._costs = costs
-        self._statuses: dict[Fragment, Callable[[], GroupStatus]] = {}
 
     @property
     def buckets(self) -> list[ModelBucket]:
@@ -169,14 +110,24 @@ class Rounds:
         for fragment in self.fragments:
             fragment.adopt_replaced(names)
 
-    def align(self, group: dist.ProcessGroup) -> None:
+    def align(self, group: dist.ProcessGroup) -> int:
         """Send weights that the script overwrote on any rank to all ranks. All ranks must call this.
 
         A round in flight is applied first. Otherwise only the sender would apply its mean to these weights.
+
+        Returns:
+            The bytes that this rank has sent.
         """
+        sent_bytes = 0
         for fragment in self.fragments:
             self._wait_and_apply(fragment)
-            self._align_replaced_weights(fragment, group)
+            sent_bytes += self.align_fragment(fragment, group)
+        return sent_bytes
+
+    def align_fragment(self, fragment: Fragment, group: dist.ProcessGroup) -> int:
+        """Do the same as `align` for one fragment, which must have no round in flight."""
+        with self._costs.time_network_wait(), detect_lost_peers():
+            return align_replaced(fragment, group)
 
     def rest(self) -> None:
         """Wait for sync rounds in flight. They are still applied at their scheduled step."""
@@ -256,12 +207,8 @@ class Rounds:
             for optimizer in self._optimizers:
                 check_all_synchronized(optimizer, self._module, covered)
         since = fragment.since
-        if self.status_exchange is not None:
-            early = self.next_status
-            self.next_status = None
-            self._statuses[fragment] = early or self.status_exchange.announce(
-                self.started, replaced=bool(fragment.replaced)
-            )
+        if self.observer is not None:
+            self.observer.before_launch(fragment)
         self.started += 1
         if not fragment.launch(is_final=is_final):
             self._report_reset(fragment, since)
@@ -276,16 +223,8 @@ class Rounds:
             rows = tuple(bucket.messages for bucket in fragment.buckets)
             self.tap(FragmentMessages(number, rows, fragment.since if fragment.loaded else None))
         fragment.apply()
-        status = self._statuses.pop(fragment, None)
-        if status is not None and status().replaced:
-            assert self.status_exchange is not None
-            self._align_replaced_weights(fragment, self.status_exchange.group)
-
-    def _align_replaced_weights(self, fragment: Fragment, group: dist.ProcessGroup) -> None:
-        with self._costs.time_network_wait(), detect_lost_peers():
-            sent_bytes = align_replaced(fragment, group)
-        if self.status_exchange is not None:
-            self.status_exchange.sent_bytes += sent_bytes
+        if self.observer is not None:
+            self.observer.after_apply(fragment)
 
     def _wait_for_round(self, fragment: Fragment) -> None:
         if not fragment.in_flight:
@@ -294,7 +233,7 @@ class Rounds:
             with self._costs.time_network_wait(), detect_lost_peers():
                 valid = fragment.receive()
         except PeerLost as error:
-            if self.status_exchange is not None:
+            if self.observer is not None:
                 error.add_note(UNEVEN_BATCHES_NOTE)
             raise
         if not valid:

@@ -60,7 +60,7 @@ from trainingkit.sync.footprint import RESIDUAL_BYTES
 from trainingkit.sync.gradients.accumulation import Accumulation
 from trainingkit.sync.gradients.buckets import BucketShape
 from trainingkit.sync.gradients.step_ddp import StepDDP
-from trainingkit.sync.loop_traits import Steps, find_obstacle, read_traits
+from trainingkit.sync.loop.traits import Steps, find_obstacle, read_traits
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.synchronous import SynchronousMode
 from trainingkit.sync.parameters import trainable_parameters

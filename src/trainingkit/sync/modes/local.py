@@ -14,12 +14,10 @@ The algorithm is DiLoCo (arXiv:2311.08105) with the error feedback of SparseLoCo
 
 from __future__ import annotations
 
-import contextlib
-import enum
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -30,7 +28,7 @@ from trainingkit.compat.ddp import (
     forget_used_parameters,
     set_first_exchange_done,
 )
-from trainingkit.core.errors import PeerLost, StepError
+from trainingkit.core.errors import StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.contract import SyncStats, is_local_steps, log_detached, was_detached
@@ -50,17 +48,6 @@ from trainingkit.sync.transport import RoundTransport
 
 EXCHANGE_OFF = "_trainingkit_exchange_off"
 """The attribute set on DDP during local steps. It holds the hook's handle and the result of `first_exchange_done`."""
-MIN_REPLACED_ELEMENTS = 16
-"""Only slices of at least this size show whether a write has replaced the model. A clamp may change all of a scalar."""
-
-
-class WriteExtent(enum.IntEnum):
-    """What user code has done to the global weights, from the mildest change to the largest."""
-
-    NONE = 0
-    ZEROS = 1
-    ELEMENTS = 2
-    TENSORS = 3
 
 
 class LocalMode(Mode):
@@ -77,7 +64,6 @@ class LocalMode(Mode):
         is_bypassed: Whether the caller bypasses DDP's exchange instead, and watches for unfrozen parameters.
 
     Attributes:
-        last_write: What the latest context of `global_weights` has kept.
         steps: Number of steps so far, including skipped ones.
         schedule: Starts and applies the sync rounds.
         detached: Whether `detach` has switched to plain DDP.
@@ -96,7 +82,6 @@ class LocalMode(Mode):
         is_bypassed: bool = False,
     ) -> None:
         self._is_bypassed = is_bypassed
-        self.last_write = WriteExtent.NONE
         self.module = module
         self.ranks = ranks
         self.steps = 0
@@ -192,53 +177,10 @@ class LocalMode(Mode):
         quietest_offset = min(every.lag, every.steps - 1)
         return every.steps, (quietest_offset - self.steps) % every.steps
 
-    @contextlib.contextmanager
-    def global_weights(self, *, keeps_writes: bool = False) -> Iterator[None]:
-        """Temporarily replace this rank's weights with the global model's, for example to evaluate it.
-
-        Args:
-            keeps_writes: Give both the global and the local weights the values that are written in the context. A write
-                to most of a tensor, as from loading a checkpoint, also discards all steps that have not been merged.
-        """
-        buckets = [] if self.detached else self.schedule.buckets
-        for fragment in self.fragments:
-            fragment.trim_heap()
-        own = [
-            [piece.values.to(bucket.global_weights.device, copy=True) for piece in bucket.slices.values()]
-            for bucket in buckets
-        ]
-        for bucket in buckets:
-            bucket.write(bucket.global_weights)
-        try:
-            yield
-        finally:
-            self.last_write = self._adopt_writes(own) if keeps_writes and buckets else WriteExtent.NONE
-            if self.last_write is not WriteExtent.TENSORS:
-                for bucket, copies in zip(buckets, own, strict=True):
-                    for piece, copy in zip(bucket.slices.values(), copies, strict=True):
-                        piece.values.copy_(copy)
-
-    def _adopt_writes(self, own: Sequence[Sequence[Tensor]]) -> WriteExtent:
-        """Keep what user code has written over the global weights. `own` has the local weights of each bucket."""
-        write = WriteExtent.NONE
-        for bucket, copies in zip(self.schedule.buckets, own, strict=True):
-            mask = bucket.find_written()
-            if not mask.any():
-                continue
-            bucket.adopt_written(mask, copies)
-            masks = [mask[span] for span in bucket.spans.values()]
-            if not bucket.global_weights[mask].any():
-                write = max(write, WriteExtent.ZEROS)
-            elif any(len(part) >= MIN_REPLACED_ELEMENTS and 2 * part.sum() > len(part) for part in masks):
-                write = WriteExtent.TENSORS
-            else:
-                write = max(write, WriteExtent.ELEMENTS)
-        if write is WriteExtent.TENSORS:
-            with contextlib.suppress(PeerLost):  # The next step reports it, and recovers.
-                self.rest()
-            for fragment in self.fragments:
-                fragment.adopt_replaced(named_parameters([fragment]))
-        return write
+    @property
+    def has_unmerged_steps(self) -> bool:
+        """Whether this rank's own weights are ahead of the shared ones."""
+        return not self.detached and any(fragment.since or fragment.in_flight for fragment in self.fragments)
 
     def adopt(self) -> None:
         """Copy the local weights into the global model. They must be equal on all ranks, with no sync round pending."""

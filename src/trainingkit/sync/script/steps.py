@@ -42,6 +42,8 @@ class ScriptModel:
         optimizer: The optimizer whose steps are counted. Only local steps need it.
     """
 
+    is_sharded = False
+
     def __init__(self, module: nn.Module, optimizer: Optimizer | None = None) -> None:
         self.module = module
         self.optimizer = optimizer

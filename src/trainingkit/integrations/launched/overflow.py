@@ -1,95 +1,21 @@
-"""Let the ranks of a launched script agree on what their loops have done, and on overflows.
-
-During local steps, each rank sends its status once per step, and reads those of the others one step later.
-"""
+"""Make the ranks of a launched script skip the same local steps when a gradient overflows."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from trainingkit.compat.tensors import current_backward
-from trainingkit.integrations.launched.evaluations import DIGESTS_PER_STATUS
-from trainingkit.sync.control import RowExchange, detect_lost_peers
 from trainingkit.sync.hooks import weak_hook
 from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
-from trainingkit.sync.loop_traits import Trait
+from trainingkit.sync.loop.agreement import RankStatus
 from trainingkit.sync.parameters import read_norms
 from trainingkit.sync.script.steps import ScriptModel
-
-LR_TOLERANCE = 1e-3
-"""Hosts may round a schedule differently, and `RowExchange` may round the result."""
-SCALARS_PER_STATUS = 6
-
-
-@dataclass(frozen=True)
-class RankStatus:
-    """What one rank has seen since its previous status.
-
-    Args:
-        has_written: Whether the script has written weights.
-        updates: The number of optimizer steps.
-        lr: The sum of the learning rates of all parameter groups.
-        digests: Digests of this rank's evaluation inputs.
-    """
-
-    traits: frozenset[Trait]
-    has_overflowed: bool
-    has_written: bool
-    has_loaded_optimizer: bool
-    updates: int
-    lr: float
-    digests: Sequence[float]
-
-
-class StatusChannel:
-    """Gathers one status per rank in the background, on a Gloo group that only this thread uses."""
-
-    def __init__(self, group: dist.ProcessGroup) -> None:
-        self._rows = RowExchange(group, SCALARS_PER_STATUS + DIGESTS_PER_STATUS)
-
-    def send(self, status: RankStatus) -> None:
-        """Start sending this rank's status. All ranks must call this."""
-        mask = sum(1 << bit for bit, trait in enumerate(Trait) if trait in status.traits)
-        flags = status.has_overflowed, status.has_written, status.has_loaded_optimizer
-        with detect_lost_peers():
-            self._rows.start([mask, *flags, status.updates, status.lr, *status.digests])
-
-    def receive(self) -> list[RankStatus]:
-        """Wait for the statuses in flight, if there are any, and return them in rank order."""
-        with detect_lost_peers():
-            rows = self._rows.finish() or []
-        statuses = []
-        for mask, has_overflowed, has_written, has_loaded, updates, lr, *digests in rows:
-            traits = frozenset(trait for bit, trait in enumerate(Trait) if int(mask) >> bit & 1)
-            status = RankStatus(
-                traits=traits,
-                has_overflowed=bool(has_overflowed),
-                has_written=bool(has_written),
-                has_loaded_optimizer=bool(has_loaded),
-                updates=int(updates),
-                lr=lr,
-                digests=digests,
-            )
-            statuses.append(status)
-        return statuses
-
-
-def find_disagreements(statuses: Sequence[RankStatus]) -> set[Trait]:
-    """Return the traits that only a comparison of the ranks shows."""
-    traits = set()
-    if len({status.updates for status in statuses}) > 1:
-        traits.add(Trait.UNEQUAL_STEPS)
-    if not all(math.isclose(status.lr, statuses[0].lr, rel_tol=LR_TOLERANCE) for status in statuses):
-        traits.add(Trait.UNEQUAL_SETTINGS)
-    return traits
 
 
 class SharedOverflow:
@@ -106,6 +32,11 @@ class SharedOverflow:
         self._backward_id = -1
         self._model = ScriptModel(model)
         self._handles: list[RemovableHandle] = []
+
+    @property
+    def is_skip_due(self) -> bool:
+        """Whether the gradients hold the agreed NaN, so that the script will probably skip its update."""
+        return self._nan_parameter is not None
 
     def zero_nonfinite_gradients(self) -> None:
         """After a backward pass, replace gradients that have overflowed with zeros."""

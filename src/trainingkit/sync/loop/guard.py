@@ -1,0 +1,490 @@
+"""The guard that stands between user code and the weights during local steps.
+
+A rank trains its own weights. Sync rounds merge all ranks' progress into the shared weights, which are equal everywhere
+but a few steps old. The guard decides which of the two the model holds, and so gives four guarantees:
+
+1. What user code writes wins. A write is adopted before any merge can overwrite it.
+2. A checkpoint reproduces the evaluation of the same step, because both get the shared weights.
+3. Ranks agree where they would under DDP, for the same reason.
+4. Streaming ends when the ranks pull apart, or when the loop has another trait that rules it out.
+
+The guard never communicates. Its driver exchanges `traits` and `written` through `sync.loop.agreement`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import cached_property
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.compat.modules import buffer_table
+from trainingkit.compat.tensors import preserved_versions
+from trainingkit.core.errors import PeerLost
+from trainingkit.sync.alignment import persistent_buffers
+from trainingkit.sync.hooks import ModuleHook, weak_hook
+from trainingkit.sync.local_steps.fragment import named_parameters
+from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
+from trainingkit.sync.loop.loan import ReadTrap, WeightLoan, WriteExtent
+from trainingkit.sync.loop.traits import Trait, copies_weights, share_memory
+from trainingkit.sync.loop.writes import StepSizes, Summary, TensorSummary, summarize
+from trainingkit.sync.loop_contract import LoopContract, WriteRule
+from trainingkit.sync.modes.hidden import BATCH_NORMS
+from trainingkit.sync.modes.local import LocalMode
+from trainingkit.sync.script.steps import ScriptModel
+
+WATCHED_STEPS = 3
+"""The number of steps that show a loop's habits. Under `launch`, they are synchronous."""
+MIN_WRITE_INTERVAL = 100
+"""Writes to the weights that are fewer steps apart are part of training. Each may cost an uncompressed exchange."""
+REPLACED_FACTOR = 10.0
+"""Under `WriteRule.LARGE_CHANGES`, a write replaces a parameter if it is this many times its largest optimizer step."""
+ROLLBACK_FACTOR = 0.5
+HABIT_INTERVAL = 10
+"""After this many steps without a write, `ROLLBACK_FACTOR` applies instead: a rollback may undo one large step."""
+
+
+@dataclass
+class _Baseline:
+    """The model as TrainingKit last left it.
+
+    Args:
+        loan: Holds this rank's own weights, if the model has the shared ones.
+        loads: The number of calls of `load_state_dict` since.
+    """
+
+    summary: Summary
+    step: int
+    loan: WeightLoan | None = None
+    loads: int = 0
+
+    @cached_property
+    def by_name(self) -> dict[str, TensorSummary]:
+        return self.summary.split()
+
+
+@dataclass
+class _WriteHistory:
+    """What the guard remembers in order to interpret the next write.
+
+    Args:
+        step: The step of the latest write.
+        digest: A digest of the weights before the writes in `LoopGuard.written`.
+        lent, lent_earlier: The shared weights of the latest loan, and those of the latest loan in an earlier step.
+        step_sizes: Exists after the first optimizer step under `WriteRule.LARGE_CHANGES`.
+    """
+
+    step: float = -math.inf
+    digest: str = ""
+    lent: _Baseline | None = None
+    lent_earlier: Summary | None = None
+    step_sizes: StepSizes | None = None
+
+
+class LoopGuard:
+    """Guards one model on this rank.
+
+    Args:
+        optimizers: The model's optimizers. A driver may keep this list current.
+
+    Attributes:
+        local: The local mode while it is active.
+        parameters: The synchronized parameters by name, once local steps or `watch` have named them.
+        traits: What this rank has found.
+        agreed_traits: What all ranks know that any of them has found.
+        written: The names of the parameters and masks that user code has written, until the ranks have aligned them.
+        last_write: What the latest `reclaim` has adopted.
+        steps: The number of steps so far.
+    """
+
+    def __init__(self, model: ScriptModel, optimizers: Sequence[Optimizer], contract: LoopContract) -> None:
+        self.model = model
+        self.optimizers = optimizers
+        self.contract = contract
+        self.local: LocalMode | None = None
+        self.parameters: dict[str, nn.Parameter] = {}
+        self.traits: set[Trait] = set()
+        self.agreed_traits: set[Trait] = set()
+        self.written: set[str] = set()
+        self.last_write = WriteExtent.NONE
+        self.steps = 0
+        self._watched: _WatchedTensors | None = None
+        self._baseline: _Baseline | None = None
+        self._history = _WriteHistory()
+        self._trap = ReadTrap(weak_hook(self.lend))
+        self._load_hook: RemovableHandle | None = None
+        self._is_pinned = False  # A context has chosen the model's weights, and nothing inside it swaps them.
+
+    def follow(self, local: LocalMode | None) -> None:
+        """Note that local steps have started, changed or ended. The model must hold this rank's own weights."""
+        self.local = local
+        if local is None:
+            return
+        named = named_parameters(local.fragments)
+        if named.keys() != self.parameters.keys():
+            self.watch(named)
+
+    def watch(self, parameters: Mapping[str, nn.Parameter]) -> None:
+        """Detect writes to these parameters from the next `record_weights` or `lend` on, in any mode."""
+        self.parameters = dict(parameters)
+        # A loop that reports its steps also aligns its buffers.
+        watches_buffers = not (self.contract.reports_steps or self.model.is_sharded)
+        self._watched = _WatchedTensors(self.model.module if watches_buffers else nn.Module(), self.parameters)
+        self._baseline = None
+        self._history = _WriteHistory()
+        if self._load_hook is None and self.contract.runs_user_code:
+            hook = ModuleHook(weak_hook(self._on_load))
+            self._load_hook = self.model.module.register_load_state_dict_post_hook(hook)
+
+    def close(self) -> None:
+        """Remove the hooks. The model keeps the weights that it has."""
+        self._trap.disarm()
+        if self._load_hook is not None:
+            self._load_hook.remove()
+            self._load_hook = None
+
+    # Which weights the model holds
+
+    @property
+    def is_lent(self) -> bool:
+        """Whether the model holds the shared weights until the next `reclaim`."""
+        return self._baseline is not None and self._baseline.loan is not None
+
+    @property
+    def takes_local_steps(self) -> bool:
+        """Whether this rank's own weights can differ from the shared ones."""
+        return self.local is not None and not self.local.detached
+
+    @cpu_default_device()
+    def lend(self, *, is_checked: bool = False) -> None:
+        """Give the model the shared weights until `reclaim`. Outside local steps, it has them already.
+
+        Args:
+            is_checked: Whether no user code has run since the guard last looked for writes.
+        """
+        self._trap.disarm()
+        if self.is_lent or self._is_pinned or not self.takes_local_steps or self.is_reshaped:
+            return
+        if not is_checked:
+            self.check_writes()
+        loan = self._start_loan(self.parameters)
+        self._baseline = _Baseline(self._summarize(), self.steps, loan)
+        history = self._history
+        if history.lent is not None and history.lent.step != self.steps:
+            history.lent_earlier = history.lent.summary
+        history.lent = _Baseline(self._baseline.summary, self.steps)
+
+    def lend_on_read(self) -> None:
+        """Call `lend` only if user code reads a parameter before the next `reclaim`."""
+        if not (self.is_lent or self._is_pinned):
+            self._trap.arm(self.parameters.values())
+
+    @property
+    def awaits_read(self) -> bool:
+        """Whether `lend_on_read` has been called, and nothing has read a parameter since."""
+        return self._trap.is_armed
+
+    def reclaim(self) -> None:
+        """Give the model this rank's own weights, with whatever user code has written over the shared ones."""
+        self._trap.disarm()
+        if self.is_lent:
+            self.check_writes()
+
+    @contextlib.contextmanager
+    def lending(self) -> Iterator[None]:
+        """Let user code read and write the shared weights in this context."""
+        was_lent = self.is_lent
+        self.lend()
+        try:
+            yield
+        finally:
+            if not was_lent:
+                self.reclaim()
+
+    @contextlib.contextmanager
+    def showing(self, names: Collection[str] | None = None) -> Iterator[None]:
+        """Let user code read the shared values of these parameters, or of all, in this context. Writes are undone."""
+        self._trap.disarm()
+        if self._is_pinned or not self.takes_local_steps:
+            yield
+            return
+        with contextlib.ExitStack() as undo:
+            if not self.is_lent:
+                shown = self.parameters if names is None else {name: self.parameters[name] for name in names}
+                undo.callback(self._end_loan, self._start_loan(shown))
+            with self._pinned():
+                yield
+
+    @contextlib.contextmanager
+    def merging(self, *, is_checked: bool = False, lends: bool = False) -> Iterator[None]:
+        """Let the synchronizer read and change this rank's own weights. Every merge runs in this context.
+
+        Args:
+            is_checked: See `lend`.
+            lends: Lend the new shared weights afterwards, even if the model did not hold the old ones.
+        """
+        if self._is_pinned:
+            yield
+            return
+        was_lent = self.is_lent
+        was_recorded = self._baseline is not None
+        if was_lent or not is_checked:
+            self.check_writes()
+        with self._pinned(), self._preserving_graphs():
+            yield
+        if self.local is not None and self.local.is_pulled_apart:
+            self.traits.add(Trait.PULLED_APART)
+        if (was_lent or lends) and self.takes_local_steps:
+            self.lend(is_checked=True)
+        elif was_recorded or self.takes_local_steps:
+            self.record_weights()
+
+    # Steps
+
+    def count_step(self) -> None:
+        """Count a step. In the first ones, look for optimizers that would undo every merge."""
+        self.steps += 1
+        if self.steps <= WATCHED_STEPS:
+            self.inspect_optimizers()
+
+    def inspect_optimizers(self) -> None:
+        """Add a trait if an optimizer keeps its own copy of the weights. The model must hold its own weights."""
+        if self.contract.runs_user_code and any(map(copies_weights, self.optimizers)):
+            self.traits.add(Trait.OPAQUE_STATE)
+
+    @cpu_default_device()
+    def record_update(self) -> None:
+        """Take the changes since the latest check as an optimizer's step."""
+        before = self._baseline
+        self.record_weights()
+        if before is None or self._baseline is None or self.contract.write_rule is not WriteRule.LARGE_CHANGES:
+            return
+        history = self._history
+        if history.step_sizes is None or not history.step_sizes.fits(before.summary):
+            history.step_sizes = StepSizes(before.summary)
+        if history.step_sizes.fits(self._baseline.summary):
+            history.step_sizes.add_step(before.summary, self._baseline.summary)
+
+    # Writes
+
+    @property
+    def is_reshaped(self) -> bool:
+        """Whether user code has resized a parameter, for example an embedding, so that no sync round fits it."""
+        return self._watched is not None and self._watched.is_reshaped
+
+    @cpu_default_device()
+    def record_weights(self) -> None:
+        """Take this rank's own weights, which the model must hold, as not written by user code."""
+        self._baseline = None
+        # A loop that reports its steps lends the weights to all user code outside them.
+        if self._watched is not None and not self.contract.reports_steps:
+            self._baseline = _Baseline(self._summarize(), self.steps)
+
+    @cpu_default_device()
+    def find_written(self) -> set[str]:
+        """Return the names of the tensors that user code has changed, without adopting them."""
+        self._trap.disarm()
+        return set() if self._baseline is None else self._summarize().find_changed(self._baseline.summary)
+
+    @cpu_default_device()
+    def is_written(self, name: str) -> bool:
+        """Return whether `find_written` would name this parameter."""
+        if self._baseline is None:
+            return False
+        current = summarize({name: self.parameters[name]})
+        has_moved = current.values.device != self._baseline.summary.values.device
+        return not current.split()[name].equals(self._baseline.by_name[name], has_moved=has_moved)
+
+    @cpu_default_device()
+    def check_writes(self) -> None:
+        """Adopt what user code has written, and end any loan. All shards of a replica must call this."""
+        self._trap.disarm()
+        baseline = self._baseline
+        if baseline is None or self._is_pinned:
+            return
+        current = self._summarize()
+        changed = current.find_changed(baseline.summary)
+        written = changed & self.parameters.keys()
+        self.last_write = WriteExtent.NONE
+        replaced = self.model.union_over_shards(self._choose_replaced(written, baseline, current))
+        if baseline.loan is not None:
+            self._end_loan(baseline.loan, keeps=replaced)
+        if changed or replaced:
+            self._note_write(changed | replaced, baseline)
+            self._replace(replaced)
+        if baseline.loan is None:
+            self._baseline = _Baseline(current, self.steps)
+        else:
+            self.record_weights()
+
+    def adopt_alone(self, trained: set[nn.Parameter]) -> None:
+        """Treat an update that no other rank shares as a write, on top of the weights that user code has seen."""
+        names = {name for name, parameter in self.parameters.items() if parameter in trained}
+        self.discard_progress(self.parameters.keys() - names - self.written)
+        self._replace(names)
+        self.written |= self.parameters.keys()
+
+    def discard_progress(self, names: Collection[str]) -> None:
+        """Reset these parameters to their shared values, and drop their steps in flight."""
+        if self.local is None or not names or self.is_reshaped:
+            return
+        self._start_loan({name: self.parameters[name] for name in names})
+        # Unlike written values, these must not be sent to the other ranks.
+        marks = [set(fragment.replaced) for fragment in self.local.fragments]
+        self._replace(names)
+        for fragment, marked in zip(self.local.fragments, marks, strict=True):
+            fragment.replaced &= marked
+
+    def find_masks(self) -> dict[str, Tensor]:
+        """Return the buffers in the shape of a weight that user code has added, as `torch.nn.utils.prune` does."""
+        return {} if self._watched is None else self._watched.find_masks()
+
+    def digest_before_writes(self) -> str:
+        """Return a digest of the weights as they were before the writes in `written`."""
+        if self.written or self._baseline is None:
+            return self._history.digest
+        return self._baseline.summary.digest()
+
+    def _choose_replaced(self, written: set[str], baseline: _Baseline, current: Summary) -> set[str]:
+        """Return the parameters that lose their unmerged steps, because the values in the model replace them."""
+        if not (written or baseline.loads) or not self.takes_local_steps:
+            return set()
+        rule = self.contract.write_rule
+        if rule is WriteRule.LARGE_CHANGES and not baseline.loads:
+            return written & self._find_large_changes(baseline.summary, current)
+        if baseline.loan is None:
+            return written
+        if rule is WriteRule.ELEMENTS and not baseline.loads and not self.is_reshaped:
+            self.last_write = baseline.loan.adopt_elements()
+            return set(self.parameters) if self.last_write is WriteExtent.TENSORS else set()
+        return set(self.parameters) if self._is_rollback(written, baseline) else written
+
+    def _is_rollback(self, written: set[str], baseline: _Baseline) -> bool:
+        """Return whether user code may have restored the whole model, although some shared weights look unchanged."""
+        if written and baseline.loads:
+            return True
+        earlier = self._history.lent_earlier
+        merged = set() if earlier is None else baseline.summary.find_changed(earlier) & self.parameters.keys()
+        if merged:  # A return to any earlier step undoes the latest merge.
+            return merged <= written
+        return baseline.loads % 2 == 1  # A second load usually undoes the first.
+
+    def _find_large_changes(self, before: Summary, after: Summary) -> set[str]:
+        sizes = self._history.step_sizes
+        if sizes is None or not (sizes.fits(before) and sizes.fits(after)):
+            return set(self.parameters)
+        is_habit = self.steps - max(0, self._history.step) <= HABIT_INTERVAL
+        moved = sizes.find_moved(before, after, REPLACED_FACTOR if is_habit else ROLLBACK_FACTOR)
+        # An optimizer that the guard does not know may update the other parameters.
+        optimized = {parameter for optimizer in self.optimizers for parameter in optimizer_parameters(optimizer)}
+        names = {name for name, parameter in self.parameters.items() if parameter in optimized}
+        is_rollback = not is_habit and not moved.isdisjoint(names)
+        return names if is_rollback else names & moved
+
+    def _note_write(self, changed: set[str], baseline: _Baseline) -> None:
+        names = changed & {*self.parameters, *self.find_masks()}
+        if changed - names:
+            self.traits.add(Trait.STATEFUL_BUFFERS)
+        if not names:
+            return
+        history = self._history
+        if 0 < self.steps - history.step < MIN_WRITE_INTERVAL or share_memory(self.parameters.values()):
+            self.traits.add(Trait.WRITES_WEIGHTS)
+        history.step = self.steps
+        if not self.written:
+            history.digest = baseline.summary.digest()
+        self.written |= names
+
+    def _replace(self, names: Collection[str]) -> None:
+        """Make the values in the model the shared ones. `Rounds.align` later gives them to the other ranks."""
+        if self.local is None or not names or self.is_reshaped:
+            return
+        self.last_write = WriteExtent.TENSORS
+        with contextlib.suppress(PeerLost):  # The next step reports it.
+            self.local.rest()
+        for fragment in self.local.fragments:
+            fragment.adopt_replaced(names)
+
+    def _on_load(self, *_: object) -> None:
+        if self._baseline is not None:
+            self._baseline.loads += 1
+
+    def _summarize(self) -> Summary:
+        assert self._watched is not None
+        self.model.before_read()
+        return summarize(self._watched.read())
+
+    @cpu_default_device()
+    def _start_loan(self, parameters: Mapping[str, nn.Parameter]) -> WeightLoan:
+        assert self.local is not None
+        self.model.before_read()
+        with self._preserving_graphs():
+            loan = WeightLoan(self.local, parameters)
+        self.model.after_write()
+        return loan
+
+    def _end_loan(self, loan: WeightLoan, *, keeps: Collection[str] = ()) -> None:
+        self.model.before_read()
+        with self._preserving_graphs():
+            loan.end(keeps=keeps)
+        self.model.after_write()
+
+    def _preserving_graphs(self) -> AbstractContextManager[None]:
+        """Return a context for writes. If hooks detect the steps, a graph may still await its backward pass."""
+        return preserved_versions([] if self.contract.reports_steps else list(self.parameters.values()))
+
+    @contextlib.contextmanager
+    def _pinned(self) -> Iterator[None]:
+        self._is_pinned = True
+        try:
+            yield
+        finally:
+            self._is_pinned = False
+
+
+class _WatchedTensors:
+    """The parameters of a model, and those of its buffers that training must not change."""
+
+    def __init__(self, model: nn.Module, parameters: Mapping[str, nn.Parameter]) -> None:
+        self._model = model
+        self._parameters = parameters
+        self._shapes = [parameter.shape for parameter in parameters.values()]
+        self._tables = [buffer_table(module) for module in model.modules()]
+        self._buffer_count = sum(map(len, self._tables))
+        self._buffers = self._list_buffers()
+        self._initial_buffers = set(self._buffers)
+
+    @property
+    def is_reshaped(self) -> bool:
+        return self._shapes != [parameter.shape for parameter in self._parameters.values()]
+
+    def read(self) -> dict[str, Tensor]:
+        count = sum(map(len, self._tables))
+        if count != self._buffer_count:
+            self._buffer_count = count
+            self._buffers = self._list_buffers()
+        buffers = {name: buffer_table(module).get(key) for name, (module, key) in self._buffers.items()}
+        dense = {name: buffer for name, buffer in buffers.items() if buffer is not None and not buffer.is_sparse}
+        return {**self._parameters, **dense}
+
+    def find_masks(self) -> dict[str, Tensor]:
+        tensors = self.read()
+        added = sorted(tensors.keys() - self._parameters.keys() - self._initial_buffers)
+        return {name: tensors[name] for name in added if tensors[name].shape in self._shapes}
+
+    def _list_buffers(self) -> dict[str, tuple[nn.Module, str]]:
+        """Return the module and the key of each buffer, because a module may replace the tensor."""
+        places = {}
+        for name in persistent_buffers(self._model):
+            prefix, _, key = name.rpartition(".")
+            module = self._model.get_submodule(prefix)
+            if not isinstance(module, BATCH_NORMS):
+                places[name] = module, key
+        return places

@@ -1,0 +1,174 @@
+"""Put the shared weights into a model, and later put this rank's own weights back.
+
+Both copies are in place, so that views, optimizers and CUDA graphs keep valid addresses. Neither waits for a GPU.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from trainingkit.compat.tensors import never_compiled, without_subclass_functions
+from trainingkit.device import allocated_bytes, host_buffer, is_gpu, reserved_bytes, to_device
+from trainingkit.sync.local_steps.bucket import ModelBucket
+from trainingkit.sync.modes.local import LocalMode
+
+MIN_REPLACED_ELEMENTS = 16
+"""Only slices of at least this size show whether a write has replaced the model. A clamp may change all of a scalar."""
+CACHE_SHARE = 0.25
+"""The share of the GPU allocator's idle blocks that a rank's own weights may take. Evaluations need the rest."""
+VALUE_ATTRIBUTES = frozenset(("data", "T", "mT", "H", "mH", "real", "imag"))
+"""The attributes of a tensor that give access to its values."""
+METADATA_FUNCTIONS = frozenset(
+    (
+        *("size", "dim", "numel", "nelement", "stride", "element_size", "__len__", "__hash__"),
+        *("is_floating_point", "is_contiguous", "get_device", "zeros_like", "empty_like"),
+        *("requires_grad_", "register_hook", "grad", "backward"),
+    )
+)
+"""The names of functions that take a parameter without reading its values."""
+
+
+class WriteExtent(enum.IntEnum):
+    """What user code has done to the shared weights, from the mildest change to the largest."""
+
+    NONE = 0
+    ZEROS = 1
+    ELEMENTS = 2
+    TENSORS = 3
+
+
+class WeightLoan:
+    """Overwrites parameters with their shared values, and keeps their own values until `end`.
+
+    Attributes:
+        parameters: The lent parameters, by name.
+    """
+
+    def __init__(self, local: LocalMode, parameters: Mapping[str, nn.Parameter]) -> None:
+        self.parameters = parameters
+        self._buckets = local.schedule.buckets
+        for fragment in local.fragments:
+            fragment.trim_heap()
+        self._own = self._copy_own()
+        for bucket in self._buckets:
+            self._write_shared(bucket)
+        torch.clear_autocast_cache()
+
+    def end(self, *, keeps: Collection[str] = ()) -> None:
+        """Put the own values back, except into the parameters that `keeps` names."""
+        for name, own in self._own.items():
+            if name not in keeps:
+                parameter = self.parameters[name]
+                parameter.detach().copy_(own, non_blocking=not parameter.is_cpu)
+        torch.clear_autocast_cache()
+
+    def adopt_elements(self) -> WriteExtent:
+        """Copy the elements that user code has changed into the shared and the own values. All weights must be lent."""
+        extent = WriteExtent.NONE
+        for bucket in self._buckets:
+            mask = bucket.find_written()
+            if not mask.any():
+                continue
+            own = [piece._replace(parameter=self._own[piece.name]).values for piece in bucket.slices.values()]
+            bucket.adopt_written(mask, own)
+            masks = [mask[span] for span in bucket.spans.values()]
+            if not bucket.global_weights[mask].any():
+                extent = max(extent, WriteExtent.ZEROS)
+            elif any(len(part) >= MIN_REPLACED_ELEMENTS and 2 * part.sum() > len(part) for part in masks):
+                extent = WriteExtent.TENSORS
+            else:
+                extent = max(extent, WriteExtent.ELEMENTS)
+        return extent
+
+    def _copy_own(self) -> dict[str, Tensor]:
+        if not self.parameters or self._has_room_on_device():
+            return {name: weight.detach().clone() for name, weight in self.parameters.items()}
+        copies = {}
+        for name, weight in self.parameters.items():
+            buffer = host_buffer(weight.shape, weight.dtype, weight.device)
+            copies[name] = buffer.copy_(weight.detach(), non_blocking=is_gpu(weight.device))
+        return copies
+
+    def _has_room_on_device(self) -> bool:
+        device = next(iter(self.parameters.values())).device
+        if self._buckets[0].global_weights.device == device:
+            return True
+        # The state did not fit on the GPU, but between steps the blocks of the activations are idle.
+        idle_bytes = reserved_bytes(device) - allocated_bytes(device)
+        return sum(weight.nbytes for weight in self.parameters.values()) <= CACHE_SHARE * idle_bytes
+
+    def _write_shared(self, bucket: ModelBucket) -> None:
+        lent = {key: piece for key, piece in bucket.slices.items() if piece.name in self.parameters}
+        if len(lent) == len(bucket.slices):
+            bucket.write(bucket.global_weights)
+            return
+        for key, piece in lent.items():
+            shared = bucket.global_weights[bucket.spans[key]].view(piece.values.shape)
+            piece.values.copy_(to_device(shared, piece.parameter.device))
+
+
+class ReadTrap:
+    """Calls a function once, just before Python code reads the values of any armed parameter.
+
+    A loan after every micro-batch would cost more than most scripts could gain, because few read their weights there.
+    The trap changes the parameters' class instead. It misses views that were taken earlier, and native code.
+    """
+
+    def __init__(self, on_read: Callable[[], None]) -> None:
+        armed: list[nn.Parameter] = []
+        self._armed = armed
+
+        def spring() -> None:
+            _disarm(armed)
+            on_read()
+
+        @never_compiled
+        def call(function: Any, args: Any, kwargs: Any) -> Any:
+            if armed and _reads_values(function):
+                spring()
+            with without_subclass_functions():
+                return function(*args, **kwargs)
+
+        class ArmedParameter(nn.Parameter):
+            @classmethod
+            def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+                return call(func, args, kwargs or {})
+
+            def __deepcopy__(self, memo: Any) -> Any:
+                spring()  # The copy would otherwise get this class.
+                return nn.Parameter.__deepcopy__(self, memo)
+
+        self._armed_class = ArmedParameter
+
+    @property
+    def is_armed(self) -> bool:
+        """Whether the trap waits for a read."""
+        return bool(self._armed)
+
+    def arm(self, parameters: Iterable[nn.Parameter]) -> None:
+        """Watch these parameters, except instances of subclasses."""
+        for parameter in parameters:
+            if type(parameter) is nn.Parameter:
+                parameter.__class__ = self._armed_class
+                self._armed.append(parameter)
+
+    def disarm(self) -> None:
+        """Stop watching."""
+        _disarm(self._armed)
+
+
+def _disarm(armed: list[nn.Parameter]) -> None:
+    while armed:
+        armed.pop().__class__ = nn.Parameter
+
+
+def _reads_values(function: Any) -> bool:
+    name = getattr(function, "__name__", "")
+    if name in ("__get__", "__set__", "__delete__"):
+        return getattr(function.__self__, "__name__", "") in VALUE_ATTRIBUTES
+    return name not in METADATA_FUNCTIONS
