@@ -64,21 +64,21 @@ import signal
 from trainingkit.sync.auto import auto_policy, levels
 from trainingkit.trainer.loop.loop import Loop
 
-def choose(policy, link, local_steps=True):
-    level = levels.Level(levels.START_CODEC, **{level})
+def forecast(policy, link, local_steps=True):
+    level = levels.Level(**dict(codec=levels.START_CODEC) | {level})
     if level.local_steps and not local_steps:
         level = levels.Level(levels.START_CODEC)
-    return auto_policy.forecast_choice(level, policy._load(level.synchronous), link, policy._window, 0.0)
+    return policy._forecast_levels([level], link)
 
 def after_step(loop, step, original=Loop.after_step):
     original(loop, step)
     if loop.state.step == {step}:
         signal.raise_signal(signal.SIGTERM)
 
-auto_policy.AutoPolicy.choose = choose
+auto_policy.AutoPolicy._forecast = forecast
 Loop.after_step = after_step
 """
-"""Only the recording release runs this. Its own choice of a level would depend on the machine's speed."""
+"""Only the latest recorded release runs this. Its own choice of a level would depend on the machine's speed."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ class Case:
     """Whether the hosts count as separate machines, among which owners are chosen."""
     signal_step: int = 0
     """The step after which the workers get SIGTERM, or 0. Such a run has `SLOW_LINK`."""
-    level: Mapping[str, int] = field(default_factory=dict)
+    level: Mapping[str, object] = field(default_factory=dict)
     """How the level that "auto" then has differs from synchronous int4."""
     resumed_steps: int = 3
 
@@ -152,6 +152,14 @@ CASES_0984CDF8 = {
     "stream": Case(None, "text.txt", STREAM, "2", signal_step=8, resumed_steps=6),
     "auto-stream": Case(None, "text.txt", AUTO, "2", signal_step=13, level=STREAM_LEVEL, resumed_steps=6),
 }
+SPARSE_CODEC = "topk(density=0.125, chunk=4096)|int2(block=256)"
+SPARSE = (*STREAM, f"sync.codec=stream(4, tau=3, keep=0.5)|{SPARSE_CODEC}", "model.hidden=8")
+AUTO_SPARSE = (*AUTO, "model.hidden=8")
+SPARSE_LEVEL = {"codec": SPARSE_CODEC, "every": 4, "tau": 3, "streams": True, "keep": 0.5}
+CASES_3A14F2B2 = {
+    "sparse": Case(None, "text.txt", SPARSE, "2", signal_step=8, resumed_steps=8),
+    "auto-sparse": Case(None, "text.txt", AUTO_SPARSE, "2", signal_step=13, level=SPARSE_LEVEL, resumed_steps=6),
+}
 RELEASES = {
     "2ec2c02": CASES_2EC2C02,
     "7e1015a": CASES_7E1015A,
@@ -159,6 +167,7 @@ RELEASES = {
     "615a225c": CASES_615A225C,
     "05f5421a": CASES_05F5421A,
     "0984cdf8": CASES_0984CDF8,
+    "3a14f2b2": CASES_3A14F2B2,
 }
 CASES = {name: case for cases in RELEASES.values() for name, case in cases.items()}
 

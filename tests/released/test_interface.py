@@ -20,6 +20,7 @@ NO_LIMITS = [
     for key in ("max_ratio", "min_density")
 ]
 STAGE_CODEC = {"recipe / parallel / boundary / default": "it is int8 on a slow link; stored runs keep their value"}
+CHANGED_SINCE_3A14F2B2: dict[str, str] = {}
 CHANGED_SINCE_0984CDF8: dict[str, str] = {}
 CHANGED_SINCE_05F5421A = {
     "attach / run / fused_version": "it is the same setting as in a recipe",
@@ -130,6 +131,11 @@ def test_the_interface_of_0984cdf8_is_unchanged() -> None:
     assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(CHANGED_SINCE_0984CDF8)
 
 
+def test_the_interface_of_3a14f2b2_is_unchanged() -> None:
+    released = json.loads(Path(__file__).with_name("interface-3a14f2b2.json").read_text(encoding="utf-8"))
+    assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(CHANGED_SINCE_3A14F2B2)
+
+
 def is_importable(path: str) -> bool:
     module, _, name = path.partition(":")
     try:
@@ -144,7 +150,7 @@ def is_importable(path: str) -> bool:
     return spec is not None and '__name__ == "__main__"' in Path(spec.origin).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("release", ["2ec2c02", "7e1015a", "83e14c14", "615a225c", "05f5421a", "0984cdf8"])
+@pytest.mark.parametrize("release", ["2ec2c02", "7e1015a", "83e14c14", "615a225c", "05f5421a", "0984cdf8", "3a14f2b2"])
 def test_released_paths_can_be_imported_or_run(release: str) -> None:
     paths = Path(__file__).with_name(f"imports-{release}.txt").read_text(encoding="utf-8").split()
     missing = ["trainingkit:gone", "trainingkit.gone:name", "trainingkit.core:__main__", "trainingkit.api:__main__"]

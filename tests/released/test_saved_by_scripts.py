@@ -1,12 +1,14 @@
-"""What scripts stored with the first release: checkpoints with the state of `compress`, and a run of `attach`."""
+"""What scripts stored with a release: checkpoints with the state of `compress`, and a run of `attach`."""
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
 import program
 import pytest
+import stored_checkpoint
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -68,3 +70,15 @@ def test_stored_attach_run_resumes_on_another_world_size(tmp_path: Path, monkeyp
                 kit.step(program.loss_fn, batch)
                 epochs.append(epoch)
     assert epochs == [2] * 4 and kit.step_number == 6
+
+
+def resume_sparse_stream(context: Context) -> None:
+    folder = SAVED.with_name("saved-3a14f2b2") / "loop"
+    saved = torch.load(folder / f"rank-{context.rank}.pt", weights_only=True)
+    assert sum(fragment["flying"] for fragment in saved["sync"]["fragments"]) == 3
+    expected = json.loads((folder / f"losses-{context.rank}.json").read_text())
+    assert stored_checkpoint.train(folder, resumes=True) == pytest.approx(expected, abs=1e-4)
+
+
+def test_checkpoint_with_sparse_messages_in_flight_resumes_with_its_released_losses(pool: Pool) -> None:
+    pool.run(resume_sparse_stream, 2)

@@ -32,6 +32,7 @@ TOLERANCES = {
     "owners": 5e-3,
     **dict.fromkeys(RELEASES["05f5421a"], 5e-3),
     **dict.fromkeys(RELEASES["0984cdf8"], 5e-3),
+    **dict.fromkeys(RELEASES["3a14f2b2"], 5e-3),
 }
 """Another CPU may compute in bf16 by default, and may round a 4-bit value the other way."""
 
