@@ -11,8 +11,11 @@ import pytest
 from cli_inside import Command
 
 from ranks.cli import orphans, run_cli, start_cli
+from trainingkit.advise.facts import StatedWorkload, estimate_inputs
+from trainingkit.advise.link_rate import stated_link
 from trainingkit.cli.advise import advise
 from trainingkit.core.errors import ConfigError
+from trainingkit.sync.auto import advice as forecasts
 
 NUMBERS = ["--params", "1e8", "--step", "2s", "--ranks", "8"]
 SMALL = ["--set", "model.layers=1", "--set", "model.hidden=64", "--set", "model.feed_forward=128"]
@@ -63,6 +66,15 @@ def test_first_line_gives_the_gain_that_the_pace_benchmark_measures(command: Com
 def test_first_line_says_what_would_help_if_the_defaults_gain_nothing(command: Command, options, verdict, remedy):
     answer = advise_at_home(command, options).splitlines()[0]
     assert verdict in answer and remedy in answer
+
+
+def test_local_steps_come_with_a_forecast_for_the_synchronous_option(command: Command):
+    job = [*NUMBERS, "--link"]
+    named = re.search(r'"auto\+synchronous"\. It would choose (.+), with', command("advise", *job, "20mbit").stdout)
+    workload = StatedWorkload(params=10**8, step_s=2.0, ranks=8, link=stated_link("20mbit", "0ms"))
+    level = forecasts.advise(estimate_inputs(workload).situation, can_hide=True, synchronous=True).chosen.level
+    assert named[1] == str(level) and not (level.local_steps or level.hidden)
+    assert "auto+synchronous" not in command("advise", *job, "400gbit").stdout
 
 
 def test_a_distant_host_gets_a_forecast_for_scripts_that_log_in_every_step(command: Command):

@@ -24,10 +24,11 @@ from trainingkit.sync.auto.advice import RecipeLevel
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.build_local import DENSE_CODEC, exempt_codec
-from trainingkit.sync.every import AUTO_EXCHANGE, EverySpec, parse_every, streams, takes_local_steps
+from trainingkit.sync.codec_setting import NO_CODEC
+from trainingkit.sync.every import AUTO_EXCHANGE, EverySpec
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.parameters import compressed_names, matrix_shapes
-from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
+from trainingkit.sync.section import SyncSection
 from trainingkit.sync.transport import EXEMPT_CODEC
 
 SAMPLE_ELEMENTS = 4 << 20
@@ -202,14 +203,14 @@ class RecipeCodec:
 
 def read_recipe_codec(section: SyncSection) -> RecipeCodec | None:
     """Return the recipe's `sync.codec`, or None if it is "auto" or `every(1)`, which cannot be forecast."""
-    if section.codec == AUTO_CODEC:
+    if section.setting.is_auto:
         return None
-    if not takes_local_steps(section.codec):
-        level = Level.from_codec(section.codec, normalise=section.normalise and section.codec != NO_CODEC)
+    spec = section.setting.local_steps
+    if spec is None:
+        level = Level.from_codec(section.codec, normalise=section.normalise and not section.setting.is_plain)
         return RecipeCodec(section.codec, level, embeddings=section.compresses_embeddings)
-    spec = parse_every(section.codec)
     every, codec = spec.every, DENSE_CODEC if spec.codec is None else str(spec.codec)
     level = Level(codec, every=every.steps, tau=every.lag * every.fragments)
-    if streams(section.codec):
+    if section.setting.streams:
         level = Level(codec, every=every.steps, tau=every.lag, streams=True, keep=every.kept_fraction)
     return RecipeCodec(section.codec, level, spec, section.compresses_embeddings) if level.local_steps else None

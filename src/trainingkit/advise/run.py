@@ -95,7 +95,7 @@ def measure_recipe(recipe: Recipe, place: Place, request: MeasurementRequest, re
         return measure(
             timer,
             joined.group,
-            all_levels(recipe.sync.max_every, embeddings=recipe.sync.embeddings is not False),
+            all_levels(recipe.sync.max_period, embeddings=recipe.sync.embeddings is not False),
             ranks=request.ranks or place.world_size,
             link=request.link,
             report=report,

@@ -8,25 +8,24 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.codec.spec import split_flags
 from trainingkit.config.rules import Feature, check_features
 from trainingkit.core.logging import LOG
 from trainingkit.optim.check_optimizer import unwrap_optimizer
 from trainingkit.sync.build import build_sync, unused_codec_notice
 from trainingkit.sync.build_local import build_for_script
+from trainingkit.sync.codec_setting import AUTO_CODEC, parse_setting
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.driver.speed import SpeedLog
-from trainingkit.sync.every import split_hidden, streams, takes_local_steps
 from trainingkit.sync.hooks import keep_with_model
 from trainingkit.sync.loop_contract import COMPRESS
+from trainingkit.sync.options import SyncOptions
 from trainingkit.sync.parameters import trainable_parameters
 from trainingkit.sync.resume.checkpoints import add_replica_checkpoints
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.sync.transport import check_residuals
 
 if TYPE_CHECKING:
@@ -69,7 +68,8 @@ def compress(
         model: A DistributedDataParallel, or a model after `fully_shard(model, mesh=mesh["shard"])`. It must not have
             run a forward yet.
         codec: "auto" uses plain DDP if the link keeps up, and otherwise the mildest codec whose exchange fits into a
-            step. With `optimizer`, it takes local steps if none does. Fixed choices include
+            step. With `optimizer`, it takes local steps if none does. "auto+synchronous" always exchanges gradients, so
+            all ranks hold the same weights after every step. Fixed choices include
             "all|int4+embeddings" (about 1/7 of the bytes), "lowrank(48)|int4+embeddings" (1/40 or less) and "none"
             (plain DDP). The flags "+embeddings" and "+normalise" turn on the arguments of those names. The prefix
             "hidden|" exchanges the gradients during the next step.
@@ -104,32 +104,28 @@ def compress(
     if optimizer is not None:
         optimizer = unwrap_optimizer(optimizer)
     check_residuals(residuals)
-    codec, flags = split_flags(codec.lower())
-    settings: dict[str, Any] = {
-        "warmup_steps": warmup_steps,
-        "timeout_s": timeout_s,
-        "normalise": normalise or "normalise" in flags,
-        "embeddings": True if "embeddings" in flags else embeddings,
-        "residuals": residuals,
-    }
+    setting = parse_setting(codec)
+    options = SyncOptions(
+        warmup_steps=warmup_steps, timeout_s=timeout_s, normalise=normalise, embeddings=embeddings, residuals=residuals
+    ).with_flags(setting)
     sharded = _is_sharded(model)
-    if split_hidden(codec)[1]:
+    if setting.hidden:
         check_features({Feature.HIDDEN, *[Feature.SHARD] * sharded, *[Feature.NO_OPTIMIZER] * (optimizer is None)})
-    if sharded and streams(codec):
+    if sharded and setting.streams:
         check_features({Feature.STREAM, Feature.SHARD})
     if sharded:
         from trainingkit.parallel.sharded_script import compress_sharded
 
-        sync = compress_sharded(model, codec, replicas=replicas, optimizer=optimizer, **settings)
-    elif takes_local_steps(codec):
-        sync = build_for_script(model, optimizer, codec, **settings)
+        sync = compress_sharded(model, setting, options, replicas=replicas, optimizer=optimizer)
+    elif setting.local_steps:
+        sync = build_for_script(model, optimizer, setting.local_steps, options)
     else:
-        sync = build_sync(model, codec, optimizer=optimizer, contract=COMPRESS, **settings)
+        sync = build_sync(model, setting, options, optimizer=optimizer, contract=COMPRESS)
     if not sharded:
         add_replica_checkpoints(sync, model, optimizer)
         if _may_span_hosts(sync):
             keep_with_model(model, "speed_log", SpeedLog(sync, list(trainable_parameters(model))))
-    if codec == AUTO_CODEC and sync.ranks > 1 and torch.distributed.get_rank() == 0:
+    if setting.chooses_mode and sync.ranks > 1 and torch.distributed.get_rank() == 0:
         limit = {Feature.SHARD} if sharded else {Feature.NO_OPTIMIZER} if optimizer is None else set()
         for notice in check_features({Feature.COMPRESS, Feature.AUTO_CODEC, *limit}):
             # A script has no recipe, so the recipe's key for "auto" would mean nothing to its author.

@@ -37,11 +37,11 @@ from trainingkit.optim.registry import OPTIMIZERS
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_local import build_local_steps
+from trainingkit.sync.codec_setting import AUTO_CODEC
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import PRESETS, Every, parse_every, takes_local_steps
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.parameters import trainable_elements
-from trainingkit.sync.section import AUTO_CODEC
 
 REFERENCE, PLAIN, BF16, UNDER_TEST = "none", "plain", "bf16", "squeezed"
 """The names of DDP without communication, with fp32 gradients, with bf16 gradients, and with the codec under test."""

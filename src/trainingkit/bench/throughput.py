@@ -37,7 +37,7 @@ class RunTimes(Section):
 
 def read_step_times(folders: Sequence[RunFolder]) -> RunTimes:
     """Read a run's step times and losses from its hosts' folders. With local steps, no step times are returned."""
-    from trainingkit.sync.every import takes_local_steps
+    from trainingkit.sync.codec_setting import parse_setting
 
     by_step: dict[int, dict[str, StepRecord]] = {}
     evaluations: list[EvalRecord] = []
@@ -50,7 +50,7 @@ def read_step_times(folders: Sequence[RunFolder]) -> RunTimes:
     ends_s = {step: max(record.time_s for record in by_step[step].values()) for step in sorted(by_step)}
     last = max(ends_s)
     codec, reason, first_step = _final_codec_choice(folders[0])
-    timed = () if codec and takes_local_steps(codec) else range(first_step + 1, last + 1)
+    timed = () if codec and parse_setting(codec).local_steps else range(first_step + 1, last + 1)
     final = next((record for record in evaluations if record.step == last), None)
     losses = [_mean_loss(list(by_step[step].values())) for step in ends_s]
     return RunTimes(

@@ -68,6 +68,7 @@ def advise(
 
     The first line of the output says what several workers gain over one.
     It recommends what sync.codec = "auto" would choose: the level that reaches the same quality soonest.
+    If that level takes local or hidden steps, it also forecasts "auto+synchronous", which takes neither.
     Embeddings and the output head are compressed too, unless sync.embeddings is false. The last line of the output has
     the options for `trainingkit train`.
 
@@ -182,6 +183,7 @@ def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Pat
         min_density=section.min_density,
         prefers_local_steps=section.max_every is not None,
         can_hide=not section.adaptive,
+        synchronous=section.setting.synchronous,
         pretraining=None if recipe is None else recipe.describe_pretraining(inputs.situation.ranks),
         steps=steps,
     )

@@ -91,7 +91,8 @@ def launch(
         value, or NAME=VALUE. May be repeated.
     codec
         How DDP's gradients are compressed: auto, none, or a codec such as "all|int4". With "stream(8)" or hidden,
-        steps do not wait for the link. Default: auto with --invite, and otherwise none.
+        steps do not wait for the link. With auto+synchronous, auto takes no local steps, so all ranks always hold the
+        same weights. Default: auto with --invite, and otherwise none.
     max_restarts
         How often the script starts again on all machines after a failure. The others wait for a lost machine or a
         replacement. The script must find its own checkpoint, in a folder that --share names.
@@ -258,17 +259,16 @@ def _count_workers(workers: int | None, nproc_per_node: str | None) -> int:
 
 
 def _choose_codec(given: str | None, *, is_invited: bool) -> str:
-    from trainingkit.codec.spec import parse, split_flags
     from trainingkit.sync.auto.policy import check_auto_settings
-    from trainingkit.sync.every import AUTO_EXCHANGE, Hidden, parse_every, parse_hidden, split_hidden, takes_local_steps
-    from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
+    from trainingkit.sync.codec_setting import AUTO_CODEC, NO_CODEC, parse_setting
+    from trainingkit.sync.every import AUTO_EXCHANGE, Hidden
 
     if given is None:
         return AUTO_CODEC if is_invited else NO_CODEC
-    codec, flags = split_flags(given.lower())
-    spec = parse_every(codec, field="--codec") if takes_local_steps(codec, field="--codec") else None
-    has_other_settings = spec is not None and ("normalise" in flags or spec.every.exchange != AUTO_EXCHANGE)
-    if has_other_settings or parse_hidden(codec, field="--codec") != Hidden():
+    setting = parse_setting(given, field="--codec")
+    spec = setting.local_steps
+    has_other_settings = spec is not None and (setting.normalise or spec.every.exchange != AUTO_EXCHANGE)
+    if has_other_settings or setting.hidden not in (None, Hidden()):
         raise ConfigError(
             "Under `launch`, 'hidden' takes no settings, and local steps take neither exchange= nor +normalise.",
             field="--codec",
@@ -283,8 +283,5 @@ def _choose_codec(given: str | None, *, is_invited: bool) -> str:
             expected=f"at most {MAX_LOCAL_STEPS}",
             next_step="Choose fewer, or call trainingkit.compress with the optimizer, and sync.settle() at the end.",
         )
-    if codec == AUTO_CODEC:
-        check_auto_settings(codec, None, normalise="normalise" in flags, auto=None)
-    elif codec != NO_CODEC and spec is None:
-        parse(split_hidden(codec)[0], field="--codec")
+    check_auto_settings(setting.message_codec, None, normalise=setting.normalise, auto=None)
     return given.lower()

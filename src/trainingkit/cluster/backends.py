@@ -177,7 +177,7 @@ def agree_backends(store: Store, rank: int, ranks: int, device: torch.device, co
 
     Args:
         store: A store whose keys belong to this rendezvous only.
-        codec: The value of `sync.codec`.
+        codec: The value of `sync.codec`, without prefix and flags.
 
     Raises:
         ConfigError: On all ranks, if NCCL must connect hosts whose versions differ.

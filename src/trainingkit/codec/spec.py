@@ -30,7 +30,7 @@ _PART = re.compile(r"\s*([A-Za-z][A-Za-z0-9_]*)\s*(?:\(([^()]*)\))?\s*")
 
 EXPECTED = "'selection|quantizer' or 'selection|quantizer|packing', for example 'all|int4(block=64)'"
 
-FLAGS = ("embeddings", "normalise")
+FLAGS = ("embeddings", "normalise", "synchronous")
 _WORD = re.compile(r"[A-Za-z_]+")
 
 

@@ -21,7 +21,6 @@ from trainingkit.config.rules import (
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.section import ParallelSection
-from trainingkit.sync.every import streams, takes_local_steps
 
 
 def features_of(config: KitConfig, world_size: int) -> set[Feature]:
@@ -29,13 +28,15 @@ def features_of(config: KitConfig, world_size: int) -> set[Feature]:
     parallel = config.parallel if isinstance(config, Recipe) else None
     data_ranks = world_size // (parallel.tensor * parallel.pipeline) if parallel else world_size
     replicas = data_ranks // parallel.shard if parallel else data_ranks
-    codec, precision, run = config.sync.codec, config.precision, config.run
+    setting = config.sync.setting
+    precision = config.precision
+    run = config.run
     used = {
         Feature.BUDGET: config.memory.budget is not None,
-        Feature.CODEC: replicas > 1 and codec not in ("auto", "none") and not takes_local_steps(codec),
-        Feature.AUTO_CODEC: replicas > 1 and codec == "auto",
-        Feature.LOCAL_STEPS: replicas > 1 and takes_local_steps(codec),
-        Feature.STREAM: replicas > 1 and streams(codec),
+        Feature.CODEC: replicas > 1 and not (setting.is_auto or setting.is_plain or setting.local_steps),
+        Feature.AUTO_CODEC: replicas > 1 and setting.is_auto,
+        Feature.LOCAL_STEPS: replicas > 1 and setting.local_steps is not None,
+        Feature.STREAM: replicas > 1 and setting.streams,
         Feature.HIDDEN: replicas > 1 and config.sync.hidden,
         Feature.ADAPTIVE_FORMATS: replicas > 1 and config.sync.adaptive,
         Feature.JOURNAL: config.journal.steps != "off",

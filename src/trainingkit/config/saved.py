@@ -17,7 +17,7 @@ from trainingkit.core.files import user_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, choose
 from trainingkit.core.units import report_reading
-from trainingkit.sync.section import AUTO_CODEC
+from trainingkit.sync.codec_setting import AUTO_CODEC
 
 _CHECKSUM = re.compile(rb"# crc32 ([0-9a-f]{8}) of what follows[^\n]*\n")
 _ADVICE = "change settings with `trainingkit resume RUN --set section.key=value`"

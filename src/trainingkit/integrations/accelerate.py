@@ -9,8 +9,8 @@ from accelerate import DistributedDataParallelKwargs
 from torch import nn
 
 from trainingkit.integrations.rank_files import FOLDER, load_rank_files, save_rank_file, start_compression
+from trainingkit.sync.codec_setting import AUTO_CODEC
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.section import AUTO_CODEC
 
 
 class SkipInitialBroadcast(DistributedDataParallelKwargs):

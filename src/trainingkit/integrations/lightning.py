@@ -18,8 +18,8 @@ from lightning import Callback
 from trainingkit.compat.ddp import lightning_ddp_arguments, remove_reducer
 from trainingkit.core.logging import LOG
 from trainingkit.integrations.rank_files import FOLDER, load_rank_files, save_rank_file, start_compression
+from trainingkit.sync.codec_setting import AUTO_CODEC
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.section import AUTO_CODEC
 
 
 class Compress(Callback):

@@ -21,8 +21,8 @@ from trainingkit.compat.modules import compiled_source
 from trainingkit.core.logging import LOG
 from trainingkit.optim.check_optimizer import unwrap_optimizer
 from trainingkit.recovery import jsonstate
+from trainingkit.sync.codec_setting import parse_setting
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.resume.checkpoints import add_replica_checkpoints
 from trainingkit.sync.resume.rank_states import Place, rank_entries
@@ -39,7 +39,7 @@ def start_compression(model: nn.Module, codec: str, optimizer: Any, scaler: Any,
         model = source
     if _group() is None and isinstance(model, nn.DataParallel):
         model = model.module
-    if _group() is None and not isinstance(model, DistributedDataParallel) and not takes_local_steps(codec.lower()):
+    if _group() is None and not isinstance(model, DistributedDataParallel) and not parse_setting(codec).local_steps:
         sync = add_replica_checkpoints(SingleProcess(model), model, optimizer and unwrap_optimizer(optimizer))
     else:
         sync = compress(model, codec, optimizer=optimizer, **options)

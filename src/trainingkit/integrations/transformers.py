@@ -16,8 +16,8 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.integrations.accelerate import SkipInitialBroadcast
 from trainingkit.integrations.rank_files import FOLDER, load_rank_files, save_rank_file, start_compression
 from trainingkit.optim.check_optimizer import unwrap_optimizer
+from trainingkit.sync.codec_setting import AUTO_CODEC
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.section import AUTO_CODEC
 
 
 class Compress(TrainerCallback):

@@ -32,11 +32,12 @@ from trainingkit.parallel.local_shards import LocalShards, embedding_and_head_na
 from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_local import build_local_steps
+from trainingkit.sync.codec_setting import CodecSetting
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.loop_contract import COMPRESS
+from trainingkit.sync.options import SyncOptions
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.resume.checkpoints import add_checkpoints
 from trainingkit.sync.script.loop_checks import check_weight
@@ -46,14 +47,18 @@ Replicas = dist.ProcessGroup | DeviceMesh
 
 
 def compress_sharded(
-    model: nn.Module, codec: str, *, replicas: Replicas | None, optimizer: Optimizer | None, **settings: Any
+    model: nn.Module,
+    setting: CodecSetting,
+    options: SyncOptions,
+    *,
+    replicas: Replicas | None,
+    optimizer: Optimizer | None,
 ) -> Sync:
     """Build a synchronizer between the replicas of a sharded model. All ranks must call this.
 
     Args:
         replicas: The ranks that hold this rank's shards in all replicas. By default they are inferred from the mesh.
         optimizer: The model's optimizer, required for local steps.
-        settings: Passed to `build_sync` or `build_local_steps`.
 
     Raises:
         ConfigError: If there is only one replica, or FSDP already reduces gradients across replicas.
@@ -65,19 +70,19 @@ def compress_sharded(
     if group is None:
         group = _replica_group(mesh)
     shards = LocalShards(sharded, {}, embedding_and_head_names(model))
-    script_model = ShardedScriptModel(model, optimizer, shards, mesh, settings["timeout_s"])
+    script_model = ShardedScriptModel(model, optimizer, shards, mesh, options.timeout_s)
     status_group = None
-    if takes_local_steps(codec):
+    if setting.local_steps:
         view: Any = ShardOptimizerView(optimizer, shards) if optimizer is not None else None
         inner = build_local_steps(
-            shards, view, codec, group=group, all_agree=script_model.all_agree, contract=COMPRESS, **settings
+            shards, view, setting.local_steps, options, group=group, all_agree=script_model.all_agree, contract=COMPRESS
         )
         if group.size() > 1:
-            status_group = new_group(dist.get_process_group_ranks(group), settings["timeout_s"])
+            status_group = new_group(dist.get_process_group_ranks(group), options.timeout_s)
     else:
         # The script owns its gradients, and may keep them across exchanges.
         ddp = wrap_in_ddp(shards, group, bucket_mb=None, kind=StepDDP, bucket_views=False)
-        inner = build_sync(ddp, codec, contract=COMPRESS, **settings)
+        inner = build_sync(ddp, setting, options, contract=COMPRESS)
     inner.follow_script(status_group, script_model)
     return add_checkpoints(ShardedSync(script_model, shards, inner), script_model, group)
 

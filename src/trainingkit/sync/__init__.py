@@ -15,7 +15,8 @@ Each line imports only from the lines below it.
     footprint, alignment   Compute a synchronizer's memory; make the replicas equal at the start.
     loop_traits            The table of which modes a loop permits.
     auto/                  The compression levels, and the policies that choose one for each step.
-    section, every         The `[sync]` settings, and the codec strings for local steps.
+    options, section       The builders' options, and the `[sync]` settings.
+    codec_setting, every   A parsed codec setting, and its prefixes for hidden and local steps.
     control, hooks         Small messages between ranks; module hooks that survive copying.
     parameters             Which parameters are trained, used and compressed.
 """

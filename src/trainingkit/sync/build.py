@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property, partial
+from functools import cache, cached_property
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -18,14 +19,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from trainingkit.cluster.groups import new_group
-from trainingkit.codec import Codec, parse
+from trainingkit.codec import Codec
 from trainingkit.codec.size import is_low_rank
 from trainingkit.compat.ddp import ddp_process_group, has_comm_hook
 from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.core.logging import LOG
-from trainingkit.core.topology import Topology
 from trainingkit.core.units import format_names
 from trainingkit.device import is_gpu
 from trainingkit.exchange.timing import StageClock, WireMeter
@@ -48,17 +48,14 @@ from trainingkit.sync.auto.policy import (
     build_replay_policy,
     check_auto_settings,
 )
+from trainingkit.sync.codec_setting import CodecSetting, parse_setting
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import RowExchange, detect_lost_peers
 from trainingkit.sync.every import (
     FINAL_CODEC,
     FP32_CODEC,
+    STREAM,
     Hidden,
-    parse_every,
-    parse_hidden,
-    split_hidden,
-    streams,
-    takes_local_steps,
 )
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
@@ -67,6 +64,7 @@ from trainingkit.sync.gradients.step_ddp import StepDDP, VectorsLastDDP
 from trainingkit.sync.loop_contract import RECIPE, LoopContract
 from trainingkit.sync.modes.hidden import BATCH_NORMS, can_hide, check_hiding, has_room_to_hide, has_stateful_buffers
 from trainingkit.sync.modes.synchronous import SynchronousMode
+from trainingkit.sync.options import DEFAULT_OPTIONS, SyncOptions
 from trainingkit.sync.parameters import (
     MIN_COMPRESSED_ELEMENTS,
     compressed_names,
@@ -77,7 +75,6 @@ from trainingkit.sync.parameters import (
     trainable_parameters,
     unsupported_names,
 )
-from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC, IslandChoice
 from trainingkit.sync.synchronizer import Synchronizer
 from trainingkit.sync.transport import (
     AUTOMATIC_PLACES,
@@ -88,7 +85,6 @@ from trainingkit.sync.transport import (
     model_device,
     set_up_exchange,
 )
-from trainingkit.tuning import Tuner
 
 NOTHING_COMPRESSED = (
     "While compression is on, this model's gradients are sent in bf16 and not compressed further: outside embeddings "
@@ -100,23 +96,13 @@ LARGE_EMBEDDINGS = 1_000_000
 
 def build_sync(
     model: nn.Module,
-    codec: str,
+    codec: str | CodecSetting,
+    options: SyncOptions = DEFAULT_OPTIONS,
     *,
-    warmup_steps: int | None = None,
-    timeout_s: float = 300.0,
-    normalise: bool = False,
-    islands: IslandChoice = AUTO_ISLANDS,
-    auto: AutoSettings | None = None,
-    adaptive: bool = False,
     optimizer: Optimizer | None = None,
-    tuner: Tuner | None = None,
-    embeddings: bool | None = None,
-    residuals: str = "auto",
-    shard_two_ranks: bool = False,
-    topology: Topology | None = None,
-    choose_owners: bool = True,
-    host_replicas: bool = False,
+    auto: AutoSettings | None = None,
     contract: LoopContract = RECIPE,
+    **overrides: Any,
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
 
@@ -125,21 +111,11 @@ def build_sync(
 
     Args:
         codec: A codec such as "all|int4(block=64)", or "auto" to choose one for the link.
-        warmup_steps: Number of initial steps sent in 8 bits. The default is 40 for a sparse codec, 10 for a normalized
-            codec of at most 3 bits, and otherwise 0.
-        timeout_s: Timeout of one collective.
-        normalise: Divide matrix gradients by the root of their second moment before encoding.
-        islands: Groups of ranks that share a fast network, or "off". "auto" uses the hosts, or measures the links.
-        auto: Limits for the codec "auto".
-        adaptive: Let each bucket use its own number format within the codec's total bytes. Requires `normalise`.
         optimizer: Required for the prefix "hidden|". It also allows "auto" to switch to local steps.
-        tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
-        embeddings: Also compress embeddings and the output head. By default, only "auto" does.
-        residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
-        shard_two_ranks, topology, choose_owners: See `core.exchange_plan.plan_exchange`.
-        host_replicas: See `set_up_exchange`. The loop must then call `average_in_host` in local steps.
+        auto: Limits for the codec "auto".
         contract: What the loop guarantees. If it names no optimizers, hidden and local steps begin with synchronous
             ones that use the same codec, and the loop's driver starts them later.
+        overrides: Replace single fields of `options`.
 
     Raises:
         ConfigError: If the model is not wrapped in DDP, has sparse gradients or already has a communication hook, or if
@@ -153,75 +129,42 @@ def build_sync(
             expected="torch.nn.parallel.DistributedDataParallel",
             next_step=_wrapping_advice(model),
         )
-    defers_prefix = not contract.names_optimizers and (takes_local_steps(codec) or split_hidden(codec)[1])
-    if defers_prefix:
-        codec = parse_every(codec).message_codec if takes_local_steps(codec) else split_hidden(codec)[0]
-    prefix = parse_hidden(codec)
-    if prefix != Hidden() and not isinstance(model, StepDDP):
-        raise ConfigError(
-            "The prefix 'hidden' takes settings only in a recipe or with trainingkit.attach.",
-            field="codec",
-            found=repr(codec),
-            next_step="Use 'hidden|' alone. For a larger batch, accumulate gradients under DDP's no_sync.",
-        )
-    codec, hidden = split_hidden(codec)
-    if hidden:
-        check_hiding(model.module, optimizer, adaptive=adaptive)
-    if codec != NO_CODEC:
-        check_auto_settings(codec, warmup_steps, normalise=normalise, auto=auto)
-    if codec not in (NO_CODEC, AUTO_CODEC):
-        parse(codec)
-        codec = check_adaptive(codec, normalise=normalise) if adaptive else codec
+    setting = parse_setting(codec)
+    options = replace(options, **overrides).with_flags(setting)
     auto = auto or AutoSettings()
-    if _stays_plain(model, codec, auto):
-        _align_weights(model, timeout_s)
+    if setting.synchronous:
+        auto = replace(auto, may_take_local_steps=False, may_hide=False)
+    if contract.names_optimizers:
+        _check_prefix(model, setting, optimizer, adaptive=options.adaptive)
+    if not setting.is_plain:
+        check_auto_settings(setting.message_codec, options.warmup_steps, normalise=options.normalise, auto=auto)
+    if options.adaptive and not (setting.is_plain or setting.is_auto):
+        setting = replace(setting, message_codec=check_adaptive(setting.message_codec, normalise=options.normalise))
+    if _stays_plain(model, setting, auto):
+        _align_weights(model, options.timeout_s)
         return PlainDDP(model)
     if dist.get_world_size(ddp_process_group(model)) == 1:
         return SingleProcess(model)
     _check_gradients_supported(model.module)
-    _align_weights(model, timeout_s)
+    _align_weights(model, options.timeout_s)
     if (
-        _chooses_on_gpu(model, codec, auto)
-        and residuals in AUTOMATIC_PLACES
+        _chooses_on_gpu(model, setting, auto)
+        and options.residuals in AUTOMATIC_PLACES
         and not _has_working_kernels(model_device(model))
     ):
-        residuals = "host"
-    set_up = partial(
-        set_up_exchange,
-        choice=islands,
-        shard_two_ranks=shard_two_ranks,
-        topology=topology,
-        choose_owners=choose_owners,
-        host_replicas=host_replicas,
-        device=model_device(model),
-    )
-    builder = _CompressionBuilder(
-        model,
-        codec,
-        warmup_steps=warmup_steps,
-        timeout_s=timeout_s,
-        normalise=normalise,
-        set_up=set_up,
-        auto=auto,
-        adaptive=adaptive,
-        embeddings=embeddings,
-        residuals=residuals,
-        tuner=tuner,
-        always_hides=hidden,
-        defers_prefix=defers_prefix,
-        contract=contract,
-    )
+        options = replace(options, residuals="host")
+    builder = _CompressionBuilder(model, setting, options, auto, contract)
     mode = builder.build(optimizer)
     ranks = dist.get_process_group_ranks(ddp_process_group(model))
-    may_hide = hidden or (codec == AUTO_CODEC and can_hide(model, optimizer))
+    may_hide = builder.always_hides or (setting.is_auto and can_hide(model, optimizer))
     may_stream = optimizer is not None and any(level.streams for level in mode.policy.levels)
     # Hidden and local steps never run together, so they share one group for their small messages.
-    group = new_group(ranks, timeout_s) if may_hide or may_stream else None
+    group = new_group(ranks, options.timeout_s) if may_hide or may_stream else None
     sync = Synchronizer(mode, [] if optimizer is None else [optimizer], group, mode.replica, contract=contract)
     if may_hide and group is not None:
-        sync.allow_hiding(group, prefix if hidden else None)
+        sync.allow_hiding(group, setting.hidden)
     if sync.may_switch and not contract.reports_steps:
-        sync.follow_script(new_group(ranks, timeout_s))
+        sync.follow_script(new_group(ranks, options.timeout_s))
     elif builder.hides_in_script:
         sync.follow_script(None)
     return sync
@@ -229,7 +172,7 @@ def build_sync(
 
 def unused_codec_notice(sync: Sync, model: nn.Module) -> str | None:
     """Return a notice if the codec applies to no trainable parameter, or skips large embeddings."""
-    if not sync.compresses or streams(sync.describe()["name"]):  # `stream` compresses every parameter.
+    if not sync.compresses or sync.describe()["name"].startswith(STREAM):  # `stream` compresses every parameter.
         return None
     sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items() if parameter.requires_grad}
 
@@ -252,21 +195,21 @@ class _CompressionBuilder:
     """Builds a `SynchronousMode` from the validated arguments of `build_sync`."""
 
     ddp: DistributedDataParallel
-    codec: str
-    warmup_steps: int | None
-    timeout_s: float
-    normalise: bool
-    set_up: Callable[..., ExchangeSetup]
+    setting: CodecSetting
+    options: SyncOptions
     auto: AutoSettings
-    adaptive: bool
-    embeddings: bool | None
-    residuals: str
-    tuner: Tuner | None
-    always_hides: bool
-    defers_prefix: bool
     contract: LoopContract
     _codecs: dict[str, Codec] = field(default_factory=dict)
     _compiled: set[tuple[str, bool]] = field(default_factory=set)
+
+    @property
+    def always_hides(self) -> bool:
+        """Whether the exchange is hidden from the first step on."""
+        return self.setting.hidden is not None and self.contract.names_optimizers
+
+    @property
+    def _is_low_rank(self) -> bool:
+        return not self.setting.is_auto and is_low_rank(self.setting.message_codec)
 
     @property
     def hides_in_script(self) -> bool:
@@ -282,19 +225,26 @@ class _CompressionBuilder:
         return self._register_hook(policy)
 
     def _build_policy(self, optimizer: Optimizer | None) -> Policy:
-        if self.codec != AUTO_CODEC:
-            return build_fixed_policy(self.codec, warmup_steps=self.warmup_steps, normalise=self.normalise)
+        if not self.setting.is_auto:
+            return build_fixed_policy(
+                self.setting.message_codec, warmup_steps=self.options.warmup_steps, normalise=self.options.normalise
+            )
         ddp = self.ddp
-        local_steps = optimizer is not None or not self.contract.names_optimizers
-        hides = can_hide(ddp, optimizer) and not self.adaptive
+        gets_optimizer = optimizer is not None or not self.contract.names_optimizers
+        local_steps = gets_optimizer and self.auto.may_take_local_steps
+        hides = self.setting.chooses_mode and can_hide(ddp, optimizer) and not self.options.adaptive
         if self.auto.replay is not None:
             return build_replay_policy(
-                self.auto.replay, self._compile, embeddings=self.embeddings, local_steps=local_steps, can_hide=hides
+                self.auto.replay,
+                self._compile,
+                embeddings=self.options.embeddings,
+                local_steps=local_steps,
+                can_hide=hides,
             )
         levels = list_auto_levels(self.auto, self.contract, local_steps=local_steps)
         group = ddp_process_group(ddp)
         self._add_codecs(levels)
-        control = new_group(dist.get_process_group_ranks(group), self.timeout_s)
+        control = new_group(dist.get_process_group_ranks(group), self.options.timeout_s)
         gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(ddp))
         with detect_lost_peers():
             plan = self._exchange.plan
@@ -309,8 +259,8 @@ class _CompressionBuilder:
             ddp.module,
             control,
             device=model_device(ddp),
-            codec_device=codec_device(ddp, self.residuals),
-            embeddings=self.embeddings is not False,
+            codec_device=codec_device(ddp, self.options.residuals),
+            embeddings=self.options.embeddings is not False,
             trial_s=0.0 if optimizer is None else trial_step_seconds(optimizer),
             can_hide=hides and self._is_safe_to_hide(optimizer),
             finetuning=self.auto.finetuning,
@@ -327,7 +277,7 @@ class _CompressionBuilder:
             load=cache(self._predict_load),
             rows_exchange=RowExchange(control, Measurement.width()),
             prepare=self._compile,
-            embeddings=self.embeddings,
+            embeddings=self.options.embeddings,
         )
 
     def _is_safe_to_hide(self, optimizer: Optimizer | None) -> bool:
@@ -345,15 +295,17 @@ class _CompressionBuilder:
         if level.codec == PLAIN or (level.codec, level.normalise) in self._compiled:
             return
         self._compiled.add((level.codec, level.normalise))
-        levels = [level, Level(START_CODEC)] if level.normalise and self.codec == AUTO_CODEC else [level]  # its warm-up
+        levels = [level, Level(START_CODEC)] if level.normalise and self.setting.is_auto else [level]  # its warm-up
         codecs = [self._codecs[name] for name in self._codec_names(levels)]
         if level.keep and level.density < 1.0:
             codecs.append(Codec(FINAL_CODEC))
-        if trainable_by_name(self.ddp).keys() - compressed_names(self.ddp, with_embeddings=bool(self.embeddings)):
+        if trainable_by_name(self.ddp).keys() - compressed_names(
+            self.ddp, with_embeddings=bool(self.options.embeddings)
+        ):
             codecs.append(self._exempt_codec)
         group = ddp_process_group(self.ddp)
-        device = codec_device(self.ddp, self.residuals)
-        compile_on_one_rank(codecs, group, moments=level.normalise, tuner=self.tuner, device=device)
+        device = codec_device(self.ddp, self.options.residuals)
+        compile_on_one_rank(codecs, group, moments=level.normalise, tuner=self.options.tuner, device=device)
 
     def _predict_load(self, level: Level) -> ExchangeLoad:
         """Return a level's traffic, before DDP has formed its buckets."""
@@ -375,7 +327,7 @@ class _CompressionBuilder:
         buckets = Buckets(
             Codecs(self._codecs, self._exempt_codec, setup.exchange),
             setup.communicators,
-            compressed_names(model, with_embeddings=self.embeddings is not False),
+            compressed_names(model, with_embeddings=self.options.embeddings is not False),
             clock=StageClock(),
             weight=float,
             shapes=matrix_shapes(model),
@@ -388,28 +340,39 @@ class _CompressionBuilder:
 
     @cached_property
     def _meter(self) -> WireMeter:
-        return WireMeter(active=self.codec == AUTO_CODEC and self.auto.replay is None)
+        return WireMeter(active=self.setting.is_auto and self.auto.replay is None)
 
     @cached_property
     def _exchange(self) -> ExchangeSetup:
         """The exchange and its communicators, which all ranks create together on first use."""
-        low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
-        return self.set_up(ddp_process_group(self.ddp), timeout_s=self.timeout_s, meter=self._meter, low_rank=low_rank)
+        options = self.options
+        return set_up_exchange(
+            ddp_process_group(self.ddp),
+            choice=options.islands,
+            timeout_s=options.timeout_s,
+            meter=self._meter,
+            low_rank=self._is_low_rank,
+            shard_two_ranks=options.shard_two_ranks,
+            topology=options.topology,
+            choose_owners=options.choose_owners,
+            host_replicas=options.host_replicas,
+            device=model_device(self.ddp),
+        )
 
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:
         """Return the distinct codecs that buckets may use at these compression levels."""
         names = [level.codec for level in levels if level.codec != PLAIN]
-        return list(dict.fromkeys([*names, *CANDIDATES] if self.adaptive else names))
+        return list(dict.fromkeys([*names, *CANDIDATES] if self.options.adaptive else names))
 
     def _register_hook(self, policy: Policy) -> SynchronousMode:
         """Set up the exchange as DDP's communication hook. Raise ConfigError if DDP already has one."""
         ddp = self.ddp
         meter = self._meter
         setup = self._exchange
-        low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
         reorders_buckets = bool(ddp.static_graph) or not ddp.find_unused_parameters  # after the first backward pass
-        always_compresses = low_rank or policy.slow_link or self.defers_prefix
-        is_lossless = (self.always_hides or self.defers_prefix) and FP32_CODEC in self._codecs
+        starts_mode_later = self.setting.names_mode and not self.contract.names_optimizers
+        always_compresses = self._is_low_rank or policy.slow_link or starts_mode_later
+        is_lossless = self.setting.names_mode and FP32_CODEC in self._codecs
         exempt = self._codecs[FP32_CODEC] if is_lossless else self._exempt_codec
         has_script_buckets = not self.contract.reports_steps and not isinstance(ddp, StepDDP)
         resumes_buckets = has_script_buckets and not self.always_hides
@@ -418,13 +381,13 @@ class _CompressionBuilder:
                 ddp,
                 Codecs(self._codecs, exempt, setup.exchange),
                 setup.communicators,
-                embeddings=bool(self.embeddings if policy.embeddings is None else policy.embeddings),
+                embeddings=bool(self.options.embeddings if policy.embeddings is None else policy.embeddings),
                 policy=policy,
                 meter=meter,
                 network=setup.describe(),
-                formats=BucketFormats(active=self.adaptive),
+                formats=BucketFormats(active=self.options.adaptive),
                 plain_steps=REBUILD_STEPS if reorders_buckets and not always_compresses else 0,
-                residuals=self.residuals,
+                residuals=self.options.residuals,
                 resumed=ResumedBuckets(ddp_process_group(ddp)) if resumes_buckets else None,
                 max_lead=int(self.hides_in_script),
                 replica=setup.replica,
@@ -443,18 +406,41 @@ class _CompressionBuilder:
         return compressed
 
 
-def _chooses_on_gpu(model: nn.Module, codec: str, auto: AutoSettings) -> bool:
+def _check_prefix(
+    ddp: DistributedDataParallel, setting: CodecSetting, optimizer: Optimizer | None, *, adaptive: bool
+) -> None:
+    """Raise ConfigError if a gradient exchange cannot start in the mode that the setting names."""
+    if setting.local_steps is not None:
+        raise ConfigError(
+            "A gradient exchange cannot use a codec of local steps.",
+            field="codec",
+            found=repr(setting.recipe_value),
+            next_step="Name a codec without that prefix, such as 'all|int4'.",
+        )
+    if setting.hidden is None:
+        return
+    if setting.hidden != Hidden() and not isinstance(ddp, StepDDP):
+        raise ConfigError(
+            "The prefix 'hidden' takes settings only in a recipe or with trainingkit.attach.",
+            field="codec",
+            found=repr(setting.recipe_value),
+            next_step="Use 'hidden|' alone. For a larger batch, accumulate gradients under DDP's no_sync.",
+        )
+    check_hiding(ddp.module, optimizer, adaptive=adaptive)
+
+
+def _chooses_on_gpu(model: nn.Module, setting: CodecSetting, auto: AutoSettings) -> bool:
     """Return whether the model is on a GPU and uses the codec "auto", without replaying recorded decisions."""
-    return is_gpu(model_device(model)) and codec == AUTO_CODEC and auto.replay is None
+    return is_gpu(model_device(model)) and setting.is_auto and auto.replay is None
 
 
-def _stays_plain(model: DistributedDataParallel, codec: str, auto: AutoSettings) -> bool:
+def _stays_plain(model: DistributedDataParallel, setting: CodecSetting, auto: AutoSettings) -> bool:
     """Return whether to use DDP without a hook, by request or because "auto" cannot compress this model."""
-    if codec != AUTO_CODEC:
-        return codec == NO_CODEC
+    if not setting.is_auto:
+        return setting.is_plain
     on_gpu = is_gpu(model_device(model))
     on_other_accelerator = not on_gpu and next(model.parameters()).device.type not in ("cpu", "cuda")
-    return (_chooses_on_gpu(model, codec, auto) or on_other_accelerator) and not _can_compress(model)
+    return (_chooses_on_gpu(model, setting, auto) or on_other_accelerator) and not _can_compress(model)
 
 
 def _wrapping_advice(model: nn.Module) -> str:

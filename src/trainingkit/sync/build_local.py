@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -17,7 +16,6 @@ from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
 from trainingkit.compat.ddp import ddp_process_group
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.topology import Topology
 from trainingkit.exchange import EXCHANGES
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.queue import STAGES, OrderedQueue
@@ -32,6 +30,7 @@ from trainingkit.sync.local_steps.fragment import AllAgree, assign_layers, build
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, build_correction
 from trainingkit.sync.loop_contract import COMPRESS, RECIPE, LoopContract
 from trainingkit.sync.modes.local import LocalMode
+from trainingkit.sync.options import DEFAULT_OPTIONS, SyncOptions
 from trainingkit.sync.parameters import (
     compressed_names,
     sparse_names,
@@ -39,11 +38,9 @@ from trainingkit.sync.parameters import (
     trainable_elements,
     unsupported_names,
 )
-from trainingkit.sync.section import AUTO_ISLANDS, IslandChoice
 from trainingkit.sync.synchronizer import Synchronizer
 from trainingkit.sync.transport import (
     EXEMPT_CODEC,
-    ExchangeSetup,
     RoundTransport,
     StatePlacement,
     codec_device,
@@ -51,7 +48,6 @@ from trainingkit.sync.transport import (
     model_device,
     set_up_exchange,
 )
-from trainingkit.tuning import Tuner
 
 DENSE_CODEC = "all|fp32"
 
@@ -60,51 +56,35 @@ def build_local_steps(
     model: nn.Module,
     optimizer: Optimizer | None,
     text: str | EverySpec,
+    options: SyncOptions = DEFAULT_OPTIONS,
     *,
     group: dist.ProcessGroup | None,
-    warmup_steps: int | None = None,
-    normalise: bool = False,
-    adaptive: bool = False,
-    timeout_s: float = 300.0,
-    islands: IslandChoice = AUTO_ISLANDS,
     bucket_mb: float | None = None,
     all_agree: AllAgree = decide_alone,
-    tuner: Tuner | None = None,
-    embeddings: bool = False,
-    residuals: str = "auto",
-    topology: Topology | None = None,
-    choose_owners: bool = True,
-    host_replicas: bool = False,
     contract: LoopContract = RECIPE,
+    **overrides: Any,
 ) -> Sync:
     """Build a synchronizer for local steps, starting from rank 0's weights. All ranks must call this.
 
     Args:
         model: The model. If it is wrapped in DDP, DDP stops exchanging gradients.
         text: The codec string (see `sync.every`).
+        options: Those for gradients are refused. The islands are ignored if the codec string names an exchange.
         group: The ranks to synchronize, or None for a single process.
-        warmup_steps, normalise, adaptive: Settings for gradient exchange, which are refused if set.
-        timeout_s: Timeout of one collective.
-        islands: Groups of ranks that share a fast network. Ignored if the codec string names an exchange.
         bucket_mb: Bucket size in MB of fp32. By default it depends on the model's size.
         all_agree: Combines a decision over the ranks of one replica, if `model` is only this rank's shard.
-        tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
-        embeddings: Equivalent to `embeddings=true` in the codec string.
-        residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
-        topology, choose_owners: See `core.exchange_plan.plan_exchange`.
-        host_replicas: See `set_up_exchange`. The loop must then call `average_in_host` in every step.
+        overrides: Replace single fields of `options`.
 
     Raises:
         ConfigError: If the optimizer is missing, the codec string or a dtype is unsupported, the model has fewer layers
             than fragments, or its shapes differ between ranks.
     """
     spec = parse_every(text)
-    if embeddings:
+    options = replace(options, **overrides)
+    if options.embeddings:
         spec = replace(spec, every=spec.every.model_copy(update={"embeddings": True}))
     inner = model.module if isinstance(model, DistributedDataParallel) else model
-    _check_arguments(
-        inner, optimizer, spec, warmup_steps=warmup_steps, normalise=normalise or None, adaptive=adaptive or None
-    )
+    _check_arguments(inner, optimizer, spec, options)
     assert optimizer is not None
     named = trainable_by_name(inner)
     if not isinstance(spec.every, Stream) and (named or all_agree is decide_alone):  # A part may train nothing.
@@ -118,19 +98,8 @@ def build_local_steps(
         align_model(inner, group, buffers=True)
         if isinstance(model, DistributedDataParallel):
             skip_constant_buffers(model)
-        set_up = partial(
-            set_up_exchange,
-            choice=islands,
-            meter=None,
-            topology=topology,
-            choose_owners=choose_owners,
-            host_replicas=host_replicas and not sparse_names(inner),
-            device=model_device(inner),
-        )
-        wire = _build_transport(
-            spec, inner, group, timeout_s=timeout_s, set_up=set_up, tuner=tuner, residuals=residuals
-        )
-        correction = build_correction(spec, [optimizer], named.values(), group, timeout_s, wire.replica)
+        wire = _build_transport(spec, inner, group, options)
+        correction = build_correction(spec, [optimizer], named.values(), group, options.timeout_s, wire.replica)
     bucket_bytes = round(1e6 * bucket_size_mb(trainable_elements(inner), bucket_mb))
     return assemble_sync(
         model,
@@ -175,7 +144,7 @@ def assemble_sync(
 
 
 def build_for_script(
-    model: nn.Module, optimizer: Optimizer | None, text: str, *, timeout_s: float = 300.0, **settings: Any
+    model: nn.Module, optimizer: Optimizer | None, text: str | EverySpec, options: SyncOptions = DEFAULT_OPTIONS
 ) -> Sync:
     """Call `build_local_steps` for a user's training loop, whose steps are then detected automatically.
 
@@ -185,9 +154,9 @@ def build_for_script(
         group = ddp_process_group(model)
     else:
         group = dist.group.WORLD if dist.is_initialized() else None
-    sync = build_local_steps(model, optimizer, text, group=group, timeout_s=timeout_s, contract=COMPRESS, **settings)
+    sync = build_local_steps(model, optimizer, text, options, group=group, contract=COMPRESS)
     ranks = dist.get_process_group_ranks(group) if group is not None else [0]
-    sync.follow_script(new_group(ranks, timeout_s) if len(ranks) > 1 else None)
+    sync.follow_script(new_group(ranks, options.timeout_s) if len(ranks) > 1 else None)
     return sync
 
 
@@ -197,24 +166,15 @@ def exempt_codec(spec: EverySpec) -> str:
 
 
 def _build_transport(
-    spec: EverySpec,
-    model: nn.Module,
-    group: dist.ProcessGroup,
-    *,
-    timeout_s: float,
-    set_up: Callable[..., ExchangeSetup],
-    tuner: Tuner | None,
-    residuals: str,
+    spec: EverySpec, model: nn.Module, group: dist.ProcessGroup, options: SyncOptions
 ) -> RoundTransport:
     matrices = Codec(spec.codec or DENSE_CODEC)
     exempt = Codec(exempt_codec(spec))
-    compile_on_one_rank((matrices, exempt), group, tuner=tuner, device=codec_device(model, residuals))
-    exchange, communicators, network, replica = _connect_ranks(
-        spec.every.exchange, group, timeout_s=timeout_s, set_up=set_up
-    )
+    compile_on_one_rank((matrices, exempt), group, tuner=options.tuner, device=codec_device(model, options.residuals))
+    exchange, communicators, network, replica = _connect_ranks(spec.every.exchange, model, group, options)
     queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
-    placement = StatePlacement(model, residuals, exchange, communicators)
+    placement = StatePlacement(model, options.residuals, exchange, communicators)
     device, offload = placement.choose_for_rounds()
     return RoundTransport(
         matrices,
@@ -233,11 +193,20 @@ def _build_transport(
 
 
 def _connect_ranks(
-    exchange: str, group: dist.ProcessGroup, *, timeout_s: float, set_up: Callable[..., ExchangeSetup]
+    exchange: str, model: nn.Module, group: dist.ProcessGroup, options: SyncOptions
 ) -> tuple[str, list[Communicator], dict[str, Any], HostReplica | None]:
     """Return the exchange's name, communicators, network details and host replica. Only "auto" uses islands."""
     if exchange == AUTO_EXCHANGE:
-        setup = set_up(group, timeout_s=timeout_s)
+        setup = set_up_exchange(
+            group,
+            choice=options.islands,
+            timeout_s=options.timeout_s,
+            meter=None,
+            topology=options.topology,
+            choose_owners=options.choose_owners,
+            host_replicas=options.host_replicas and not sparse_names(model),
+            device=model_device(model),
+        )
         return setup.exchange, setup.communicators, dict(setup.describe()), setup.replica
     kind = EXCHANGES.get(exchange, field="every.exchange")
     flat = Islands.flat(dist.get_world_size(group))
@@ -250,15 +219,14 @@ def _connect_ranks(
             next_step="Remove exchange= from the codec string.",
         )
     ranks = dist.get_process_group_ranks(group)
-    return exchange, [Communicator(new_group(ranks, timeout_s)) for _ in kind.groups(flat)], {}, None
+    return exchange, [Communicator(new_group(ranks, options.timeout_s)) for _ in kind.groups(flat)], {}, None
 
 
-def _check_arguments(
-    model: nn.Module, optimizer: Optimizer | None, spec: EverySpec, **gradient_settings: object
-) -> None:
+def _check_arguments(model: nn.Module, optimizer: Optimizer | None, spec: EverySpec, options: SyncOptions) -> None:
     """Raise ConfigError if a gradient-only setting is given, the optimizer is missing, or a dtype is unsupported."""
-    for name, value in gradient_settings.items():
-        if value is not None:
+    for name in ("warmup_steps", "normalise", "adaptive"):
+        value = getattr(options, name)
+        if value != getattr(DEFAULT_OPTIONS, name):
             raise ConfigError(
                 "This setting applies to gradient exchange, which every(...) does not use.",
                 field=f"sync.{name}",

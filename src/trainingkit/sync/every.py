@@ -26,7 +26,7 @@ from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section, check
 from trainingkit.exchange import EXCHANGES
 
-__all__ = ["Every", "EverySpec", "Hidden", "parse_every", "parse_hidden", "split_hidden", "takes_local_steps"]
+__all__ = ["Every", "EverySpec", "Hidden", "parse_every", "split_hidden", "takes_local_steps"]
 
 PRESETS: Registry[Callable[[], str]] = Registry("preset", "trainingkit.sync.every")
 """Maps a preset's name to a function that returns its codec string."""
@@ -191,17 +191,6 @@ class Hidden(Section):
         return HIDDEN if self.steps == 1 else f"{HIDDEN}({self.steps})"
 
 
-def parse_hidden(text: str, *, field: str = "codec") -> Hidden:
-    """Return the settings of a codec string's prefix `hidden|`, or the defaults if it has none.
-
-    >>> parse_hidden("hidden(4)|all|int4").steps
-    4
-    """
-    if not split_hidden(text, field=field)[1]:
-        return Hidden()
-    return _parse_prefix(Hidden, text.partition("|")[0], field)
-
-
 def _parse_prefix(kind: type[PrefixT], text: str, field: str) -> PrefixT:
     name, arguments = split_part(text, field=field)
     values = bind_arguments(kind, arguments, field=f"{field}.{name}")
@@ -209,18 +198,18 @@ def _parse_prefix(kind: type[PrefixT], text: str, field: str) -> PrefixT:
     return check(kind, values, field=f"{field}.{name}")
 
 
-def split_hidden(text: str, *, field: str = "codec") -> tuple[str, bool]:
-    """Return a codec string without the prefix `hidden|`, and whether it had that prefix.
+def split_hidden(text: str, *, field: str = "codec") -> tuple[str, Hidden | None]:
+    """Return a codec string without the prefix `hidden|`, and the settings of that prefix if it had one.
 
-    >>> split_hidden("hidden|all|int8"), split_hidden("hidden"), split_hidden("hidden|none"), split_hidden("none")
-    (('all|int8', True), ('all|int4', True), ('all|fp32', True), ('none', False))
+    >>> [split_hidden(text)[0] for text in ("hidden|all|int8", "hidden", "hidden|none", "none")]
+    ['all|int8', 'all|int4', 'all|fp32', 'none']
 
     Raises:
         ConfigError: If the prefix is not followed by a codec that is sent at every step.
     """
     head, _, rest = (part.strip() for part in text.partition("|"))
     if head.partition("(")[0].strip() != HIDDEN:
-        return text, False
+        return text, None
     name = rest.partition("|")[0].partition("(")[0].strip()
     if name in (HIDDEN, NAME, STREAM, "auto", *PRESETS.names()):
         raise ConfigError(
@@ -230,7 +219,8 @@ def split_hidden(text: str, *, field: str = "codec") -> tuple[str, bool]:
             expected="for example 'hidden|all|int4' or 'hidden|lowrank(32)|int4'",
             next_step="Name such a codec, or use 'auto' alone, which hides the exchange when that is faster.",
         )
-    return FP32_CODEC if rest == DENSE else rest or DEFAULT_CODEC, True
+    codec = FP32_CODEC if rest == DENSE else rest or DEFAULT_CODEC
+    return codec, _parse_prefix(Hidden, head, field)
 
 
 def takes_local_steps(text: str, *, field: str = "codec") -> bool:
@@ -263,11 +253,6 @@ def takes_local_steps(text: str, *, field: str = "codec") -> bool:
         expected="a codec, hidden|codec, stream(H)|codec, every(H)|codec, or one of " + ", ".join(PRESETS.names()),
         next_step=f"Did you mean {suggestion!r}?",
     )
-
-
-def streams(text: str) -> bool:
-    """Return whether a codec string is `stream(...)`."""
-    return text.partition("(")[0].strip() == STREAM
 
 
 def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:

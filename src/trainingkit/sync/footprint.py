@@ -13,7 +13,8 @@ from trainingkit.codec import Spec
 from trainingkit.codec.size import is_low_rank, message_bytes
 from trainingkit.core.exchange_plan import GATHER, SHARDED, plan_flat_exchange
 from trainingkit.sync.auto.levels import PLAIN
-from trainingkit.sync.every import Every, EverySpec, parse_every, parse_hidden, split_hidden, takes_local_steps
+from trainingkit.sync.codec_setting import parse_setting
+from trainingkit.sync.every import Every, EverySpec, Hidden
 
 MIN_BUCKET_MB = 2.0
 MAX_BUCKET_MB = 25.0
@@ -135,21 +136,23 @@ def sync_footprint(
         staged: Whether gradients have a loss scale, or are on another device than the residuals.
         owned_share: The fraction of the gradients that this rank sums. By default all ranks own equal shards.
     """
-    prefix = parse_hidden(codec)
-    codec, hidden = split_hidden(codec)
-    elements, local_steps = parameters.elements, takes_local_steps(codec)
+    setting = parse_setting(codec)
+    codec = setting.message_codec
+    local_steps = setting.local_steps
+    prefix = setting.hidden or Hidden()
+    elements = parameters.elements
     cap = round(bucket_size_mb(elements, bucket_mb) * 2**20) // (4 if local_steps else parameters.element_bytes)
     bucket = min(elements, cap + parameters.largest)
     two_buckets = min(elements, bucket + max(2 * cap, min(bucket, parameters.exempt - parameters.largest)))
     if local_steps:
-        return _local_steps_footprint(parse_every(codec), parameters, ranks, bucket, owned_share)
+        return _local_steps_footprint(local_steps, parameters, ranks, bucket, owned_share)
     if codec == PLAIN or ranks == 1:
         return SyncFootprint()
     algorithm = plan_flat_exchange(ranks, low_rank=is_low_rank(codec)).algorithm
     exchange = _exchange(codec, parameters, ranks, bucket, algorithm, owned_share)
     normalized = parameters.compressed if normalise else 0
     staging = 4 * two_buckets if staged or parameters.element_bytes != 4 else 0
-    weights = parameters.element_bytes * elements if hidden else 0  # the gradients in flight, and each further copy
+    weights = parameters.element_bytes * elements if setting.hidden else 0  # the gradients in flight, and each copy
     copies = {"none": 0, "trial": 1, "half": 1, "corrected": 2}[prefix.lookahead] + (prefix.steps > 1)
     return replace(
         exchange,

@@ -8,21 +8,14 @@ from typing import Any, ClassVar, Literal, get_args
 from pydantic import Field, field_validator, model_validator
 
 from trainingkit.cluster.islands import Islands
-from trainingkit.codec import parse
 from trainingkit.codec.spec import split_flags
 from trainingkit.core.choices import match_choice
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
-from trainingkit.sync.every import parse_every, parse_hidden, split_hidden, takes_local_steps
+from trainingkit.sync.codec_setting import AUTO_CODEC, CodecSetting, parse_setting
 
 DEFAULT_CODEC = "all|int4(block=64)"
-
-NO_CODEC = "none"
-"""The codec string for plain DDP without a communication hook."""
-
-AUTO_CODEC = "auto"
-"""The codec string that lets the rule in `sync.auto` choose."""
 
 AUTO_ISLANDS, NO_ISLANDS = "auto", "off"
 HOST_ISLANDS = "hosts"
@@ -40,7 +33,8 @@ class SyncSection(Section):
 
     codec: str = Field(
         default=AUTO_CODEC,
-        description="gradient compression, for example 'all|int4(block=64)'; 'auto': by link speed; 'none': plain DDP",
+        description="gradient compression, for example 'all|int4(block=64)'; 'auto': by link speed; "
+        "'auto+synchronous': the same without local or hidden steps; 'none': plain DDP",
     )
     warmup_steps: int | None = Field(
         default=None,
@@ -108,21 +102,26 @@ class SyncSection(Section):
     join_s: float = Field(default=120.0, gt=0, description="how long to wait for all ranks at the start")
 
     @property
-    def hidden(self) -> bool:
-        """Whether the codec has the prefix `hidden|`."""
-        return split_hidden(self.codec)[1]
+    def setting(self) -> CodecSetting:
+        """The parsed codec."""
+        return parse_setting(self.codec, field="sync.codec")
 
     @property
-    def message_codec(self) -> str:
-        """The codec without the prefix `hidden|`."""
-        return split_hidden(self.codec)[0]
+    def hidden(self) -> bool:
+        """Whether the codec has the prefix `hidden|`."""
+        return self.setting.hidden is not None
+
+    @property
+    def max_period(self) -> int | None:
+        """The most steps that "auto" may take between two exchanges, or None for its default."""
+        return 1 if self.setting.synchronous else self.max_every
 
     @property
     def compresses_embeddings(self) -> bool:
         """Whether a new run compresses embeddings and the output head."""
-        if takes_local_steps(self.codec) and parse_every(self.codec).every.embeddings:
+        if self.setting.names_embeddings:
             return True
-        return self.codec == AUTO_CODEC if self.embeddings is None else self.embeddings
+        return self.setting.is_auto if self.embeddings is None else self.embeddings
 
     @model_validator(mode="before")
     @classmethod
@@ -130,7 +129,8 @@ class SyncSection(Section):
         if not isinstance(values, Mapping) or not isinstance(values.get("codec"), str):
             return values
         try:
-            codec, flags = split_flags(values["codec"].lower(), field="sync.codec")
+            _, flags = split_flags(values["codec"].lower(), field="sync.codec")
+            flags = flags.intersection(cls.model_fields)
             for flag in sorted(flags):
                 if values.get(flag) is not None and coerce(values[flag], bool, name=flag) is not True:
                     raise ConfigError(
@@ -142,20 +142,13 @@ class SyncSection(Section):
                     )
         except ConfigError as error:
             raise ValueError(f"a codec: {error}") from error
-        return {**values, "codec": codec, **dict.fromkeys(flags, True)}
+        return {**values, **dict.fromkeys(flags, True)}
 
     @field_validator("codec")
     @classmethod
     def _validate_codec(cls, codec: str) -> str:
-        codec = codec.strip().lower()
-        if codec in (NO_CODEC, AUTO_CODEC):
-            return codec
         try:
-            if takes_local_steps(codec, field="sync.codec"):
-                return str(parse_every(codec, field="sync.codec"))
-            prefix = parse_hidden(codec, field="sync.codec")
-            codec, hidden = split_hidden(codec, field="sync.codec")
-            return (f"{prefix}|" if hidden else "") + str(parse(codec, field="sync.codec"))
+            return parse_setting(codec, field="sync.codec").recipe_value
         except ConfigError as error:
             raise ValueError(f"a codec: {error}") from error
 

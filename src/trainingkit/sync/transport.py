@@ -44,11 +44,12 @@ from trainingkit.exchange.parts import HOST
 from trainingkit.exchange.queue import OrderedQueue
 from trainingkit.exchange.registry import EXCHANGES
 from trainingkit.exchange.timing import StageClock, WireMeter
+from trainingkit.sync.codec_setting import CodecSetting
 from trainingkit.sync.control import max_over_ranks, next_group_key
 from trainingkit.sync.footprint import MAX_BUCKET_MB, device_bytes_per_parameter
 from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.parameters import trainable_elements
-from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
+from trainingkit.sync.section import AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
 from trainingkit.tuning import Tuner
 
 EXEMPT_CODEC = "all|bf16"
@@ -261,11 +262,11 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
         dist.destroy_process_group(measuring)
 
 
-def prefers_host_replicas(codec: str, choice: IslandChoice = AUTO_ISLANDS) -> bool:
+def prefers_host_replicas(setting: CodecSetting, choice: IslandChoice = AUTO_ISLANDS) -> bool:
     """Return whether hosts should be replicas. On a fast link, their ranks should divide the codec's work."""
     if choice != AUTO_ISLANDS:
         return choice == HOST_ISLANDS
-    return codec == AUTO_CODEC or active_agent() is not None
+    return setting.is_auto or active_agent() is not None
 
 
 def _group_by_host(group: dist.ProcessGroup, topology: Topology | None) -> Islands | None:

@@ -32,7 +32,7 @@ from trainingkit.precision.updates import CHUNK as UPDATE_CHUNK
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level
 from trainingkit.sync.footprint import SyncedParameters, SyncFootprint, sync_footprint
 from trainingkit.sync.parameters import compressed_names
-from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
+from trainingkit.sync.section import SyncSection
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
 GPU_SHARE = 0.9
@@ -140,7 +140,7 @@ class MemoryModel:
         exchange = sync.beside_model + (sync.state if config.sync.residuals == "device" or not on_gpu else 0)
         full = sizes.exchange(ranks, initial_codec(config.sync, on_gpu=False), on_gpu=on_gpu, owned_share=owned_share)
         wanted = full.beside_model + (0 if on_gpu and config.sync.residuals == "host" else full.state + full.working)
-        wanted += 2 * trained if ranks > 1 and config.sync.codec == AUTO_CODEC else 0
+        wanted += 2 * trained if ranks > 1 and config.sync.setting.chooses_mode else 0
         streamed = sizes.streamable()
         activations = _estimate_activations(model, blocks, config, sizes, on_gpu=on_gpu, compute=compute)
         return cls(
@@ -212,9 +212,9 @@ def int8_layers(model: Any, config: KitConfig, *, on_gpu: bool) -> list[Any]:
 
 def initial_codec(section: SyncSection, *, on_gpu: bool) -> Level:
     """Return the compression level with which a run starts."""
-    if section.codec == NO_CODEC or (section.codec == AUTO_CODEC and on_gpu and section.residuals != "device"):
+    if section.setting.is_plain or (section.setting.is_auto and on_gpu and section.residuals != "device"):
         return Level(PLAIN)
-    if section.codec == AUTO_CODEC:
+    if section.setting.is_auto:
         return initial_level(max_ratio=section.max_ratio, min_density=section.min_density)
     return Level.from_codec(section.codec, normalise=section.normalise)
 

@@ -111,7 +111,7 @@ def merge_mismatched(context: Context, case: str) -> dict[str, Any]:
             ["hold different parameters", "2 parameters in 1 groups on rank 0, 3 parameters in 2 groups on rank 1"],
         ),
         ("shapes", ["The optimizers of rank 0 and rank 1 hold different parameters.", "of other shapes"]),
-        ("kinds", ["state[1].exp_avg", "[2, 2] float32 on rank 0, [7] float32 on rank 1", "sync.max_every = 1"]),
+        ("kinds", ["state[1].exp_avg", "[2, 2] float32 on rank 0, [7] float32 on rank 1", "auto+synchronous"]),
         (
             "lists",
             ["The optimizers' states cannot be merged.", "state[1].old_steps", ":     list on rank 1"],

@@ -183,7 +183,7 @@ def test_overlapped_exchange_matches_the_reference_update_on_gpus(pool, tmp_path
 def test_hidden_codec_strings_are_parsed_and_validated():
     assert SyncSection(codec="Hidden").codec == SyncSection(codec="hidden | all|int4").codec == f"hidden|{INT4}"
     section = SyncSection(codec="hidden|lowrank(32)|int4+embeddings")
-    assert section.hidden and section.embeddings and section.message_codec == "lowrank(rank=32)|int4(block=64)"
+    assert section.hidden and section.embeddings and section.setting.message_codec == "lowrank(rank=32)|int4(block=64)"
     for codec in ("hidden|auto", "hidden|every(4)", "hidden|diloco", "hidden(2)|auto", "hidden|hidden"):
         with pytest.raises(ValueError, match="sent at every step"):
             SyncSection(codec=codec)

@@ -32,7 +32,8 @@ from trainingkit.core.section import Section, check
 from trainingkit.core.status import ProgressEstimator, Status
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.spec import UNSHAPED
-from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
+from trainingkit.sync.codec_setting import AUTO_CODEC, NO_CODEC
+from trainingkit.sync.section import SyncSection
 
 HOSTS, DELAY_S, DEADLINE_S = 2, 0.02, 7200.0
 CASE = "links"
@@ -113,11 +114,11 @@ def measure(settings: AutoSettings, context: Context) -> Measurements:
 
 
 def _hand_picked_codecs(settings: AutoSettings) -> list[str]:
-    from trainingkit.sync.every import takes_local_steps
 
     codecs = list(dict.fromkeys(settings.codec or HAND_PICKED[settings.case]))
     for codec in codecs:
-        if codec == AUTO_CODEC or takes_local_steps(check(SyncSection, {"codec": codec}).codec):
+        setting = check(SyncSection, {"codec": codec}).setting
+        if setting.is_auto or setting.local_steps:
             raise ConfigError(
                 "A hand-picked codec must be fixed, and exchange gradients in every step.",
                 field="--codec",

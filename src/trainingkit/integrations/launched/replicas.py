@@ -28,7 +28,6 @@ from torch.optim import Optimizer
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import destroying_groups_with
 from trainingkit.cluster.speed import UNKNOWN
-from trainingkit.codec.spec import split_flags
 from trainingkit.compat import ddp as ddp_internals
 from trainingkit.compat.distributed import group_timeout_s
 from trainingkit.compat.tensors import current_backward, version
@@ -44,16 +43,16 @@ from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.levels import LevelChange
 from trainingkit.sync.auto.rule import quality_note
 from trainingkit.sync.build import NOTHING_COMPRESSED, build_sync, unused_codec_notice
+from trainingkit.sync.codec_setting import AUTO_CODEC, parse_setting
 from trainingkit.sync.driver.speed import LoopTimer
-from trainingkit.sync.every import parse_every, split_hidden, streams, takes_local_steps
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import call_uncompiled, keep_with_model
 from trainingkit.sync.loop.traits import Trait
 from trainingkit.sync.loop_contract import LAUNCH
+from trainingkit.sync.options import SyncOptions
 from trainingkit.sync.parameters import sparse_names, unsupported_names
 from trainingkit.sync.script.drift import DriftCheck
 from trainingkit.sync.script.loop_checks import ExchangeCheck
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
 from trainingkit.sync.transport import SPARE_GPU, prefers_host_replicas
 from trainingkit.trainer.state.rng import preserved_random_state
@@ -417,10 +416,10 @@ class _Replica:
             report_difference(error.problem, error.found, advice, is_certain=is_certain)
 
 
-def compress_replica(ddp: DistributedDataParallel, setting: str) -> Synchronizer | None:
+def compress_replica(ddp: DistributedDataParallel, codec: str) -> Synchronizer | None:
     """Install the synchronizer of `trainingkit.compress`, or say why the gradients stay uncompressed."""
-    codec, flags = split_flags(setting)
-    if codec == UNCOMPRESSED:
+    setting = parse_setting(codec)
+    if setting.is_plain:
         return None
     if ddp_internals.has_comm_hook(ddp):
         notify(OWN_HOOK)
@@ -428,41 +427,36 @@ def compress_replica(ddp: DistributedDataParallel, setting: str) -> Synchronizer
     if names := sparse_names(ddp.module) + unsupported_names(ddp.module):
         notify(f"Note: This model is not compressed, because codecs do not support the gradient of {names[0]}.")
         return None
-    spec = parse_every(codec) if takes_local_steps(codec) else None
-    sync = build_sync(
-        ddp,
-        codec,
-        timeout_s=_read_timeout_s(ddp),
-        normalise="normalise" in flags,
-        embeddings=True if "embeddings" in flags or (spec and spec.every.embeddings) else None,
-        contract=LAUNCH,
-        residuals=SPARE_GPU,
-        host_replicas=prefers_host_replicas(codec),
+    options = SyncOptions(
+        timeout_s=_read_timeout_s(ddp), residuals=SPARE_GPU, host_replicas=prefers_host_replicas(setting)
     )
+    sync = build_sync(ddp, setting, options, contract=LAUNCH)
     if not isinstance(sync, Synchronizer):
         sync.close()
         return None
     sync.gradients.step_tracker.remove_all(ExchangeCheck)  # It rejects loops that are valid under torchrun.
-    if codec == AUTO_CODEC:
+    if setting.is_auto:
         sync.gradients.policy.listen(_announce_level)
         _announce_level(sync.gradients.policy.first_change(0))
-    if not streams(codec) and (notice := unused_codec_notice(sync, ddp)):
-        advice = f'Embeddings are sent in bf16. To compress them too, use --codec "{setting}+embeddings".'
+    if not setting.streams and (notice := unused_codec_notice(sync, ddp)):
+        advice = f'Embeddings are sent in bf16. To compress them too, use --codec "{codec}+embeddings".'
         notify(f"Note: {notice if notice == NOTHING_COMPRESSED else advice}")
     return sync
 
 
 def _build_driver(
-    sync: Synchronizer, setting: str, find_coupling: Callable[[], set[Trait]], *, has_diverged: bool
+    sync: Synchronizer, codec: str, find_coupling: Callable[[], set[Trait]], *, has_diverged: bool
 ) -> LoopDriver | None:
     """Return the driver if `--codec` asks for hidden or local steps, or if "auto" may need the latter."""
-    codec, _ = split_flags(setting)
+    setting = parse_setting(codec)
+    if setting.synchronous:
+        return None
     policy = sync.gradients.policy
-    if not (takes_local_steps(codec) or split_hidden(codec)[1] or policy.slow_link):
+    if not (setting.names_mode or policy.slow_link):
         if isinstance(policy, AutoPolicy):
             policy.review_loop(0, NO_LOCAL_STEPS + "an uncompressed exchange was short when the job started")
         return None
-    spec = parse_every(codec) if takes_local_steps(codec) else None
+    spec = setting.local_steps
     return LoopDriver(
         sync, spec, _read_timeout_s(sync.gradients.ddp), notify, find_coupling=find_coupling, has_diverged=has_diverged
     )

@@ -29,7 +29,7 @@ from trainingkit.integrations.launched.messages import notify
 from trainingkit.integrations.launched.replicas import Totals, compress_replica
 from trainingkit.integrations.patching import after_import, wrapped
 from trainingkit.sync.auto.auto_policy import AutoPolicy
-from trainingkit.sync.every import split_hidden, takes_local_steps
+from trainingkit.sync.codec_setting import parse_setting
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.hooks import ModuleHook, call_uncompiled, keep_with_model, weak_hook
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS
@@ -159,7 +159,7 @@ class _ShardedReplica:
         model.register_forward_pre_hook(ModuleHook(weak_hook(self._before_forward)))
         if isinstance(self._sync.policy, AutoPolicy):
             self._sync.policy.review_loop(0, NO_LOCAL_STEPS + USES_FSDP)
-        elif takes_local_steps(codec) or split_hidden(codec)[1]:
+        elif parse_setting(codec).names_mode:
             notify(f"{WAITS_BECAUSE}{USES_FSDP}.")
 
     def covers(self, named: dict[str, nn.Parameter]) -> bool:

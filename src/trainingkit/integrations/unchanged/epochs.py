@@ -38,7 +38,6 @@ from trainingkit.integrations.unchanged.step_messages import StepMessages
 from trainingkit.integrations.unchanged.user_code import is_library_code
 from trainingkit.integrations.unchanged.worker_group import Overtaken, StateReplaced, WorkerGroup
 from trainingkit.optim.trial_step import read_settings, using_settings
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.rng import preserved_random_state, random_state, set_random_state
@@ -386,7 +385,7 @@ class TrainerLoop(Callback):
     @property
     def _may_share_best(self) -> bool:
         """Whether a joiner gets the best checkpoint now. On a slow link, it first awaits the next evaluation."""
-        is_slow = self._kit.config.sync.codec == AUTO_CODEC and not self._group.is_synchronous
+        is_slow = self._kit.config.sync.setting.is_auto and not self._group.is_synchronous
         return bool(self._trainer.args.load_best_model_at_end) and (self._has_evaluated or not is_slow)
 
     def _exchange_messages(self, step: _EndedStep) -> list[_StepMessage] | None:

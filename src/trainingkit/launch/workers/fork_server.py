@@ -38,7 +38,6 @@ from trainingkit.codec.loading import compile_when_idle, has_cached_kernels
 from trainingkit.compat.distributed import cuda_lost_in_fork, replace_worker_popen
 from trainingkit.core.logging import LOG
 from trainingkit.device import find_cuda
-from trainingkit.sync.section import AUTO_CODEC
 
 if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe
@@ -132,7 +131,7 @@ def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -
     may_launch = recipe is None or recipe.workers > 1 or multi_host or may_use_gpus
     if may_launch and find_place().alone and "--dry-run" not in sys.argv:
         preload = ("peft",) if recipe is None or recipe.lora.rank else ()
-        precompile = recipe is None or (multi_host and recipe.sync.codec == AUTO_CODEC)
+        precompile = recipe is None or (multi_host and recipe.sync.setting.is_auto)
         start_fork_server(WORKER_MODULE, preload=preload, precompile=precompile)
 
 

@@ -29,10 +29,12 @@ from trainingkit.sync.auto.extra_steps import Pretraining, typical_extra_steps
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_level
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level, within_limits
 from trainingkit.sync.auto.rule import quality_note
+from trainingkit.sync.codec_setting import SYNCHRONOUS_AUTO
 
 MIN_SPEEDUP = 0.03
 """Minimum relative speedup for recommending a codec."""
 AUTO_NOTE = 'With the default, sync.codec = "auto", a run chooses by the same rule from its own measurements.'
+SYNCHRONOUS_NOTE = f'With "{SYNCHRONOUS_AUTO}", a run chooses by the same rule from its own measurements.'
 LOCAL_STEPS_NOTE = " Ranks then train on their own between rounds, so more steps may be needed for the same loss."
 TOLERABLE_SHARE = 0.1
 """The fraction of a step that is acceptable to spend waiting."""
@@ -148,6 +150,7 @@ def advise(
     min_density: float | None = None,
     prefers_local_steps: bool = False,
     can_hide: bool = False,
+    synchronous: bool = False,
     pretraining: Pretraining | None = None,
     steps: int | None = None,
 ) -> Advice:
@@ -157,6 +160,7 @@ def advise(
         max_ratio, min_density: The compression limits, or None.
         prefers_local_steps: See `sync.auto.rule.choose_level`.
         can_hide: Whether to consider hidden exchanges. If one is best, it gets a row after its synchronous form.
+        synchronous: Whether the recipe's codec is "auto+synchronous".
         pretraining: Describes the run if it is known to start from random weights.
         steps: The length of the job. With it, the answer counts the join and the end too.
     """
@@ -185,30 +189,44 @@ def advise(
         pretraining=pretraining,
         prefers_local_steps=prefers_local_steps,
     )
+    gradient_loads = {level: load for level, load in loads.items() if not level.local_steps}
+    synchronous_job = replace(job, loads=lambda _ranks: gradient_loads, can_hide=False)
+    if synchronous:
+        job = synchronous_job
     hosts = profile.alone_s or [profile.ranks * window.compute_s] * profile.ranks
     decision = forecast_hosts(job, hosts, profile.link)
     level = decision.choice.level
     verdict = _compare_with_one_rank(decision, hosts)
-    synchronous = level.synchronous
-    best = profile.levels.index(synchronous)
+    best = profile.levels.index(level.synchronous)
     if level.hidden:
         best += 1
-        rows.insert(best, forecast_row(level, loads[synchronous], allowed=True))
+        rows.insert(best, forecast_row(level, loads[level.synchronous], allowed=True))
     keeps_own = added is not None and _prefers_recipe_codec(added, rows[best])
     if added and keeps_own:
         text = [_advise_keeping_codec(added, rows[best])]
     else:
-        text = _explain_advice(rows, best, profile, verdict)
+        text = _explain_advice(rows, best, profile, verdict, SYNCHRONOUS_NOTE if synchronous else AUTO_NOTE)
     rho = plain.sent_bytes / profile.link.bytes_per_s / profile.none_s
     values = plain.sent_bytes / ring_bytes(4, profile.ranks)
     gain_of = partial(_job_gain, values=values, link=profile.link, steps=steps)
-    answer = _state_answer(job, hosts, profile.link, decision, gain_of)
+    codec = f'"{SYNCHRONOUS_AUTO}"' if synchronous else "the default compression"
+    answer = _state_answer(job, hosts, profile.link, decision, gain_of, codec)
+    if level.local_steps or level.hidden:
+        text.append(_describe_synchronous(forecast_hosts(synchronous_job, hosts, profile.link), rows))
     if steps is not None and gain_of(decision) > 1.0:
         overhead = format_seconds(job_overhead_s(values, level, profile.link))
         text.append(f"The first line also counts about {overhead} for the join, the snapshots and the end.")
     if warning := _describe_blocking_script(job, hosts, profile.link, gain_of):
         text.append(warning)
     return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text), answer)
+
+
+def _describe_synchronous(decision: Decision, rows: Sequence[LevelForecast]) -> str:
+    row = next(row for row in rows if row.level == decision.choice.level)
+    return (
+        f'To keep the weights of all ranks equal in every step, use the codec "{SYNCHRONOUS_AUTO}". '
+        f"It would choose {row.level}, with a step of {format_seconds(row.step_s)}."
+    )
 
 
 def _job_gain(decision: Decision, *, values: float, link: Link, steps: int | None) -> float:
@@ -218,9 +236,9 @@ def _job_gain(decision: Decision, *, values: float, link: Link, steps: int | Non
 
 
 def _state_answer(
-    job: Job, hosts: Sequence[float], link: Link, decision: Decision, gain_of: Callable[[Decision], float]
+    job: Job, hosts: Sequence[float], link: Link, decision: Decision, gain_of: Callable[[Decision], float], codec: str
 ) -> str:
-    """Say whether these hosts are worth using with the default settings. `decision` is the forecast for all of them."""
+    """Say whether these hosts are worth using with `codec`. `decision` is the forecast for all of them."""
     helps = decision.gain > 1.0 + MIN_SPEEDUP
     are_equal = min(hosts) == max(hosts)
     gain = f"about {gain_of(decision):.1f} times as fast as {'one' if are_equal else 'the fastest'} alone"
@@ -238,7 +256,7 @@ def _state_answer(
         return f"Together, {len(hosts)} workers would be no faster than one. {find_remedy(job, hosts, link)}."
     if gain_of(decision) <= 1.0:
         return f"This job is too short to repay a join and a final merge. A long one would gain {decision.gain:.1f}x."
-    answer = f"With the default compression, {len(hosts)} workers reach the same loss {gain}."
+    answer = f"With {codec}, {len(hosts)} workers reach the same loss {gain}."
     if are_equal:
         return answer
     unbalanced = forecast_hosts(replace(job, shares=[1.0] * len(hosts)), hosts, link)
@@ -311,7 +329,9 @@ def _advise_keeping_codec(own: LevelForecast, best: LevelForecast) -> str:
     )
 
 
-def _explain_advice(rows: Sequence[LevelForecast], best: int, profile: JobProfile, verdict: str) -> list[str]:
+def _explain_advice(
+    rows: Sequence[LevelForecast], best: int, profile: JobProfile, verdict: str, note: str
+) -> list[str]:
     chosen = rows[best]
     speed = f"{chosen.kept_share:.0%} of the speed without any exchange"
     if chosen.level.codec == PLAIN:
@@ -324,7 +344,7 @@ def _explain_advice(rows: Sequence[LevelForecast], best: int, profile: JobProfil
         f"{format_bytes(chosen.sent_bytes)} instead of {format_bytes(plain.sent_bytes)} a step."
     )
     text += _quality_sentence(chosen.level)
-    return [text, *_further_advice(rows, chosen, profile), verdict, AUTO_NOTE]
+    return [text, *_further_advice(rows, chosen, profile), verdict, note]
 
 
 def _quality_sentence(level: Level) -> str:

@@ -27,7 +27,6 @@ from trainingkit.sync.every import (
     Stream,
     is_sparse_stream,
     parse_every,
-    parse_hidden,
     split_hidden,
 )
 
@@ -89,8 +88,8 @@ class Level:
     def from_codec(text: str, *, normalise: bool = False) -> Level:
         """Return the level of a gradient codec, which may have the prefix `hidden|`."""
         codec, hidden = split_hidden(text)
-        prefix = parse_hidden(text)
-        return Level(codec, normalise, hidden=hidden, accumulate=prefix.steps, lookahead=prefix.lookahead)
+        prefix = hidden or Hidden()
+        return Level(codec, normalise, hidden=hidden is not None, accumulate=prefix.steps, lookahead=prefix.lookahead)
 
     def __str__(self) -> str:
         if self.streams:

@@ -26,8 +26,8 @@ from trainingkit.sync.auto.levels import (
     released_levels,
 )
 from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.codec_setting import AUTO_CODEC
 from trainingkit.sync.every import parse_every
-from trainingkit.sync.section import AUTO_CODEC
 
 WARMUP_CODEC = "all|int8(block=64)"
 TOPK_WARMUP_STEPS = 40
@@ -62,6 +62,11 @@ class Policy:
     def transfer_link(self) -> Link | None:
         """The link that one transfer is expected to see, or None (see `measurement.fit_link`)."""
         return None
+
+    @property
+    def has_ruled_out_local_steps(self) -> bool:
+        """Whether the policy has refused or ended local steps because of the loop. This survives a resume."""
+        return False
 
     @property
     def is_starting(self) -> bool:
@@ -213,7 +218,7 @@ class AutoSettings:
         link: The link as measured earlier in this run. It replaces the probe.
         finetuning: Whether the run starts from pretrained weights.
         pretraining: Describes the run if it is known to start from random weights.
-        may_take_local_steps: Whether the rule may choose local steps. Unlike `max_every`, it lets a snapshot have them.
+        may_take_local_steps: Whether the rule may choose local steps.
         balances: Whether load balancing will divide the batch by the hosts' speeds.
     """
 
@@ -275,7 +280,7 @@ def _check_replayed_level(level: Level, *, local_steps: bool, can_hide: bool) ->
             field="sync.replay",
             found=str(level),
             expected="a run that changed only between codecs of gradients",
-            next_step="Replay it with trainingkit.attach or a recipe, or record a run with sync.max_every = 1.",
+            next_step="Replay it with 'auto' in trainingkit.attach or a recipe, or record it with 'auto+synchronous'.",
         )
     if level.local_steps:
         parse_every(str(level), field="sync.replay")

@@ -279,7 +279,7 @@ def _state_mismatch_error(name: str, index: int, *sources: EntrySource) -> StepE
         field=f"optimizer.state[{index}].{name}",
         found=", ".join(f"{kind} on rank {rank}" for rank, kind in kinds.items()),
         expected="tensors of one shape and type, or numbers, on all ranks that keep any",
-        next_step="Disable local steps for this optimizer with sync.max_every = 1.",
+        next_step="Disable local steps for this optimizer with the codec 'auto+synchronous'.",
     )
 
 

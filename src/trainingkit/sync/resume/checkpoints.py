@@ -26,6 +26,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.sync.alignment import persistent_buffers
 from trainingkit.sync.auto.levels import PLAIN
+from trainingkit.sync.codec_setting import AUTO_CODEC
 from trainingkit.sync.contract import Sync, is_local_steps, was_detached
 from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.hooks import ModuleHook
@@ -33,7 +34,6 @@ from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
 from trainingkit.sync.local_steps.state import final_model
 from trainingkit.sync.resume.rank_states import OLD_CHECKPOINT, Converted, Place, RankStates, State, convert
 from trainingkit.sync.script.steps import ScriptModel, StepListener, StepTracker, calling_scaler
-from trainingkit.sync.section import AUTO_CODEC
 
 FINGERPRINT_ELEMENTS = 16
 """The number of leading elements of each parameter that identify a model's weights."""

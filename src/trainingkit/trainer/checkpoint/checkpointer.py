@@ -55,7 +55,6 @@ from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.contract import PERIOD, Sync, is_local_steps
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY, is_settled
 from trainingkit.sync.script.drift import exceeds_rounding
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.checkpoint import rank_state
 from trainingkit.trainer.checkpoint.collection import ShardCollector, spans_disks
 from trainingkit.trainer.checkpoint.optimizer_settings import sample_elements
@@ -446,7 +445,7 @@ class Checkpointer:
             leaving: The ranks that the run continues without. It does not pause if only they lack the snapshot.
             before_copy: Saves the state, if the copy may outlast `run.grace_s`.
         """
-        is_slow = self._config.sync.codec == AUTO_CODEC and self._sync.local_steps
+        is_slow = self._config.sync.setting.is_auto and self._sync.local_steps
         if is_slow and not (self._has_evaluated or is_last):
             return
         may_lack_best = self._may_lack_best

@@ -33,11 +33,11 @@ from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_local import build_local_steps
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
+from trainingkit.sync.options import SyncOptions
 from trainingkit.sync.parameters import parameter_names, trainable_elements
 from trainingkit.sync.section import NO_ISLANDS
 from trainingkit.sync.transport import prefers_host_replicas
@@ -228,37 +228,38 @@ def make_sync(
         shard_two_ranks: See `agree_on_two_rank_exchange`.
     """
     section = config.sync
-    is_local = takes_local_steps(config.sync.codec)
+    local_steps = section.setting.local_steps
     is_alone = group is None or dist.get_world_size(group) == 1
-    if not is_local and (is_alone or (all_agree is not None and not trainable_elements(model))):
+    if local_steps is None and (is_alone or (all_agree is not None and not trainable_elements(model))):
         return SingleProcess(model)  # also for a part of a model that has nothing to train
     # Under a memory budget, the GPU's free memory is not available for residuals.
     residuals = "host" if section.residuals == "auto" and config.memory.budget is not None else section.residuals
-    host_replicas = all_agree is None and prefers_host_replicas(section.codec, section.islands)
+    host_replicas = all_agree is None and prefers_host_replicas(section.setting, section.islands)
     needs_all_messages = host_replicas and journal_prevents_host_replicas(config)
-    common: dict[str, Any] = {
-        "warmup_steps": section.warmup_steps,
-        "timeout_s": section.timeout_s,
-        "normalise": section.normalise,
-        "residuals": residuals,
-        "adaptive": section.adaptive,
-        "islands": NO_ISLANDS if needs_all_messages else section.islands,
-        "host_replicas": host_replicas,
-        "tuner": session.tuner,
-        "topology": topology,
-        "choose_owners": may_choose_owners(config),
-    }
+    options = SyncOptions(
+        warmup_steps=section.warmup_steps,
+        normalise=section.normalise,
+        adaptive=section.adaptive,
+        embeddings=section.embeddings,
+        residuals=residuals,
+        tuner=session.tuner,
+        timeout_s=section.timeout_s,
+        islands=NO_ISLANDS if needs_all_messages else section.islands,
+        topology=topology,
+        choose_owners=may_choose_owners(config),
+        shard_two_ranks=shard_two_ranks,
+        host_replicas=host_replicas,
+    )
     with detect_lost_peers():
-        if is_local:
+        if local_steps is not None:
             sync = build_local_steps(
                 model,
                 optimizer,
-                section.codec,
+                local_steps,
+                options,
                 group=group,
-                embeddings=section.compresses_embeddings,
                 bucket_mb=bucket_size_mb(trainable_elements(model), section.bucket_mb),
                 all_agree=all_agree or decide_alone,
-                **common,
             )
         else:
             assert group is not None
@@ -267,10 +268,7 @@ def make_sync(
             )
             auto = auto_settings(config, session, driver, ranks=group.size(), must_wait=must_wait, link=link)
             switching = optimizer if all_agree is None else None
-            common["shard_two_ranks"] = shard_two_ranks
-            sync = build_sync(
-                ddp, section.codec, embeddings=section.embeddings, optimizer=switching, auto=auto, **common
-            )
+            sync = build_sync(ddp, section.setting, options, optimizer=switching, auto=auto)
     facts = sync.describe()
     if "host_replicas" in facts or (session.world_size >= MIN_RANKS_FOR_ISLANDS and "islands" in facts):
         session.record_decision(0, "islands", facts["islands"], facts["islands_reason"])
@@ -282,12 +280,14 @@ def auto_settings(
 ) -> AutoSettings:
     """Return the settings of the codec "auto". See `make_sync` for the arguments."""
     section = config.sync
+    may_overlap = not section.setting.synchronous
     return AutoSettings(
         max_ratio=section.max_ratio,
         min_density=section.min_density,
         max_every=section.max_every,
         replay=Path(section.replay) if section.replay else None,
-        may_hide=config.memory.budget is None and not (driver.runs_user_code or must_wait),
+        may_take_local_steps=may_overlap,
+        may_hide=may_overlap and config.memory.budget is None and not (driver.runs_user_code or must_wait),
         balances=is_adaptive_split(config.balance),
         local_workers=session.place.local_world_size,
         link=link,

@@ -26,8 +26,6 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.outcome import Outcome, write_failure
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.balance.build import handle_straggler, record_split
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.callbacks.base import StepMetrics
@@ -414,7 +412,7 @@ class Loop:
         runtime = self.runtime
         has_separate_progress = runtime.sync.local_steps and not self.session.disks.shared
         section = self.state.config.sync
-        resumes_exactly = not self.session.is_elastic and (section.codec != AUTO_CODEC or bool(section.replay))
+        resumes_exactly = not self.session.is_elastic and (not section.setting.is_auto or bool(section.replay))
         if self.state.stopped is None:
             runtime.settle()
             runtime.report_job_speed()
@@ -571,9 +569,10 @@ class Loop:
             return False
         if result.is_hidden:
             return True
-        if not takes_local_steps(config.sync.codec):
+        local_steps = config.sync.setting.local_steps
+        if local_steps is None:
             return False  # "auto" has chosen local steps because waiting is expensive.
-        every = parse_every(config.sync.codec).every
+        every = local_steps.every
         is_streamed = self.runtime.lag > 1 or (every.lag > 0 and every.fragments >= every.steps)
         return not is_streamed
 

@@ -21,7 +21,6 @@ from trainingkit.recovery.journal import slots
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.every import takes_local_steps
 from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
@@ -288,7 +287,7 @@ class Runtime:
 def _unfrozen_for_local_steps(state: TrainState) -> Iterator[None]:
     """Let local steps cover the parameters that a Trainer's callbacks may unfreeze, since none can be added later."""
     frozen = []
-    if state.driver.deals_samples and takes_local_steps(state.config.sync.codec):
+    if state.driver.deals_samples and state.config.sync.setting.local_steps is not None:
         constant = pretrained_digests(state.model)
         optimized = {parameter for group in state.optimizer.param_groups for parameter in group["params"]}
         for name, parameter in state.model.named_parameters():

@@ -17,7 +17,6 @@ from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.parameters import compressed_names, matrix_shapes, trainable_by_name, trainable_elements
-from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
 from trainingkit.sync.transport import prefers_host_replicas
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
@@ -41,7 +40,7 @@ def may_choose_owners(config: KitConfig) -> bool:
 def journal_prevents_host_replicas(config: KitConfig) -> bool:
     """Return whether hosts would be replicas without the journal, which stores one message per rank."""
     section = config.sync
-    is_wanted = section.codec != NO_CODEC and prefers_host_replicas(section.codec, section.islands)
+    is_wanted = not section.setting.is_plain and prefers_host_replicas(section.setting, section.islands)
     return is_wanted and config.journal.steps != JOURNAL_OFF
 
 
@@ -79,7 +78,7 @@ def describe_traffic(state: TrainState, sync: Sync, topology: Topology) -> Traff
     """Return what the synchronizer sends at its current compression level. This runs no collective."""
     section = state.config.sync
     details = sync.describe()
-    if section.codec == AUTO_CODEC:
+    if section.setting.is_auto:
         level = sync.policy.first_change(0).level if sync.policy else Level(PLAIN)
     else:
         level = fixed_level(section.codec)

@@ -48,9 +48,8 @@ from trainingkit.recovery.pretrained import PRETRAINED, check_pretrained, pretra
 from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
-from trainingkit.sync.every import parse_every, takes_local_steps
+from trainingkit.sync.codec_setting import NO_CODEC
 from trainingkit.sync.parameters import trainable_by_name, trainable_elements
-from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
 from trainingkit.sync.transport import EXEMPT_CODEC, codec_device
 from trainingkit.trainer.callbacks.recording import TRACKER_ID_FILE, stored_run_id
 from trainingkit.trainer.checkpoint.backlog import tensor_bytes
@@ -511,7 +510,7 @@ def describe_optimizer(state: TrainState) -> dict[str, Any]:
 def copy_initial_weights(state: TrainState) -> rounding.Weights:
     """Copy the trainable weights as they were built, unless host memory is short or a join would not use them."""
     trainable = trainable_by_name(state.model)
-    if state.config.sync.codec != AUTO_CODEC or state.config.memory.budget is not None or state.parallel is not None:
+    if not state.config.sync.setting.is_auto or state.config.memory.budget is not None or state.parallel is not None:
         return {}
     if tensor_bytes(trainable) > MAX_INITIAL_MEMORY_SHARE * available_memory():
         return {}
@@ -572,8 +571,7 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
     check_pretrained(pretrained_digests(state.model), hello[PRETRAINED])
     state.shard_two_ranks = hello["shard_two_ranks"]
     section = state.config.sync
-    codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.message_codec
-    if codec == AUTO_CODEC:
+    if section.setting.is_auto:
         current_codec, moments = hello["level"]
         names = [current_codec]
         # The new members may get another level. Before the first step they wait anyway, so a guess can only lose time.
@@ -581,7 +579,7 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
             names.append(START_CODEC)
     else:
         moments = section.normalise
-        names = [codec]
+        names = [section.setting.message_codec]
     codecs = [Codec(name) for name in dict.fromkeys(names) if name not in (None, NO_CODEC, PLAIN)]
     if codecs:
         device = codec_device(state.model, section.residuals)

@@ -39,7 +39,6 @@ from trainingkit.recovery.branches import Branch, extend_lineage, read_lineage, 
 from trainingkit.recovery.journal.rollback import read_history, write_history
 from trainingkit.recovery.mirror import mirror_records
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
 from trainingkit.trainer.loop.build import adopt_precision
@@ -192,7 +191,7 @@ class ElasticWorker:
                 self._report_status()
             if state.step <= state.start_step + 2:  # a hidden step updates the optimizer one step late
                 self.donor.hello |= download.describe_optimizer(state)
-            if state.config.sync.codec == AUTO_CODEC:
+            if state.config.sync.setting.is_auto:
                 self.donor.hello["level"] = download.current_level(self._loop.runtime)
             self.donor.hello |= self.standby.describe_for_joiners()
 
@@ -334,7 +333,7 @@ class ElasticWorker:
         if self.standby.spare is not None:
             return None
         self._membership.wait_for_other_joiners()
-        is_auto = self._state.config.sync.codec == AUTO_CODEC
+        is_auto = self._state.config.sync.setting.is_auto
         copies_state = hello["can_follow"] and not replica.has_optimizer and hello["step"] > 0
         can_catch_up = incoming.can_catch_up(
             hello["state_bytes"],
@@ -355,7 +354,7 @@ class ElasticWorker:
         size = format_bytes(hello["state_bytes"])
         rate = incoming.probed_link().bytes_per_s
         fetch_weights = partial(incoming.fetch_weights, replica, self.donor.initial, hello["step"])
-        is_auto = self._state.config.sync.codec == AUTO_CODEC
+        is_auto = self._state.config.sync.setting.is_auto
         may_round = is_auto and hello["state_bytes"] / rate > download.MAX_EXACT_PAUSE_S
         if may_round and (start := self.standby.stream_start) is not None:
             self._notify(f"Downloading only the progress, instead of {size}, while the run continues.")

@@ -59,8 +59,8 @@ from trainingkit.recovery.branches import Branch
 from trainingkit.recovery.mirror import reconcile_folders
 from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.every import parse_every, split_hidden, takes_local_steps
-from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, HOST_ISLANDS, NO_CODEC, NO_ISLANDS
+from trainingkit.sync.codec_setting import parse_setting
+from trainingkit.sync.section import AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
@@ -192,13 +192,13 @@ def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple
 
 def _count_groups(codec: str, *, on_gpu: bool) -> int:
     """Return how many all-rank Gloo groups to connect in advance. Additional groups work, but connect more slowly."""
+    setting = parse_setting(codec)
     count = 4 if on_gpu else 3  # the session's groups
-    if codec != NO_CODEC:
+    if not setting.is_plain:
         count += 2  # the exchange's groups
-    if codec == AUTO_CODEC:
+    if setting.is_auto:
         return count + 2
-    _, is_hidden = split_hidden(codec)
-    return count + 1 if is_hidden else count
+    return count + 1 if setting.hidden else count
 
 
 class Arrival(NamedTuple):
@@ -548,8 +548,8 @@ def resize_state(
         state.config = with_total_steps(state.config, state.data, session, step=state.step if was_current else -1)
     may_idle = ranks_that_may_idle(state.model, ranks, is_script=state.driver.runs_user_code)
     balance = make_balance(session, state.config, events.defer, may_idle=may_idle, is_dealt=state.driver.deals_samples)
-    codec = state.config.sync.codec  # one rank needs a state of local steps only for an outer step
-    as_local_steps = ranks > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
+    spec = state.config.sync.setting.local_steps  # one rank needs a state of local steps only for an outer step
+    as_local_steps = ranks > 1 or (spec is not None and not spec.every.is_mean)
     sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
     balance.take_over(state.balance)
     state.balance = balance

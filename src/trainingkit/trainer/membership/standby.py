@@ -24,7 +24,6 @@ from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import Level, all_levels
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.parameters import trainable_elements
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.balance.build import ranks_that_may_idle
 from trainingkit.trainer.balance.dealer import check_sample_count
 from trainingkit.trainer.loop.build import auto_settings
@@ -146,7 +145,7 @@ class Standby:
         """Return whether this member should take its first step although another host is loading."""
         state = self._loop.state
         agent = active_agent()
-        if agent is None or state.config.sync.codec != AUTO_CODEC or not self._judges_speed:
+        if agent is None or not state.config.sync.setting.is_auto or not self._judges_speed:
             return False
         try:
             ping_s = agent.state().nearest_ping_ms / 1000
@@ -157,7 +156,7 @@ class Standby:
 
     def _must_forecast(self, hello: Mapping[str, Any], link: Link) -> bool:
         is_cheap = hello["state_bytes"] <= admission.MAX_TRIAL_S * link.bytes_per_s
-        is_auto = self._loop.state.config.sync.codec == AUTO_CODEC
+        is_auto = self._loop.state.config.sync.setting.is_auto
         return is_auto and self._judges_speed and not (is_cheap or self._was_recalled)
 
     def check_gain(self, incoming: Download, hello: dict[str, Any]) -> dict[str, Any]:

@@ -23,7 +23,6 @@ from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.planner.schedule import trained_schedules
 from trainingkit.planner.schedule.registry import PipeShape
-from trainingkit.sync.every import takes_local_steps
 from trainingkit.trainer.memory.accounting import EXCHANGE, GRADIENTS, PARAMETERS, STATES
 from trainingkit.trainer.memory.budget import EVALUATION, LOADING, SNAPSHOT, STEP
 from trainingkit.trainer.memory_model import ParameterBytes, initial_codec
@@ -167,7 +166,7 @@ class _FootprintCounter:
             device[phase][EXCHANGE] += sync.beside_model
         residuals[EVALUATION][EXCHANGE] += sync.evaluation
         exchanges_late = degrees.tensor * degrees.pipeline > 1 or (degrees.shard > 1 and recipe.step.accumulate > 1)
-        if degrees.replicate > 1 and exchanges_late and not takes_local_steps(recipe.sync.codec):
+        if degrees.replicate > 1 and exchanges_late and recipe.sync.setting.local_steps is None:
             device[STEP][EXCHANGE] += gradients
         after_backward = 0
         for place, size, overlaps in ((residuals, sync.working, sync.overlaps), (host, sync.messages, False)):

@@ -32,7 +32,6 @@ from trainingkit.sync.auto.decision import USEFUL_GAIN, Decision, Job, decide, f
 from trainingkit.sync.auto.estimates import GPU_CODEC_SHARE, describe_job
 from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import Level, all_levels, within_limits
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.balance.deal import CostModel, body_matrices
 from trainingkit.trainer.balance.split_memory import SplitMemory
 from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens
@@ -354,10 +353,10 @@ class LayoutComparison:
     def _describe_job(self, samples: int, *, on_mesh: bool) -> Job:
         """Describe the exchange that the recipe allows. On a mesh, "auto" neither hides it nor takes local steps."""
         section = self._recipe.sync
-        if section.codec == AUTO_CODEC:
+        if section.setting.is_auto:
             embeddings = section.embeddings is not False
             limits = {"max_ratio": section.max_ratio, "min_density": section.min_density}
-            levels = all_levels(1 if on_mesh else section.max_every, embeddings=embeddings)
+            levels = all_levels(1 if on_mesh else section.max_period, embeddings=embeddings)
             levels = [level for level in levels if within_limits(level, **limits)]
         else:
             embeddings = section.compresses_embeddings
@@ -372,7 +371,7 @@ class LayoutComparison:
             job,
             loads=loads,
             samples=samples,
-            can_hide=section.codec == AUTO_CODEC and not on_mesh and self._recipe.memory.budget is None,
+            can_hide=section.setting.chooses_mode and not on_mesh and self._recipe.memory.budget is None,
             finetuning=self._recipe.model_section().is_pretrained(),
         )
 

@@ -35,8 +35,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.kernels import layers as kernels
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.sync.auto.levels import PLAIN
-from trainingkit.sync.build_local import DENSE_CODEC
-from trainingkit.sync.every import parse_every, takes_local_steps
+from trainingkit.sync.codec_setting import parse_setting
 from trainingkit.sync.section import SyncSection
 from trainingkit.trainer.memory.accounting import GRADIENTS, NOTHING_FROZEN, PROCESS, FrozenBytes
 from trainingkit.trainer.memory.allocations import AllocationTracer, worker_heap
@@ -266,7 +265,7 @@ def _make_codec(section: SyncSection, replicas: int) -> Codec | None:
     codec = initial_codec(section, on_gpu=False).codec
     if replicas == 1 or codec == PLAIN:
         return None
-    return Codec((parse_every(codec).codec or DENSE_CODEC) if takes_local_steps(codec) else codec)
+    return Codec(parse_setting(codec).message_codec)
 
 
 def _library_overhead(make_codec: Callable[[], Codec | None], *, small_states: bool) -> int:

@@ -27,7 +27,6 @@ from trainingkit.models.parameters import modules_of
 from trainingkit.models.quantization import quantizable_layers
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.precision.updates import make_updates
-from trainingkit.sync.every import takes_local_steps
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.trainer.loss import call_model, find_loss
 from trainingkit.trainer.memory.accounting import BATCHES, GRADIENTS, PARAMETERS, STATES
@@ -87,7 +86,7 @@ class TracedRun:
         before_large_gradients(model, lambda: tracer.set_gaps_resident(False))
         self._states: list[Tensor] = []
         self._gradients: dict[nn.Parameter, Tensor] = {}
-        in_buckets = degrees.replicate > 1 and not takes_local_steps(recipe.sync.codec)
+        in_buckets = degrees.replicate > 1 and recipe.sync.setting.local_steps is None
         self._keeps_gradients = in_buckets or degrees.pipeline > 1
         for parameter in self._trainable if in_buckets or self._scale else ():
             parameter.register_post_accumulate_grad_hook(self._move_gradient)
@@ -142,7 +141,7 @@ class TracedRun:
                 loss.backward()
             del loss, batch
         tracer.name((each.grad for each in self._trainable if each.grad is not None), GRADIENTS)
-        frees_early = self._recipe.frees_gradients_early and takes_local_steps(self._recipe.sync.codec)
+        frees_early = self._recipe.frees_gradients_early and self._recipe.sync.setting.local_steps is not None
         if not frees_early:
             self._allocate(self._footprint.after_backward, IN_FLIGHT)
         with tracer.scaled(lambda *_: 0.0):  # These are already counted in `_gradients`.

@@ -44,7 +44,7 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.precision.compute import choose_compute
 from trainingkit.recovery.journal import slots
 from trainingkit.recovery.mirror import reconcile_folders
-from trainingkit.sync.section import AUTO_CODEC
+from trainingkit.sync.codec_setting import AUTO_CODEC
 from trainingkit.trainer.session.agreement import check_ranks_agree, optimizer_fingerprint, settings_fingerprint
 from trainingkit.trainer.session.liveness import (
     LostRankHandler,
@@ -275,7 +275,8 @@ def open_session(
 def _connect(config: KitConfig, rendezvous: Rendezvous, device: torch.device) -> tuple[JoinedRanks, str]:
     """Create the model's process group, and return it with a note about its backend."""
     place = rendezvous.place
-    codec = rendezvous.collect("codec", config.sync.codec)[0]  # ranks that differ are refused once they are connected
+    # Ranks that differ are refused once they are connected.
+    codec = rendezvous.collect("codec", config.sync.setting.message_codec)[0]
     backends = agree_backends(rendezvous.store, place.rank, place.world_size, device, codec)
     is_invited = active_agent() is not None and place.local_world_size < place.world_size
     if is_invited and backends.default == GLOO and isinstance(config, Recipe) and not config.parallel.spreads:

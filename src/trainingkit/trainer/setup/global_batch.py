@@ -23,7 +23,6 @@ from trainingkit.models.chunked_loss import LARGE_VOCABULARY
 from trainingkit.models.packing.layout import shared_prefix
 from trainingkit.models.parameters import head, parameter_ids
 from trainingkit.models.streaming import weight_stream
-from trainingkit.sync.every import HIDDEN
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, body_matrices
 from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader, SampleCosts
 from trainingkit.trainer.balance.history import Workload
@@ -92,7 +91,7 @@ class ModelCosts:
         checkpointed = activations.blocks if recipe.parallel.recompute == "full" else 0
         longest = activations.peak(max(sizes)[0], checkpointed) - activations.peak(0, checkpointed)
         sample_bytes = ACTIVATION_MARGIN * max(1, longest) if is_text else math.inf
-        updates = 2 if recipe.sync.codec.startswith(HIDDEN) else 1  # A hidden exchange adds a trial step.
+        updates = 2 if recipe.sync.hidden else 1  # A hidden exchange adds a trial step.
         return Workload(flops, passes * self.tensors, updates * self.trained, sample_bytes, state_bytes)
 
 

@@ -37,9 +37,9 @@ from trainingkit.planner.search import Space
 from trainingkit.planner.search.space import trainer_space
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level, read_changes
 from trainingkit.sync.auto.policy import WARMUP_CODEC
-from trainingkit.sync.every import parse_every, takes_local_steps
+from trainingkit.sync.codec_setting import parse_setting
 from trainingkit.sync.parameters import compressed_names
-from trainingkit.sync.section import AUTO_CODEC, NO_ISLANDS
+from trainingkit.sync.section import NO_ISLANDS
 from trainingkit.trainer.memory_model import ParameterBytes
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import cast_for_prediction, model_features
@@ -113,15 +113,16 @@ def trainer_stack(recipe: Recipe, stack: Stack | None) -> Stack:
 
 def fixed_level(codec: str) -> Level:
     """Split a value of `sync.codec` other than "auto" into its codec and local steps."""
-    if codec == PLAIN or not takes_local_steps(codec):
+    local_steps = parse_setting(codec).local_steps
+    if local_steps is None:
         return Level.from_codec(codec)
-    return Level.from_local_steps(parse_every(codec))
+    return Level.from_local_steps(local_steps)
 
 
 def _with_recipe_codec(space: Space, recipe: Recipe) -> Space:
     """Limit the search space to the recipe's codec. For "auto", allow no compression and its initial level."""
     sync = recipe.sync
-    if sync.codec == AUTO_CODEC:
+    if sync.setting.is_auto:
         first = initial_level(max_ratio=sync.max_ratio, min_density=sync.min_density)
         return replace(space, codecs=tuple(dict.fromkeys((PLAIN, first.codec))))
     level = fixed_level(sync.codec)
@@ -273,7 +274,7 @@ def _steady_steps(run: RunFolder, recipe: Recipe, start: StartRecord, recorded: 
     """Return the latest compression level that lasted long enough, and the numbers of its steps."""
     if recipe.degrees(start.world_size).replicate == 1:
         levels = [(0, Level(PLAIN))]
-    elif recipe.sync.codec != AUTO_CODEC:
+    elif not recipe.sync.setting.is_auto:
         levels = [(0, Level(WARMUP_CODEC)), (start.sync.get("warmup_steps", 0), fixed_level(recipe.sync.codec))]
     elif run.decisions.exists():
         levels = [(change.step, change.level) for change in read_changes(run.decisions)]

@@ -33,8 +33,6 @@ from trainingkit.precision.frozen_base import cast_frozen_base
 from trainingkit.precision.section import PrecisionSection
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.sync.every import takes_local_steps
-from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
@@ -108,10 +106,9 @@ def _can_retry_steps(config: KitConfig, *, several_hosts: bool) -> bool:
     Model parallelism, named local steps and a hidden exchange prevent that. Between hosts, "auto" may choose the last.
     """
     is_split = isinstance(config, Recipe) and config.parallel.spreads
-    may_not_wait = takes_local_steps(config.sync.codec) or config.sync.hidden
-    if several_hosts and config.sync.codec == AUTO_CODEC and not _prefers_fp16(config):
+    if several_hosts and config.sync.setting.chooses_mode and not _prefers_fp16(config):
         return False
-    return not (is_split or may_not_wait)
+    return not (is_split or config.sync.setting.names_mode)
 
 
 def needs_fp32_retries(config: KitConfig, session: Session, *, has_loss_scale: bool) -> bool:

@@ -22,7 +22,8 @@ from trainingkit.bench.stats import Interval, first_crossing, mean_interval
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
 from trainingkit.core.units import parse_rate
-from trainingkit.sync.every import split_hidden, streams
+from trainingkit.sync.codec_setting import parse_setting
+from trainingkit.sync.every import split_hidden
 
 HALF, HEADLINE = "half", "2.5mbit"
 SPEEDS = (1.0, 0.5)
@@ -269,7 +270,7 @@ class Waterfall:
             add("Mixed precision", "this CPU has no fast bf16")
         add("Optimizer", "Muon", muon_lr=self.muon_lr)
         chosen = self.measure(_last_kept_cost(stages).trial.using(codec="auto", balance=True, link=self.link)).codec
-        if streams(chosen):
+        if parse_setting(chosen).streams:
             add("Compression", chosen, codec=chosen)
             add("Overlap", "part of streaming")
         else:

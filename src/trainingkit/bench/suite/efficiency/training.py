@@ -35,7 +35,7 @@ from trainingkit.core.errors import StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, check
 from trainingkit.data.contract import IGNORED
-from trainingkit.sync.every import takes_local_steps
+from trainingkit.sync.codec_setting import parse_setting
 
 WARM_STEPS, SETTLING_STEPS = 2, 10
 """The untimed steps at the start. Load balancing and "auto" get the larger number, to reach their steady state."""
@@ -74,7 +74,8 @@ class Job(Section):
         trial, workload, is_curve = self.trial, self.workload, self.trial.kind == "curve"
         optimizer = {"kind": "muon", "muon_lr": trial.muon_lr, "momentum": 0.85} if trial.muon_lr else {"kind": "adamw"}
         # Like "auto", a gradient codec starts without 8-bit steps.
-        is_gradient_codec = trial.codec not in ("none", "auto") and not takes_local_steps(trial.codec)
+        setting = parse_setting(trial.codec)
+        is_gradient_codec = not (setting.is_plain or setting.is_auto or setting.local_steps)
         no_warmup = {"warmup_steps": 0} if is_gradient_codec else {}
         run = {"steps": self.steps, "seed": trial.seed, "tune": False, "threads": 1, "device": "cpu", "log_every": 0}
         evaluation = {"every": self.eval_every} if is_curve else {"every": 0, "first_step": "off"}

@@ -27,7 +27,7 @@ from trainingkit.core.section import Section
 from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.spec import UNSHAPED, parse_rate
-from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
+from trainingkit.sync.codec_setting import AUTO_CODEC, NO_CODEC
 
 NO_TIME = "there was no time for it; raise --minutes"
 """The reason given for a contender that the time limit excluded."""

@@ -36,7 +36,8 @@ from trainingkit.core.records import EvalRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.section import check
 from trainingkit.core.status import ShowStatus, Status
-from trainingkit.sync.section import DEFAULT_CODEC, NO_CODEC, SyncSection
+from trainingkit.sync.codec_setting import NO_CODEC
+from trainingkit.sync.section import DEFAULT_CODEC, SyncSection
 
 if TYPE_CHECKING:
     from trainingkit.bench.suite.quality.trials import Trial
@@ -199,11 +200,10 @@ def summarize(settings: QualitySettings, rows: Rows) -> Result:
 
 def _task_checks(rows: Rows, trials: Sequence[Trial]) -> Iterator[Check]:
     """Check each codec against its goals, and each per-step codec against PowerSGD's bytes and loss."""
-    from trainingkit.sync.every import takes_local_steps
 
     rivals = [trial.contender for trial in trials if trial.powersgd_rank]
     for codec in (trial.contender for trial in trials if not trial.powersgd_rank):
-        is_local = takes_local_steps(check(SyncSection, {"codec": codec}).codec)
+        is_local = check(SyncSection, {"codec": codec}).setting.local_steps is not None
         for key, goal in zip(("ratio", "kept"), LOCAL_STEPS_GOALS if is_local else PER_STEP_GOALS, strict=True):
             yield _check(f"{key}[{codec}]", _column(rows, codec, key), f">= {goal}")
         for rival in () if is_local else rivals:

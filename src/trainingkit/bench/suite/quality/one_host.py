@@ -23,7 +23,7 @@ from trainingkit.cluster.machine import describe_versions
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.config.recipe import load_recipe, read_recipe
 from trainingkit.core.errors import StepError
-from trainingkit.sync.section import NO_CODEC
+from trainingkit.sync.codec_setting import NO_CODEC
 from trainingkit.trainer.setup.open_data import open_data
 
 ONE_HOST = "one host"

@@ -34,8 +34,8 @@ from trainingkit.cluster.machine import describe_versions
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.section import Section
 from trainingkit.core.status import Status
+from trainingkit.sync.codec_setting import NO_CODEC
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.section import NO_CODEC
 
 LEARNING_RATES = {"full": 1e-4, "lora": 1e-3, "scratch": 1e-3}
 SEQ_LEN = 64

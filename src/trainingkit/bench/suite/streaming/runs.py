@@ -24,7 +24,7 @@ from trainingkit.bench.suite.streaming.settings import (
 )
 from trainingkit.bench.suite.streaming.tasks import DATA, TASKS
 from trainingkit.core.errors import ConfigError, StepError
-from trainingkit.sync.section import NO_CODEC
+from trainingkit.sync.codec_setting import NO_CODEC
 
 
 class Case(NamedTuple):
