@@ -5,6 +5,7 @@ rule              Chooses a level. It is a pure function of the `forecast` of ea
 extra_steps       Estimates the additional steps that each level costs.
 quality_floor     Measures the error of low ranks and long periods, and excludes them while it is large.
 auto_policy       Decides when to apply the rule. `estimates` gives it the costs to assume before the first step.
+policy_state      Holds the state of that policy, and reads the stored states of all releases.
 policy            The interface through which a synchronizer gets each step's level, also for a fixed codec or a replay.
 observations      Estimates the compute time from past steps, and detects a change of the link.
 measurement       Times each step. `link_probe` measures the link before the first one.

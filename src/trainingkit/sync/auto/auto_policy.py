@@ -13,10 +13,9 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, astuple, replace
+from dataclasses import replace
 from typing import Any
 
-from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.core.units import format_rate, format_seconds
@@ -27,9 +26,6 @@ from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
     MAX_EVERY,
     PLAIN,
-    RELEASED_MAX_EVERY,
-    RELEASED_MAX_RATIO,
-    RELEASED_MIN_DENSITY,
     Level,
     LevelChange,
     LevelSchedule,
@@ -40,15 +36,21 @@ from trainingkit.sync.auto.levels import (
 )
 from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement, combine_measurements
-from trainingkit.sync.auto.observations import RECENT_STEPS, LinkMonitor, StepHistory
+from trainingkit.sync.auto.observations import RECENT_STEPS, LinkMonitor
 from trainingkit.sync.auto.policy import AutoSettings, Policy
-from trainingkit.sync.auto.quality_floor import QualityFloor
+from trainingkit.sync.auto.policy_state import (
+    Assumptions,
+    LoopReview,
+    Observations,
+    Outlook,
+    PolicyState,
+    SavedConditions,
+    Startup,
+)
 from trainingkit.sync.auto.rule import SLACK, Choice, forecast_choice, quality_note
 from trainingkit.sync.control import RowExchange
 from trainingkit.sync.loop_contract import LoopContract
 
-STATE_VERSION = 3
-"""The version of the saved state. Versions 1 (which has no number) and 2 hold a level, but no link or compute time."""
 CHECK_STEPS = 5
 """The number of timed steps after which the first choice is checked."""
 MAX_COLD_FACTOR = 4.0
@@ -93,7 +95,6 @@ class AutoPolicy(Policy):
     Attributes:
         changes: The decisions in this process, including the initial level. Some may confirm the level in use.
         on_change: Called with each decision. By default, rank 0 logs it.
-        extra_steps: The additional steps to a loss that the latest choice is expected to need, as a fraction.
     """
 
     needs_measurements = True
@@ -123,32 +124,40 @@ class AutoPolicy(Policy):
         self._rows_exchange = rows_exchange
         self._prepare = prepare
         self._embeddings = embeddings
-        self._refusal: Callable[[], str] = lambda: ""
         self._unprepared: Level | None = None
-        self._pending_refusal = ""
-        self._awaits_review = not contract.names_optimizers
+        self._review = LoopReview(is_awaited=not contract.names_optimizers)
         self._restart()
         self.changes = [self.first_change(0)]
 
     @property
     def embeddings(self) -> bool:
         """Whether embeddings and the output head are compressed."""
-        return not self._from_first_release if self._embeddings is None else self._embeddings
+        return self._state.defaults.embeddings if self._embeddings is None else self._embeddings
+
+    @property
+    def extra_steps(self) -> float:
+        """The additional steps to a loss that the latest choice is expected to need, as a fraction."""
+        return self._outlook.extra_steps
+
+    @property
+    def has_ruled_out_local_steps(self) -> bool:
+        """Whether local steps were refused or ended because of the loop."""
+        return self._state.no_local_steps
 
     @property
     def is_starting(self) -> bool:
         """Whether the initial compression level has yet to be checked against measured steps."""
-        return not self._checked
+        return not self._startup.is_checked
 
     @property
     def level(self) -> Level:
         """The compression level of the latest decision."""
-        return self._schedule.latest
+        return self._state.schedule.latest
 
     @property
     def link(self) -> Link:
         """The current estimate of the link's bandwidth and latency."""
-        return self._monitor.link
+        return self._observed.monitor.link
 
     @property
     def measured_link(self) -> Link | None:
@@ -163,13 +172,14 @@ class AutoPolicy(Policy):
 
     def first_change(self, step: int) -> LevelChange:
         """Return the record of the initial compression level, which a replay starts from."""
-        link, reason = self._network.link, "all ranks are on one host"
+        link = self._network.link
+        reason = "all ranks are on one host"
         if link is not None:
             plain = format_seconds(self._network.plain_bytes / link.bytes_per_s)
             reason = f"at about {format_rate(link.bytes_per_s)}, an uncompressed exchange would take {plain}"
             if not self.slow_link:
                 reason += ". Compression starts later if the measured steps predict a gain"
-        return LevelChange(step, self._schedule.latest, reason, self.embeddings, self.slow_link)
+        return LevelChange(step, self.level, reason, self.embeddings, self.slow_link)
 
     def listen(self, on_change: Callable[[LevelChange], None]) -> None:
         """Replace the callback for decisions."""
@@ -177,26 +187,26 @@ class AutoPolicy(Policy):
 
     def set_local_steps_check(self, refusal: Callable[[], str]) -> None:
         """Set the check that runs before a switch to local steps."""
-        self._refusal = refusal
+        self._review.find_refusal = refusal
 
     def review_loop(self, step: int, refusal: str) -> None:
         """Allow local steps in a loop that has been watched, or give the reason why not. All ranks must call this."""
-        self._awaits_review = False
-        self._no_local_steps = False
-        self._refusal = lambda: refusal
-        if self._history.steps:
+        self._review.is_awaited = False
+        self._state.no_local_steps = False
+        self._review.find_refusal = lambda: refusal
+        if self._observed.history.steps:
             self._decide(step, "", checks_loop=True)
 
     def rule_out_local_steps(self, reason: str) -> None:
         """Exchange gradients from the end of the next step on. All ranks must call this."""
-        self._pending_refusal = reason
+        self._review.pending_refusal = reason
 
     def at(self, step: int) -> Level:
         """Return the level of the zero-based `step`. After a change, all ranks compile the new level here."""
         if self._unprepared is not None:
             self._prepare(self._unprepared)
             self._unprepared = None
-        return self._schedule.at(step)
+        return self._state.schedule.at(step)
 
     def step_done(self, step: int, measurement: Measurement, load: PredictLoad | None) -> None:
         """Gather the measurements of all ranks, and reconsider the compression level if that is due.
@@ -205,33 +215,33 @@ class AutoPolicy(Policy):
             RuntimeError: If another rank has failed.
         """
         self._predict_load = load or self._predict_load
-        if self._unrecorded:
-            self._record(LevelChange(step - 1, self._schedule.latest, self._unrecorded))
-            self._unrecorded = ""
-        self._has_skipped_step |= not measurement.committed
+        if self._state.unrecorded:
+            self._record(LevelChange(step - 1, self.level, self._state.unrecorded))
+            self._state.unrecorded = ""
+        self._observed.has_skipped_step |= not measurement.committed
         if not self.gathers_timings(step):
             return
-        measurement = replace(measurement, committed=float(not self._has_skipped_step))
-        self._has_skipped_step = False
-        waits = self._awaits_first_step
+        measurement = replace(measurement, committed=float(not self._observed.has_skipped_step))
+        self._observed.has_skipped_step = False
+        waits = self._startup.awaits_first_step
         if waits:
             self._rows_exchange.start(measurement.row())
         rows = self._rows_exchange.finish()
         if rows is not None:
             self._observe(step, [Measurement(*row) for row in rows])
-        if self._pending_refusal and self._history.steps:
-            self.review_loop(step, self._pending_refusal)
-            self._pending_refusal = ""
+        if self._review.pending_refusal and self._observed.history.steps:
+            self.review_loop(step, self._review.pending_refusal)
+            self._review.pending_refusal = ""
         if not waits:
             self._rows_exchange.start(measurement.row())
 
     def gathers_timings(self, step: int) -> bool:
         """Return whether the ranks exchange their measurements after `step` steps."""
-        return bool(self._pending_refusal) or step % self._steps_per_measurement == 0
+        return bool(self._review.pending_refusal) or step % self._steps_per_measurement == 0
 
     @property
     def _steps_per_measurement(self) -> int:
-        return self.level.steps_per_measurement if self._checked and self._history.steps else 1
+        return self.level.steps_per_measurement if self._startup.is_checked and self._observed.history.steps else 1
 
     def choose(self, link: Link, *, local_steps: bool = True) -> Choice:
         """Return the best level for `link` without applying it. If `local_steps` is false, exclude local steps."""
@@ -240,11 +250,10 @@ class AutoPolicy(Policy):
     def allowed_levels(self, *, local_steps: bool = True) -> list[Level]:
         """Return the levels that the settings, the loop and the floor on quality allow now."""
         settings = self._settings
-        limits = {} if self._limits_lifted else self._limits()
-        default = MAX_EVERY
-        if self._from_first_release:
-            default = RELEASED_MAX_EVERY if self._contract.reports_steps else 1
-        local_steps = local_steps and settings.may_take_local_steps and not self._no_local_steps
+        limits = {} if self._state.limits_lifted else self._limits()
+        defaults = self._state.defaults
+        default = defaults.max_every if self._contract.reports_steps else defaults.max_detected_every
+        local_steps = local_steps and settings.may_take_local_steps and not self._state.no_local_steps
         max_every = (settings.max_every or default) if local_steps else 1
         levels = all_levels(
             max_every,
@@ -252,43 +261,34 @@ class AutoPolicy(Policy):
             saves_shared_weights=not self._contract.shares_between_steps,
             is_lockstep=self._contract.agrees_every_step,
         )
-        levels = [level for level in levels if level in self.levels and self._floor.allows(level)]
+        levels = [level for level in levels if level in self.levels and self._state.floor.allows(level)]
         return [level for level in levels if within_limits(level, **limits)]
 
     def step_s(self, link: Link) -> float:
         """Forecast the seconds per step of the current level on `link`."""
         load = self._load_with_codec_time(self.level.synchronous)
-        return forecast_choice(self.level, load, link, self._window, self._costs.trial_s).step_s
+        return forecast_choice(self.level, load, link, self._assumed.window, self._costs.trial_s).step_s
 
     def settled(self, step: int) -> bool:
         """Return whether the initial compression level has been checked against measured steps."""
-        return self._checked
+        return self._startup.is_checked
 
     def describe(self) -> dict[str, Any]:
         """Return the current compression level."""
-        level = self._schedule.latest
+        level = self.level
         return {"name": f"auto: {level}", "normalise": level.normalise}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the changes that affect future steps, and the conditions under which they were decided."""
-        return {
-            "version": STATE_VERSION,
-            "course": self._schedule.state(),
-            "ranks": self._network.ranks,
-            "probed": (self._network.link or ONE_HOST_LINK).bytes_per_s,
-            "link": list(astuple(self.link)),
-            "window": list(astuple(self._window)),
-            "code_scale": self._code_scale,
-            "decided": not self._awaits_first_step,
-            "checked": self._checked,
-            "unrecorded": self._unrecorded,
-            "first_release": self._from_first_release,
-            "steady": self._stable_steps,
-            "lifted": self._limits_lifted,
-            "together": self._no_local_steps,
-            "may_grow_batch": self._may_grow_batch,
-            "floor": asdict(self._floor),
-        }
+        conditions = SavedConditions(
+            ranks=self._network.ranks,
+            probed_rate=(self._network.link or ONE_HOST_LINK).bytes_per_s,
+            link=self.link,
+            window=self._assumed.window,
+            code_scale=self._assumed.code_scale,
+            startup=self._startup,
+        )
+        return self._state.to_stored() | conditions.to_stored()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the compression level, unless the ranks or the link differ from the saved ones. Nothing is sent.
@@ -299,157 +299,133 @@ class AutoPolicy(Policy):
         self._rows_exchange.finish()
         self._restart()
         if state:
-            self._restore(state)
-        self._unprepared = self._schedule.latest
+            self._state = PolicyState.from_stored(state, self.levels)
+            self._revise_restored_level(SavedConditions.from_stored(state))
+        self._unprepared = self.level
 
     def _restart(self) -> None:
         """Discard all measurements, and choose the initial compression level again."""
         compute_s = self._costs.compute_s
-        self._window = ComputeWindow(compute_s, ASSUMED_OVERLAP * compute_s, self._settings.shared)
-        self._history = StepHistory()
-        self._batch_seconds: list[float] = []
-        self._floor = QualityFloor()
-        self._monitor = LinkMonitor(self._network.link or ONE_HOST_LINK)
-        self._blocked_s = 0.0
-        self._code_scale = 1.0
-        self._code_scales: list[float] = []
-        self._awaits_first_step = self.slow_link
-        self._awaits_warm_step = False
-        self._checked = self._network.link is None
-        self._from_first_release = self._limits_lifted = self._no_local_steps = False
-        self._may_grow_batch = True
-        self._stable_steps = 0
-        self._has_skipped_step = False
-        self._decided_bytes = self._network.plain_bytes
-        self._gain: float | None = None
-        self._has_reported = False
-        self.extra_steps = 0.0
-        self._unrecorded = ""
-        self._schedule = LevelSchedule(Level(PLAIN))
+        window = ComputeWindow(compute_s, ASSUMED_OVERLAP * compute_s, self._settings.shared)
+        self._state = PolicyState()
+        self._startup = Startup(awaits_first_step=self.slow_link, is_checked=self._network.link is None)
+        self._observed = Observations(LinkMonitor(self._network.link or ONE_HOST_LINK))
+        self._assumed = Assumptions(window, self._network.plain_bytes)
+        self._outlook = Outlook()
         if self.slow_link:
-            self._schedule = LevelSchedule(self._choose_before_local_steps().choice.level)
+            self._state.schedule = LevelSchedule(self._choose_before_local_steps().choice.level)
 
-    def _restore(self, state: dict[str, Any]) -> None:
-        version = state.get("version", 1)
-        saved = state if version >= STATE_VERSION else state.get("controller", {})
-        self._from_first_release = saved.get("first_release", version == 1)
-        self._may_grow_batch = saved.get("may_grow_batch", False)  # A run of an earlier release keeps its batch.
-        self._stable_steps = saved.get("steady", 0)
-        self._floor = QualityFloor.from_state(saved.get("floor", {}))
-        self._limits_lifted, self._no_local_steps = saved.get("lifted", False), saved.get("together", False)
-        self._unrecorded = saved.get("unrecorded", "")
-        self._schedule.load(state.get("course", []), self._find_level(saved.get("rung", PLAIN)))
-        level = self._schedule.latest
-        self._find_level(str(level.synchronous))
-        if version < STATE_VERSION:
-            self._awaits_first_step = self._checked = False
+    def _revise_restored_level(self, saved: SavedConditions | None) -> None:
+        """Replace the restored level if it does not suit this run's conditions or settings."""
+        level = self.level
+        if saved is None:
+            self._startup = Startup()
             cause = "the link is slow" if level.codec == PLAIN and self.slow_link else ""
         else:
-            cause = self._restore_conditions(state)
+            cause = self._restore_conditions(saved)
         if level.hidden and not self._costs.can_hide:
             cause = cause or "this run cannot hide its exchange"
         elif level.accumulate > (self._settings.max_every or MAX_EVERY):
             cause = cause or "the level exceeded sync.max_every"
-        elif not (level.local_steps or self._limits_lifted or within_limits(level, **self._limits())):
+        elif not (level.local_steps or self._state.limits_lifted or within_limits(level, **self._limits())):
             cause = cause or "the level exceeded the new compression limits"
         # Local steps neither start nor end here, because a journal may still be replayed on top of this state.
         if cause and not level.local_steps and (new := self.choose(self.link, local_steps=False).level) != level:
-            self._schedule, self._unrecorded = LevelSchedule(new), cause
+            self._state.schedule = LevelSchedule(new)
+            self._state.unrecorded = cause
 
-    def _restore_conditions(self, state: dict[str, Any]) -> str:
+    def _restore_conditions(self, saved: SavedConditions) -> str:
         """Restore the saved measurements. Return how the world size or the link has changed since, or ""."""
-        ranks, rate, saved_link = self._network.ranks, self.link.bytes_per_s, Link(*state["link"])
-        compute_s, hide_s, *_ = state["window"]
-        share = min(1.0, state["ranks"] / ranks)  # more ranks may divide the same batch
-        self._window = replace(self._window, compute_s=share * compute_s, hide_s=share * hide_s)
-        self._code_scale = state["code_scale"]
-        if state.get("is_timed"):  # A join has chosen the level from steps that say more than a cold first one.
-            self._awaits_first_step = False
-        if ranks != state["ranks"]:
-            return f"there are {ranks} ranks instead of {state['ranks']}"
-        for before in (state["probed"], max(rate, saved_link.bytes_per_s)):
+        ranks = self._network.ranks
+        rate = self.link.bytes_per_s
+        share = min(1.0, saved.ranks / ranks)  # more ranks may divide the same batch
+        self._assumed.window = replace(
+            self._assumed.window, compute_s=share * saved.window.compute_s, hide_s=share * saved.window.hide_s
+        )
+        self._assumed.code_scale = saved.code_scale
+        if saved.is_timed:
+            self._startup.awaits_first_step = False
+        if ranks != saved.ranks:
+            return f"there are {ranks} ranks instead of {saved.ranks}"
+        for before in (saved.probed_rate, max(rate, saved.link.bytes_per_s)):
             if self._network.is_slow(min(before, rate)) and _differ_significantly(before, rate):
                 return f"the link has changed to {format_rate(rate)}" if self._network.link else "there is one host"
-        self._monitor = LinkMonitor(saved_link)
-        self._awaits_first_step, self._checked = not state["decided"], state["checked"]
+        self._observed.monitor = LinkMonitor(saved.link)
+        self._startup = saved.startup
         return ""
-
-    def _find_level(self, name: str) -> Level:
-        levels = {str(level): level for level in self.levels}
-        if name not in levels:
-            raise CheckpointError(
-                "This run does not have the snapshot's compression level.",
-                field="compression level",
-                found=name,
-                expected="one of " + ", ".join(levels),
-                next_step="Resume with a codec that is named, for example --set sync.codec='all|int4'.",
-            )
-        return levels[name]
 
     def _observe(self, step: int, ranks: Sequence[Measurement]) -> None:
         """Record one step's measurements, and choose the compression level again if necessary."""
         combined = combine_measurements(ranks)
         steps = self._steps_per_measurement
-        self._stable_steps = self._stable_steps + steps * self.level.accumulate if combined.committed else 0
-        is_timed = self._history.add(ranks, steps)
-        if self._history.steps and (cause := self._floor.observe(self.level, combined.error)):
+        if combined.committed:
+            self._state.stable_steps += steps * self.level.accumulate
+        else:
+            self._state.stable_steps = 0
+        is_timed = self._observed.history.add(ranks, steps)
+        if self._observed.history.steps and (cause := self._state.floor.observe(self.level, combined.error)):
             self._decide(step, cause)
         if not is_timed:
             return
-        if self._history.steps == 1:
-            if self._awaits_first_step:
-                self._awaits_first_step = False
+        if self._observed.history.steps == 1:
+            if self._startup.awaits_first_step:
+                self._startup.awaits_first_step = False
                 self._decide(step, "")
             return
-        level = self._schedule.latest
-        if not self._checked and combined.code_s > 0 and self._costs.code_s(level) > 0:
-            self._code_scales.append(combined.code_s / self._costs.code_s(level))
+        level = self.level
+        if not self._startup.is_checked and combined.code_s > 0 and self._costs.code_s(level) > 0:
+            self._observed.code_scales.append(combined.code_s / self._costs.code_s(level))
         cause = self._detect_change(combined, [each.rate for each in ranks])
-        is_check = not self._checked and self._history.steps >= CHECK_STEPS
+        is_check = not self._startup.is_checked and self._observed.history.steps >= CHECK_STEPS
         if is_check:
-            self._checked, self._code_scale = True, statistics.median_low(self._code_scales or [self._code_scale])
-            self._monitor.refine()
-        if cause or is_check or self._awaits_warm_step:
+            self._startup.is_checked = True
+            self._assumed.code_scale = statistics.median_low(self._observed.code_scales or [self._assumed.code_scale])
+            self._observed.monitor.refine()
+        if cause or is_check or self._startup.awaits_warm_step:
             self._decide(step, cause)
 
     def _detect_change(self, combined: Measurement, rates: Sequence[float]) -> str:
         """Return what has changed since the last decision, or "". `rates` has each rank's measured rate."""
-        level, before = self._schedule.latest, self.link
+        level = self.level
+        before = self.link
         load = self._load(level.synchronous)
         if level.streams:  # Each step measures one fragment.
             load = replace(load, bucket_bytes=(load.step_bytes,))
         stretched = replace(combined, rate=self._network.combine_rates(level, load, rates, before))
-        if self._monitor.observe(stretched, load.stretch * load.sent_bytes, at_once=level.hidden or level.local_steps):
+        if self._observed.monitor.observe(
+            stretched, load.stretch * load.sent_bytes, at_once=level.hidden or level.local_steps
+        ):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
         plain = self._load(self.levels[0])
-        if _differ_significantly(plain_bytes := plain.stretch * plain.sent_bytes, self._decided_bytes):
-            self._decided_bytes = plain_bytes
+        if _differ_significantly(plain_bytes := plain.stretch * plain.sent_bytes, self._assumed.plain_bytes):
+            self._assumed.plain_bytes = plain_bytes
             return "the trainable parameters have changed"
-        if self._stable_steps >= STABLE_STEPS and not self._limits_lifted and any(self._limits().values()):
-            self._limits_lifted = True
+        if self._state.stable_steps >= STABLE_STEPS and not self._state.limits_lifted and any(self._limits().values()):
+            self._state.limits_lifted = True
             return f"the compression limits have expired after {STABLE_STEPS} stable steps"
-        if self._network.link is not None and self._history.steps % RECENT_STEPS < self._steps_per_measurement:
+        if self._network.link is not None and self._observed.history.steps % RECENT_STEPS < self._steps_per_measurement:
             compute_s = self._expected_window().compute_s
-            if _differ_significantly(compute_s, self._window.compute_s, COMPUTE_FACTOR):
+            if _differ_significantly(compute_s, self._assumed.window.compute_s, COMPUTE_FACTOR):
                 return "the compute time has changed"
-            if abs(self._history.blocked_s() - self._blocked_s) > GAIN_TOLERANCE * (compute_s + self._blocked_s):
+            blocked_s = self._assumed.blocked_s
+            if abs(self._observed.history.blocked_s() - blocked_s) > GAIN_TOLERANCE * (compute_s + blocked_s):
                 return "the time in the script's own collectives has changed"
         return ""
 
     def _expected_window(self) -> ComputeWindow:
         """Return the measured compute times, or the shorter ones that load balancing is about to reach."""
-        window = self._history.window()
-        if not self._settings.balances or self._history.steps >= BALANCING_STEPS:
+        window = self._observed.history.window()
+        if not self._settings.balances or self._observed.history.steps >= BALANCING_STEPS:
             return window
-        speed = plain_sum(1.0 / batch_s for batch_s in self._history.batch_seconds(self._network.hosts))
+        speed = plain_sum(1.0 / batch_s for batch_s in self._observed.history.batch_seconds(self._network.hosts))
         return window.scaled(1.0 / max(1.0, speed * window.compute_s)) if speed else window
 
     def _describe_job(self, levels: Sequence[Level]) -> Job:
         """Return the job with these levels, and with the compute time that the ranks' shares give it."""
-        window = self._window
+        window = self._assumed.window
         loads = {level: self._load_with_codec_time(level) for level in levels}
         pretraining = None if self._costs.finetuning else self._settings.pretraining
-        if pretraining is not None and not self._may_grow_batch:
+        if pretraining is not None and not self._state.may_grow_batch:
             pretraining = replace(pretraining, max_period=1)
         return Job(
             lambda _ranks: loads,
@@ -461,24 +437,30 @@ class AutoPolicy(Policy):
             finetuning=self._costs.finetuning,
             pretraining=pretraining,
             prefers_local_steps=self._settings.max_every is not None,
-            blocked_s=self._blocked_s,
+            blocked_s=self._assumed.blocked_s,
         )
 
     @property
     def _hosts(self) -> list[float]:
         """Each host's seconds for a whole batch. Until two hosts have been timed, the ranks count as equal hosts."""
         ranks = self._network.replicas
-        return self._batch_seconds if len(self._batch_seconds) > 1 else [ranks * self._window.compute_s] * ranks
+        if len(self._assumed.batch_seconds) > 1:
+            return self._assumed.batch_seconds
+        return [ranks * self._assumed.window.compute_s] * ranks
 
     def _forecast(self, link: Link, *, local_steps: bool = True) -> Decision:
         """Return the best level for the current hosts, which the policy cannot change."""
         if self.level == Level(PLAIN):
             uncompressed = self._forecast_levels([self.level], link)
-            if uncompressed.choice.step_s <= self._window.compute_s * (1.0 + SLACK):
+            if uncompressed.choice.step_s <= self._assumed.window.compute_s * (1.0 + SLACK):
                 return uncompressed  # The rule would say the same, after predicting all other levels.
         allowed = self.allowed_levels(local_steps=local_steps)
         merge_s = MERGE_BYTES_RATIO * self._network.plain_bytes / link.bytes_per_s
-        if self.level.local_steps and not self._no_local_steps and merge_s > MAX_MERGE_STEPS * self._window.compute_s:
+        if (
+            self.level.local_steps
+            and not self._state.no_local_steps
+            and merge_s > MAX_MERGE_STEPS * self._assumed.window.compute_s
+        ):
             allowed = [level for level in allowed if level.local_steps] or [self.level]
         best = self._forecast_levels(allowed, link)
         if best.gain < 1.0 and best.choice.level.streams and best.choice.level.bits_per_step < MIN_BITS_WITHOUT_GAIN:
@@ -496,7 +478,7 @@ class AutoPolicy(Policy):
         if not best.choice.level.local_steps:
             return best
         levels = self.allowed_levels(local_steps=False)
-        if not self._checked:
+        if not self._startup.is_checked:
             levels = [level for level in levels if not level.normalise]
         return self._forecast_levels(levels, self.link)
 
@@ -507,50 +489,53 @@ class AutoPolicy(Policy):
             checks_loop: Ask whether the loop permits local steps, even if they are in use.
         """
         window = self._expected_window()
-        is_cold = self._history.steps == 1
-        share = min(1.0, MAX_COLD_FACTOR * self._window.compute_s / window.compute_s) if is_cold else 1.0
-        self._window = replace(window.scaled(share), shared=self._settings.shared)
-        self._batch_seconds = [share * batch_s for batch_s in self._history.batch_seconds(self._network.hosts)]
-        self._blocked_s = self._history.blocked_s()
+        is_cold = self._observed.history.steps == 1
+        share = min(1.0, MAX_COLD_FACTOR * self._assumed.window.compute_s / window.compute_s) if is_cold else 1.0
+        self._assumed.window = replace(window.scaled(share), shared=self._settings.shared)
+        self._assumed.batch_seconds = [
+            share * batch_s for batch_s in self._observed.history.batch_seconds(self._network.hosts)
+        ]
+        self._assumed.blocked_s = self._observed.history.blocked_s()
         current = self.level
         decision = self._forecast(self.link)
         # Local steps that cannot be changed later must not rest on the first step.
-        is_too_early = self._awaits_review or not (self._contract.takes_equal_steps or self._checked)
+        is_too_early = self._review.is_awaited or not (self._contract.takes_equal_steps or self._startup.is_checked)
         # Ending them may take minutes, so they do not rest on a guess about the warm-up either.
-        self._awaits_warm_step = share < 1.0 and decision.choice.level.local_steps and not current.local_steps
-        is_provisional = self._awaits_warm_step or (is_too_early and decision.choice.level.local_steps)
+        self._startup.awaits_warm_step = share < 1.0 and decision.choice.level.local_steps and not current.local_steps
+        is_provisional = self._startup.awaits_warm_step or (is_too_early and decision.choice.level.local_steps)
         refusal = ""
         if is_provisional:
             decision = self._choose_before_local_steps()
         elif decision.choice.level.local_steps and (checks_loop or not current.local_steps):
-            refusal = self._refusal()
+            refusal = self._review.find_refusal()
         if refusal:
-            self._no_local_steps = True
+            self._state.no_local_steps = True
             cause = refusal
             decision = self._forecast(self.link)
         choice = decision.choice
-        gain = None if is_provisional or len(self._batch_seconds) < 2 else decision.gain
-        self.extra_steps = choice.extra_steps
+        gain = None if is_provisional or len(self._assumed.batch_seconds) < 2 else decision.gain
+        self._outlook.extra_steps = choice.extra_steps
         if choice.level == current and not (self._is_worth_reporting(gain) or refusal):
             return
         if choice.level != current:
-            if self._has_reported and not cause and choice.step_s > self.step_s(self.link):
+            if self._outlook.is_reported and not cause and choice.step_s > self.step_s(self.link):
                 cause = "its better accuracy is worth a longer step"
-            self._schedule.change(step, choice.level)
-            self._unprepared, self._code_scales = choice.level, []
-        self._gain = gain
-        self._has_reported = self._network.link is not None
+            self._state.schedule.change(step, choice.level)
+            self._unprepared = choice.level
+            self._observed.code_scales.clear()
+        self._outlook.gain = gain
+        self._outlook.is_reported = self._network.link is not None
         self._record(LevelChange(step, choice.level, self._explain(decision, cause)))
 
     def _is_worth_reporting(self, gain: float | None) -> bool:
         """Return whether to report a decision that keeps the level: the first on several hosts, or a new speedup."""
-        if not self._has_reported:
+        if not self._outlook.is_reported:
             return self._network.link is not None
-        if gain is None or self._gain is None:
+        if gain is None or self._outlook.gain is None:
             return gain is not None
-        changes_advice = (gain < 1.0) != (self._gain < 1.0)
-        is_settling = self._history.steps <= BALANCING_STEPS
-        return changes_advice or (is_settling and abs(gain - self._gain) > GAIN_TOLERANCE * self._gain)
+        changes_advice = (gain < 1.0) != (self._outlook.gain < 1.0)
+        is_settling = self._observed.history.steps <= BALANCING_STEPS
+        return changes_advice or (is_settling and abs(gain - self._outlook.gain) > GAIN_TOLERANCE * self._outlook.gain)
 
     def _explain(self, decision: Decision, cause: str) -> str:
         link = self.link
@@ -559,10 +544,11 @@ class AutoPolicy(Policy):
         exchange = "a sync round" if level.local_steps else "an exchange"
         text = f"at {format_rate(link.bytes_per_s)}, {exchange} takes {format_seconds(choice.wire_s)}"
         if level.codec != PLAIN:
-            text += f" (uncompressed: {format_seconds(self._decided_bytes / link.bytes_per_s)})"
-        text += f" and a step computes for {format_seconds(self._window.compute_s)}"
-        if self._blocked_s > GAIN_TOLERANCE * self._window.compute_s:
-            text += f". Other waits, such as for any collectives in the script, add {format_seconds(self._blocked_s)}"
+            text += f" (uncompressed: {format_seconds(self._assumed.plain_bytes / link.bytes_per_s)})"
+        text += f" and a step computes for {format_seconds(self._assumed.window.compute_s)}"
+        blocked_s = self._assumed.blocked_s
+        if blocked_s > GAIN_TOLERANCE * self._assumed.window.compute_s:
+            text += f". Other waits, such as for any collectives in the script, add {format_seconds(blocked_s)}"
         if level.accumulate > 1:
             text += f". Each update combines the batches of {level.accumulate} steps"
         is_from_scratch = self._settings.pretraining is not None and not self._costs.finetuning
@@ -570,27 +556,28 @@ class AutoPolicy(Policy):
             text += f". From scratch, this level needs about {choice.extra_steps:.0%} more steps to the same loss"
         elif note := quality_note(level):
             text += f". {note}"
-        if self._gain is not None:
+        if self._outlook.gain is not None:
             text += f". Expect {decision.gain:.2f} times the speed of the fastest host alone"
             if choice.extra_steps:
                 text += f" to the same loss ({decision.speedup:.2f} per step)"
-            if self._gain < 1.0:
+            if self._outlook.gain < 1.0:
                 job = self._describe_job(self.allowed_levels())
                 remedy = find_remedy(job, self._hosts, link, ranks=self._network.replicas)
                 text += f". One host alone would be faster. {remedy}"
         return f"{cause}; {text}" if cause else text
 
     def _limits(self) -> dict[str, float | None]:
-        ratio, density = self._settings.max_ratio, self._settings.min_density
-        if self._from_first_release:
-            ratio, density = ratio or RELEASED_MAX_RATIO, density or RELEASED_MIN_DENSITY
-        return {"max_ratio": ratio, "min_density": density}
+        defaults = self._state.defaults
+        return {
+            "max_ratio": self._settings.max_ratio or defaults.max_ratio,
+            "min_density": self._settings.min_density or defaults.min_density,
+        }
 
     def _load(self, level: Level) -> ExchangeLoad:
         return self._network.route(level, self._predict_load(level))
 
     def _load_with_codec_time(self, level: Level) -> ExchangeLoad:
-        code_s = self._code_scale * self._costs.code_s(level)
+        code_s = self._assumed.code_scale * self._costs.code_s(level)
         return replace(self._load(level), code_s=code_s, buffer_bytes=self._costs.buffer_bytes)
 
     def _record(self, change: LevelChange) -> None:
@@ -599,7 +586,7 @@ class AutoPolicy(Policy):
 
     def _log_change(self, change: LevelChange) -> None:
         if self._rows_exchange.rank == 0:
-            log = LOG.warning if self._gain is not None and self._gain < 1.0 else LOG.info
+            log = LOG.warning if self._outlook.gain is not None and self._outlook.gain < 1.0 else LOG.info
             log("%s from step %d: %s", change.level.description, change.step + 1, change.reason)
 
 

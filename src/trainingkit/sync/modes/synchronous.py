@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any
 
@@ -57,6 +57,44 @@ from trainingkit.sync.script.loop_checks import ExchangeCheck, UnfreezeWatcher, 
 from trainingkit.sync.script.steps import GradientTracker, ScriptModel, StepTracker
 from trainingkit.sync.script.waits import read_waits
 from trainingkit.sync.transport import RoundTransport, StatePlacement, model_device
+
+
+@dataclass
+class _Exchange:
+    """The latest exchange of gradients.
+
+    Args:
+        scale: Returns its loss scale.
+        weight: This rank's weight in its mean.
+        is_open: Whether its step has yet to be committed or discarded.
+        adds_residuals: Whether it is uncompressed, and also sends the residuals that a codec has left.
+        backward_id: The backward pass that delivered its latest bucket.
+        needs_unused: Whether the end of that pass must find the parameters that no rank used.
+        unused: Returns those parameters.
+    """
+
+    scale: Callable[[], float]
+    weight: float = 1.0
+    is_open: bool = False
+    adds_residuals: bool = False
+    backward_id: int = -1
+    needs_unused: bool = False
+    unused: Callable[[], list[torch.nn.Parameter]] = list
+
+
+@dataclass
+class _PlainState:
+    """What uncompressed exchanges take over from earlier steps.
+
+    Args:
+        forced_steps: How many more steps are uncompressed at any level, because DDP is rebuilding its buckets.
+        has_residuals: Whether a codec may have left residuals to send.
+        reference_weight: The reference weight of uncompressed steps once no residuals remain, and otherwise 0.
+    """
+
+    forced_steps: int
+    has_residuals: bool = True
+    reference_weight: float = 0.0
 
 
 class SynchronousMode(Mode):
@@ -127,21 +165,18 @@ class SynchronousMode(Mode):
         self._compressed = compressed = compressed_names(ddp.module, with_embeddings=embeddings)
         self._meter = meter
         self._network = network
-        self._plain_left = plain_steps
+        self._plain_state = _PlainState(plain_steps)
         self._resumed = resumed
         self.detached = False
         self.names = parameter_names(ddp.module)
         self.step_tracker = StepTracker()
         self._gradients = GradientTracker(ScriptModel(ddp.module), ddp, self.step_tracker)
-        self._unused: Callable[[], list[torch.nn.Parameter]] = list
-        self._needs_unused = False
         self.exchange_check = ExchangeCheck(ddp, self.step_tracker, max_lead)
         self.unfreeze_watcher = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
         self._clock = StageClock()
         self.timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)), read_waits)
         self._placement = StatePlacement(ddp, residuals, codecs.exchange, communicators)
-        self._sent_weight = 1.0
-        self._scale: Callable[[], float] = self.read_scale
+        self._exchange = _Exchange(self.read_scale)
         normalise = any(level.normalise for level in policy.levels)
         self._shapes = matrix_shapes(ddp.module)
         self._buckets = Buckets(
@@ -156,12 +191,7 @@ class SynchronousMode(Mode):
         self._plain = PlainBuckets(ddp_process_group(ddp), self._buckets, self.timer)
         self.level = policy.at(0)
         self._policy_feed = PolicyReporter(policy, self._buckets, self.ranks)
-        self._has_residuals = True
-        self._plain_reference = 0.0  # the reference weight of uncompressed steps, once no residuals remain
-        self._adds_residuals = False
-        self._open_step = False
         self.counted_bytes = 0
-        self._backward_id = -1
         self._queue = OrderedQueue("exchange", stages=max(STAGES, len(communicators) + 1), device=model_device(ddp))
         self._compressed_buckets = CompressedBuckets(
             self._buckets, self._queue, self.timer, self._clock, formats, replica
@@ -223,12 +253,12 @@ class SynchronousMode(Mode):
         """
         if not taken:
             return self._close_step()
-        check_exchanged(self._open_step)
+        check_exchanged(self._exchange.is_open)
         return self._commit_step()
 
     def commit_open_step(self) -> None:
         """Commit the last exchange if the training loop has not, leaving out gradients that the loop discarded."""
-        if self._open_step:
+        if self._exchange.is_open:
             self._commit_step(self._gradients.find_discarded())
 
     def detach(self) -> None:
@@ -238,7 +268,7 @@ class SynchronousMode(Mode):
 
     def stats(self) -> dict[str, Any]:
         """Return the details from `describe`, plus the steps taken and bytes sent so far."""
-        return {**self.describe(), "steps": self.steps + self._open_step, "sent_bytes": self._total_sent_bytes()}
+        return {**self.describe(), "steps": self.steps + self._exchange.is_open, "sent_bytes": self._total_sent_bytes()}
 
     def describe(self) -> dict[str, Any]:
         """Return the codec and exchange in use, and the bytes per step of plain DDP in fp32 and bf16."""
@@ -272,8 +302,11 @@ class SynchronousMode(Mode):
         policy = self.policy.state_dict()
         formats = self.formats.state_dict()
         chosen = {**({"pilot": policy} if policy else {}), **({"values": formats} if formats else {})}
-        rounding = {"plain_reference": self._plain_reference} if self._plain_reference else {}
-        layout = {} if self._resumed is None else self._resumed.state(self._policy_feed.shapes, self._plain_left)
+        reference = self._plain_state.reference_weight
+        rounding = {"plain_reference": reference} if reference else {}
+        layout = {}
+        if self._resumed is not None:
+            layout = self._resumed.state(self._policy_feed.shapes, self._plain_state.forced_steps)
         return {"steps": self.steps, "detached": self.detached, **chosen, **rounding, **layout}
 
     def restore(self, state_dict: dict[str, Any]) -> None:
@@ -286,7 +319,7 @@ class SynchronousMode(Mode):
         self._buckets.load(state, {name: parameter.numel() for parameter, name in self.names.items()})
         self._reset_step()
         self._compressed_buckets.spikes.peak = state_dict.get("peak_norm", 0.0)
-        self._has_residuals = True
+        self._plain_state.has_residuals = True
         local_steps = is_local_steps(state_dict)
         if local_steps and was_detached(state_dict):
             log_detached(state_dict)
@@ -299,7 +332,7 @@ class SynchronousMode(Mode):
         self._follow_embeddings()
         self.formats.load_state_dict(progress.get("values", {}))
         self.detached = progress.get("detached", False)
-        self._plain_reference = progress.get("plain_reference", 0.0)
+        self._plain_state.reference_weight = progress.get("plain_reference", 0.0)
         if self._resumed is not None:
             self._resumed.load(progress)
 
@@ -342,19 +375,19 @@ class SynchronousMode(Mode):
         """Set the layout, the level and this rank's weight for an exchange outside backward."""
         self._policy_feed.shapes = list(shapes)
         self.level = level
-        self._sent_weight = weight
+        self._exchange.weight = weight
 
     def record_hidden_step(self, *, committed: bool) -> SyncStats:
         """Count a hidden step and report it to the policy. Return the timings of the previous exchange."""
-        self._open_step = True
+        self._exchange.is_open = True
         return self._close_step(committed=committed)
 
     def send_buffers(self, buckets: Sequence[tuple[BucketShape, torch.Tensor]]) -> list[Future[torch.Tensor]]:
         """Start averaging flat, unscaled gradients in place, after `prepare_buffers`."""
-        self._has_residuals = True
-        self._plain_reference = 0.0
+        self._plain_state.has_residuals = True
+        self._plain_state.reference_weight = 0.0
         self._choose_device()
-        self._compressed_buckets.begin(self.steps - 1, self.level, self._sent_weight)
+        self._compressed_buckets.begin(self.steps - 1, self.level, self._exchange.weight)
         return [
             self._compressed_buckets.send(flat, shape, scale=lambda: 1.0, may_resend=True) for shape, flat in buckets
         ]
@@ -451,7 +484,7 @@ class SynchronousMode(Mode):
         """Handle a rebuilt DDP reducer, which may reorder its buckets after the next backward pass."""
         self.commit_open_step()
         self._gradients.track_new_parameters()
-        self._plain_left = plain_steps
+        self._plain_state.forced_steps = plain_steps
 
     def _on_bucket(self, bucket: GradBucket) -> Future[torch.Tensor]:
         if bucket.index() == 0:
@@ -461,13 +494,13 @@ class SynchronousMode(Mode):
         if bucket.index() == 0:
             self._begin_exchange(bucket.buffer().device)
         # FSDP and reentrant checkpointing deliver the buckets of one exchange in several nested backward passes.
-        if self._backward_id != current_backward():
-            self._backward_id = current_backward()
+        if self._exchange.backward_id != current_backward():
+            self._exchange.backward_id = current_backward()
             after_backward(self._after_backward)
         if GROUP_SOCKETS.enabled and self._is_plain and bucket.is_last():
             before_ddp_waits(partial(GROUP_SOCKETS.wait_for_group, ddp_process_group(self.ddp)))
         incomplete = isinstance(self.ddp, StepDDP) and not bucket.is_last()
-        self._needs_unused = not incomplete and (self._adds_residuals or not self._is_plain)
+        self._exchange.needs_unused = not incomplete and (self._exchange.adds_residuals or not self._is_plain)
         if any(parameter not in self.names for parameter in bucket.parameters()):
             self.register_new_parameters()
         shape = BucketShape.from_ddp_bucket(bucket, self.names)
@@ -479,8 +512,10 @@ class SynchronousMode(Mode):
         self._policy_feed.shapes.append(shape)
         self.timer.bucket_ready()
         if self._is_plain:
-            return self._plain.send(buffer, shape, scale=self._scale, add_residuals=self._adds_residuals)
-        return self._compressed_buckets.send(buffer, shape, scale=self._scale)
+            return self._plain.send(
+                buffer, shape, scale=self._exchange.scale, add_residuals=self._exchange.adds_residuals
+            )
+        return self._compressed_buckets.send(buffer, shape, scale=self._exchange.scale)
 
     def _follow_embeddings(self) -> None:
         """Apply the policy's choice of whether to compress embeddings, which loading a checkpoint can change."""
@@ -500,30 +535,31 @@ class SynchronousMode(Mode):
 
     @property
     def _is_plain(self) -> bool:
-        return self.detached or self._plain_left > 0 or self.level.codec == PLAIN
+        return self.detached or self._plain_state.forced_steps > 0 or self.level.codec == PLAIN
 
     def _begin_exchange(self, device: torch.device) -> None:
         self.commit_open_step()
-        self._open_step = True
+        self._exchange.is_open = True
         check_weight(self.weight)
         if self._resumed is not None:
-            self._plain_left = self._resumed.begin_exchange(self.steps, self._plain_left)
-        self._sent_weight = self.weight
+            self._plain_state.forced_steps = self._resumed.begin_exchange(self.steps, self._plain_state.forced_steps)
+        self._exchange.weight = self.weight
         self._policy_feed.shapes = []
         previous = self.level
         self.level = self.policy.at(self.steps)
         if self.level != previous:
             self.timer.discard_unread()
-        self._scale = cache(self.read_scale)
-        self._adds_residuals = self._has_residuals and self._plain_left == 0 and not self.detached and self._is_plain
+        self._exchange.scale = cache(self.read_scale)
+        is_plain_by_choice = self.level.codec == PLAIN and self._plain_state.forced_steps == 0 and not self.detached
+        self._exchange.adds_residuals = is_plain_by_choice and self._plain_state.has_residuals
         if self._is_plain:
-            gather_weights = self._adds_residuals or self._plain_left > 0
+            gather_weights = self._exchange.adds_residuals or self._plain_state.forced_steps > 0
             weight = None if self.detached else self.weight
-            self._plain.begin(weight, device, gather_weights=gather_weights, saved=self._plain_reference)
+            self._plain.begin(weight, device, gather_weights=gather_weights, saved=self._plain_state.reference_weight)
         else:
-            self._plain_reference = 0.0
+            self._plain_state.reference_weight = 0.0
             self._choose_device()
-        self._compressed_buckets.begin(self.steps, self.level, self._sent_weight)
+        self._compressed_buckets.begin(self.steps, self.level, self._exchange.weight)
 
     def _choose_device(self) -> None:
         """Place the codec and its state just before a compressed exchange, when least memory is free."""
@@ -536,39 +572,39 @@ class SynchronousMode(Mode):
 
     def _after_backward(self) -> None:
         """Record the parameters that no rank used, which keep their residuals."""
-        self._unused = unused_by_all_ranks(self.ddp) if self._needs_unused else list
+        self._exchange.unused = unused_by_all_ranks(self.ddp) if self._exchange.needs_unused else list
         self._gradients.mark_exchanged()
 
     def _commit_step(self, discarded: AbstractSet[str] = frozenset()) -> SyncStats:
         finite = self._compressed_buckets.finite and self._plain.finite
         if finite:
-            unapplied = {self.names[parameter] for parameter in self._unused()} | discarded
+            unapplied = {self.names[parameter] for parameter in self._exchange.unused()} | discarded
             self._compressed_buckets.commit(unapplied)
             remain = self._plain.commit(unapplied)
-            self._has_residuals = (
-                bool(self._compressed_buckets.open) or remain or (self._has_residuals and not self._adds_residuals)
-            )
-            self._plain_reference = 0.0 if self._has_residuals else self._plain.reference_weight
+            state = self._plain_state
+            were_held_back = state.has_residuals and not self._exchange.adds_residuals
+            state.has_residuals = bool(self._compressed_buckets.open) or remain or were_held_back
+            state.reference_weight = 0.0 if state.has_residuals else self._plain.reference_weight
         return self._close_step(committed=finite)
 
     def _close_step(self, *, committed: bool = False) -> SyncStats:
-        if not self._open_step:
+        if not self._exchange.is_open:
             return SyncStats()
         hidden, exposed = self._clock.split(self.timer.ready_s)
         exposed.pop("wire")
         measurement = self._measure_step(committed=committed) if self.policy.needs_measurements else Measurement()
-        if self._plain_left > 0 or self.detached:
+        if self._plain_state.forced_steps > 0 or self.detached:
             measurement = Measurement(committed=measurement.committed)
         costs = self._compressed_buckets.costs()
         intervals = self._clock.intervals()
         self._reset_step()
         self.steps += 1
-        self._plain_left = max(0, self._plain_left - 1)
+        self._plain_state.forced_steps = max(0, self._plain_state.forced_steps - 1)
         total = self._total_sent_bytes()
         sent = total - self.counted_bytes
         self.counted_bytes = total
         if not self.detached:
-            self._policy_feed.step_done(self.steps, measurement, layout_is_final=self._plain_left == 0)
+            self._policy_feed.step_done(self.steps, measurement, layout_is_final=self._plain_state.forced_steps == 0)
             self.formats.step_done(self.steps, self.level, self.policy.at(self.steps), costs, committed=committed)
         self._placement.step_done()
         return SyncStats(sent, hidden, exposed, events=self._placement.take_notices(), intervals=intervals)
@@ -588,7 +624,7 @@ class SynchronousMode(Mode):
         self.timer.reset()
         self._plain.reset()
         self._compressed_buckets.reset()
-        self._open_step = False
+        self._exchange.is_open = False
 
     def _total_sent_bytes(self) -> int:
         if not self.uses_link:  # A ring leaves each host once, so its first rank also counts uncompressed steps.

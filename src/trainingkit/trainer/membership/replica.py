@@ -41,7 +41,8 @@ from trainingkit.recovery.journal.survey import journal_base
 from trainingkit.recovery.pretrained import PRETRAINED
 from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
-from trainingkit.sync.auto.auto_policy import ONE_HOST_LINK, STATE_VERSION
+from trainingkit.sync.auto.auto_policy import ONE_HOST_LINK
+from trainingkit.sync.auto.policy_state import STATE_VERSION
 from trainingkit.sync.contract import ACCUMULATED, PERIOD, UNFINISHED, UNSENT, is_local_steps
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
