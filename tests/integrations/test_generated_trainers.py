@@ -1,0 +1,29 @@
+"""Under `train SCRIPT`, generated optimizers and callbacks train as in the plain run, and save what they report."""
+
+import pytest
+
+from support.generated_kit_loops import SPARSE, Traits, check_script
+from support.generated_trainers import PlainTrainer, SharedTrainer
+
+SEEDS = 200
+KNOWN_FAULTS = {
+    "restored_weights": Traits(habits={"restore_at_end": 1}),
+    "checkpoint_of_an_evaluation": Traits(codec=SPARSE, evaluation="library"),
+    "master_weights": Traits(algorithm="master"),
+    "master_weights_and_a_named_codec": Traits(codec=SPARSE, algorithm="master"),
+    "separate_classes": Traits(codec=SPARSE, split="classes"),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", KNOWN_FAULTS)
+def test_script_matches_its_plain_run(pool, name):
+    check_script(pool, PlainTrainer, SharedTrainer, KNOWN_FAULTS[name])
+
+
+@pytest.mark.parametrize(
+    "seeds", [pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]), pytest.param(SEEDS, marks=pytest.mark.slow)]
+)
+def test_generated_scripts_match_their_plain_runs(pool, seeds):
+    streamed = [check_script(pool, PlainTrainer, SharedTrainer, Traits.draw(seed)) for seed in range(seeds)]
+    assert sum(streamed) >= seeds / 2, "synchronous steps would pass the comparisons trivially"

@@ -1,0 +1,28 @@
+"""Generated loops with `attach` keep what they write, save what they report, agree, and train as under plain DDP."""
+
+import pytest
+
+from support.generated_kit_loops import SPARSE, AttachedLoop, PlainLoop, Traits, check_script
+
+SEEDS = 200
+KNOWN_FAULTS = {
+    "restored_weights": Traits(habits={"restore_at_end": 1}),
+    "checkpoint_of_an_evaluation": Traits(codec=SPARSE, evaluation="library"),
+    "master_weights": Traits(algorithm="master"),
+    "master_weights_and_a_named_codec": Traits(codec=SPARSE, algorithm="master"),
+    "separate_classes": Traits(codec=SPARSE, split="classes"),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", KNOWN_FAULTS)
+def test_loop_matches_its_plain_run(pool, name):
+    check_script(pool, PlainLoop, AttachedLoop, KNOWN_FAULTS[name])
+
+
+@pytest.mark.parametrize(
+    "seeds", [pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]), pytest.param(SEEDS, marks=pytest.mark.slow)]
+)
+def test_generated_loops_match_their_plain_runs(pool, seeds):
+    streamed = [check_script(pool, PlainLoop, AttachedLoop, Traits.draw(seed)) for seed in range(seeds)]
+    assert sum(streamed) >= seeds / 2, "synchronous steps would pass the comparisons trivially"
