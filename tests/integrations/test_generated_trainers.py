@@ -22,7 +22,8 @@ def test_script_matches_its_plain_run(pool, name):
 
 
 @pytest.mark.parametrize(
-    "seeds", [pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]), pytest.param(SEEDS, marks=pytest.mark.slow)]
+    "seeds",
+    [pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]), pytest.param(SEEDS, marks=pytest.mark.slow)],
 )
 def test_generated_scripts_match_their_plain_runs(pool, seeds):
     streamed = [check_script(pool, PlainTrainer, SharedTrainer, Traits.draw(seed)) for seed in range(seeds)]

@@ -324,7 +324,15 @@ def check_script(pool, plain_kind, kind, traits):
     if traits.algorithm == "master" and traits.codec != "auto" and "refusal" in first:
         assert all("The optimizer MasterAdam" in ours["refusal"] for _, ours in results)
         return False
-    print("The loss is", first.get("loss"), "against", results[0][0]["loss"], "after", first.get("streamed"), "streamed steps")
+    print(
+        "The loss is",
+        first.get("loss"),
+        "against",
+        results[0][0]["loss"],
+        "after",
+        first.get("streamed"),
+        "streamed steps",
+    )
     for plain, ours in results:
         assert ours.get("refusal") is None, ours["refusal"]
         assert ours["faults"] == plain["faults"] == [], (ours["faults"], plain["faults"])

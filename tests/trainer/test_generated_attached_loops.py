@@ -21,7 +21,8 @@ def test_loop_matches_its_plain_run(pool, name):
 
 
 @pytest.mark.parametrize(
-    "seeds", [pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]), pytest.param(SEEDS, marks=pytest.mark.slow)]
+    "seeds",
+    [pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]), pytest.param(SEEDS, marks=pytest.mark.slow)],
 )
 def test_generated_loops_match_their_plain_runs(pool, seeds):
     streamed = [check_script(pool, PlainLoop, AttachedLoop, Traits.draw(seed)) for seed in range(seeds)]

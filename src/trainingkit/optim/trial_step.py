@@ -24,6 +24,8 @@ CPU_TASK_ELEMENTS = 1 << 20
 UNFUSED_SETTINGS = ("amsgrad", "maximize", "differentiable")
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 """A GradScaler sets these on a fused optimizer. They describe the gradients of its own step."""
+MIN_KEPT_CHANGE = 0.1
+"""A step undoes a change to the weights if it keeps less than this share of it."""
 
 # Rough speeds of a CPU core and of a GPU.
 BYTES_PER_S = {"cpu": 1.6e10, "gpu": 5e11}
@@ -150,6 +152,30 @@ def wraps_another_optimizer(optimizer: Optimizer) -> bool:
     values = [value.values() if isinstance(value, dict) else value for value in vars(optimizer).values()]
     held = (each for value in values for each in (value if isinstance(value, list | tuple | ValuesView) else [value]))
     return any(isinstance(each, Optimizer) and each is not optimizer for each in held)
+
+
+@torch.no_grad()
+def undoes_weight_changes(optimizer: Optimizer) -> bool:
+    """Return whether a step starts from weights in the optimizer's state, instead of those in the model.
+
+    It compares two trial steps of the largest parameter, from its weights and from half of them.
+    """
+    weights = [weight for group in optimizer.param_groups for weight in group["params"]]
+    weight = max(filter(optimizer.state.get, weights), key=Tensor.numel, default=None)
+    if weight is None:
+        return False
+    results = []
+    for factor in (1.0, 0.5):
+        result = {weight: factor * weight}
+        _swap(result)
+        try:
+            with _temporary_state(optimizer), using_gradients(optimizer, {weight: torch.zeros_like(weight)}):
+                optimizer.step()
+        finally:
+            _swap(result)
+        results.append(result[weight].float())
+    kept_change = results[0].dist(results[1])
+    return bool(kept_change < MIN_KEPT_CHANGE * 0.5 * weight.float().norm())
 
 
 def copied_state_bytes(optimizer: Optimizer) -> int:

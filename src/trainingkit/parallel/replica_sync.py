@@ -42,6 +42,11 @@ class ReplicaSync(Sync):
         self._inner = inner
 
     @property
+    def inner(self) -> Sync:
+        """The synchronizer of this rank's shards."""
+        return self._inner
+
+    @property
     def scaler(self) -> Any:
         """The loss scaler that applies to the exchanged gradients."""
         return self._inner.scaler

@@ -12,6 +12,7 @@ A transformers Trainer enters through `steps` and `step_with` instead (`integrat
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -33,8 +34,9 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.stateful import Stateful
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.sync.contract import NULL_CONTEXT
+from trainingkit.sync.loop_contract import ATTACH
 from trainingkit.trainer.callbacks.base import Callback
-from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks
+from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks, is_user_code
 from trainingkit.trainer.callbacks.progress import Progress
 from trainingkit.trainer.callbacks.recording import Recorder, Timelines, Tracking, start_record
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
@@ -95,12 +97,17 @@ class Kit:
     ) -> None:
         if driver is None:
             driver = ATTACHED_DRIVER if data is None else RECIPE_DRIVER
+        callbacks = check_callbacks(callbacks)
+        if not driver.runs_user_code and any(map(is_user_code, callbacks)):
+            driver = dataclasses.replace(driver, contract=ATTACH)
         self._on_close = on_close
         self._stop = stop or StopRequest()
         self._progress = Progress(
             lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync, is_quiet=driver.shows_progress
         )
-        self._events = Dispatcher(self, session.run, attempt=session.attempt, show=self._progress.message)
+        self._events = Dispatcher(
+            self, session.run, attempt=session.attempt, show=self._progress.message, lend=self._lend_weights
+        )
         for event, text in (*session.notes, *notes):
             is_summarized = not driver.runs_user_code and event in REPLACED_EVENTS and not text.startswith("Note:")
             self._events.defer(event, text, show=not is_summarized)
@@ -116,7 +123,7 @@ class Kit:
         if session.membership is not None and session.is_elastic:
             self._changes = MembershipChanges(self._loop, session.membership)
         try:
-            self._start(check_callbacks(callbacks))
+            self._start(callbacks)
         except BaseException:
             self._loop.release()
             self._events.end("failed")
@@ -162,6 +169,22 @@ class Kit:
                 changes.begin()
         loop.is_running = True
         self._stop.install(session.run.stop)
+        self._return_to_script()
+
+    def _lend_weights(self) -> None:
+        self._runtime.weights.lend(is_mid_step=not self._runtime.engine.between_steps)
+
+    def _return_to_script(self) -> None:
+        """Lend the shared weights to a script's own loop. The next step takes them back."""
+        if self._state.driver.has_own_loop:
+            self._lend_weights()
+            self._runtime.weights.watch_calls()
+
+    def _end_script_loop(self) -> None:
+        """Merge the streamed steps once a script has finished, because it may save the model before `close`."""
+        is_complete = self.stopped is None and self._runtime.engine.between_steps
+        if is_complete and self._state.driver.has_own_loop and self._runtime.weights.streams:
+            self.settle()
 
     @property
     def session(self) -> Session:
@@ -305,9 +328,11 @@ class Kit:
             self._loop.rewind_random_state(is_final=not self._state.position.is_in_pass)
             if self._runtime.saving.is_due:  # deferred by an evaluation at the end of the previous epoch
                 self.run_collective(self._loop.save_due, otherwise=lambda: None)
+            self._return_to_script()
             yield epoch
             if isinstance(self._state.rate, PlateauSchedule) and not self.finished:
                 self.run_collective(self._state.rate.after_epoch, otherwise=lambda: None)
+        self._end_script_loop()
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
         """Yield the loader's batches on the device, from the saved position, until `finished`.
@@ -321,10 +346,14 @@ class Kit:
         is called on the loader's samplers and datasets.
         """
         iterate = partial(iterate_batches, self._loop, loader)
-        if self._changes is None:
-            yield from iterate()
-        else:
-            yield from self._changes.batches(loader, iterate)
+        batches = iterate() if self._changes is None else self._changes.batches(loader, iterate)
+        with contextlib.closing(batches):
+            for batch in batches:
+                self._return_to_script()
+                yield batch
+        if self._state.finished_early:
+            self._end_script_loop()
+        self._return_to_script()
 
     def steps(self) -> Iterator[int]:
         """Yield the next step's number until `finished`. This replaces `batches` for a source with its own data.
@@ -355,7 +384,9 @@ class Kit:
             raise _closed_error("step")
         source = self._loop.runtime.engine.loss_source
         source.submit(loss_fn, batch, weight)
-        return self.step_with(source)
+        loss = self.step_with(source)
+        self._return_to_script()
+        return loss
 
     def step_with(self, source: GradientSource[Any], *, settles: bool = False) -> float:
         """Do what `step` does, with the gradient from any source. Internal, and not in the API reference.
@@ -443,8 +474,11 @@ class Kit:
         Internal, and not in the API reference.
         """
         if self._changes is None or self._loop.is_closed:
-            return operation()
-        return self._changes.run(operation, otherwise)
+            result = operation()
+        else:
+            result = self._changes.run(operation, otherwise)
+        self._return_to_script()
+        return result
 
     @cpu_default_device()
     def settle(self) -> bool:
@@ -515,6 +549,7 @@ class Kit:
             runtime = self._loop.build_runtime(handover, self._runtime.backlog)
             self.install(runtime)
             runtime.saving.begin(state.step, {}, None)
+        self._return_to_script()
 
     @property
     def loop(self) -> Loop:

@@ -3,8 +3,9 @@
 Between two merges, the shared weights lack the latest steps. The workers therefore merge before the callbacks of a step
 that is scheduled to evaluate or save, so that what a callback writes there is exactly what is evaluated or saved.
 
-What a callback writes always wins. Such a write ends the local steps of "auto". Local steps that the codec names are
-merged after every step instead, unless all workers only prune the same weights.
+The guard adopts what a callback writes, and `trainer/loop/guard_driver.py` acts on it. A `WriteReport` adds two rules
+that hold only for a Trainer. The first write already rules out local steps. Under a named codec, pruning the same
+weights on all workers does not count as a write, and so waits for nothing.
 """
 
 from __future__ import annotations
@@ -28,9 +29,8 @@ from trainingkit.integrations.unchanged.worker_group import WorkerGroup
 from trainingkit.sync.alignment import align_tensors
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.loop.loan import WriteExtent
-from trainingkit.sync.modes.local import LocalMode
+from trainingkit.sync.loop.traits import Trait
 from trainingkit.sync.parameters import trainable_by_name, trainable_parameters
-from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
 
 BEFORE_UPDATE = "on_pre_optimizer_step"
 AFTER_UPDATE = "on_optimizer_step"
@@ -42,14 +42,12 @@ MERGE_HORIZON = 5
 
 OWN_GRADIENTS = (
     f"Note: with this sync.codec, `{BEFORE_UPDATE}` sees each worker's own gradient, and not the mean. "
-    "A callback that needs the mean requires a synchronous codec, such as 'all|int4'."
+    "A callback that needs the mean requires sync.codec = 'auto+synchronous'."
 )
 LAGGING_WEIGHTS = (
     "Note: the script's callbacks see the weights that all workers share. With this sync.codec, those lack the latest "
     "steps, except when the Trainer evaluates, saves or ends."
 )
-WRITES_WEIGHTS = "a callback changes the weights"
-MERGES_EVERY_STEP = f"Note: every step now waits for its exchange, because {WRITES_WEIGHTS}."
 
 
 class WriteReport(NamedTuple):
@@ -63,7 +61,6 @@ class WriteReport(NamedTuple):
 
     write: int
     digest: str
-    merges_every_step: bool
     may_differ: bool
 
 
@@ -71,8 +68,7 @@ class CallbackWeights:
     """Wraps the events of one Trainer's callbacks.
 
     Attributes:
-        merges_every_step: Whether callbacks have written weights in a way that local steps cannot follow.
-        follows_first_worker: Whether those writes may differ between workers, which have seen their own gradients.
+        follows_first_worker: Whether writes may differ between workers, which have seen their own gradients.
     """
 
     def __init__(self, trainer: Any, group: WorkerGroup) -> None:
@@ -82,8 +78,6 @@ class CallbackWeights:
         self._is_in_event = False
         self._write = WriteExtent.NONE
         self._digest = ""
-        self._has_merged_every_step = False
-        self.merges_every_step = False
         self.follows_first_worker = False
 
     @contextlib.contextmanager
@@ -138,36 +132,35 @@ class CallbackWeights:
 
     def restart(self) -> None:
         """Suspend what only the previous workers have agreed on, until a report has told the new ones."""
-        self.merges_every_step = False
         self.follows_first_worker = False
 
     def take_report(self) -> WriteReport:
         """Return this worker's part of a step's message."""
         sees_gradients = bool(self.listeners(BEFORE_UPDATE) or self.listeners(AFTER_UPDATE))
         may_differ = self.follows_first_worker or sees_gradients
-        report = WriteReport(int(self._write), self._digest, self._has_merged_every_step, may_differ)
+        report = WriteReport(int(self._write), self._digest, may_differ)
         self._write = WriteExtent.NONE
         self._digest = ""
         return report
 
     def ends_local_steps(self, report: WriteReport) -> bool:
         """Return whether a report alone shows that the next step must wait for its exchange."""
+        if Trait.WRITES_WEIGHTS in self._kit.loop.state.obstacles:
+            return True
+        return report.write > self._tolerated_write
+
+    @property
+    def _tolerated_write(self) -> WriteExtent:
         is_named = self._kit.loop.runtime.sync.policy is None
-        return report.merges_every_step or report.write > (WriteExtent.ZEROS if is_named else WriteExtent.NONE)
+        return WriteExtent.ZEROS if is_named else WriteExtent.NONE
 
     def review(self, reports: Sequence[WriteReport]) -> None:
         """Act on the reports of all workers. All of them call this, and nothing is sent."""
         have_differed = len({report.digest for report in reports}) > 1
         if not (have_differed or any(map(self.ends_local_steps, reports))):
             return
-        self.merges_every_step = True
-        self._has_merged_every_step = True
+        self._kit.loop.state.obstacles.add(Trait.WRITES_WEIGHTS)
         self.follows_first_worker |= have_differed or any(report.may_differ for report in reports)
-        sync = self._kit.loop.runtime.sync
-        if sync.policy is None:
-            self._group.notify_once(MERGES_EVERY_STEP)
-        elif sync.local_steps:
-            sync.policy.rule_out_local_steps(NO_LOCAL_STEPS + WRITES_WEIGHTS)
 
     @cpu_default_device()
     def copy_first_worker(self) -> None:
@@ -178,22 +171,20 @@ class CallbackWeights:
         self._kit.loop.runtime.settle(is_final=False)
         with detect_lost_peers():
             differing = align_tensors(trainable_by_name(self._kit.local_model), group)
-        if differing and self._local is not None:
-            self._local.schedule.copy_local_to_global()
-
-    @property
-    def _local(self) -> LocalMode | None:
-        sync = self._kit.loop.runtime.sync
-        return sync.local if isinstance(sync, Synchronizer) else None
+        guard = self._kit.loop.runtime.weights.guard
+        if differing and guard is not None and guard.local is not None:
+            guard.local.schedule.copy_local_to_global()
 
     @cpu_default_device()
-    def _record_write(self, local: LocalMode) -> None:
-        sync = self._kit.loop.runtime.sync
-        assert isinstance(sync, Synchronizer)
-        if sync.guard.last_write is WriteExtent.NONE:
+    def _record_write(self) -> None:
+        guard = self._kit.loop.runtime.weights.guard
+        if guard is None or guard.local is None or guard.last_write is WriteExtent.NONE:
             return
-        self._write = max(self._write, sync.guard.last_write)
-        self._digest = combined_digest(tensor_digest(bucket.global_weights) for bucket in local.schedule.buckets)
+        self._write = max(self._write, guard.last_write)
+        self._digest = combined_digest(tensor_digest(bucket.global_weights) for bucket in guard.local.schedule.buckets)
+        if self._write <= self._tolerated_write:  # `review` compares the digests, without a wait.
+            guard.written.clear()
+            guard.traits.discard(Trait.WRITES_WEIGHTS)
 
     def _finish_hidden_update(self, event: str) -> None:
         """Apply the pending update if callbacks use the weights, and another worker may have applied it early.
@@ -219,9 +210,8 @@ class CallbackWeights:
         runtime = self._kit.loop.runtime
         self._group.notify_once(LAGGING_WEIGHTS)
         with contextlib.ExitStack() as stack:
-            if self._local is not None:
-                stack.callback(self._record_write, self._local)
             if runtime.sync.local_steps:  # Between the passes of hidden steps, the model holds them already.
+                stack.callback(self._record_write)
                 stack.enter_context(runtime.shared_weights())
             if event in STEP_EVENTS and self._kit.leader_progress is not None:
                 # Other workers may have run this event before the failure, and will not repeat its writes.

@@ -328,8 +328,7 @@ class TrainerLoop(Callback):
             if is_synchronous:
                 hooks.enter_context(optimizer.register_step_pre_hook(partial(fire_unless_replayed, BEFORE_UPDATE)))
                 hooks.enter_context(optimizer.register_step_post_hook(partial(fire_unless_replayed, AFTER_UPDATE)))
-            merges = kit.step_number + 1 in self._merges or self._callback_weights.merges_every_step
-            kit.step_with(self._source, settles=merges)
+            kit.step_with(self._source, settles=kit.step_number + 1 in self._merges)
         if self._must_restore:
             raise StateReplaced
         if kit.step_number == self._trainer.state.global_step:

@@ -46,11 +46,10 @@ class SharedEvaluation:
         self._is_divisible = has_only_losses and not (self._needs_first_worker or UserCode(trainer).takes_part)
 
     def call_with_weights(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        """Call a function without collectives, while the model has the weights to evaluate and to save."""
+        """Call a function without collectives, while the model has the shared weights."""
         if self._group.lag == 1:  # The workers have merged their weights.
             return function(*arguments, **keywords)
-        keeps_best = self._trainer.args.metric_for_best_model is not None
-        with self._group.kit.loop.runtime.evaluated_weights(keeps_best=keeps_best):
+        with self._group.kit.loop.runtime.sync.global_weights():
             return function(*arguments, **keywords)
 
     def __call__(self, dataloader: Any, *arguments: Any, **keywords: Any) -> Any:

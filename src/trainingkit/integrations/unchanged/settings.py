@@ -30,6 +30,7 @@ from trainingkit.integrations.unchanged.user_code import UserCode, is_library_co
 from trainingkit.integrations.unchanged.user_state import UserState
 from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure
 from trainingkit.recovery.pretrained import mark_pretrained
+from trainingkit.sync.loop_contract import TRAINER_SCRIPT
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.agreement import check_ranks_agree
 from trainingkit.trainer.session.session import Session, open_session
@@ -165,6 +166,7 @@ def open_kit(trainer: Any, config: KitConfig, before_join: Callable[[nn.Module, 
             deals_samples=True,
             shows_progress=True,
             accumulates=trainer.args.gradient_accumulation_steps > 1,
+            contract=TRAINER_SCRIPT,
         )
         if session.joins is not None:
             before_join(module, session)

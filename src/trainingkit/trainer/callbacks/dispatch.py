@@ -20,6 +20,9 @@ from trainingkit.kernels.self_check import take_notices
 from trainingkit.recovery import layout, manifest
 from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, StepMetrics
 
+WEIGHT_HOOKS = ("on_train_start", "on_step_end", "on_eval", "on_checkpoint", "on_world_change", "on_train_end")
+"""The hooks that run between steps, and see the shared weights."""
+
 
 def check_callbacks(callbacks: Iterable[Callback]) -> list[Callback]:
     """Return the callbacks as a list, or raise ConfigError if they are not instances of `Callback`."""
@@ -36,6 +39,12 @@ def check_callbacks(callbacks: Iterable[Callback]) -> list[Callback]:
     return listed
 
 
+def is_user_code(callback: Callback, hooks: Iterable[str] = WEIGHT_HOOKS) -> bool:
+    """Return whether code outside TrainingKit implements any of these hooks."""
+    modules = (getattr(getattr(callback, hook), "__module__", None) or "" for hook in hooks)
+    return not all(module.startswith("trainingkit.") for module in modules)
+
+
 class Dispatcher:
     """Calls the hooks of all callbacks. Every part of the loop reports through it.
 
@@ -43,9 +52,14 @@ class Dispatcher:
         kit: The first argument of every hook.
         attempt: 1 for a new run, and one more for each resume.
         show: Prints a message on the console.
+        lend: Gives the model the shared weights until the next step.
     """
 
-    def __init__(self, kit: RunContext, run: RunFolder, *, attempt: int, show: Callable[[str], None]) -> None:
+    def __init__(
+        self, kit: RunContext, run: RunFolder, *, attempt: int, show: Callable[[str], None], lend: Callable[[], None]
+    ) -> None:
+        self._lend = lend
+        self._user_hooks: set[str] = set()
         self._kit = kit
         self._run = run
         self._attempt = attempt
@@ -62,12 +76,15 @@ class Dispatcher:
             self._state_keys.append(key)
             count = self._state_keys.count(key)
             register_state(key if count == 1 else f"{key}-{count}", callback)
+        self._user_hooks.update(hook for hook in WEIGHT_HOOKS if is_user_code(callback, [hook]))
+        self._lend_for("on_train_start")
         with script_default_device():
             callback.on_train_start(self._kit)
         self._callbacks.append(callback)
 
     def step_end(self, metrics: StepMetrics) -> None:
         """Report a finished step."""
+        self._lend_for("on_step_end")
         with script_default_device():
             for callback in self._callbacks:
                 callback.on_step_end(self._kit, metrics)
@@ -79,6 +96,7 @@ class Dispatcher:
     def evaluation(self, metrics: dict[str, float], samples: int, seconds: float) -> None:
         """Report an evaluation at the current step."""
         record = EvalRecord(self._attempt, self._kit.step_number, time.time(), dict(metrics), samples, seconds)
+        self._lend_for("on_eval")
         self._for_each_callback(lambda callback: callback.on_eval(self._kit, record))
 
     def snapshot(self, step: int, waited_s: float, *, durable: bool) -> None:
@@ -91,6 +109,7 @@ class Dispatcher:
             text = f"{what}: training waited {format_seconds(waited_s)} for it."
             detail = {"waited_s": waited_s} | ({} if size is None else {"bytes": size})
             self.event(step, "snapshot", text, show=False, detail=detail)
+        self._lend_for("on_checkpoint")
         self._for_each_callback(lambda callback: callback.on_checkpoint(self._kit, step))
 
     def start_attempt(self, run: RunFolder, attempt: int) -> None:
@@ -99,6 +118,7 @@ class Dispatcher:
 
     def world_change(self) -> None:
         """Tell the callbacks that the process groups were rebuilt."""
+        self._lend_for("on_world_change")
         self._for_each_callback(lambda callback: callback.on_world_change(self._kit))
 
     def end(self, status: EndStatus) -> None:
@@ -165,6 +185,10 @@ class Dispatcher:
         if not self._kit.config.run.log_every:  # the console shows no events
             with contextlib.suppress(OSError):
                 sys.stderr.write(text + "\n")
+
+    def _lend_for(self, hook: str) -> None:
+        if hook in self._user_hooks:
+            self._lend()
 
     def _for_each_callback(self, call: Callable[[Callback], None]) -> None:
         with script_default_device():

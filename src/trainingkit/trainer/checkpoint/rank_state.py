@@ -44,7 +44,7 @@ from trainingkit.sync.protocols import LoopHooks
 from trainingkit.sync.state import AGREED, SyncState
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.rng import seed_all
-from trainingkit.trainer.state.train_state import TENSORS
+from trainingkit.trainer.state.train_state import OBSTACLES_KEY, TENSORS
 
 OPTIMIZER = ("optim/", "group/")
 
@@ -139,10 +139,13 @@ def with_global_model(training: Mapping[str, Tensor], sync_state: Mapping[str, A
 
 
 def find_newest_weights(snapshot: SnapshotStatus) -> str:
-    """Return the prefix of the weights to use: those of this disk's first rank, if the global model lags far behind."""
+    """Return the prefix of the weights that the snapshot's run has evaluated.
+
+    These are the shared weights. If they lagged far behind, version 0.7 evaluated each rank's own instead.
+    """
     try:
         state = read_state(snapshot.path, 0)
-        if state.get(MESH) or not is_local_steps(state.get("sync") or {}):
+        if OBSTACLES_KEY in state or state.get(MESH) or not is_local_steps(state.get("sync") or {}):
             return "model/"
         every = parse_every(state["sync"]["spec"]).every
     except (OSError, KeyError, TrainingKitError):

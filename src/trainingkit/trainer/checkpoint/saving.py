@@ -25,6 +25,7 @@ from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, probe
 from trainingkit.trainer.checkpoint.replay import RATES_KEY, ReplayResult, unscheduled_rates
+from trainingkit.trainer.loop.guard_driver import GuardDriver
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.data_position import data_digest
 from trainingkit.trainer.state.lr_schedule import PlateauSchedule
@@ -53,7 +54,9 @@ class SaveCoordinator:
         events: Dispatcher,
         state: TrainState,
         loop_state: Callable[[], dict[str, Any]],
+        weights: GuardDriver,
     ) -> None:
+        self._weights = weights
         self._checkpointer = checkpointer
         self._journal = journal
         self._buffers = buffers
@@ -223,14 +226,21 @@ class SaveCoordinator:
 
     def _summarize_state(self) -> list[Any]:
         """Return a fingerprint of the training state, to detect changes that the script makes after a snapshot."""
+        self._weights.reclaim()
         state, optimizer = self._state, self._state.optimizer
         rates = [float(group["lr"]) for group in optimizer.param_groups]
         plateau = state.rate.state_dict() if isinstance(state.rate, PlateauSchedule) else None
         values = copy.deepcopy([state.kept.plain(), state.finish_request, plateau, get_hyperparameters(optimizer)])
         return [*values, rates, probe(optimizer), generator_states()]
 
-    def _save_in_memory(self, step: int) -> None:
+    def _align_model(self) -> None:
+        """Make equal what a snapshot stores only once. The ranks may not have heard of the latest write yet."""
+        self._weights.reclaim()
+        self._weights.share_writes()
         self._buffers.align()
+
+    def _save_in_memory(self, step: int) -> None:
+        self._align_model()
         with self.watch():
             self._checkpointer.save(step, self._snapshot_state(), in_memory=True)
 
@@ -244,7 +254,7 @@ class SaveCoordinator:
 
     def _snapshot(self, step: int, *, wait: bool, is_last: bool = False) -> None:
         began = time.perf_counter()
-        self._buffers.align()
+        self._align_model()
         with self.watch():
             if wait and is_last:
                 self._checkpointer.save_only_copy(step, self._snapshot_state(), self._notify_now)

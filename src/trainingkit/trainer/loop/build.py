@@ -260,6 +260,7 @@ def make_sync(
                 group=group,
                 bucket_mb=bucket_size_mb(trainable_elements(model), section.bucket_mb),
                 all_agree=all_agree or decide_alone,
+                contract=driver.contract,
             )
         else:
             assert group is not None
@@ -268,7 +269,7 @@ def make_sync(
             )
             auto = auto_settings(config, session, driver, ranks=group.size(), must_wait=must_wait, link=link)
             switching = optimizer if all_agree is None else None
-            sync = build_sync(ddp, section.setting, options, optimizer=switching, auto=auto)
+            sync = build_sync(ddp, section.setting, options, optimizer=switching, auto=auto, contract=driver.contract)
     facts = sync.describe()
     if "host_replicas" in facts or (session.world_size >= MIN_RANKS_FOR_ISLANDS and "islands" in facts):
         session.record_decision(0, "islands", facts["islands"], facts["islands_reason"])

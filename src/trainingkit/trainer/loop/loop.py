@@ -1,8 +1,8 @@
 """`Loop`: a run's state on its current runtime, and everything that happens around the steps.
 
-After each step (`step.py`) come, in order: the ranks' requests, the callbacks, adaptation (batch shares, number formats
-and memory), the journal, and a due snapshot. At the end, the loop leaves the outcome from which the launcher derives
-the exit code.
+After each step (`step.py`) come, in order: the guard's findings, the ranks' requests, the callbacks, adaptation (batch
+shares, number formats and memory), the journal, and a due snapshot. At the end, the loop leaves the outcome from which
+the launcher derives the exit code.
 """
 
 from __future__ import annotations
@@ -204,6 +204,9 @@ class Loop:
     def before_step(self) -> None:
         """Take any deferred snapshot. Raise if the script continues after the run stopped for exceeding its memory."""
         self.runtime.saving.save_due()
+        self.runtime.weights.reclaim()
+        if self.runtime.engine.between_steps:
+            self.runtime.weights.before_step()
         if self._usage is not None and self.runtime.engine.between_steps:
             self._usage.before_step()
         if self.state.stopped is not None and self.runtime.engine.between_steps:
@@ -215,6 +218,7 @@ class Loop:
         state = self.state
         runtime = self.runtime
         events = self.events
+        runtime.weights.after_step(any_has_findings=result.control.findings > 0)
         state.step += 1
         state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
         if result.committed and not result.is_hidden:
@@ -377,6 +381,8 @@ class Loop:
         with contextlib.suppress(PeerLost):
             runtime.collectives.barrier()  # no rank closes its connections while another still receives
         runtime.close()
+        if state.stopped is not None and not state.restarting:
+            runtime.weights.leave_shared_weights()
         failpoint("end.saved")
         if rolls_back:
             runtime.rollback.execute()
@@ -434,7 +440,7 @@ class Loop:
             return False  # The state or the disk is what has failed.
         if state.is_updating or state.restarting or state.skipped_in_a_row:
             return False
-        if state.driver.runs_user_code and not state.driver.deals_samples:
+        if state.driver.has_own_loop:
             # The script's loop body may have updated only some of its objects.
             return self.session.is_elastic and not (state.kept.holds_tensors() or any(state.kept.plain().values()))
         return True

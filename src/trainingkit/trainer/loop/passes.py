@@ -136,7 +136,8 @@ def compute_eval_metrics(
     session = loop.session
     failpoint("evaluation.begin", state.step)
     budget_phase = loop.budget.phase(EVALUATION) if loop.budget else contextlib.nullcontext()
-    with budget_phase, runtime.evaluated_weights(keeps_best=state.config.snapshot.keep_best):
+    runtime.weights.ignore_calls()
+    with budget_phase, runtime.sync.global_weights():
         if not alone:
             runtime.buffers.align()
         measure = partial(

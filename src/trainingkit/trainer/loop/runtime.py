@@ -31,6 +31,7 @@ from trainingkit.trainer.checkpoint.resume import RollbackPlanner, StartPoint, b
 from trainingkit.trainer.checkpoint.saving import SaveCoordinator
 from trainingkit.trainer.loop.build import make_replica_sync
 from trainingkit.trainer.loop.faults import FaultGuard
+from trainingkit.trainer.loop.guard_driver import GuardDriver
 from trainingkit.trainer.loop.guards import make_guards
 from trainingkit.trainer.loop.host_summary import HostSummary
 from trainingkit.trainer.loop.late_update import LateUpdate
@@ -84,6 +85,7 @@ class Runtime:
         topology: The invited hosts and their links, or None for a single rank, without a tunnel or with a mesh.
         replica_hosts: The ranks of each host, if each host is one replica and some have several ranks.
         speed: Reports the measured speed, or is None on one host or with a mesh.
+        weights: Stands between user code and the weights during local steps.
     """
 
     def __init__(
@@ -116,6 +118,7 @@ class Runtime:
         owners = details.get("owners")
         state.owned_share = (session.rank in owners) / len(owners) if owners else None
         self.buffers = ModelBuffers(state.model, buffer_group)
+        self.weights = GuardDriver(state, self.sync, session.control_group, partial(events.notify, "sync"))
         self.backlog = backlog
         with contextlib.ExitStack() as on_error:  # a rank may be lost now, and another runtime be built later
             on_error.callback(remove_reducer, self.sync.module)
@@ -123,7 +126,7 @@ class Runtime:
             self.checkpointer = Checkpointer(session, state, self.sync, events.defer)
             self.journal = open_journal(session, state, self.sync, self.buffers, events.defer)
             self.saving = SaveCoordinator(
-                self.checkpointer, self.journal, self.buffers, events, state, self._loop_state
+                self.checkpointer, self.journal, self.buffers, events, state, self._loop_state, self.weights
             )
             on_error.callback(self.saving.close)
             self.rollback = RollbackPlanner(session, state, self.checkpointer, events.notify)
@@ -139,6 +142,7 @@ class Runtime:
                 faults=FaultGuard(state, session, self.sync, events, fitter) if has_replicas else None,
                 stop=stop,
                 checkpointer=self.checkpointer,
+                weights=self.weights,
                 journal=self.journal,
                 backlog=backlog,
                 late_update=self._late_update,
@@ -198,18 +202,11 @@ class Runtime:
         """
         return self.sync.shared_weights()
 
-    def evaluated_weights(self, *, keeps_best: bool) -> contextlib.AbstractContextManager[None]:
-        """Return the context for an evaluation in mid-run, which never waits for an exchange.
-
-        If the shared weights lag, each rank evaluates its own, which are nearly as good as merged ones. A run that
-        keeps its best model uses the shared weights anyway, so that every host keeps exactly what was measured.
-        """
-        return self.sync.global_weights() if keeps_best or self.lag == 1 else contextlib.nullcontext()
-
     def settle(self, *, is_final: bool = True) -> bool:
         """Merge local steps or apply a delayed update, and return whether the model changed. All ranks call it."""
         sent_before = int(self.sync.stats().get("sent_bytes", 0))
         began_s = time.monotonic()
+        has_written = self.weights.share_writes()
         with detect_lost_peers():
             changed = self.sync.settle()
         self._state.job_clock.lose_since(began_s)
@@ -218,13 +215,14 @@ class Runtime:
             size = format_bytes(sent)
             text = f"Final synchronization: all ranks have the same model now. This rank sent {size} for it."
             self._events.notify("sync", text)
-        self.saving.changed = self.saving.changed or changed
+        self.saving.changed = self.saving.changed or changed or has_written
         return changed
 
     def suspend(self) -> Handover:
         """Close the runtime between two steps, and return what its successor needs. All ranks call it."""
         self.saving.save_due()
         self.engine.wait_for_control()
+        self.weights.share_writes()
         handover = Handover(
             self.sync.state_dict(), self.engine.previous_weight, random_state(), self.checkpointer.state_dict()
         )
@@ -265,6 +263,7 @@ class Runtime:
 
     def abort(self) -> None:
         """Release what can be released without waiting for other ranks."""
+        self.weights.close()
         self.saving.close()
         self.engine.close()
 

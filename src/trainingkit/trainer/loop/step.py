@@ -31,6 +31,7 @@ from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, start_probe
 from trainingkit.trainer.loop.accumulation import Accumulator, GradientSource
 from trainingkit.trainer.loop.faults import FaultGuard
+from trainingkit.trainer.loop.guard_driver import GuardDriver
 from trainingkit.trainer.loop.guards import COMMIT, NeighborGuard, Retry, StepGuard, Verdict
 from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loop.loss_source import LossSource
@@ -65,7 +66,7 @@ class StepEngine:
 
     Args:
         faults: The last guard of a run on several hosts, which needs each rank's own gradient norm.
-        stop, checkpointer: Their requests to stop and to save are sent with the control all-reduce.
+        stop, checkpointer, weights: Their requests to stop, to save and to agree are sent with the control all-reduce.
         journal, backlog: They collect the step's messages, and need checksums of the state before the update.
         late_update: Applies the mean gradients of hidden steps.
         fitter: Fits the micro-batches into memory. It is None for a script and with model parallelism.
@@ -89,6 +90,7 @@ class StepEngine:
         faults: FaultGuard | None,
         stop: StopRequest,
         checkpointer: Checkpointer,
+        weights: GuardDriver,
         journal: JournalRecorder | None,
         backlog: Backlog | None,
         late_update: LateUpdate,
@@ -113,6 +115,7 @@ class StepEngine:
             self._guards = [*self._guards, NeighborGuard(sync)]
         self._stop = stop
         self._checkpointer = checkpointer
+        self._weights = weights
         self._journal = journal
         self._backlog = backlog
         self._backlog_probes = backlog is not None and backlog.listen(sync, state, session.world_size)
@@ -404,6 +407,7 @@ class StepEngine:
             defer_snapshot=state.kept.holds_tensors(),
             admit=self._backlog is not None and self._session.has_joiner(),
             suspect=self._faults is not None and self._faults.take_flag(),
+            findings=self._weights.has_findings,
             has_gradient=totals.has_gradient,
             weight=weight,
             weighted_loss=loss * weight,

@@ -149,7 +149,7 @@ class MembershipChanges:
         """Regroup after an interrupted step. The next batch then starts a step."""
         self._recover()
 
-    def batches(self, loader: Iterable[Any], open_pass: Callable[[], Generator[Any]]) -> Iterator[Any]:
+    def batches(self, loader: Iterable[Any], open_pass: Callable[[], Generator[Any]]) -> Generator[Any]:
         """Yield the batches of `open_pass()`, which is called again at the saved position after each change."""
         if self._worker.status == State.LEFT:
             return
@@ -291,6 +291,7 @@ class MembershipChanges:
         # The runtime is closed as after a failure (`Runtime.salvage`), so everything in flight must finish first.
         runtime.saving.save_due()
         runtime.engine.wait_for_control()
+        runtime.weights.share_writes()
         runtime.sync.rest()
         runtime.checkpointer.wait()
         runtime.collectives.barrier()

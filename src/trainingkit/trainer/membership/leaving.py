@@ -102,6 +102,7 @@ def merge_work(loop: Loop, leaving: Container[int]) -> None:
     session = loop.session
     runtime.saving.save_due()
     runtime.engine.wait_for_control()
+    runtime.weights.share_writes()
     with detect_lost_peers():
         runtime.sync.settle()
     runtime.checkpointer.wait()

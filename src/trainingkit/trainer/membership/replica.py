@@ -100,6 +100,7 @@ class LoopProgress:
             "lrs": [float(group["lr"]) for group in state.optimizer.param_groups],
             "trainable": [each.requires_grad for each in state.model.parameters()],
             "kept": state.kept.plain(),
+            "obstacles": state.list_obstacles(),
             "ending": [state.stop_text, state.finished_early, state.rollback_step],
         }
 
@@ -112,6 +113,7 @@ class LoopProgress:
             state.history.load_state_dict(leader_progress["history"])
         state.step = self.step
         state.stop_text, state.finished_early, state.rollback_step = leader_progress["ending"]
+        state.load_obstacles(leader_progress["obstacles"])
         if state.compute.state_dict() != leader_progress["precision"]:
             state.compute.load_state_dict(leader_progress["precision"])
         if state.rate is not None and state.rate.state_dict() != leader_progress["rate"]:

@@ -50,6 +50,7 @@ class Control(NamedTuple):
         defer_snapshot: `kit.keep` holds tensors that the script may update after `kit.step`.
         admit: A worker is ready to join.
         suspect: The rank's latest gradient was not finite, or far larger than its recent ones.
+        findings: The guard of the weights has found a write, or an obstacle to local steps.
         has_gradient: The loss requires a gradient.
         weight: The denominator of the mean loss.
         weighted_loss: The mean loss times `weight`.
@@ -66,6 +67,7 @@ class Control(NamedTuple):
     defer_snapshot: float = 0.0
     admit: float = 0.0
     suspect: float = 0.0
+    findings: float = 0.0
     has_gradient: float = 0.0
     weight: float = 0.0
     weighted_loss: float = 0.0

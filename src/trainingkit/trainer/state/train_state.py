@@ -26,6 +26,8 @@ from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import OptimizerStepper
 from trainingkit.recovery import detach_tensors, jsonstate
+from trainingkit.sync.loop.traits import Trait
+from trainingkit.sync.loop_contract import ATTACH, RECIPE, LoopContract
 from trainingkit.trainer.balance.balancer import LoadBalancer
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.state.control import Collectives
@@ -41,6 +43,8 @@ SKIPS_KEY, FINISH_KEY = "skips_in_a_row", "finish_request"
 """The keys of the counts of skipped updates, and of a `kit.request_stop` that has not ended the run yet."""
 PLAIN, TENSORS = "kept", "kept_tensors"
 """The keys of the states in `ExtraState` without and with tensors."""
+OBSTACLES_KEY = "obstacles"
+"""The key of `TrainState.obstacles`. Snapshots of version 0.7 and earlier lack it."""
 RECENT_NORMS = 16
 
 
@@ -61,6 +65,7 @@ class Driver:
         deals_samples: Whether its `GradientSource` reads the whole batch on every rank, and divides it among them.
         shows_progress: Whether it prints the steps.
         accumulates: Whether its `GradientSource` always runs several micro-batches per step on a single worker.
+        contract: The terms on which its code and its callbacks get the weights.
     """
 
     runs_user_code: bool = False
@@ -68,10 +73,16 @@ class Driver:
     deals_samples: bool = False
     shows_progress: bool = False
     accumulates: bool = False
+    contract: LoopContract = RECIPE
+
+    @property
+    def has_own_loop(self) -> bool:
+        """Whether the user's code calls `Kit.step` itself."""
+        return self.runs_user_code and not self.deals_samples
 
 
 RECIPE_DRIVER = Driver()
-ATTACHED_DRIVER = Driver(runs_user_code=True, keeps_gradients=True)
+ATTACHED_DRIVER = Driver(runs_user_code=True, keeps_gradients=True, contract=ATTACH)
 
 
 @dataclass
@@ -106,6 +117,8 @@ class TrainState:
         recent_norms: The norm and the loss weight of this rank's latest accepted gradients (`loop/faults.py`).
         recent_slopes: Their norms per unit of loss.
         is_updating: Whether the model, the optimizer and the counters may belong to different steps at the moment.
+        obstacles: What the ranks have agreed rules out local steps (`loop/guard_driver.py`).
+        reported_obstacle: The consequence of those that the user was last told, or "".
     """
 
     config: KitConfig
@@ -144,6 +157,8 @@ class TrainState:
     recent_norms: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=RECENT_NORMS))
     recent_slopes: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_NORMS))
     is_updating: bool = False
+    obstacles: set[Trait] = field(default_factory=set)
+    reported_obstacle: str = ""
     job_clock: JobClock = field(default_factory=JobClock)
 
     def __post_init__(self) -> None:
@@ -205,6 +220,7 @@ class TrainState:
             PLAIN: self.kept.plain(),
             SKIPS_KEY: [self.skipped_in_a_row, self.skipped_means_in_a_row],
             FINISH_KEY: None if request is None else [request, requested_at],
+            OBSTACLES_KEY: self.list_obstacles(),
             **({PRECISION_KEY: precision} if precision else {}),
         }
 
@@ -217,6 +233,15 @@ class TrainState:
         self.compute.load_state_dict(saved.get(PRECISION_KEY, {}))
         self.kept = ExtraState(saved)
         self.skipped_in_a_row, self.skipped_means_in_a_row = saved.get(SKIPS_KEY, (0, 0))
+        self.load_obstacles(saved.get(OBSTACLES_KEY, ()))
+
+    def list_obstacles(self) -> list[str]:
+        """Return the names under which the `obstacles` are stored and sent."""
+        return sorted(trait.name for trait in self.obstacles)
+
+    def load_obstacles(self, names: Sequence[str]) -> None:
+        """Restore the result of `list_obstacles`."""
+        self.obstacles = {trait for trait in Trait if trait.name in names}
 
 
 class StepHistory:
