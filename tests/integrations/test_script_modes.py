@@ -203,6 +203,11 @@ def test_two_hosts_join_and_one_is_killed_while_another_lags(tmp_path, codec, ki
 
 
 @long
+def test_hosts_keep_merging_for_a_writing_callback_after_joins_and_a_kill(tmp_path):
+    check_kill_while_a_host_lags(tmp_path, STREAM, 0, 30, write=["decay", "on_step_end", 1])
+
+
+@long
 def test_a_host_logs_the_learning_rate_of_a_step_that_only_another_host_has_taken(tmp_path):
     check_kill_while_a_host_lags(tmp_path, DELAYED, 0, 33, leader_step=35)
 

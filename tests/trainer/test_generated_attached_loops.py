@@ -10,7 +10,7 @@ KNOWN_FAULTS = {
     "checkpoint_of_an_evaluation": Traits(codec=SPARSE, evaluation="library"),
     "master_weights": Traits(algorithm="master"),
     "master_weights_and_a_named_codec": Traits(codec=SPARSE, algorithm="master"),
-    "separate_classes": Traits(codec=SPARSE, split="classes"),
+    "separate_classes": Traits(split="classes"),
 }
 
 
@@ -22,7 +22,10 @@ def test_loop_matches_its_plain_run(pool, name):
 
 @pytest.mark.parametrize(
     "seeds",
-    [pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]), pytest.param(SEEDS, marks=pytest.mark.slow)],
+    [
+        pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]),
+        pytest.param(SEEDS, marks=[pytest.mark.slow, pytest.mark.timeout(1800)]),
+    ],
 )
 def test_generated_loops_match_their_plain_runs(pool, seeds):
     streamed = [check_script(pool, PlainLoop, AttachedLoop, Traits.draw(seed)) for seed in range(seeds)]

@@ -15,6 +15,7 @@ from ranks import Context, Fault, Pool, RankFailed
 from support.small_runs import FEATURES, config, digest, events, losses, open_rank, train_rank
 from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE
 from trainingkit.recovery import load_new, newest_good
+from trainingkit.recovery.reading import read_state
 from trainingkit.trainer.kit import Kit
 
 TOTAL = 11
@@ -102,7 +103,10 @@ def test_stop_request_does_not_force_a_sync_round(pool: Pool, tmp_path: Path) ->
     options = {"loader": "shuffled", "stop_at": 5, "stop_rank": 1}
     stopped = pool.run(train_rank, 2, str(tmp_path / "stopped"), settings, options)
     assert [(one["step"], one["exit_code"]) for one in stopped] == [(6, 75)] * 2
-    assert stopped[0]["model"] != stopped[1]["model"]
+    assert stopped[0]["model"] == stopped[1]["model"], "the script gets the shared weights"
+    snapshot, _ = newest_good(tmp_path / "stopped/snapshots")
+    assert snapshot is not None
+    assert [fragment["since"] for fragment in read_state(snapshot.path, 0)["sync"]["fragments"]] == [2]
     assert pool.run(train_rank, 2, str(tmp_path / "stopped"), settings, {"loader": "shuffled"}) == straight
     assert straight[0]["model"] == straight[1]["model"]
 
@@ -261,9 +265,9 @@ def train_and_evaluate(context: Context, folder: str) -> dict[str, Any]:
         found["losses"].append(kit.evaluate(held, loss_fn)["loss"])
         for batch in kit.batches(samples(context.rank)):
             kit.step(loss_fn, batch)
-            own = digest(model.state_dict())
+            own = digest(kit._runtime.sync.state_dict()["local"])
             found["losses"].append(kit.evaluate(held, loss_fn)["loss"])
-            assert digest(model.state_dict()) == own, "evaluation leaves a rank's own model alone"
+            assert digest(kit._runtime.sync.state_dict()["local"]) == own, "evaluation leaves a rank's own model alone"
             found["own"].append(own)
     return found
 

@@ -3,6 +3,8 @@
 The parameter `seen` tallies the samples, so it shows whose progress a model contains.
 """
 
+import json
+
 import pytest
 import torch
 
@@ -54,6 +56,19 @@ def test_a_joiner_that_will_stream_receives_only_the_progress(open_run):
     assert (weights["seen"] < before_join / 2)[before_join < 0].all()
 
 
+def test_hosts_with_different_texts_stop_streaming(hosts):
+    for host, letters in enumerate(("abcdefgh", "stuvwxyz")):
+        folder = hosts.run(host).root.parents[1]
+        folder.mkdir()
+        (folder / "own.txt").write_text("".join(f"0{letter}1{letter}" for letter in letters) * 2000)
+    settings = "data.per_host=true", "data.path=own.txt", "run.steps=100", "snapshot.every=0", "eval.every=0"
+    hosts.train("2", DELAYED, *settings)
+    hosts.finish(0, 0, 1)
+
+    assert hosts.commands[0].stdout().count("every step now waits for its exchange") == 1
+    check_replicas([hosts.run(host) for host in (0, 1)])
+
+
 def test_a_sparse_level_survives_a_kill_and_the_return_of_the_host(open_run):
     sparse = next(level for level in all_levels() if level.keep and level.density < 1)
     open_run.invite(f"sync.codec={sparse}", "run.steps=150")
@@ -77,8 +92,16 @@ def test_a_sparse_level_survives_a_kill_and_the_return_of_the_host(open_run):
     assert step == 150 and loss_of(weights) < loss_of(plain_training(batches[:75]))
 
 
-def test_a_snapshot_gives_own_weights_and_the_best_gives_the_evaluated_ones(hosts, monkeypatch):
-    hosts.train("2", DELAYED, "snapshot.every=5", "snapshot.keep=5", "snapshot.keep_best=true")
+def relabel_as_released(snapshot):
+    """Remove the key that the snapshots of version 0.7 lack."""
+    state = json.loads((snapshot / rank_file(0)).read_text())
+    del state["obstacles"]
+    (snapshot / rank_file(0)).write_text(json.dumps(state))
+
+
+@pytest.mark.parametrize("keeps_best", [False, True])
+def test_a_snapshot_gives_the_evaluated_weights(hosts, monkeypatch, keeps_best):
+    hosts.train("2", DELAYED, "snapshot.every=5", "snapshot.keep=5", f"snapshot.keep_best={json.dumps(keeps_best)}")
     hosts.finish(0, 0, 1)
     run = hosts.run(0)
     monkeypatch.chdir(run.root.parents[1])
@@ -86,9 +109,9 @@ def test_a_snapshot_gives_own_weights_and_the_best_gives_the_evaluated_ones(host
 
     first_own_samples = expected_seen(batch[:2] for batch in global_batches(run, [2] * 10)) < 0
     shared = read_weights(published_path(run.snapshots, 10))["seen"]
-    own = load_trained(run.root).model.state_dict()["seen"]
-    assert (own[first_own_samples] < 0).all() and not (shared[first_own_samples] < 0).all()
-    best = evaluate_run(run.root, best=True, samples=4)
+    assert torch.equal(load_trained(run.root).model.state_dict()["seen"], shared)
+    assert not (shared[first_own_samples] < 0).all(), "an evaluation must not wait for a merge"
+    best = evaluate_run(run.root, best=keeps_best, samples=4)
     reported = {record.step: record.metrics["loss"] for record in records_of(run, EvalRecord)}
     assert best["step"] == 10 and best["metrics"]["loss"] == pytest.approx(reported[10], rel=1e-5)
 
@@ -105,6 +128,9 @@ def test_damaged_rank_files_give_other_weights_and_a_note(hosts, monkeypatch):
     index = read_index(snapshot.path)
     assert index
     state = snapshot.path / rank_file(0)
+    assert find_newest_weights(snapshot) == "model/" and not notes
+    relabel_as_released(snapshot.path)
+    assert find_newest_weights(snapshot) == "rank-0/sync/local/"
 
     def remove_tensors():
         for name in index.files(PER_RANK):

@@ -134,14 +134,18 @@ def find_replay_obstacle(step: Step, world_size: int) -> str | None:
     """Return why a step cannot be replayed, or None if it can."""
     if step.numbers["committed"] and not step.shared["covered"]:
         return f"step {step.step} used an exchange that the journal does not record"
+    if step.numbers.get("written"):
+        return f"the script changed the weights before step {step.step}"
     setting = step.shared.get("unrecorded")
     if step.numbers["committed"] and setting is not None:
         return f"step {step.step} was taken with a setting of the optimizer that the journal could not keep: {setting}"
     for rank, entry in step.entries.items():
         if entry.head["numbers"] != step.numbers:
             return f"rank {rank}'s record of step {step.step} differs from that of rank {next(iter(step.entries))}"
-    if not step.numbers["committed"]:
-        return None
+    return _find_missing_message(step, world_size) if step.numbers["committed"] else None
+
+
+def _find_missing_message(step: Step, world_size: int) -> str | None:
     blob_names = {name for entry in step.entries.values() for name in entry.blobs}
     for bucket in range(len(step.shared["buckets"])):
         for row in range(world_size):

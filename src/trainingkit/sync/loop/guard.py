@@ -100,6 +100,7 @@ class LoopGuard:
         traits: What this rank has found.
         agreed_traits: What all ranks know that any of them has found.
         written: The names of the parameters and masks that user code has written, until the ranks have aligned them.
+        writes: The number of writes so far.
         last_write: What the latest `reclaim` has adopted.
         steps: The number of steps so far.
     """
@@ -113,6 +114,7 @@ class LoopGuard:
         self.traits: set[Trait] = set()
         self.agreed_traits: set[Trait] = set()
         self.written: set[str] = set()
+        self.writes = 0
         self.last_write = WriteExtent.NONE
         self.steps = 0
         self._watched: _WatchedTensors | None = None
@@ -398,6 +400,7 @@ class LoopGuard:
         if 0 < self.steps - history.step < MIN_WRITE_INTERVAL or share_memory(self.parameters.values()):
             self.traits.add(Trait.WRITES_WEIGHTS)
         history.step = self.steps
+        self.writes += 1
         if not self.written:
             history.digest = baseline.summary.digest()
         self.written |= names

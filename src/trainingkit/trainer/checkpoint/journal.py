@@ -162,16 +162,22 @@ class JournalRecorder:
         if step != self._begun_after:
             self.begin(step, base_attempt=self._session.attempt)
 
-    def take_messages(self, step: int, result: StepResult) -> StepMessages | None:
+    def take_messages(self, step: int, result: StepResult, *, follows_write: bool = False) -> StepMessages | None:
         """Collect the messages of a committed or skipped step, or return None if the journal is paused.
 
         This is a collective if the model has buffers.
+
+        Args:
+            follows_write: Whether user code has changed the shared weights since the previous record.
         """
         if not self._writes:
             return None
         if self._collector.aligns:
             self._buffers.align()
         messages = self._collector.take_messages(result)
+        if follows_write:
+            gap = "follows a write to the weights, which the journal does not record"
+            messages = replace(messages, numbers={**messages.numbers, "written": True}, gap=gap)
         if messages.gap is not None:
             self._warn_once(step, messages.gap)
         return messages

@@ -57,6 +57,7 @@ class SaveCoordinator:
         weights: GuardDriver,
     ) -> None:
         self._weights = weights
+        self._recorded_writes = 0
         self._checkpointer = checkpointer
         self._journal = journal
         self._buffers = buffers
@@ -98,7 +99,11 @@ class SaveCoordinator:
     def journal_step(self, step: int, result: StepResult) -> None:
         """Write a step's journal record, or defer it if the rest of the script's loop body may change the state."""
         journal = self._journal
-        if journal is None or (messages := journal.take_messages(step, result)) is None:
+        if journal is None:
+            return
+        messages = journal.take_messages(step, result, follows_write=self._weights.writes > self._recorded_writes)
+        self._recorded_writes = self._weights.writes
+        if messages is None:
             return
 
         def write(loop_state: dict[str, Any]) -> None:

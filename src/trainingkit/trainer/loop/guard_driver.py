@@ -24,19 +24,20 @@ from trainingkit.compat.tensors import preserved_versions
 from trainingkit.core.errors import ConfigError
 from trainingkit.optim.trial_step import undoes_weight_changes
 from trainingkit.parallel.replica_sync import ReplicaSync
+from trainingkit.sync.codec_setting import SYNCHRONOUS_AUTO
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import Stream
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.loop.agreement import agree_on_findings
 from trainingkit.sync.loop.guard import WATCHED_STEPS, LoopGuard
-from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle
+from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle, read_traits
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.rng import preserved_random_state
 from trainingkit.trainer.state.train_state import TrainState
 
-SYNCHRONOUS_ADVICE = 'To exchange gradients instead, set sync.codec = "auto+synchronous".'
+SYNCHRONOUS_ADVICE = f'To exchange gradients instead, set sync.codec = "{SYNCHRONOUS_AUTO}".'
 CALLBACK_WRITES = "a callback changes the weights"
 
 
@@ -60,6 +61,9 @@ class GuardDriver:
         self._calls = _OutsideCalls(state)
         self._has_probed_optimizer = False
         self._is_closed = False
+        if state.driver.has_own_loop and isinstance(replicas, Synchronizer) and replicas.may_switch:
+            # For example, the script may step a second optimizer, which would get this rank's own gradients.
+            replicas.guard.traits.update(read_traits(replicas.gradients.ddp, [state.optimizer]))
 
     @property
     def guard(self) -> LoopGuard | None:
@@ -77,6 +81,11 @@ class GuardDriver:
         """Whether this rank has found something that the others may not know."""
         guard = self.guard
         return guard is not None and bool(guard.written or guard.traits - self._state.obstacles)
+
+    @property
+    def writes(self) -> int:
+        """The number of writes that this rank's guard has adopted."""
+        return 0 if self._guard is None else self._guard.writes
 
     def lend(self, *, is_mid_step: bool = False) -> None:
         """Give the model the shared weights, because user code is about to run."""

@@ -1,0 +1,162 @@
+"""What the trainer does with the guard's findings: its notices, and their effect after a resume or a rebuild."""
+
+import contextlib
+
+import pytest
+import torch
+
+import trainingkit as tk
+from support.generated_kit_loops import BATCH, Script, Traits, counting_streamed_steps
+from support.slow_link import pretend_link
+from support.small_runs import config, digest, events, open_rank
+from trainingkit.core.errors import ConfigError
+from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.loss import call_model
+from trainingkit.trainer.state.train_state import RECIPE_DRIVER
+
+STREAM = "stream(4, tau=3)|none"
+
+
+class Crash(Exception):
+    pass
+
+
+def train(context, folder, codec, steps, body, traits=Traits(), **options):  # noqa: B008
+    """Call `body(kit, script)` after each step. Return the weights, the number of streamed steps, and all notices."""
+    script = Script(traits, context.rank)
+    torch.manual_seed(1 + context.rank)
+    batches = [script.draw(BATCH, context.rank) for _ in range(steps)]
+    settings = config(run={"steps": steps}, sync={"codec": codec, "islands": "off"}, **options.pop("sections", {}))
+    with (
+        contextlib.suppress(Crash),
+        pretend_link(context, 200.0),
+        counting_streamed_steps() as streamed,
+        Kit(open_rank(context, folder), script.model, script.optimizer, settings, **options) as kit,
+    ):
+        for batch in kit.batches(batches):
+            kit.step(call_model, batch)
+            body(kit, script)
+    torch.distributed.barrier()
+    return digest(script.model.state_dict()), len(streamed), " ".join(text for *_, text in events(folder))
+
+
+def do_nothing(*_):
+    pass
+
+
+def decay(_kit, script):
+    script.model.head.weight.data.mul_(0.9)
+
+
+def predict(_kit, script):
+    script.validate(script.model)
+
+
+def rebuild(kit, _script):
+    if kit.step_number == 15:
+        kit.rebuild_runtime(lambda session: session)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec", [STREAM, "auto"])
+@pytest.mark.parametrize(("body", "reason"), [(decay, "changes the weights"), (predict, "calls the model")])
+def test_an_obstacle_is_reported_once_and_outlasts_a_resume_and_a_rebuild(pool, tmp_path, codec, body, reason):
+    first, second = pool.run(train, 2, tmp_path, codec, 14, body)
+    _, streamed, notices = first
+    assert first == second
+    assert 0 < streamed < 9 and notices.count(reason) == 1
+
+    for _, streamed, _ in pool.run(train, 2, tmp_path, codec, 24, rebuild):
+        assert streamed == 0
+
+
+@pytest.mark.long
+def test_every_keeps_its_result_and_warns(pool, tmp_path):
+    (expected, _, _), _ = pool.run(train, 2, tmp_path / "plain", "every(4)|none", 10, do_nothing)
+    (weights, _, notices), _ = pool.run(train, 2, tmp_path / "calls", "every(4)|none", 10, predict)
+    assert weights == expected
+    assert notices.count("Warning: local steps may harm the model") == 1
+
+
+def write_on_one_rank(kit, script):
+    if kit.step_number == 6 and kit.rank == 1:
+        script.model.head.weight.data.fill_(0.5)
+
+
+class RecordHead(tk.Callback):
+    def __init__(self):
+        self.saved = {}
+
+    def on_checkpoint(self, kit, step):
+        self.saved[step] = kit.model.head.weight.unique().tolist()
+
+
+def save_after_write(context, folder):
+    heads = RecordHead()
+    train(context, folder, STREAM, 8, write_on_one_rank, callbacks=[heads], sections={"snapshot": {"every": 6}})
+    return heads.saved[6]
+
+
+def test_a_snapshot_holds_what_one_rank_has_just_written(pool, tmp_path):
+    assert pool.run(save_after_write, 2, tmp_path) == [[0.5], [0.5]]
+
+
+def crash_and_resume(context, folder, habit):
+    def body(kit, script):
+        if habit is predict or kit.step_number == 7:
+            habit(kit, script)
+        if kit.step_number == 12:
+            torch.distributed.barrier()
+            raise Crash
+
+    sections = {"journal": {"steps": "squeezed"}}
+    train(context, folder, STREAM, 18, body, sections=sections)
+    return train(context, folder, STREAM, 18, do_nothing, sections=sections)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("habit", "last_step"), [(decay, 7), (predict, 12)])
+def test_a_replay_ends_at_a_write_and_restores_obstacles(pool, tmp_path, habit, last_step):
+    first, second = pool.run(crash_and_resume, 2, tmp_path, habit)
+    _, streamed, notices = first
+    assert first == second
+    assert f"Continuing after step {last_step}." in notices
+    assert (streamed == 0) == (habit is predict)
+
+
+def follow_advice(context, folder):
+    master = Traits(algorithm="master")
+    with pytest.raises(ConfigError, match="The optimizer MasterAdam") as refusal:
+        train(context, folder / "refused", STREAM, 10, do_nothing, master)
+    _, codec, _ = refusal.value.next_step.split('"')
+    return train(context, folder / "advised", codec, 10, do_nothing, master)[:2]
+
+
+@pytest.mark.long
+def test_the_advised_codec_trains_master_weights(pool, tmp_path):
+    (weights, streamed), (other_weights, _) = pool.run(follow_advice, 2, tmp_path)
+    assert weights == other_weights and streamed == 0
+
+
+class Rollback(tk.Callback):
+    def __init__(self):
+        self.seen = []
+
+    def on_step_end(self, kit, metrics):
+        self.seen.append(digest(kit.model.state_dict()))
+        if metrics.step == 8:
+            self.best = {name: weight.clone() for name, weight in kit.model.state_dict().items()}
+        if metrics.step == 12:
+            kit.model.load_state_dict(self.best)
+
+
+def train_as_recipe(context, folder):
+    rollback = Rollback()
+    weights, streamed, _ = train(context, folder, STREAM, 12, do_nothing, driver=RECIPE_DRIVER, callbacks=[rollback])
+    assert weights == digest(rollback.best) and streamed == 11
+    return rollback.seen
+
+
+def test_callbacks_of_a_recipe_read_and_write_the_shared_weights(pool, tmp_path):
+    first, second = pool.run(train_as_recipe, 2, tmp_path)
+    assert first == second
