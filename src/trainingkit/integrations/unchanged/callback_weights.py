@@ -3,7 +3,7 @@
 Between two merges, the shared weights lack the latest steps. The workers therefore merge before the callbacks of a step
 that is scheduled to evaluate or save, so that what a callback writes there is exactly what is evaluated or saved.
 
-The guard adopts what a callback writes, and `trainer/loop/guard_driver.py` acts on it. A `WriteReport` adds two rules
+The guard adopts what a callback writes, and `trainer/state/guard_driver.py` acts on it. A `WriteReport` adds two rules
 that hold only for a Trainer. The first write already rules out local steps. Under a named codec, pruning the same
 weights on all workers does not count as a write, and so waits for nothing.
 """

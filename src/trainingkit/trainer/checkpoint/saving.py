@@ -25,9 +25,9 @@ from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, probe
 from trainingkit.trainer.checkpoint.replay import RATES_KEY, ReplayResult, unscheduled_rates
-from trainingkit.trainer.loop.guard_driver import GuardDriver
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.data_position import data_digest
+from trainingkit.trainer.state.guard_driver import GuardDriver
 from trainingkit.trainer.state.lr_schedule import PlateauSchedule
 from trainingkit.trainer.state.rng import generator_states, preserved_random_state
 from trainingkit.trainer.state.step_result import StepResult

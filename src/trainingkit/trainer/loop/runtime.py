@@ -31,7 +31,6 @@ from trainingkit.trainer.checkpoint.resume import RollbackPlanner, StartPoint, b
 from trainingkit.trainer.checkpoint.saving import SaveCoordinator
 from trainingkit.trainer.loop.build import make_replica_sync
 from trainingkit.trainer.loop.faults import FaultGuard
-from trainingkit.trainer.loop.guard_driver import GuardDriver
 from trainingkit.trainer.loop.guards import make_guards
 from trainingkit.trainer.loop.host_summary import HostSummary
 from trainingkit.trainer.loop.late_update import LateUpdate
@@ -42,6 +41,7 @@ from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.control import Collectives, Control, StopRequest, message_lag
+from trainingkit.trainer.state.guard_driver import GuardDriver
 from trainingkit.trainer.state.rng import random_state, set_random_state
 from trainingkit.trainer.state.train_state import TrainState
 

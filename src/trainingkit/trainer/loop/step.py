@@ -31,7 +31,6 @@ from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, start_probe
 from trainingkit.trainer.loop.accumulation import Accumulator, GradientSource
 from trainingkit.trainer.loop.faults import FaultGuard
-from trainingkit.trainer.loop.guard_driver import GuardDriver
 from trainingkit.trainer.loop.guards import COMMIT, NeighborGuard, Retry, StepGuard, Verdict
 from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loop.loss_source import LossSource
@@ -48,6 +47,7 @@ from trainingkit.trainer.state.control import (
     StopRequest,
     message_lag,
 )
+from trainingkit.trainer.state.guard_driver import GuardDriver
 from trainingkit.trainer.state.step_result import Attempt, StepResult
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import clear_gradients

@@ -117,7 +117,7 @@ class TrainState:
         recent_norms: The norm and the loss weight of this rank's latest accepted gradients (`loop/faults.py`).
         recent_slopes: Their norms per unit of loss.
         is_updating: Whether the model, the optimizer and the counters may belong to different steps at the moment.
-        obstacles: What the ranks have agreed rules out local steps (`loop/guard_driver.py`).
+        obstacles: What the ranks have agreed rules out local steps (`state/guard_driver.py`).
         reported_obstacle: The consequence of those that the user was last told, or "".
     """
 
