@@ -20,6 +20,8 @@ AGREED = "agreed"
 """The key of the global model and the outer optimizer's state, under local steps."""
 CORRECTION = "correction"
 """The key of a rank's measurements for the learning-rate correction of `stream`."""
+PULL = "pull"
+"""The key of a rank's measurements of whether the ranks pull apart. Version 0.7 and earlier did not store it."""
 GRADIENTS_KEY = "gradients"
 """The key of the gradient synchronizer's state, in a run that switched to local steps (`Synchronizer`)."""
 
@@ -53,6 +55,7 @@ ENTRIES: Mapping[str, Scope] = {
     "abandoned": Scope.RANK | Scope.PARAMETERS,
     "landed": Scope.RANK,
     CORRECTION: Scope.RANK,
+    PULL: Scope.RANK | Scope.PARAMETERS,
 }
 
 

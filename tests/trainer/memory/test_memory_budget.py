@@ -214,9 +214,9 @@ def _train_with_local_steps(context: Context, budget: str | None) -> tuple[list[
     settings += [f"memory.budget='{budget}'"] if budget else []
     launch, live, digests = Fragment.launch, [], []
 
-    def count_gradients_and_launch(fragment: Fragment, **options) -> bool:
+    def count_gradients_and_launch(fragment: Fragment, meter, **options) -> bool:
         live.append(sum(parameter.grad is not None for parameter in fragment.parameters()))
-        return launch(fragment, **options)
+        return launch(fragment, meter, **options)
 
     class WeightDigestRecorder(tk.Callback):
         def on_train_end(self, kit: Kit, status: str) -> None:

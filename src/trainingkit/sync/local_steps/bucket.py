@@ -32,7 +32,6 @@ from trainingkit.kernels import new_flag
 from trainingkit.sync.every import FINAL_CODEC, Every, Stream, is_sparse_stream
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
-from trainingkit.sync.local_steps.pull import PullMeter
 from trainingkit.sync.local_steps.slices import (
     WeightSlice,
 )
@@ -40,6 +39,9 @@ from trainingkit.sync.transport import RoundTransport
 
 CHECKSUM_ELEMENTS = 64
 """Number of elements per bucket that the checksum covers."""
+
+Sampler = Callable[["ModelBucket", torch.Tensor], None]
+"""Reads a flat tensor of a bucket before it is overwritten (`pull.PullMeter`)."""
 
 
 class ModelBucket:
@@ -73,7 +75,6 @@ class ModelBucket:
         recomputes: bool = False,
     ) -> None:
         self.slices = slices
-        self.pull = PullMeter()
         self._every = every
         self._wire = wire
         self.sizes = {key: piece.values.numel() for key, piece in slices.items()}
@@ -134,13 +135,14 @@ class ModelBucket:
         for parameter, view in self.views(to_device(flat, self._model_device)):
             parameter.copy_(view)
 
-    def compute_update(self) -> torch.Tensor:
+    def compute_update(self, sample: Sampler) -> torch.Tensor:
         """Compute the update, global minus local weights. Return its minimum and maximum, to check for NaN and Inf."""
         self._sends_zeros = False
         local = self._copy_local()
         if self._every.lag:
             self.launched = local.clone()
         delta = self._subtract_from_global(local)
+        sample(self, delta)
         self.delta = None if self._recomputes else delta
         return torch.stack(delta.aminmax()) if delta.numel() else delta
 
@@ -295,9 +297,11 @@ class ModelBucket:
             assert self._wire is not None
             load_residuals(part, self._wire.owner, ResidualState(own={name: zeros}, answer={name: [(0, zeros)]}))
 
-    def apply(self) -> None:
+    def apply(self, sample: Sampler | None) -> None:
         """Take the outer step and update the local weights, keeping any steps taken since the sync round started."""
         mean = self.mean()
+        if sample is not None:
+            sample(self, mean)
         launched = self.launched
         self.release()
         outer_step(self.global_weights, mean, self.momentum, self._every)
@@ -305,7 +309,6 @@ class ModelBucket:
             self.write(self.global_weights)
             return
         self.add_to_local(torch.sub(self.global_weights, launched, out=mean))
-        self.pull.record(mean)
 
     def find_written(self) -> torch.Tensor:
         """Return a flat mask of the elements that user code has changed, in a model that held the global weights."""

@@ -17,6 +17,7 @@ from trainingkit.models.parameters import is_tied
 from trainingkit.sync.every import Every, Stream
 from trainingkit.sync.footprint import recomputes_rounds
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
+from trainingkit.sync.local_steps.pull import PullMeter
 from trainingkit.sync.local_steps.slices import (
     WeightSlice,
     find_slice,
@@ -64,6 +65,7 @@ class Fragment:
         sizes = {key: piece.values.numel() for key, piece in slices.items()}
         self._every = every
         self.all_agree = all_agree
+        self.period = every.steps
         self.offset = offset
         self.names = list(slices)
         self.tokens = 0.0
@@ -122,7 +124,7 @@ class Fragment:
         if self._every.kept_fraction:
             self.count(self.weight)
 
-    def launch(self, *, is_final: bool = False) -> bool:
+    def launch(self, meter: PullMeter, *, is_final: bool = False) -> bool:
         """Start a sync round. See `ModelBucket.launch` for `is_final`.
 
         Returns:
@@ -130,7 +132,7 @@ class Fragment:
         """
         assert not self.in_flight
         self.trim_heap()
-        finite = self.all_agree(all_finite(bucket.compute_update() for bucket in self.buckets))
+        finite = self.all_agree(all_finite(bucket.compute_update(meter.record_update) for bucket in self.buckets))
         if not finite:
             self.reset_to_global()
             for bucket in self.buckets:
@@ -144,6 +146,7 @@ class Fragment:
         self.loaded = False
         for bucket in self.buckets:
             bucket.launch(is_final=is_final)
+        meter.evaluate()
         return finite
 
     def receive(self) -> bool:
@@ -181,11 +184,11 @@ class Fragment:
             bucket.release()
         return launched
 
-    def apply(self) -> None:
+    def apply(self, meter: PullMeter) -> None:
         """Apply the received sync round to the global and local weights."""
         assert self._received
         for bucket in self.buckets:
-            bucket.apply()
+            bucket.apply(meter.record_result if self.weight else None)  # An idle rank only follows the others.
         self.in_flight = False
         self._received = False
         self.trim_heap()

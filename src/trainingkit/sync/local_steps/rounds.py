@@ -27,7 +27,7 @@ from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.bucket_parts import BucketPart
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
-from trainingkit.sync.local_steps.pull import MAX_COSINE
+from trainingkit.sync.local_steps.pull import PullMeter
 from trainingkit.sync.parameters import ignored_parameters
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
@@ -59,6 +59,7 @@ class Rounds:
         costs: Collects waiting times and messages for the user.
 
     Attributes:
+        pull: Measures whether the ranks pull apart.
         started: Number of rounds started, summed over fragments.
         tap: Optional callback that records each round before it is applied (`sync.protocols.RoundMessages`).
         observer: Is told when rounds start and end.
@@ -68,7 +69,7 @@ class Rounds:
         self, fragments: Sequence[Fragment], module: nn.Module | None, optimizers: Sequence[Optimizer], costs: StepCosts
     ) -> None:
         self.fragments = tuple(fragments)
-        self.is_pulled_apart = False
+        self.pull = PullMeter(self.buckets, optimizers, self.fragments[0].period)
         self.started = 0
         self.tap: RoundTap | None = None
         self.observer: RoundObserver | None = None
@@ -85,6 +86,7 @@ class Rounds:
         """Count a finished step with this rank's weight in it. This sends nothing, so a lost peer cannot prevent it."""
         for fragment in self.fragments:
             fragment.count(weight)
+        self.pull.count_step()
 
     def step_done(self, steps: int) -> None:
         """Apply and start the sync rounds that are due after `steps` counted steps."""
@@ -95,7 +97,6 @@ class Rounds:
                 self._launch_round(fragment)
             if fragment.is_due:
                 self._wait_and_apply(fragment)
-        self.is_pulled_apart |= sum(bucket.pull.cosine - MAX_COSINE for bucket in self.buckets) > 0
 
     def reset_non_finite(self) -> None:
         """Reset every fragment that contains NaN or Inf to the global model."""
@@ -210,7 +211,7 @@ class Rounds:
         if self.observer is not None:
             self.observer.before_launch(fragment)
         self.started += 1
-        if not fragment.launch(is_final=is_final):
+        if not fragment.launch(self.pull, is_final=is_final):
             self._report_reset(fragment, since)
 
     def _wait_and_apply(self, fragment: Fragment) -> None:
@@ -222,7 +223,7 @@ class Rounds:
             number = self.fragments.index(fragment)
             rows = tuple(bucket.messages for bucket in fragment.buckets)
             self.tap(FragmentMessages(number, rows, fragment.since if fragment.loaded else None))
-        fragment.apply()
+        fragment.apply(self.pull)
         if self.observer is not None:
             self.observer.after_apply(fragment)
 

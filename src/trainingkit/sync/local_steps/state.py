@@ -6,6 +6,7 @@
     fragments    per fragment: the keys of its slices, the weight and steps since its last round, the round in flight,
                  and the residual lost to decay
     correction   under `stream`, what this rank has measured for its learning rate (`lr_correction`)
+    pull         what this rank has measured of a pull away from the others (`pull`)
     update       this rank's residuals `own` and `answer` (`sync.gradients.residuals`), in parameter units
     local        this rank's weights
     launched     this rank's weights when the round in flight started, in fp32
@@ -50,7 +51,7 @@ from trainingkit.sync.local_steps.slices import (
     parse_key,
     select,
 )
-from trainingkit.sync.state import CORRECTION, GRADIENTS_KEY, SyncState
+from trainingkit.sync.state import CORRECTION, GRADIENTS_KEY, PULL, SyncState
 
 Tensors = dict[str, torch.Tensor]
 
@@ -195,7 +196,7 @@ def redistribute(states: Sequence[SavedState], *, alone: bool) -> dict[str, Any]
         by_bucket = zip(*(counts.get("decayed", ()) for counts in by_rank), strict=True)
         fragments.append({**by_rank[0], "tokens": 0.0, "decayed": [statistics.fmean(each) for each in by_bucket]})
     return {
-        **{name: value for name, value in states[0].items() if name not in (GRADIENTS_KEY, CORRECTION)},
+        **{name: value for name, value in states[0].items() if name not in (GRADIENTS_KEY, CORRECTION, PULL)},
         **others,
         "fragments": fragments,
         "update": {"own": {} if alone else residuals, "answer": {}},

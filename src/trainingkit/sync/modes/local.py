@@ -43,7 +43,7 @@ from trainingkit.sync.local_steps.state import GRADIENTS_KEY, check_model, colle
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.protocols import FragmentMessages, RoundMessages, RoundTap
 from trainingkit.sync.script.loop_checks import check_weight
-from trainingkit.sync.state import CORRECTION
+from trainingkit.sync.state import CORRECTION, PULL
 from trainingkit.sync.transport import RoundTransport
 
 EXCHANGE_OFF = "_trainingkit_exchange_off"
@@ -119,7 +119,7 @@ class LocalMode(Mode):
     @property
     def is_pulled_apart(self) -> bool:
         """Whether sync rounds have kept correcting this rank in one direction. It stays true, and ranks may differ."""
-        return self.schedule.is_pulled_apart
+        return self.schedule.pull.is_pulled_apart
 
     def begin(self) -> None:
         """Start a step."""
@@ -261,7 +261,11 @@ class LocalMode(Mode):
         counts: dict[str, Any] = {"steps": self.steps, "rounds": self.rounds, "detached": self.detached}
         if self.correction is not None:
             counts[CORRECTION] = self.correction.state_dict()
-        return {**counts, **collect_state_views(self.fragments, self.spec, self.owner)}
+        return {
+            **counts,
+            PULL: self.schedule.pull.state_dict(),
+            **collect_state_views(self.fragments, self.spec, self.owner),
+        }
 
     def rest(self) -> None:
         """Wait for sync rounds in flight. They are still applied at their scheduled step."""
@@ -338,6 +342,7 @@ class LocalMode(Mode):
             self.schedule.started = state_dict["rounds"]
             if "replaced" in state_dict:
                 self.schedule.adopt_replaced(set(state_dict["replaced"]))
+        self.schedule.pull.load_state_dict(state_dict.get(PULL, {}))
         if was_detached(state_dict) and not local_steps:
             log_detached(state_dict)
         self.detached = was_detached(state_dict) and local_steps
