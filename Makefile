@@ -217,7 +217,7 @@ bench-chaos-tunnel: BENCH = chaos --parts tunnel,relay
 bench-chaos-overnight bench-chaos-overnight-plain: BENCH = chaos --parts $(*:chaos-%=%)
 bench-network-auto-%: BENCH = network --codec auto --link $(*:network-auto-%=%) --contenders plain --rounds 8 --minutes 3 --loss-steps 0
 
-bench-streaming: $(VENV)/.runtime ## measure what a streamed step is worth on ten small tasks
+bench-streaming: $(VENV)/.runtime ## measure what a streamed step is worth on twelve small tasks
 	@$(BIN)/trainingkit bench streaming --json $(RESULTS)/streaming.json $(ARGS)
 
 # A benchmark in parts runs all of them, one at a time, and fails if any part does.

@@ -1,8 +1,10 @@
 """`bench streaming` trains under `launch`, converts metrics into steps, and resumes its result."""
 
 import pytest
+import torch
 
 from trainingkit.bench.suite.streaming import BENCHMARK, StreamingSettings, interpolate_worth
+from trainingkit.bench.suite.streaming.runs import find_last_local_step
 from trainingkit.core.errors import ConfigError
 
 
@@ -19,6 +21,11 @@ def test_invalid_options_are_refused(options):
         StreamingSettings.from_options(options)
 
 
+@pytest.mark.parametrize(("norms", "step"), [([1, 1, 1, 1], None), ([1, 2, 1, 2], None), ([1, 2, 2, 1], 3)])
+def test_streaming_has_ended_if_gradients_agree_again(norms, step):
+    assert find_last_local_step(torch.ones(4), torch.tensor(norms)) == step
+
+
 @pytest.mark.long
 def test_streaming_is_compared_with_stored_ddp_runs(tmp_path):
     options = {"json_": tmp_path / "result.json", "tasks": ("field",), "seeds": 1}
@@ -27,4 +34,4 @@ def test_streaming_is_compared_with_stored_ddp_runs(tmp_path):
     assert result.origins[:-1] == baseline.origins
     (row,) = result.rows
     assert row["ddp"] != row["metric"] < row["short_ddp"] < 5
-    assert [check.value for check in result.checks] == [row["worth"]] * 2
+    assert [check.value for check in result.checks] == [row["worth"], row["worth"], 0]

@@ -3,9 +3,10 @@
 A run's worth is the share of its steps with which DDP ends equally well. It is interpolated between complete DDP runs
 with all of the steps and with 75% of them. Unchanged scripts train under `trainingkit launch`, or under
 `trainingkit train SCRIPT` for the chat tasks. The weights that they save are evaluated.
+In the tasks `classes` and `languages`, each rank has another kind of data. Streaming should end there, and only there.
 
-Most tasks need the Debian packages dataset-fashion-mnist and wordnet-base, and three download a small model.
-The default takes about ten minutes. With --json, the same command resumes, and other commands add to the result.
+Most tasks need the Debian packages dataset-fashion-mnist, wordnet-base or fortunes-de. Three download a small model.
+The default takes about 20 minutes. With --json, the same command resumes, and other commands add to the result.
 
 Examples:
   trainingkit bench streaming --json streaming.json
@@ -30,7 +31,9 @@ from trainingkit.bench.suite.streaming.settings import (
     RIVALS,
     SHORT_DDP,
     SHORT_SHARE,
+    SPLIT_TASKS,
     TRAINER_TASKS,
+    Outcome,
     StreamingSettings,
 )
 from trainingkit.core.status import Status
@@ -44,6 +47,7 @@ TRAINER_LEVEL = next(str(level) for level in LOCAL_STEP_LEVELS if level.bits_per
 NOTES = [
     "Metrics are means over the seeds, and lower is better. The lowest and highest worth are those of single seeds.",
     "A worth below 0.75 or above 1 is extrapolated. It is missing if DDP's longer run ended no better.",
+    "`ended` counts the seeds in which streaming ended early, and `ended_at` lists those steps.",
 ]
 Row = dict[str, Any]
 
@@ -63,8 +67,8 @@ def measure(settings: StreamingSettings, context: Context) -> MeasurementStore:
     for number, method in enumerate(methods):
         missing = [case for case in cases if not _is_stored(store, case.name, method)]
         context.show(Status("training", number / len(methods), text=f"{len(missing)} runs with {method}"))
-        for case, metric in runs.train(missing, method, settings):
-            store.add(case.name, method, metric)
+        for case, outcome in runs.train(missing, method, settings):
+            store.add(case.name, method, outcome)
     return store
 
 
@@ -77,7 +81,12 @@ def _is_stored(store: MeasurementStore, case: str, method: str) -> bool:
 
 
 def _unpack(result: Result) -> Cases:
-    return {case: (work, result.facts["runs"][case]) for case, work in result.facts["work"].items()}
+    cases = {}
+    for case, work in result.facts["work"].items():
+        endings = result.facts.get("ended_at", {}).get(case, {})  # Until version 0.7, streaming never ended.
+        metrics = result.facts["runs"][case]
+        cases[case] = work, {method: Outcome(metric, endings.get(method)) for method, metric in metrics.items()}
+    return cases
 
 
 def interpolate_worth(metric: float, ddp: float, short_ddp: float) -> float | None:
@@ -95,18 +104,21 @@ def interpolate_worth(metric: float, ddp: float, short_ddp: float) -> float | No
 
 def summarize(_settings: StreamingSettings, store: MeasurementStore) -> Result:
     """Return one row per task and method."""
-    grouped: dict[tuple[str, str], list[Mapping[str, float]]] = {}
-    for case, metrics in store.cases.items():
-        for method in metrics.keys() - {DDP, SHORT_DDP}:
-            grouped.setdefault((method, store.work[case]["task"]), []).append(metrics)
+    grouped: dict[tuple[str, str], list[Mapping[str, Outcome]]] = {}
+    facts: dict[str, Any] = {"work": store.work, "runs": {}, "ended_at": {}}
+    for case, outcomes in store.cases.items():
+        facts["runs"][case] = {method: run.metric for method, run in outcomes.items()}
+        facts["ended_at"][case] = {method: run.ended_at for method, run in outcomes.items() if method not in RIVALS}
+        for method in outcomes.keys() - {DDP, SHORT_DDP}:
+            grouped.setdefault((method, store.work[case]["task"]), []).append(outcomes)
     rows = [_compare_with_ddp(task, method, seeds) for (method, task), seeds in sorted(grouped.items())]
-    facts = {"work": store.work, "runs": store.cases}
     return make_result(BENCH, checks=_check_goals(rows), rows=rows, facts=facts, notes=NOTES, command=store.commands())
 
 
-def _compare_with_ddp(task: str, method: str, seeds: list[Mapping[str, float]]) -> Row:
-    metric, ddp, short_ddp = (fmean(seed[name] for seed in seeds) for name in (method, DDP, SHORT_DDP))
-    ratios = [seed[method] / seed[DDP] for seed in seeds]
+def _compare_with_ddp(task: str, method: str, seeds: list[Mapping[str, Outcome]]) -> Row:
+    metric, ddp, short_ddp = (fmean(seed[name].metric for seed in seeds) for name in (method, DDP, SHORT_DDP))
+    ratios = [seed[method].metric / seed[DDP].metric for seed in seeds]
+    endings = [seed[method].ended_at for seed in seeds if seed[method].ended_at is not None]
     return {
         "task": task,
         "method": method,
@@ -117,16 +129,15 @@ def _compare_with_ddp(task: str, method: str, seeds: list[Mapping[str, float]]) 
         "worth": interpolate_worth(metric, ddp, short_ddp),
         "lowest": interpolate_worth(max(ratios) * ddp, ddp, short_ddp),
         "highest": interpolate_worth(min(ratios) * ddp, ddp, short_ddp),
+        "ended": len(endings),
+        "ended_at": ", ".join(map(str, endings)),
     }
 
 
 def _check_goals(rows: list[Row]) -> list[Check]:
-    worths = {
-        row["task"]: row["worth"]
-        for row in rows
-        if row["method"] == _default_level(row["task"]) and row["worth"] is not None
-    }
-    goals = []
+    rows = [row for row in rows if row["method"] == _default_level(row["task"])]
+    worths = {row["task"]: row["worth"] for row in rows if row["worth"] is not None}
+    goals = [(f"{task}_worth", worths.pop(task), ">= 0.75") for task in SPLIT_TASKS if task in worths]
     if CHAT in worths:
         goals.append(("chat_worth", worths.pop(CHAT), ">= 0.95"))
     if FULL_CHAT in worths:
@@ -134,7 +145,10 @@ def _check_goals(rows: list[Row]) -> list[Check]:
     if worths:
         goals.append(("median_worth", median(worths.values()), ">= 0.92"))
         goals.append(("lowest_worth", min(worths.values()), ">= 0.8"))
-    return [make_check(name, value, goal) for name, value, goal in goals]
+    checks = [make_check(name, value, goal) for name, value, goal in goals]
+    if endings := [row["ended"] for row in rows if row["task"] not in SPLIT_TASKS]:
+        checks.append(make_check("shuffled_runs_ended", sum(endings), "<= 0", unit="runs"))
+    return checks
 
 
 BENCHMARK = Benchmark(StreamingSettings, measure, summarize, smallest="--tasks field --seeds 1")

@@ -13,8 +13,17 @@ from torch.nn.parallel import DistributedDataParallel
 from trainingkit.bench.suite.streaming.tasks import TASKS, Task
 
 
-def train(name: str, seed: int, options: argparse.Namespace) -> Task:
-    """Build and train one task. All ranks must call this."""
+def norms_file(case: str, rank: int) -> str:
+    """Return the name of the file with a rank's gradient norms."""
+    return f"{case}-norms-{rank}"
+
+
+def train(name: str, seed: int, options: argparse.Namespace) -> tuple[Task, torch.Tensor]:
+    """Build and train one task. All ranks must call this.
+
+    Returns:
+        The task, and the norm of one gradient in each step. It differs between ranks exactly in local steps.
+    """
     torch.default_generator.manual_seed(seed)
     task = TASKS[name]()
     model = DistributedDataParallel(task.model, bucket_cap_mb=100)  # PowerSGD's hook needs a single bucket on Gloo.
@@ -24,17 +33,20 @@ def train(name: str, seed: int, options: argparse.Namespace) -> Task:
         model.register_comm_hook(state, powerSGD_hook)
     steps = round(options.length * task.steps)
     peak_lr = options.lr_scale * task.optimizer.defaults["lr"]
+    watched = task.optimizer.param_groups[-1]["params"][-1]
+    norms = []
     for step in range(steps):
         torch.default_generator.manual_seed((seed + 1) * 10**6 + 100 * step + dist.get_rank())
         task.optimizer.zero_grad()
         task.loss(model).backward()
+        norms.append(watched.grad.norm())
         if task.max_norm is not None:
             torch.nn.utils.clip_grad_norm_(model.parameters(), task.max_norm)
         for group in task.optimizer.param_groups:
             group["lr"] = peak_lr * task.schedule((step + 0.5) / steps)
         task.optimizer.step()
         task.after_step()
-    return task
+    return task, torch.stack(norms)
 
 
 def main() -> None:
@@ -49,7 +61,8 @@ def main() -> None:
     dist.init_process_group("gloo")
     for case in options.cases:
         name, _, seed = case.partition("-")
-        task = train(name, int(seed), options)
+        task, norms = train(name, int(seed), options)
+        torch.save(norms, norms_file(case, dist.get_rank()))
         if dist.get_rank() == 0:
             torch.save(task.saved_model.state_dict(), case)
         dist.barrier()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
+import json
 import subprocess
 import sys
 import tempfile
@@ -20,11 +22,13 @@ from trainingkit.bench.suite.streaming.settings import (
     SHORT_DDP,
     SHORT_SHARE,
     TRAINER_TASKS,
+    Outcome,
     StreamingSettings,
 )
-from trainingkit.bench.suite.streaming.tasks import DATA, TASKS
+from trainingkit.bench.suite.streaming.tasks import TASKS, TASKS_BY_DATASET
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.sync.codec_setting import NO_CODEC
+from trainingkit.sync.loop.traits import Trait
 
 
 class Case(NamedTuple):
@@ -41,12 +45,12 @@ class Case(NamedTuple):
 
 def check_datasets(tasks: Iterable[str]) -> None:
     """Raise ConfigError if the dataset of a task is not installed."""
-    for task in tasks:
-        if task in DATA and not DATA[task].exists():
+    for task, (path, users) in itertools.product(tasks, TASKS_BY_DATASET.items()):
+        if task in users and not path.exists():
             raise ConfigError(
-                f"The task `{task}` needs {DATA[task]}.",
+                f"The task `{task}` needs {path}.",
                 field="--tasks",
-                next_step="Run `apt-get install dataset-fashion-mnist wordnet-base`.",
+                next_step="Run `apt-get install dataset-fashion-mnist wordnet-base fortunes-de`.",
             )
 
 
@@ -63,8 +67,8 @@ def describe_work(case: Case, settings: StreamingSettings) -> dict[str, Any]:
     return work
 
 
-def train(cases: Sequence[Case], method: str, settings: StreamingSettings) -> Iterator[tuple[Case, float]]:
-    """Yield the final metric of each case. The DDP tasks share one launch, because most train for only seconds."""
+def train(cases: Sequence[Case], method: str, settings: StreamingSettings) -> Iterator[tuple[Case, Outcome]]:
+    """Yield the outcome of each case. The DDP tasks share one launch, because most train for only seconds."""
     codec = NO_CODEC if method in RIVALS else method
     options = [f"--length={SHORT_SHARE if method == SHORT_DDP else 1}", f"--lr-scale={settings.lr_scale}"]
     if method == POWERSGD:
@@ -76,17 +80,27 @@ def train(cases: Sequence[Case], method: str, settings: StreamingSettings) -> It
             yield case, _train_chat(case, codec, options, settings)
 
 
-def _launch(cases: Sequence[Case], codec: str, options: Sequence[str]) -> Iterator[tuple[Case, float]]:
+def _launch(cases: Sequence[Case], codec: str, options: Sequence[str]) -> Iterator[tuple[Case, Outcome]]:
     with tempfile.TemporaryDirectory() as folder:
         names = [case.name for case in cases]
         _run(["launch", "--nproc-per-node=2", f"--codec={codec}", "--", ddp_script.__file__, *options, *names], folder)
         for case in cases:
             task = TASKS[case.task]()
             task.saved_model.load_state_dict(torch.load(Path(folder, case.name), weights_only=True))
-            yield case, task.evaluate()
+            files = [Path(folder, ddp_script.norms_file(case.name, rank)) for rank in range(2)]
+            norms = [torch.load(file, weights_only=True) for file in files]
+            yield case, Outcome(task.evaluate(), find_last_local_step(*norms))
 
 
-def _train_chat(case: Case, codec: str, options: Sequence[str], settings: StreamingSettings) -> float:
+def find_last_local_step(first: torch.Tensor, second: torch.Tensor) -> int | None:
+    """Return the step after which two ranks' gradient norms became equal again, counted from 1, or None."""
+    local_steps = (first != second).nonzero().flatten() + 1
+    if not len(local_steps) or local_steps[-1] == len(first):
+        return None
+    return int(local_steps[-1])
+
+
+def _train_chat(case: Case, codec: str, options: Sequence[str], settings: StreamingSettings) -> Outcome:
     from trainingkit.bench.suite.streaming import chat_script
 
     assert settings.data is not None
@@ -99,7 +113,17 @@ def _train_chat(case: Case, codec: str, options: Sequence[str], settings: Stream
     with tempfile.TemporaryDirectory() as folder:
         command = ["train", chat_script.__file__, "--workers=2", "--set", f"sync.codec={codec!r}"]
         _run([*command, "--", model, str(data), *options], folder)
-        return chat_script.evaluate(model, data, Path(folder, chat_script.SAVED), is_full=is_full)
+        metric = chat_script.evaluate(model, data, Path(folder, chat_script.SAVED), is_full=is_full)
+        return Outcome(metric, _find_reported_pull(Path(folder)))
+
+
+def _find_reported_pull(folder: Path) -> int | None:
+    """Return the step at which the run in this folder has reported that its ranks pull apart, or None."""
+    (metrics,) = folder.rglob("metrics/rank-0.jsonl")
+    for line in metrics.read_text(encoding="utf-8").splitlines():
+        if Trait.PULLED_APART.clause in line:
+            return json.loads(line)["step"]
+    return None
 
 
 def _run(arguments: Sequence[str], folder: str) -> None:

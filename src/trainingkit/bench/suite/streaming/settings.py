@@ -1,9 +1,9 @@
-"""The options of `bench streaming`, and the names of its tasks and rivals."""
+"""The options of `bench streaming`, the names of its tasks and rivals, and the outcome of a run."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, NamedTuple, Self
 
 from pydantic import Field, model_validator
 
@@ -20,7 +20,17 @@ SHORT_SHARE = 0.75
 CHAT = "chat"
 FULL_CHAT = "chat-full"
 TRAINER_TASKS = (CHAT, FULL_CHAT)
-LAUNCHED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
+SHUFFLED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
+SPLIT_TASKS = ("classes", "languages")
+"""Each rank of these tasks has another kind of data, so streaming should end."""
+LAUNCHED_TASKS = (*SHUFFLED_TASKS, *SPLIT_TASKS)
+
+
+class Outcome(NamedTuple):
+    """The metric of a run's saved weights, and the step at which streaming ended, if it ended early."""
+
+    metric: float
+    ended_at: int | None = None
 
 
 class StreamingSettings(Settings):

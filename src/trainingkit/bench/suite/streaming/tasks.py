@@ -11,18 +11,20 @@ import itertools
 import math
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss, normalize, scaled_dot_product_attention
 
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 WORDNET_NOUNS = Path("/usr/share/wordnet/data.noun")
+GERMAN_QUOTATIONS = Path("/usr/share/games/fortunes/de/zitate")
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 PYTHIA = "EleutherAI/pythia-14m"
 
@@ -266,9 +268,11 @@ def lora() -> Task:
 def gpt() -> Task:
     """Learn WordNet's characters from scratch, with nanoGPT's optimizer and schedule. The metric is the loss."""
     definitions, _ = _read_definitions()
-    text = torch.frombuffer(bytearray("|".join(definitions).encode()), dtype=torch.uint8)
-    printable = (text.long() - ord(" ")).clamp(0, 95)
-    held_out, training = printable.unfold(0, 17, 16).tensor_split([512])
+    held_out, training = _character_rows(definitions).tensor_split([512])
+    return _character_task(_language_loss(16, training), held_out)
+
+
+def _character_task(loss: Callable[[nn.Module], Tensor], held_out: Tensor) -> Task:
     model = _Gpt(vocabulary=96, positions=16, width=48)
     groups = [
         {"params": [weight for weight in model.parameters() if weight.dim() == 1], "weight_decay": 0.0},
@@ -277,7 +281,7 @@ def gpt() -> Task:
     return Task(
         model,
         torch.optim.AdamW(groups, 3e-3, betas=(0.9, 0.95), fused=True),
-        _language_loss(16, training),
+        loss,
         lambda: _next_token_loss(model, held_out),
         steps=500,
         max_norm=1.0,
@@ -301,11 +305,34 @@ def finetune() -> Task:
     )
 
 
-TASKS = {
-    build.__name__: build for build in (diffusion, convnet, contrastive, wide, lstm, field, towers, lora, gpt, finetune)
+def classes() -> Task:
+    """Classify Fashion-MNIST with an MLP, where each rank has five of the ten classes. The metric is the loss."""
+    images, labels = _read_fashion("train")
+    losses = [_classification_loss(32, images[is_own], labels[is_own]) for is_own in (labels < 5, labels >= 5)]
+    model = _mlp(196, 256, 128, 10)
+
+    def metric() -> Tensor:
+        held_out, targets = _read_fashion("t10k")
+        return cross_entropy(model(held_out), targets)
+
+    return Task(model, _adamw(model, 3e-3), _loss_by_rank(losses), metric, steps=500)
+
+
+def languages() -> Task:
+    """Train the model of `gpt`, where one rank reads English and the other German. The metric is the loss on both."""
+    definitions, _ = _read_definitions()
+    texts = [_character_rows(definitions), _character_rows(_read_quotations())]
+    losses = [_language_loss(16, rows[512:]) for rows in texts]
+    return _character_task(_loss_by_rank(losses), held_out=torch.cat([rows[:512] for rows in texts]))
+
+
+_SHUFFLED = (diffusion, convnet, contrastive, wide, lstm, field, towers, lora, gpt, finetune)
+TASKS = {build.__name__: build for build in (*_SHUFFLED, classes, languages)}
+TASKS_BY_DATASET = {
+    FASHION_MNIST: ("diffusion", "convnet", "contrastive", "classes"),
+    WORDNET_NOUNS: ("lstm", "lora", "gpt", "finetune", "languages"),
+    GERMAN_QUOTATIONS: ("languages",),
 }
-DATA = dict.fromkeys(("diffusion", "convnet", "contrastive"), FASHION_MNIST)
-DATA |= dict.fromkeys(("lstm", "lora", "gpt", "finetune"), WORDNET_NOUNS)
 
 
 def _mlp(*widths: int) -> nn.Module:
@@ -354,6 +381,20 @@ def _language_loss(batch_size: int, rows: Tensor) -> Callable[[nn.Module], Tenso
     return lambda model: _next_token_loss(model, *_sample(batch_size, rows))
 
 
+def _loss_by_rank(losses: Sequence[Callable[[nn.Module], Tensor]]) -> Callable[[nn.Module], Tensor]:
+    def loss(model: nn.Module) -> Tensor:
+        return losses[dist.get_rank()](model)
+
+    return loss
+
+
+def _character_rows(documents: Sequence[str]) -> Tensor:
+    """Return rows of 17 tokens, one for each byte. All bytes beyond ASCII share the last token."""
+    text = torch.frombuffer(bytearray("|".join(documents).encode()), dtype=torch.uint8)
+    printable = (text.long() - ord(" ")).clamp(0, 95)
+    return printable.unfold(0, 17, 16)
+
+
 def _error_percent(logits: Tensor, labels: Tensor) -> Tensor:
     return 100 * (logits.argmax(1) != labels).float().mean()
 
@@ -379,6 +420,14 @@ def _read_definitions() -> tuple[list[str], Tensor]:
     lines = [lines[index] for index in _seeded_normal(len(lines), seed=0).argsort().tolist()]
     topics = torch.tensor([int(line.split()[1]) - 3 for line in lines])
     return [line.split("| ")[1].strip() for line in lines], topics
+
+
+@cache
+def _read_quotations() -> list[str]:
+    """Return shuffled German quotations, each on one line."""
+    quotations = GERMAN_QUOTATIONS.read_text(encoding="utf-8").split("\n%\n")
+    order = _seeded_normal(len(quotations), seed=0).argsort().tolist()
+    return [" ".join(quotations[index].split()) for index in order]
 
 
 @cache
