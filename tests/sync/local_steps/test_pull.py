@@ -77,6 +77,7 @@ PULLED = {
     "outer-optimizer": (2, Job(OUTER, "separate"), 48),
     "small-model": (2, Job(SPARSE, "separate", width=9), 48),
     "bf16": (2, Job(data="separate", dtype=torch.bfloat16), 40),
+    "unequal-shares": (2, Job(SPARSE, "separate", last_batch=8), 48),
     "master-weights": (2, Job(SPARSE, undoes_merges=True), 48),
 }
 INTERCHANGEABLE = {
@@ -87,6 +88,7 @@ INTERCHANGEABLE = {
     "no-correction": (2, Job("every(2)|none", "equal"), 80),
     "no-progress": (2, Job(lr=0.0), 48),
     "small-share": (2, Job(SPARSEST, last_batch=2), 160),
+    "single-row": (2, Job(last_batch=1), 80),
     "idle-rank": (3, Job(SPARSE, last_batch=0), 80),
     "tiny-model": (2, Job(width=1), 160),
     "bf16": (2, Job(SPARSE, lr=2e-4, dtype=torch.bfloat16), 160),

@@ -93,6 +93,11 @@ class LrCorrection:
         self._post_hooks: dict[Optimizer, RemovableHandle] = {}
         self.install()
 
+    @property
+    def relative_share(self) -> float:
+        """This replica's share of the batch, divided by an equal share."""
+        return self._share / self._equal_share
+
     def install(self) -> None:
         """Hook the optimizers. Calling this again moves the correction behind step pre-hooks that were added since."""
         self._installed.add(self)

@@ -41,7 +41,7 @@ EARLY_PERSISTENCE = 0.45
 LATE_PERSISTENCE = 0.6
 LIMIT_WINDOWS = (16, 32)
 """The limit rises between these windows. Even random shards differ once a model has begun to memorize them."""
-MIN_PREFERENCE = 0.15
+MIN_PREFERENCE = 0.17
 SPARSE_DENSITY = 0.4
 MIN_EVIDENCE = 2
 MAX_EVIDENCE = 16
@@ -68,9 +68,10 @@ class BucketSample(NamedTuple):
 
 @dataclass
 class PullCounters:
-    """The steps of the open window, the number of closed windows, and what they have shown."""
+    """The steps of the open window and the latest share, the number of closed windows, and what they have shown."""
 
     steps: int = 0
+    relative_share: float = 1.0
     windows: int = 0
     evidence: int = 0
     is_pulled_apart: bool = False
@@ -111,8 +112,9 @@ class PullMeter:
         """Whether enough windows have shown a pull. It then stays true."""
         return self._counters.is_pulled_apart
 
-    def count_step(self) -> None:
-        """Count a step of the open window."""
+    def count_step(self, relative_share: float) -> None:
+        """Count a step, given this rank's share of the batch divided by an equal share."""
+        self._counters.relative_share = relative_share
         self._counters.steps += 1
 
     def record_update(self, bucket: ModelBucket, update: torch.Tensor) -> None:
@@ -178,12 +180,14 @@ def shows_pull(windows: Sequence[Window], counters: PullCounters) -> bool:
     latest = windows[0]
     limit = _persistence_limit(latest, counters)
     correction = _sideways_correction(latest)
+    # A rank with a small share hardly affects the mean, and its tiny batches keep it away from the others.
+    discount = math.sqrt(min(1.0, counters.relative_share))
     for earlier in (windows[lag] for lag in LAGS):
         persistence = _agreement(correction, _sideways_correction(earlier), standard_errors=1.0)
         # A sparse mean says nothing about the elements that it omits.
         with_own = _agreement(latest.progress, earlier.progress * (earlier.mean != 0))
         with_mean = _agreement(latest.progress, earlier.mean)
-        if not (persistence > limit and with_own - with_mean > MIN_PREFERENCE):
+        if not (persistence > limit and discount * (with_own - with_mean) > MIN_PREFERENCE):
             return False
     return True
 

@@ -86,7 +86,6 @@ class Rounds:
         """Count a finished step with this rank's weight in it. This sends nothing, so a lost peer cannot prevent it."""
         for fragment in self.fragments:
             fragment.count(weight)
-        self.pull.count_step()
 
     def step_done(self, steps: int) -> None:
         """Apply and start the sync rounds that are due after `steps` counted steps."""

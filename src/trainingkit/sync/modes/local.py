@@ -136,6 +136,7 @@ class LocalMode(Mode):
             self.schedule.reset_non_finite()
             weight = 0.0
         self.schedule.count_step(weight)
+        self.schedule.pull.count_step(1.0 if self.correction is None else self.correction.relative_share)
         if self.correction is not None:  # Its small message goes ahead of the fragment.
             with self._costs.time_network_wait():
                 self.correction.step_done(weight, self._costs.report, exchanges=self.steps % self.spec.every.lag == 0)
