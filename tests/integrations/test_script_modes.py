@@ -134,7 +134,7 @@ def test_what_a_callback_writes_wins_on_all_workers(tmp_path, event, kind):
         assert (weights["first.weight"].abs() < 1e-3).all(dim=0).sum() >= 3
         return
     assert first == second
-    assert output.count("because a callback changes the weights") == 1
+    assert output.count("because a callback changes the weights") == (kind == "decay"), "a single write keeps streaming"
     # The first decay starts from the shared weights, which lack up to three steps of about 0.015 each.
     torch.testing.assert_close(weights, plain, rtol=0, atol=0.045 if kind == "decay" else 1e-5)
 

@@ -24,8 +24,8 @@ CPU_TASK_ELEMENTS = 1 << 20
 UNFUSED_SETTINGS = ("amsgrad", "maximize", "differentiable")
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 """A GradScaler sets these on a fused optimizer. They describe the gradients of its own step."""
-MIN_KEPT_CHANGE = 0.1
-"""A step undoes a change to the weights if it keeps less than this share of it."""
+PROBED_STEPS = 12
+"""Lookahead and Ranger return to their slow weights only every five to ten steps."""
 
 # Rough speeds of a CPU core and of a GPU.
 BYTES_PER_S = {"cpu": 1.6e10, "gpu": 5e11}
@@ -155,27 +155,28 @@ def wraps_another_optimizer(optimizer: Optimizer) -> bool:
 
 
 @torch.no_grad()
-def undoes_weight_changes(optimizer: Optimizer) -> bool:
-    """Return whether a step starts from weights in the optimizer's state, instead of those in the model.
+def measure_kept_change(optimizer: Optimizer) -> float:
+    """Return the share of a change to the weights that survives the next steps. With master weights, it is 0.
 
-    It compares two trial steps of the largest parameter, from its weights and from half of them.
+    It compares trial steps of the largest parameter, from its weights and from half of them.
     """
     weights = [weight for group in optimizer.param_groups for weight in group["params"]]
     weight = max(filter(optimizer.state.get, weights), key=Tensor.numel, default=None)
-    if weight is None:
-        return False
+    if weight is None or not weight.any():
+        return 1.0
     results = []
     for factor in (1.0, 0.5):
         result = {weight: factor * weight}
         _swap(result)
         try:
-            with _temporary_state(optimizer), using_gradients(optimizer, {weight: torch.zeros_like(weight)}):
-                optimizer.step()
+            with _temporary_state(optimizer), using_gradients(optimizer, {}):
+                for _ in range(PROBED_STEPS):
+                    weight.grad = torch.zeros_like(weight)
+                    optimizer.step()
         finally:
             _swap(result)
         results.append(result[weight].float())
-    kept_change = results[0].dist(results[1])
-    return bool(kept_change < MIN_KEPT_CHANGE * 0.5 * weight.float().norm())
+    return float(results[0].dist(results[1]) / (0.5 * weight.float().norm()))
 
 
 def copied_state_bytes(optimizer: Optimizer) -> int:

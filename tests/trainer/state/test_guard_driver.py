@@ -10,6 +10,7 @@ from support.generated_kit_loops import BATCH, Script, Traits, counting_streamed
 from support.slow_link import pretend_link
 from support.small_runs import config, digest, events, open_rank
 from trainingkit.core.errors import ConfigError
+from trainingkit.optim.trial_step import measure_kept_change
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loss import call_model
 from trainingkit.trainer.state.train_state import RECIPE_DRIVER
@@ -136,6 +137,33 @@ def follow_advice(context, folder):
 def test_the_advised_codec_trains_master_weights(pool, tmp_path):
     (weights, streamed), (other_weights, _) = pool.run(follow_advice, 2, tmp_path)
     assert weights == other_weights and streamed == 0
+
+
+class Lookahead(torch.optim.Optimizer):
+    def __init__(self, weights, pull):
+        super().__init__(weights, {"pull": pull})
+
+    @torch.no_grad()
+    def step(self):
+        (weight,) = self.param_groups[0]["params"]
+        state = self.state[weight]
+        slow = state.setdefault("slow", weight.clone())
+        state["steps"] = state.get("steps", 0) + 1
+        weight.sub_(weight.grad)
+        if state["steps"] % 6 == 0:
+            slow.copy_(weight.lerp_(slow, self.defaults["pull"]))
+
+
+@pytest.mark.parametrize("pull", [0.0, 0.5, 1.0])
+def test_the_probe_measures_what_an_optimizer_undoes_and_changes_nothing(pull):
+    weight = torch.nn.Parameter(torch.arange(8.0))
+    weight.grad = torch.ones(8)
+    optimizer = Lookahead([weight], pull)
+    optimizer.step()
+    before = digest([weight, weight.grad, optimizer.state_dict()])
+
+    assert measure_kept_change(optimizer) == pytest.approx(1 - pull)
+    assert digest([weight, weight.grad, optimizer.state_dict()]) == before
 
 
 class Rollback(tk.Callback):

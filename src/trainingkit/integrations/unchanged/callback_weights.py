@@ -3,9 +3,9 @@
 Between two merges, the shared weights lack the latest steps. The workers therefore merge before the callbacks of a step
 that is scheduled to evaluate or save, so that what a callback writes there is exactly what is evaluated or saved.
 
-The guard adopts what a callback writes, and `trainer/state/guard_driver.py` acts on it. A `WriteReport` adds two rules
-that hold only for a Trainer. The first write already rules out local steps. Under a named codec, pruning the same
-weights on all workers does not count as a write, and so waits for nothing.
+The guard adopts what a callback writes, and `trainer/state/guard_driver.py` acts on it. A `WriteReport` in the step's
+message adds two things. The step after a write merges, so that a write that recurs discards no further steps. Under a
+named codec, pruning the same weights on all workers does not count as a write, and so waits for nothing.
 """
 
 from __future__ import annotations
@@ -56,11 +56,13 @@ class WriteReport(NamedTuple):
     Attributes:
         write: The largest `WriteExtent`.
         digest: A digest of the written weights, or "".
+        is_frequent: Whether its guard has found that the writes rule out local steps.
         may_differ: Whether its writes have differed from the others', or may depend on its own gradients.
     """
 
     write: int
     digest: str
+    is_frequent: bool
     may_differ: bool
 
 
@@ -138,16 +140,18 @@ class CallbackWeights:
         """Return this worker's part of a step's message."""
         sees_gradients = bool(self.listeners(BEFORE_UPDATE) or self.listeners(AFTER_UPDATE))
         may_differ = self.follows_first_worker or sees_gradients
-        report = WriteReport(int(self._write), self._digest, may_differ)
+        loop = self._kit.loop
+        traits = set(loop.state.obstacles)
+        if loop.runtime.weights.guard is not None:
+            traits |= loop.runtime.weights.guard.traits
+        report = WriteReport(int(self._write), self._digest, Trait.WRITES_WEIGHTS in traits, may_differ)
         self._write = WriteExtent.NONE
         self._digest = ""
         return report
 
-    def ends_local_steps(self, report: WriteReport) -> bool:
+    def needs_merge(self, report: WriteReport) -> bool:
         """Return whether a report alone shows that the next step must wait for its exchange."""
-        if Trait.WRITES_WEIGHTS in self._kit.loop.state.obstacles:
-            return True
-        return report.write > self._tolerated_write
+        return report.is_frequent or report.write > self._tolerated_write
 
     @property
     def _tolerated_write(self) -> WriteExtent:
@@ -157,7 +161,7 @@ class CallbackWeights:
     def review(self, reports: Sequence[WriteReport]) -> None:
         """Act on the reports of all workers. All of them call this, and nothing is sent."""
         have_differed = len({report.digest for report in reports}) > 1
-        if not (have_differed or any(map(self.ends_local_steps, reports))):
+        if not (have_differed or any(report.is_frequent for report in reports)):
             return
         self._kit.loop.state.obstacles.add(Trait.WRITES_WEIGHTS)
         self.follows_first_worker |= have_differed or any(report.may_differ for report in reports)

@@ -418,7 +418,7 @@ class TrainerLoop(Callback):
         # If "auto" has just started local steps, the previous message has not announced the next step's merge.
         is_synchronous = group.is_synchronous or self._began_synchronous
         must_wait = is_synchronous or source.rollouts is not None or batches_left <= 0 or self._kit.is_pausing
-        must_wait |= self._callback_weights.ends_local_steps(writes)
+        must_wait |= self._callback_weights.needs_merge(writes)
         must_wait |= self._may_share_best and not self._has_shared_best
         rows = self._messages.end_step(
             list(step), as_json(own), must_wait=must_wait, is_behind=self._is_behind(step.number)
@@ -462,7 +462,10 @@ class TrainerLoop(Callback):
         self._group.record_shares([message.share for message in messages], [message.seconds for message in messages])
         source.adopt_paces([message.pace for message in messages])
         self._merges = messages[0].merges
-        self._callback_weights.review([WriteReport(*message.writes) for message in messages])
+        reports = [WriteReport(*message.writes) for message in messages]
+        self._callback_weights.review(reports)
+        if any(self._callback_weights.needs_merge(report) and not report.is_frequent for report in reports):
+            self._merges = [*self._merges, self._kit.step_number + 1]
         if messages[0].late_report is not None:
             source.review_late([message.late_report for message in messages], step.number)
 

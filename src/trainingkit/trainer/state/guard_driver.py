@@ -22,23 +22,25 @@ import torch.distributed as dist
 from trainingkit.cluster.default_device import cpu_default_device, script_default_device
 from trainingkit.compat.tensors import preserved_versions
 from trainingkit.core.errors import ConfigError
-from trainingkit.optim.trial_step import undoes_weight_changes
+from trainingkit.optim.trial_step import measure_kept_change
 from trainingkit.parallel.replica_sync import ReplicaSync
 from trainingkit.sync.codec_setting import SYNCHRONOUS_AUTO
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.control import detect_lost_peers, max_over_ranks
 from trainingkit.sync.every import Stream
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.loop.agreement import agree_on_findings
 from trainingkit.sync.loop.guard import WATCHED_STEPS, LoopGuard
 from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle, read_traits
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
-from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.rng import preserved_random_state
 from trainingkit.trainer.state.train_state import TrainState
 
 SYNCHRONOUS_ADVICE = f'To exchange gradients instead, set sync.codec = "{SYNCHRONOUS_AUTO}".'
 CALLBACK_WRITES = "a callback changes the weights"
+MAX_HARMLESS_LOSS = 0.1
+MIN_REFUSED_LOSS = 0.9
+"""The limits on the share of a merge that an optimizer with a copy of the weights undoes, under a named codec."""
 
 
 class GuardDriver:
@@ -59,7 +61,7 @@ class GuardDriver:
         self._group = group
         self._notify = notify
         self._calls = _OutsideCalls(state)
-        self._has_probed_optimizer = False
+        self._undone_share: float | None = None
         self._is_closed = False
         if state.driver.has_own_loop and isinstance(replicas, Synchronizer) and replicas.may_switch:
             # For example, the script may step a second optimizer, which would get this rank's own gradients.
@@ -135,9 +137,10 @@ class GuardDriver:
         if self._sync.policy is not None:  # It reports the reason with its next level.
             self._sync.policy.rule_out_local_steps(NO_LOCAL_STEPS + self._describe_obstacle())
             return
-        if Trait.OPAQUE_STATE in obstacles and not self._has_probed_optimizer:
+        if Trait.OPAQUE_STATE in obstacles and self._undone_share is None:
             self._check_optimizer()
-        self._report_obstacle()
+        if self._obstacles:
+            self._report_obstacle()
 
     def after_step(self, *, any_has_findings: bool) -> None:
         """Agree if any rank has asked for it, and merge if an obstacle requires that. All ranks call it."""
@@ -181,15 +184,22 @@ class GuardDriver:
         return has_written
 
     @property
+    def _obstacles(self) -> set[Trait]:
+        """The obstacles that count. A codec that the user has named yields to an optimizer only if that does harm."""
+        if self._sync.policy is None and (self._undone_share or 0.0) <= MAX_HARMLESS_LOSS:
+            return self._state.obstacles - {Trait.OPAQUE_STATE}
+        return self._state.obstacles
+
+    @property
     def _merges_every_step(self) -> bool:
-        obstacles = self._state.obstacles
+        obstacles = self._obstacles
         return bool(obstacles) and (self.streams or Trait.WRITES_WEIGHTS in obstacles)
 
     def _describe_obstacle(self) -> str:
         state = self._state
         if Trait.WRITES_WEIGHTS in state.obstacles and not state.driver.has_own_loop:
             return CALLBACK_WRITES
-        return find_obstacle(state.obstacles, Steps.LOCAL)
+        return find_obstacle(self._obstacles, Steps.LOCAL)
 
     def _report_obstacle(self) -> None:
         if self._merges_every_step:
@@ -201,13 +211,13 @@ class GuardDriver:
             self._notify(f"{effect}, because {self._describe_obstacle()}. {SYNCHRONOUS_ADVICE}")
 
     def _check_optimizer(self) -> None:
-        self._has_probed_optimizer = True
         if self._group is None:
             return
         optimizer = self._state.optimizer
         with preserved_random_state(), script_default_device():
-            undoes_merges = undoes_weight_changes(optimizer)
-        if Collectives(lambda: self._group).any(undoes_merges):
+            kept_share = measure_kept_change(optimizer)
+        (self._undone_share,) = max_over_ranks(self._group, [1.0 - kept_share])
+        if self._undone_share > MIN_REFUSED_LOSS:
             raise ConfigError(
                 f"The optimizer {type(optimizer).__name__} cannot take local steps. It restores its own copy of the "
                 "weights in each step, which discards the progress of the other workers.",
