@@ -480,7 +480,10 @@ class Synchronizer(Sync):
         self._end_local_steps()
         self.scaler = scaler
         if not script.has_fallen_back and isinstance(self.policy, AutoPolicy):
-            self.policy.review_loop(self.exchanges, self._report_fallback())
+            reason = self._report_fallback()
+            self.policy.review_loop(self.exchanges, reason)
+            if self.policy.level.local_steps:  # After a resume, the policy must first time a step.
+                self.policy.rule_out_local_steps(reason)
         script.fall_back(scaler)
 
     def _allow_unequal_steps(self, script: ScriptDriver, *, has_finished: bool) -> None:
@@ -497,7 +500,7 @@ class Synchronizer(Sync):
         obstacle = find_obstacle(self.guard.agreed_traits, Steps.LOCAL)
         if ddp_process_group(self.gradients.ddp).rank() == 0:
             LOG.warning("Every step waits for its gradient exchange, because %s.", obstacle)
-        return NO_LOCAL_STEPS + obstacle
+        return NO_LOCAL_STEPS + "the loop does not permit them"
 
     def _refusal_reason(self) -> str:
         """Return the reason why local steps are not possible, or "". All ranks must call this."""
