@@ -7,6 +7,7 @@ In both cases, checkpoints must reproduce their evaluations, and restored weight
 """
 
 import contextlib
+import re
 from unittest import mock
 
 import numpy as np
@@ -35,6 +36,7 @@ KNOWN_FAULTS = {
     "toggled_optimizers": Traits(optimizers="toggled"),
     "frozen_pass_and_direct_forward": Traits(call="forward", habits={"frozen_pass": 0}),
     "head_fitted_after_training": Traits(ending="fit_head"),
+    "skipped_step_beside_closures": Traits(call="closure", habits={"skip": 0}),
     "restored_best_weights": Traits(ending="restore_best"),
 }
 
@@ -83,7 +85,6 @@ def check_loop(pool, way, traits, *, ranks=2, is_auto=False, is_sparse=False):
     for plain, ours in (*unequal, *exact):
         for first, second in ours["reproduced"]:
             assert first == pytest.approx(second, rel=1e-4, abs=1e-7), "the saved model is the reported one"
-        assert ours["loss"] < 1.25 * plain["loss"] + 0.02 * plain["initial_loss"]
     for plain, ours in exact:
         assert_weights_of_ddp(plain, ours)
     _, first = unequal[0]
@@ -96,7 +97,9 @@ def check_loop(pool, way, traits, *, ranks=2, is_auto=False, is_sparse=False):
     if traits.split == "shuffled":
         assert "apart" not in first["notices"]
     elif traits.wrappers != "expert" and len(first["local_steps"]) > 2 * STEPS:  # An expert absorbs the difference.
-        assert "apart" in first["notices"]
+        assert re.search("apart|Every step waits", first["notices"])
+    for plain, ours in (*exact, *unequal):
+        assert ours["loss"] < 1.25 * plain["loss"] + 0.02 * plain["initial_loss"]
     return all(len(ours["local_steps"]) > len(ours["history"]) / 2 for _, ours in (*exact, *unequal))
 
 
@@ -126,7 +129,7 @@ def test_compressed_loop_saves_what_it_has_restored_or_evaluated(pool, ending):
 @pytest.mark.parametrize("is_auto", [False, True])
 @pytest.mark.parametrize("way", SEEDS)
 def test_streaming_ends_if_ranks_have_separate_data(pool, way, is_auto):
-    check_loop(pool, way, Traits(split="separate"), is_auto=is_auto)
+    check_loop(pool, way, Traits(split="separate", accumulation="no_sync"), is_auto=is_auto)
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,7 @@ from trainingkit.sync.local_steps.lr_correction import LrCorrection, corrects_lr
 from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
 from trainingkit.sync.loop.agreement import agree_on_traits
 from trainingkit.sync.loop.guard import LoopGuard
-from trainingkit.sync.loop.traits import Steps, find_obstacle, read_traits
+from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle, read_traits
 from trainingkit.sync.loop_contract import RECIPE, LoopContract
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.hidden import HiddenMode
@@ -493,6 +493,7 @@ class Synchronizer(Sync):
         self.gradients.commit_open_step()
         if script.compare_ranks(has_finished=has_finished):
             self._cover({*self._named, *trainable_by_name(self.gradients.ddp.module)})
+            self.guard.agreed_traits.add(Trait.UNEQUAL_STEPS)  # They end again as soon as all ranks continue.
             self._start_local_steps(parse_every(str(DENSE_STREAM_LEVELS[-1])))
 
     def _report_fallback(self) -> str:
@@ -693,6 +694,15 @@ class Synchronizer(Sync):
         """
         with self.guard.merging(is_checked=True):
             self._restore_mode(state_dict)
+        if self._script is not None and self.may_switch:
+            self._restore_fallback(self._script)
+
+    def _restore_fallback(self, script: ScriptDriver) -> None:
+        """Keep allowing unequal steps in a script that had left local steps when it saved its state."""
+        never_had_them = find_obstacle(read_traits(self.gradients.ddp, self._optimizers), Steps.LOCAL)
+        if self.gradients.policy.has_ruled_out_local_steps and not never_had_them:
+            self.guard.watch(self._named)
+            script.fall_back()
 
     def _restore_mode(self, state_dict: dict[str, Any]) -> None:
         if self._replica is not None:

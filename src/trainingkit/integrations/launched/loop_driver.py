@@ -95,6 +95,7 @@ class _Step:
         has_forward: Whether a training pass has run since the latest update.
         is_alone: Whether the current update follows a pass that bypassed DDP, so that no other rank shares it.
         has_backward: Whether the latest event was the end of a backward pass.
+        has_read: Whether the script has read weights between that pass and the current update.
         updates, has_loaded_optimizer: What the next status reports.
     """
 
@@ -103,9 +104,15 @@ class _Step:
     has_forward: bool = False
     is_alone: bool = False
     has_backward: bool = False
+    has_read: bool = False
     is_round_due: bool = False
     updates: int = 0
     has_loaded_optimizer: bool = False
+
+    def begin_pass(self) -> None:
+        self.has_forward = True
+        self.has_backward = False
+        self.has_read = False
 
 
 @dataclass
@@ -245,8 +252,7 @@ class LoopDriver(StepListener):
         return self._ddp.module.training or self._loop.trains_in_eval_mode
 
     def _before_training_pass(self) -> None:
-        self._step.has_forward = True
-        self._step.has_backward = False
+        self._step.begin_pass()
         if is_in_forward(self._ddp):  # `ddp.forward` skips the wrapper's hooks.
             self._before_wrapped_pass()
 
@@ -267,16 +273,13 @@ class LoopDriver(StepListener):
             self._guard.lend()
 
     def _reclaim_for_update(self) -> None:
-        # The first steps are synchronous, so they show this habit before it can get the wrong weights.
-        if self._step.has_backward and not self._guard.awaits_read and not self._loop.is_reviewed:
-            self._loop.reads_before_update = True
+        self._step.has_read |= self._step.has_backward and not self._guard.awaits_read
         self._step.has_backward = False
         self._guard.reclaim()
 
     @cpu_default_device()
     def _before_wrapped_pass(self) -> None:
-        self._step.has_forward = True
-        self._step.has_backward = False
+        self._step.begin_pass()
         was_lent = self._guard.is_lent
         self._guard.reclaim()
         if is_under_join(self._ddp):  # The ranks may never reach the same step again.
@@ -317,6 +320,8 @@ class LoopDriver(StepListener):
     @cpu_default_device()
     def _before_update(self, optimizer: Optimizer) -> None:
         self._reclaim_for_update()  # A closure has run its backward pass since.
+        if not self._loop.is_reviewed:  # Synchronous steps show this habit before it can get the wrong weights.
+            self._loop.reads_before_update |= self._step.has_read
         self._loop.trains_in_eval_mode = not self._ddp.module.training
         exchanged = self._sync.gradients.unfreeze_watcher.exchanged
         has_gradient = any(weight.grad is not None for weight in optimizer_parameters(optimizer, set(exchanged)))
@@ -333,9 +338,8 @@ class LoopDriver(StepListener):
             self._loop = self._start_watching()
             return
         self._guard.check_writes()
-        self._step.is_alone = self._step.has_forward and not (
-            self._loop.watch.has_new_passes or self._step.is_round_due
-        )
+        is_shared = self._loop.watch.has_new_passes or self._step.is_round_due
+        self._step.is_alone = self._step.has_forward and not is_shared
         self._step.has_forward = False
         self._loop.watch.before_update(optimizer)
         self._guard.traits |= self._find_coupling()
@@ -400,11 +404,9 @@ class LoopDriver(StepListener):
         if self.has_diverged and (keeps_diverging or self._agree_on_writes()):
             self._exchange_statuses()
             self._realign()
-        if (
-            self._agreed.is_refused
-            or not self._loop.watch.is_complete
-            or self._sync.gradients.unfreeze_watcher.find_unfrozen()
-        ):
+        if self._agreed.is_refused or not self._loop.watch.is_complete:
+            return
+        if self._sync.gradients.unfreeze_watcher.find_unfrozen():
             return
         self._sync.gradients.commit_open_step()
         if self._loop.is_reviewed and self._sync.requested_local_steps() is None:
@@ -546,9 +548,8 @@ class LoopDriver(StepListener):
         disagreements = find_disagreements(statuses)
         self._traits.update(disagreements, *(status.traits for status in statuses))
         self._agreed.must_align_weights |= any(status.has_written for status in statuses) or bool(disagreements)
-        self._agreed.must_align_optimizers |= any(status.has_loaded_optimizer for status in statuses) or bool(
-            disagreements
-        )
+        has_loaded = any(status.has_loaded_optimizer for status in statuses)
+        self._agreed.must_align_optimizers |= has_loaded or bool(disagreements)
         return statuses
 
     def _exchange_statuses(self) -> None:

@@ -77,7 +77,8 @@ class LocalHooks(Mode):
         self._mode = guard.local
         self._rounds = guard.local.schedule
         self._weight = weight
-        self._has_warned = can_end
+        self._can_end = can_end
+        self._has_warned = False
         self._statuses = None if group is None else RoundStatuses(guard, self._mode, group)
         self._rounds.observer = self._statuses
         self._state_dict = SharedStateDict(guard, self._rounds)
@@ -114,7 +115,7 @@ class LocalHooks(Mode):
 
     def agree_to_end(self) -> bool:
         """Between two steps, return whether the loop rules out local steps, and all ranks can end them right here."""
-        if self._statuses is None or not find_obstacle(self._guard.agreed_traits, Steps.LOCAL):
+        if self._statuses is None or not self._must_end:
             return False
         return not self.steps.unreported and self._statuses.agree_to_switch()
 
@@ -241,15 +242,22 @@ class LocalHooks(Mode):
         with self._guard.merging(is_checked=taken):
             self._count_step(taken=taken, weight=self._model.replica_weight(self._weight()))
         self._after_merge()
+        if self._must_end and isinstance(self._mode.module, DistributedDataParallel):
+            # The next forward pass may end local steps inside `no_sync`, which afterwards restores this value.
+            self._mode.module.require_backward_grad_sync = True
 
     def _count_step(self, *, taken: bool, weight: float = 0.0) -> None:
         self._mode.end_step(taken=taken, weight=weight)
         if self._merges_every_step:
             self._mode.settle()
         obstacle = find_obstacle(self._guard.agreed_traits & HARMFUL_TRAITS, Steps.LOCAL)
-        if obstacle and self._is_first_replica and not self._has_warned:
+        if obstacle and self._is_first_replica and not (self._has_warned or self._can_end):
             self._has_warned = True
             LOG.warning(MERGE_NOTICE if self._merges_every_step else HARM_NOTICE, obstacle)
+
+    @property
+    def _must_end(self) -> bool:
+        return self._can_end and bool(find_obstacle(self._guard.agreed_traits, Steps.LOCAL))
 
     @property
     def _merges_every_step(self) -> bool:

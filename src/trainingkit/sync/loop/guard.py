@@ -48,7 +48,7 @@ REPLACED_FACTOR = 10.0
 """Under `WriteRule.LARGE_CHANGES`, a write replaces a parameter if it is this many times its largest optimizer step."""
 ROLLBACK_FACTOR = 0.5
 HABIT_INTERVAL = 10
-"""After this many steps without a write, `ROLLBACK_FACTOR` applies instead: a rollback may undo one large step."""
+"""`ROLLBACK_FACTOR` applies instead to a write of the whole model, unless such writes recur within this many steps."""
 
 
 @dataclass
@@ -75,13 +75,14 @@ class _WriteHistory:
     """What the guard remembers in order to interpret the next write.
 
     Args:
-        step: The step of the latest write.
+        step, whole_model_step: The step of the latest write, and of the latest one to all trained parameters.
         digest: A digest of the weights before the writes in `LoopGuard.written`.
         lent, lent_earlier: The shared weights of the latest loan, and those of the latest loan in an earlier step.
         step_sizes: Exists after the first optimizer step under `WriteRule.LARGE_CHANGES`.
     """
 
     step: float = -math.inf
+    whole_model_step: int = 0
     digest: str = ""
     lent: _Baseline | None = None
     lent_earlier: Summary | None = None
@@ -360,7 +361,7 @@ class LoopGuard:
             return set()
         rule = self.contract.write_rule
         if rule is WriteRule.LARGE_CHANGES and not baseline.loads:
-            return written & self._find_large_changes(baseline.summary, current)
+            return self._find_large_changes(written, baseline.summary, current)
         if baseline.loan is None:
             return written
         if rule is WriteRule.ELEMENTS and not baseline.loads and not self.is_reshaped:
@@ -378,17 +379,21 @@ class LoopGuard:
             return merged <= written
         return baseline.loads % 2 == 1  # A second load usually undoes the first.
 
-    def _find_large_changes(self, before: Summary, after: Summary) -> set[str]:
-        sizes = self._history.step_sizes
+    def _find_large_changes(self, written: set[str], before: Summary, after: Summary) -> set[str]:
+        """Return those of the written parameters whose change does not count as local progress."""
+        history = self._history
+        sizes = history.step_sizes
         if sizes is None or not (sizes.fits(before) and sizes.fits(after)):
-            return set(self.parameters)
-        is_habit = self.steps - max(0, self._history.step) <= HABIT_INTERVAL
-        moved = sizes.find_moved(before, after, REPLACED_FACTOR if is_habit else ROLLBACK_FACTOR)
+            return written
         # An optimizer that the guard does not know may update the other parameters.
         optimized = {parameter for optimizer in self.optimizers for parameter in optimizer_parameters(optimizer)}
-        names = {name for name, parameter in self.parameters.items() if parameter in optimized}
-        is_rollback = not is_habit and not moved.isdisjoint(names)
-        return names if is_rollback else names & moved
+        names = {name for name in written if self.parameters[name] in optimized}
+        if names >= sizes.find_stepped() & self.parameters.keys():
+            is_habit = self.steps - history.whole_model_step <= HABIT_INTERVAL
+            history.whole_model_step = self.steps
+            if not is_habit and names & sizes.find_moved(before, after, ROLLBACK_FACTOR):
+                return names
+        return names & sizes.find_moved(before, after, REPLACED_FACTOR)
 
     def _note_write(self, changed: set[str], baseline: _Baseline) -> None:
         names = changed & {*self.parameters, *self.find_masks()}

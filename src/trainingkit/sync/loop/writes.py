@@ -6,6 +6,7 @@ and the sample shows how large a change is. Summarizing never waits for a GPU, a
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -98,6 +99,7 @@ class StepSizes:
         owners = torch.repeat_interleave(torch.tensor(like.sample_sizes, dtype=torch.int64))
         self._owners = owners.to(like.values.device)
         self._largest = like.values.new_zeros(len(like.names))
+        self._latest = self._largest
 
     def fits(self, summary: Summary) -> bool:
         """Return whether a summary describes the same tensors, on the same device."""
@@ -105,11 +107,18 @@ class StepSizes:
 
     def add_step(self, before: Summary, after: Summary) -> None:
         """Record an optimizer step, without waiting for a GPU."""
-        self._largest = torch.maximum(self._largest, self._measure(before, after).nan_to_num(0.0, 0.0, 0.0))
+        self._latest = self._measure(before, after).nan_to_num(0.0, 0.0, 0.0)
+        self._largest = torch.maximum(self._largest, self._latest)
+
+    def find_stepped(self) -> set[str]:
+        """Return the names of the tensors that the latest step has moved."""
+        names, _ = self._layout
+        return {name for name, distance in zip(names, self._latest.tolist(), strict=True) if distance}
 
     def find_moved(self, before: Summary, after: Summary, steps: float) -> set[str]:
         """Return the names of the tensors that have moved by more than `steps` times their largest step."""
-        flags = (self._measure(before, after) > steps * self._largest).tolist()
+        distances = self._measure(before, after).nan_to_num(math.inf)  # The script may have replaced NaN.
+        flags = (distances > steps * self._largest).tolist()
         return {name for name, has_moved in zip(after.names, flags, strict=True) if has_moved}
 
     def _measure(self, before: Summary, after: Summary) -> Tensor:
