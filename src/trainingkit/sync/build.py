@@ -32,7 +32,7 @@ from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.kernels.moments import moments_check
 from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.kernels.self_check import REFERENCE, device_name, warn_once
-from trainingkit.optim.trial_step import trial_step_seconds
+from trainingkit.optim.trial_step import is_known_optimizer, trial_step_seconds
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
@@ -61,8 +61,9 @@ from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 from trainingkit.sync.gradients.resumed_buckets import REBUILD_STEPS, ResumedBuckets
 from trainingkit.sync.gradients.step_ddp import StepDDP, VectorsLastDDP
+from trainingkit.sync.loop.traits import Steps, find_obstacle, read_traits
 from trainingkit.sync.loop_contract import RECIPE, LoopContract
-from trainingkit.sync.modes.hidden import BATCH_NORMS, can_hide, check_hiding, has_room_to_hide, has_stateful_buffers
+from trainingkit.sync.modes.hidden import BATCH_NORMS, check_hiding, has_room_to_hide, has_stateful_buffers
 from trainingkit.sync.modes.synchronous import SynchronousMode
 from trainingkit.sync.options import DEFAULT_OPTIONS, SyncOptions
 from trainingkit.sync.parameters import (
@@ -168,6 +169,13 @@ def build_sync(
     elif builder.hides_in_script:
         sync.follow_script(None)
     return sync
+
+
+def can_hide(ddp: DistributedDataParallel, optimizer: Optimizer | None) -> bool:
+    """Return whether "auto" can overlap the exchange, which needs the trainer's loop and a single known optimizer."""
+    if not isinstance(ddp, StepDDP) or optimizer is None:
+        return False
+    return is_known_optimizer(optimizer) and not find_obstacle(read_traits(ddp, [optimizer]), Steps.HIDDEN)
 
 
 def unused_codec_notice(sync: Sync, model: nn.Module) -> str | None:

@@ -24,10 +24,11 @@ from trainingkit.core.errors import StepError
 from trainingkit.core.records import read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.sync.auto.levels import Level, LevelChange, write_change
+from trainingkit.sync.build import can_hide
 from trainingkit.sync.contract import UNFINISHED, UNSENT
 from trainingkit.sync.footprint import SyncedParameters, sync_footprint
 from trainingkit.sync.gradients.step_ddp import StepDDP
-from trainingkit.sync.modes.hidden import HiddenMode, can_hide, has_room_to_hide, has_stateful_buffers
+from trainingkit.sync.modes.hidden import HiddenMode, has_room_to_hide, has_stateful_buffers
 from trainingkit.sync.script import loop_checks
 from trainingkit.sync.section import SyncSection
 from trainingkit.sync.state import SyncState

@@ -198,7 +198,7 @@ class LoopDriver(StepListener):
             self._sync.rest()
         if self._sync.local is not None:
             every = self._sync.local.spec.every
-            missing = f"up to {every.steps + every.lag - 1} steps"
+            missing = f"up to {every.steps + every.lag - 1} local steps"
             if every.kept_fraction:
                 missing += ", and the small changes that were not sent yet"
             self._notify(

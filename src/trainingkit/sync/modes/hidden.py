@@ -46,7 +46,6 @@ from trainingkit.optim.trial_step import (
     Settings,
     TrialWeights,
     copied_state_bytes,
-    is_known_optimizer,
     read_settings,
     using_gradients,
     using_settings,
@@ -59,8 +58,6 @@ from trainingkit.sync.every import Hidden
 from trainingkit.sync.footprint import RESIDUAL_BYTES
 from trainingkit.sync.gradients.accumulation import Accumulation
 from trainingkit.sync.gradients.buckets import BucketShape
-from trainingkit.sync.gradients.step_ddp import StepDDP
-from trainingkit.sync.loop.traits import Steps, find_obstacle, read_traits
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.synchronous import SynchronousMode
 from trainingkit.sync.parameters import trainable_parameters
@@ -70,13 +67,6 @@ from trainingkit.sync.transport import UPDATE_BYTES, model_device
 MAX_MEMORY_SHARE = 0.7
 """With "auto", the share of memory that weights, gradients and all state may take if the exchange is hidden."""
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-
-
-def can_hide(ddp: DistributedDataParallel, optimizer: Optimizer | None) -> bool:
-    """Return whether "auto" can overlap the exchange, which needs the trainer's loop and a single known optimizer."""
-    if not isinstance(ddp, StepDDP) or optimizer is None:
-        return False
-    return is_known_optimizer(optimizer) and not find_obstacle(read_traits(ddp, [optimizer]), Steps.HIDDEN)
 
 
 def has_stateful_buffers(model: nn.Module) -> bool:
