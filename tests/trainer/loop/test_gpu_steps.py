@@ -89,6 +89,10 @@ SCRIPTS = {
 def test_custom_loop_has_one_cuda_sync_per_step_and_matches_cpu(pool: Pool, ranks: int, name: str) -> None:
     on_gpu, on_cpu = (pool.run(run_script, ranks, device, SCRIPTS[name]) for device in ("cuda", "cpu"))
     assert [each.results for each in on_gpu] == [each.results for each in on_cpu]
+    if name == "local steps":  # The guard also waits once, to learn whether the script has written weights.
+        for places in (places for watcher in on_gpu for places in watcher.waits):
+            (guard_wait,) = [place for place in places if "writes.py" in place]
+            places.remove(guard_wait)
     assert_one_wait_per_step(on_gpu)
 
 
