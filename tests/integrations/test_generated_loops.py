@@ -82,7 +82,7 @@ def check_loop(pool, way, traits, *, ranks=2, is_auto=False, is_sparse=False):
     codec = f"stream({settings})|{SPARSE_CODEC if is_sparse else 'all|int4'}"
     exact = pool.run(train_both_ways, ranks, way, traits, f"stream({settings},correct_lr=false)|none", True)
     unequal = pool.run(train_both_ways, ranks, way, traits, "auto" if is_auto else codec, False)
-    for plain, ours in (*unequal, *exact):
+    for _, ours in (*unequal, *exact):
         for first, second in ours["reproduced"]:
             assert first == pytest.approx(second, rel=1e-4, abs=1e-7), "the saved model is the reported one"
     for plain, ours in exact:

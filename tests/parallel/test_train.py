@@ -158,4 +158,4 @@ def test_local_steps_resume_on_another_mesh_from_the_global_model(local_steps: P
     settings = {"workers": 2, "parallel.replicate": 1, "parallel.pipeline": 1, "parallel.shard": 2}
     run = run_cli(["resume", str(folder), *overrides(settings)], cwd=tmp_path, deadline_s=110)
     assert run.code == 0, run.stderr
-    assert "resumes with 2 x shard, starting from the last global model" in run.stdout
+    assert "resumes with 2 x shard, starting from the last shared weights" in run.stdout

@@ -66,7 +66,7 @@ def parameters(model: nn.Module) -> list[torch.Tensor]:
 
 
 def agreed(sync: Synchronizer) -> dict[str, torch.Tensor]:
-    """Return flattened copies of the global model's parameters, by name."""
+    """Return flattened copies of the shared ones parameters, by name."""
     return sync.state_dict()["agreed"]["parameters"]
 
 

@@ -38,7 +38,7 @@ FREEZE_S = GRACE_S + 1.5
 LOCAL_STEPS_ERROR = 5e-4
 SAMPLE_ERROR = 3e-3
 """How far local steps, and one sample more or less, move an element of `linear.weight`. Training moves it by 0.05."""
-RESTARTED = "all ranks start from its global model"
+RESTARTED = "all ranks start from its shared weights"
 FINAL = "final/model.safetensors"
 LAST = f"out/checkpoint-{STEPS}/model.safetensors"
 RECIPE = f"""
@@ -237,7 +237,7 @@ class MishapRun:
         """Check that the hosts have lost few samples, and return `expected` with tolerances for that loss.
 
         A host that leaves in order loses nothing. A lost one takes its half of one period, and of the steps in flight,
-        with it. The survivor's samples of those steps then count twice. The global model is up to a period behind. A
+        with it. The survivor's samples of those steps then count twice. The shared weights are up to a period behind. A
         recipe's best snapshot holds it, and a lost host that finds no other one restarts from it.
         """
         results = [(final_weights(self.hosts.run(host))[1], expected.weights) for host in folders]

@@ -96,9 +96,9 @@ def check_contract(context: Context, kind: type[Sync]) -> dict[str, Any]:
     sync.rest()
     own = digest(list(model.parameters()))
     with sync.global_weights():
-        same["global model"] = digest(list(model.parameters()))
+        same["shared weights"] = digest(list(model.parameters()))
     with sync.agreed_weights():
-        assert digest(list(model.parameters())) == same["global model"]
+        assert digest(list(model.parameters())) == same["shared weights"]
     assert digest(list(model.parameters())) == own
     state = serialize_state(sync)
     sync.load_state_dict(torch.load(io.BytesIO(state)))

@@ -145,7 +145,7 @@ class MeshSync(ReplicaSync):
 
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
-        """With local steps, temporarily replace this replica's weights with those of the global model."""
+        """With local steps, temporarily replace this replica's weights with the shared ones."""
         if not self.local_steps:
             yield
             return

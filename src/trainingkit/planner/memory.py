@@ -42,7 +42,7 @@ FRAGMENTATION = {"modern": (0.04, 0.02), "plain": (0.12, 0.06), "classic": (0.14
 BUCKET_BYTES = 2.0 * GIB
 """The size of a sharded optimizer's communication buffers."""
 CODEC_BYTES, LOCAL_STEPS_BYTES = 12, 16
-"""Approximate extra bytes per parameter: a codec's residuals and messages, plus global weights for local steps."""
+"""Approximate extra bytes per parameter: a codec's residuals and messages, plus shared weights for local steps."""
 
 
 @dataclass(frozen=True)

@@ -257,7 +257,7 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
         return False
 
     def global_weights(self) -> contextlib.AbstractContextManager[None]:
-        """Temporarily replace this rank's weights with the global model's, for example to evaluate it."""
+        """Temporarily replace this rank's weights with the shared ones, for example to evaluate it."""
         return contextlib.nullcontext()
 
 

@@ -67,7 +67,7 @@ class SyncFootprint:
         state: Held for the whole run.
         working: Added at most during an exchange.
         messages: Added during an exchange on a link so slow that all buckets are in flight.
-        evaluation: Added while the global weights of `every(H)` are evaluated.
+        evaluation: Added while the shared weights of `every(H)` are evaluated.
         saved: The largest size of the tensors in `Sync.state_views`.
         overlaps: Whether an exchange runs while activations exist. If not, it follows the optimizer step.
         beside_model: Held for the whole run on the model's device, wherever the residuals are.

@@ -88,7 +88,7 @@ class LoopHooks:
         raise NotImplementedError
 
     def global_weights(self) -> AbstractContextManager[None]:
-        """Temporarily replace this rank's weights with the global model's."""
+        """Temporarily replace this rank's weights with the shared ones."""
         raise NotImplementedError
 
     def close(self) -> None:
@@ -181,7 +181,7 @@ class LoopHooks:
         """Close this synchronizer after a rank was lost, and return `state_views` without the exchanges in flight.
 
         Its collectives must have finished or failed. With local steps, the state also has `landed`, the number of
-        rounds in the global model, and `abandoned`, which describes the rounds that did not arrive.
+        rounds in the shared weights, and `abandoned`, which describes the rounds that did not arrive.
         """
         self.close()
         return self.state_views()
@@ -261,7 +261,7 @@ class _Journaled(Protocol):
         ...
 
     def catch_up(self, progress: Mapping[str, Any]) -> None:
-        """Restore the state from `progress` without communication. Local steps also reset to the global model."""
+        """Restore the state from `progress` without communication. Local steps also reset to the shared weights."""
         ...
 
 
@@ -328,7 +328,7 @@ RoundTap = Callable[[FragmentMessages], None]
 
 
 class RoundMessages(_Journaled, Protocol):
-    """A synchronizer whose global model can be reconstructed from recorded sync rounds.
+    """A synchronizer whose shared weights can be reconstructed from recorded sync rounds.
 
     `tap` receives each round on the training thread just before it is applied, in the same order on all ranks.
     `replay_round` reproduces the outer step bitwise from the recorded messages.
@@ -348,7 +348,7 @@ class RoundMessages(_Journaled, Protocol):
         ...
 
     def global_crc32(self) -> int:
-        """Return a checksum of a sample of the global weights."""
+        """Return a checksum of a sample of the shared weights."""
         ...
 
     def replay_round(self, messages: FragmentMessages) -> None:

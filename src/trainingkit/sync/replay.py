@@ -75,7 +75,7 @@ def apply_round(
     *,
     embeddings: bool = False,
 ) -> None:
-    """Apply a recorded sync round to the global weights and outer momentum in `agreed`, in place.
+    """Apply a recorded sync round to the shared weights and outer momentum in `agreed`, in place.
 
     Args:
         agreed: The entry of that name in a saved state (see `sync.local_steps.state`).

@@ -17,7 +17,7 @@ from trainingkit.sync.gradients.accumulation import mean_accumulated
 from trainingkit.sync.gradients.residuals import extract_residuals, mean_residuals
 
 AGREED = "agreed"
-"""The key of the global model and the outer optimizer's state, under local steps."""
+"""The key of the shared weights and the outer optimizer's state, under local steps."""
 CORRECTION = "correction"
 """The key of a rank's measurements for the learning-rate correction of `stream`."""
 PULL = "pull"

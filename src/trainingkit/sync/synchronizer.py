@@ -44,7 +44,7 @@ from trainingkit.sync.host_state import align_host_optimizers, merge_host_states
 from trainingkit.sync.local_steps.fragment import build_fragments, group_into_buckets
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, corrects_lr
 from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
-from trainingkit.sync.loop.agreement import agree_on_traits
+from trainingkit.sync.loop.agreement import agree_on_findings, agree_on_traits
 from trainingkit.sync.loop.guard import LoopGuard
 from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle, read_traits
 from trainingkit.sync.loop_contract import RECIPE, LoopContract
@@ -394,6 +394,8 @@ class Synchronizer(Sync):
         if self.gradients.detached:
             return
         spec = self.requested_local_steps() if permits_local_steps else None
+        if self.local is not None and (spec is None or str(spec) != str(self.local.spec)):
+            self._share_writes()
         if spec is None:
             if self.local is not None:
                 self._end_local_steps(merges=merges)
@@ -406,6 +408,11 @@ class Synchronizer(Sync):
             self._cover({*self._named, *trainable_by_name(self.gradients.ddp.module)})
         if self.local is None or str(spec) != str(self.local.spec):
             self._start_local_steps(spec)
+
+    def _share_writes(self) -> None:
+        """Align writes before their marks are lost with the fragments. The trainer's flag for them may be in flight."""
+        if self.contract.reports_steps and self.contract.runs_user_code and self._correction_group is not None:
+            agree_on_findings(self.guard, self._correction_group)
 
     def _start_local_steps(self, spec: EverySpec) -> None:
         """Take local steps from the next step on, or change their settings. All ranks must call this."""
@@ -495,12 +502,15 @@ class Synchronizer(Sync):
             self._cover({*self._named, *trainable_by_name(self.gradients.ddp.module)})
             self.guard.agreed_traits.add(Trait.UNEQUAL_STEPS)  # They end again as soon as all ranks continue.
             self._start_local_steps(parse_every(str(DENSE_STREAM_LEVELS[-1])))
+            self.gradients.ddp.require_forward_param_sync = False  # A finished rank would miss the buffers' broadcast.
 
     def _report_fallback(self) -> str:
         """Warn a script of the guard's findings, because it rarely logs the policy's decisions. Return the reason."""
         obstacle = find_obstacle(self.guard.agreed_traits, Steps.LOCAL)
         if ddp_process_group(self.gradients.ddp).rank() == 0:
-            LOG.warning("Every step waits for its gradient exchange, because %s.", obstacle)
+            LOG.warning(
+                "Every step waits for its gradient exchange, because %s. Ranks must skip steps together.", obstacle
+            )
         return NO_LOCAL_STEPS + "the loop does not permit them"
 
     def _refusal_reason(self) -> str:

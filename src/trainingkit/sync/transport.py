@@ -122,7 +122,7 @@ class RoundTransport:
         network: Details of the network for the report.
         device: Where the codec runs.
         notices: Messages about that choice, which the first step reports.
-        offload: Whether the global weights and the residuals are kept on the host instead of on `device`.
+        offload: Whether the shared weights and the residuals are kept on the host instead of on `device`.
         replica: This host's ranks, if each host is one replica.
     """
 

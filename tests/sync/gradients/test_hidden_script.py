@@ -54,7 +54,7 @@ class Script:
 
 
 def train(context: Context, codec: str, options: dict[str, Any], resume_at: int | None = None, nans: Any = ()) -> Any:
-    """Train with an optional resume. Return the final weights, and rank 0's stale and global weights after step 3."""
+    """Train with an optional resume. Return the final weights, and rank 0's stale and shared weights after step 3."""
     script, previews = Script(context, codec, **options), {}
     for step in range(STEPS):
         if step == resume_at:

@@ -1,4 +1,4 @@
-"""Local steps conserve updates: the global model's change plus the residuals equals the workers' changes."""
+"""Local steps conserve updates: the shared ones change plus the residuals equals the workers' changes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def apply_updates(context: Context, text: str, weights: list[float], steps: int)
 
 
 def lost_updates(ended: list[dict[str, Any]], shares: list[float]) -> dict[str, torch.Tensor]:
-    """Return the workers' updates minus the global model's update and the residuals."""
+    """Return the workers' updates minus the shared ones update and the residuals."""
     missing = outstanding_updates([one["state"] for one in ended])
     now = ended[0]["state"]["agreed"]["parameters"]
     found = {}
@@ -72,9 +72,9 @@ TEXTS = [
 @pytest.mark.parametrize(("ranks", "text"), [*((2, text) for text in TEXTS), *((4, text) for text in TEXTS[2:4])])
 @pytest.mark.long_variants
 def test_local_updates_equal_global_update_plus_residuals(pool: Pool, ranks: int, text: str) -> None:
-    """N is a power of two and the scales are bf16, so only the differences from the global model are rounded."""
+    """N is a power of two and the scales are bf16, so only the differences from the shared weights are rounded."""
     ended = pool.run(apply_updates, ranks, text, [1.0] * ranks, STEPS)
-    assert all(one["bits"] == ended[0]["bits"] for one in ended), "the global model is the same bits on all ranks"
+    assert all(one["bits"] == ended[0]["bits"] for one in ended), "the shared weights are the same bits on all ranks"
     for name, values in lost_updates(ended, [1 / ranks] * ranks).items():
         assert not values.any(), name
     owes = any(values.any() for values in ended[0]["state"]["update"]["own"].values())

@@ -121,7 +121,7 @@ def compare_with_outer_sgd(context: Context, lag: int, nesterov: bool) -> float:
 def apply_outer_step(
     workers: list[nn.Module], begun: list[list[torch.Tensor]], center: Any, outer: torch.optim.Optimizer
 ) -> None:
-    """Step the global weights `center` with the workers' mean update, and rebase each worker on the result."""
+    """Step the shared weights `center` with the workers' mean update, and rebase each worker on the result."""
     for index, at in enumerate(center):
         at.grad = torch.stack([at.detach() - each[index] for each in begun]).mean(0)
     outer.step()
@@ -185,7 +185,7 @@ def run_bf16_rounds(context: Context) -> dict[str, Any]:
 
 
 def test_global_model_of_bf16_workers_is_fp32(pool: Pool) -> None:
-    """Rounding the global model to bf16 is not an update, so an unchanged worker sends zeros."""
+    """Rounding the shared weights to bf16 is not an update, so an unchanged worker sends zeros."""
     ended = pool.run(run_bf16_rounds, 2)
     assert ended[0] == ended[1] and ended[0]["finer"]
     moved, more, *still = ended[0]["seen"]
@@ -193,7 +193,7 @@ def test_global_model_of_bf16_workers_is_fp32(pool: Pool) -> None:
 
 
 def adopt_weights(context: Context) -> list[bool]:
-    """Adopt identical local weights, as DDP produces, as the global model."""
+    """Adopt identical local weights, as DDP produces, as the shared weights."""
     model = new_model()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, f"every(2)|{INT4}") as sync:

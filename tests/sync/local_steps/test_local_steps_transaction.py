@@ -57,7 +57,7 @@ def test_diverged_worker_resets_to_the_global_model(pool: Pool, text: str, at: i
     (step, told), *more = ended[1]["told"]
     assert not more
     assert at <= step <= at + 1
-    assert told.startswith("This rank's parameters were not finite: it restarts from the global model, and its last ")
+    assert told.startswith("This rank's parameters were not finite: it restarts from the shared weights, and its last ")
     assert "The optimizer's state of 1 parameters was reset." in told
 
 

@@ -73,7 +73,7 @@ def replay_levels(context: Context, changes: list[LevelChange], folder: str) -> 
 @pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.slow), 3])
 def test_mode_switches_keep_ranks_equal_and_are_reproducible(pool: Pool, ranks: int, tmp_path: Path) -> None:
     ended = pool.run(replay_levels, ranks, COURSE, str(tmp_path))
-    assert all(one["models"] == ended[0]["models"] for one in ended), "the global model is one"
+    assert all(one["models"] == ended[0]["models"] for one in ended), "the shared weights are equal"
     for number in range(STEPS):
         local_steps = 3 <= number + 1 < 18 or number + 1 >= 24
         assert ended[0]["apart"][number] == local_steps
@@ -147,7 +147,7 @@ def test_switching_back_to_gradients_keeps_all_local_updates(pool: Pool, tmp_pat
 
 
 def train_auto_on_slow_link(context: Context, embeddings: bool) -> dict[str, Any]:
-    """Return the level changes, a digest of the global weights and the timing measurements."""
+    """Return the level changes, a digest of the shared weights and the timing measurements."""
     model = net()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with pretend_link(context, 1e3) as measured:

@@ -25,9 +25,9 @@ WIDTH = 64
 class Script:
     """Regression on a wrapped MLP. With `conflict`, the ranks' labels contradict each other."""
 
-    def __init__(self, algorithm=torch.optim.AdamW, conflict=0.0):
+    def __init__(self, algorithm=torch.optim.AdamW, conflict=0.0, activation=None):
         torch.manual_seed(0)
-        self.module = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 16))
+        self.module = nn.Sequential(nn.Linear(WIDTH, WIDTH), activation or nn.Tanh(), nn.Linear(WIDTH, 16))
         self.model = DistributedDataParallel(self.module)
         self.optimizer = algorithm(self.module.parameters(), 5e-3)
         self.test_rows = torch.randn(200, WIDTH)
@@ -236,7 +236,8 @@ class MasterAdam(torch.optim.Adam):
 
 def train_unequal_epochs(context, cause):
     """Take two epochs, in each of which rank 1 has more batches."""
-    script = Script(MasterAdam if cause == "own copy" else torch.optim.AdamW, conflict=float(cause == "apart"))
+    algorithm = MasterAdam if cause == "own copy" else torch.optim.AdamW
+    script = Script(algorithm, conflict=float(cause == "apart"), activation=nn.BatchNorm1d(WIDTH))
     clamp = (lambda: script.module[0].weight.data.clamp_(-0.1, 0.1)) if cause == "outside" else tuple
     with compressed(context, script) as (sync, notices):
         weights = []
@@ -256,6 +257,40 @@ def test_compress_exchanges_gradients_and_still_allows_unequal_batches(pool, cau
     assert torch.equal(first, second)
     assert not torch.equal(first[0], first[1]), "the extra batches count"
     assert notices.count(cause) == 1
+
+
+def load_before_unequal_ends(context):
+    script = Script()
+    with compressed(context, script, STREAM) as (sync, _):
+        script.train(6)
+        with sync.global_weights():
+            shared = script.weights
+            state = script.module.state_dict()
+        assert torch.equal(flatten(state.values()), shared)
+        script.module.load_state_dict(state)
+        script.train(1 + 5 * context.rank)
+        sync.settle()
+    return script.weights
+
+
+def test_rank_may_finish_while_a_write_is_in_flight(pool):
+    assert torch.equal(*pool.run(load_before_unequal_ends, 2))
+
+
+def stop_before_backward(context):
+    with launched(STREAM):
+        script = Script()
+        for step in range(10):
+            loss = script.model(torch.randn(32, WIDTH, generator=script.data)).square().mean()
+            if step < 9:
+                loss.backward()
+                script.optimizer.step()
+        return script.evaluate(), script.measure(script.reload())
+
+
+def test_loop_that_stops_before_backward_saves_what_it_evaluates(pool):
+    first, second = pool.run(stop_before_backward, 2)
+    assert len({*first, *second}) == 1
 
 
 def train_on_conflicting_labels(context, codec):

@@ -1,4 +1,4 @@
-"""After all ranks are killed during local steps, replay restores the global model of the last round."""
+"""After all ranks are killed during local steps, replay restores the shared weights of the last round."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def run_and_kill(pool: Pool, folder: Path, text: str, kill: tuple[int, float], *
 
 
 def find_sync_round_steps(straight: Any) -> list[int]:
-    """Return the steps in which a sync round changed the global model."""
+    """Return the steps in which a sync round changed the shared weights."""
     agreed = {step: state["agreed"] for step, state in straight[0][0].items()}
     return [step for step in sorted(agreed) if step > 1 and agreed[step] != agreed[step - 1]]
 
@@ -70,7 +70,9 @@ def test_replay_restores_the_global_model_of_the_last_round(pool: Pool, tmp_path
     assert 9 - 6 <= step <= 10
     check_same(resumed, straight, step)
     (replayed,) = read_event_texts(folder, "replay")
-    assert "All ranks continue from the global model of the last sync, with the optimizer state of step 0." in replayed
+    assert (
+        "All ranks continue from the shared weights of the last sync, with the optimizer state of step 0." in replayed
+    )
     assert len({states[STEPS]["agreed"] for states, _ in resumed}) == 1
     assert max(resumed[0][0]) == STEPS
 

@@ -153,7 +153,7 @@ def test_early_loop_exit_saves_the_synchronized_model(pool: Pool, tmp_path: Path
 
 
 def test_snapshots_hold_the_global_model(pool: Pool, tmp_path: Path) -> None:
-    """`eval` and `export` read the global model even from a mid-round snapshot."""
+    """`eval` and `export` read the shared weights even from a mid-round snapshot."""
     with pytest.raises(RankFailed):
         pool.run(train, 2, str(tmp_path), f"every(3)|{INT4}", faults=[Fault(r, 6, "kill") for r in range(2)])
     good, _ = newest_good(tmp_path / "snapshots")
@@ -174,7 +174,7 @@ def test_local_steps_resume_on_another_world_size(pool: Pool, tmp_path: Path, be
         pool.run(train, before, str(tmp_path), codec, faults=[Fault(r, 10, "kill") for r in range(before)])
     ended = pool.run(train, after, str(tmp_path), codec, 16)
     assert len({one["model"] for one in ended}) == 1
-    text = f"The snapshot was taken by {before} ranks: all start from its global model"
+    text = f"The snapshot was taken by {before} ranks: all start from its shared weights"
     assert [(step, event) for step, event, told in events(tmp_path) if told.startswith(text)] == [(8, "resume")]
     values = losses(tmp_path)
     assert sorted(values) == list(range(1, 17)) and values[16] is not None and values[1] is not None

@@ -79,7 +79,7 @@ def test_compression_adds_residuals_to_the_buckets(words: Path) -> None:
     assert int4.parts[EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the residual and its pending copy"
     local = predict_on_cpu(load_small_recipe(words, "sync.codec='every(4)|all|int4'"), ranks=2)
     assert local.how == FAKE_TENSOR_METHOD
-    assert local.phases["step"][EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the global model and the residual"
+    assert local.phases["step"][EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the shared weights and the residual"
 
 
 def test_data_dependent_model_is_measured_on_real_samples(words: Path, tmp_path: Path) -> None:

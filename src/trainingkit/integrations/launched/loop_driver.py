@@ -46,6 +46,7 @@ from trainingkit.sync.loop.agreement import (
     align_optimizer,
     find_disagreements,
     has_unequal_state,
+    no_statuses,
     realign,
     send_status,
     sum_rates,
@@ -81,8 +82,8 @@ class _Agreed:
     must_align_weights: bool = False
     must_align_optimizers: bool = False
     may_restore_own_weights: bool = False
-    statuses: PendingStatuses = list
-    writers: PendingStatuses = list
+    statuses: PendingStatuses = no_statuses
+    writers: PendingStatuses = no_statuses
 
 
 @dataclass
@@ -269,7 +270,7 @@ class LoopDriver(StepListener):
             self._step.has_backward = self._guard.awaits_read
 
     def _before_state_dict(self, *_: object) -> None:
-        if not self._loop.passes.awaits_backward and self._step.optimizer is None:
+        if not self._loop.passes.needs_own_weights and self._step.optimizer is None:
             self._guard.lend()
 
     def _reclaim_for_update(self) -> None:
@@ -544,7 +545,7 @@ class LoopDriver(StepListener):
 
     def _receive_statuses(self) -> Sequence[RankStatus]:
         statuses = self._agreed.statuses()
-        self._agreed.statuses = list
+        self._agreed.statuses = no_statuses
         disagreements = find_disagreements(statuses)
         self._traits.update(disagreements, *(status.traits for status in statuses))
         self._agreed.must_align_weights |= any(status.has_written for status in statuses) or bool(disagreements)

@@ -35,6 +35,7 @@ from trainingkit.sync.loop.agreement import (
     PendingStatuses,
     RankStatus,
     find_disagreements,
+    no_statuses,
     send_status,
     sum_rates,
 )
@@ -47,7 +48,7 @@ from trainingkit.sync.script.steps import StepCounter
 from trainingkit.sync.script.waits import counts_as_wait
 
 HARMFUL_TRAITS = frozenset((Trait.OPAQUE_STATE, Trait.PULLED_APART))
-"""With these traits, local steps train a worse model. The other traits only let the ranks' evaluations differ."""
+"""With these traits, local steps train a worse model. A codec that names them tolerates the others."""
 HARM_NOTICE = 'Local steps may train a much worse model, because %s. To avoid them, use the codec "auto+synchronous".'
 MERGE_NOTICE = 'Every step now waits for a merge, because %s. The codec "auto+synchronous" is faster for such a loop.'
 FIRST_STEP_NOTICE = (
@@ -196,6 +197,9 @@ class LocalHooks(Mode):
         if self._statuses is None:
             return
         while True:
+            # A rank that is still training aligns those weights before it sends another status.
+            while self._statuses.has_write_in_flight():
+                self._count_step(taken=False)
             statuses = self._statuses.announce_finish()
             if all(status.has_finished for status in statuses):
                 break
@@ -294,10 +298,15 @@ class RoundStatuses:
 
     def after_apply(self, fragment: Fragment) -> None:
         """Read the statuses of a round, and give all ranks the weights of its fragment that any has replaced."""
-        statuses = self._receive(self._in_flight.pop(fragment, list))
+        statuses = self._receive(self._in_flight.pop(fragment, no_statuses))
         self._guard.agreed_traits.update(*(status.traits for status in statuses))
         if any(status.has_written for status in statuses):
             self.sent_bytes += self._mode.schedule.align_fragment(fragment, self.group)
+
+    def has_write_in_flight(self) -> bool:
+        """Return whether the ranks will align replaced weights when they apply a round that is in flight."""
+        pending = [wait for fragment, wait in self._in_flight.items() if fragment.in_flight]
+        return any(status.has_written for wait in pending for status in wait())
 
     def announce_finish(self) -> list[RankStatus]:
         """Say that this rank has no more batches, and wait for the statuses of the others."""

@@ -1,4 +1,4 @@
-"""Weight buckets for local steps: a flat copy of part of the global model, and the exchange of updates to it.
+"""Weight buckets for local steps: a flat copy of part of the shared weights, and the exchange of their updates.
 
 The difference `global - local` is encoded like a gradient bucket: matrices with the codec and exempt tensors in bf16,
 both with error feedback. Elements are in row-major order.
@@ -56,7 +56,7 @@ class ModelBucket:
 
     Attributes:
         sizes, spans: The length of each slice, and its position in a flat tensor.
-        global_weights: The global model's weights.
+        global_weights: The shared weights.
         delta: The difference global - local when a round starts, and its mean over ranks afterwards. It is None
             between rounds, and whenever it can be recomputed.
         launched: The local weights when a delayed round started, or None if there is no such round in flight. Once the
@@ -266,7 +266,7 @@ class ModelBucket:
                 part.residuals.reply.zero_()
 
     def adopt_replaced(self, name: str) -> None:
-        """Copy a parameter's local value into the global model, and reset its momentum and residuals."""
+        """Copy a parameter's local value into the shared weights, and reset its momentum and residuals."""
         span = self.spans[name]
         self.global_weights[span] = self.slices[name].values.flatten()
         if self.launched is not None:
@@ -311,11 +311,11 @@ class ModelBucket:
         self.add_to_local(torch.sub(self.global_weights, launched, out=mean))
 
     def find_written(self) -> torch.Tensor:
-        """Return a flat mask of the elements that user code has changed, in a model that held the global weights."""
+        """Return a flat mask of the elements that user code has changed, in a model that held the shared weights."""
         return self._subtract_from_global(self._copy_local()) != 0.0
 
     def adopt_written(self, mask: torch.Tensor, own: Sequence[torch.Tensor]) -> None:
-        """Copy the masked local weights into the global model, and into `own`, a copy of each slice."""
+        """Copy the masked local weights into the shared weights, and into `own`, a copy of each slice."""
         written = self._copy_local()
         torch.where(mask, written, self.global_weights, out=self.global_weights)
         if self.launched is not None:
@@ -475,9 +475,9 @@ class ModelBucket:
 
 
 def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:
-    """Update the global weights and the momentum in place, overwriting `mean`. All tensors are flat fp32.
+    """Update the shared weights and the momentum in place, overwriting `mean`. All tensors are flat fp32.
 
-    The outer optimizer updates the global model x from the mean d of global - local over all ranks:
+    The outer optimizer updates the shared weights x from the mean d of global - local over all ranks:
 
         b = mu b + d        b is the momentum
         g = d + mu b        with Nesterov, otherwise g = b
@@ -504,7 +504,7 @@ def all_finite(parameters: Iterable[torch.Tensor]) -> bool:
 
 
 def sample_crc32(buckets: Iterable[ModelBucket]) -> int:
-    """Return the CRC-32 of evenly spaced global weights from each bucket."""
+    """Return the CRC-32 of evenly spaced shared weights from each bucket."""
     crc = 0
     for bucket in buckets:
         stride = max(1, bucket.global_weights.numel() // CHECKSUM_ELEMENTS)

@@ -128,7 +128,7 @@ class Fragment:
         """Start a sync round. See `ModelBucket.launch` for `is_final`.
 
         Returns:
-            False if this rank's update had NaN or Inf. The rank is then reset to the global model, with weight zero.
+            False if this rank's update had NaN or Inf. The rank is then reset to the shared weights, with weight zero.
         """
         assert not self.in_flight
         self.trim_heap()
@@ -194,7 +194,7 @@ class Fragment:
         self.trim_heap()
 
     def reset_to_global(self) -> None:
-        """Reset to the global model, discarding this rank's steps since the last sync round.
+        """Reset to the shared weights, discarding this rank's steps since the last sync round.
 
         If the round in flight is dropped later, this rank's contribution to it is discarded too.
         """
@@ -204,7 +204,7 @@ class Fragment:
         self._weight_if_dropped = 0.0
 
     def adopt_replaced(self, names: Collection[str]) -> None:
-        """Copy the local values of these parameters into the global model. Await a pending sync round first."""
+        """Copy the local values of these parameters into the shared weights. Await a pending sync round first."""
         for bucket in self.buckets:
             for key, piece in bucket.slices.items():
                 if piece.name in names:

@@ -1,7 +1,7 @@
 """Schedule the sync rounds that average the ranks' local updates.
 
 A round is applied a fixed number of steps after it starts, not when it arrives, so results do not depend on network
-timing. NaN and Inf are never sent: the affected rank restarts from the global model. If a round's sum overflows, all
+timing. NaN and Inf are never sent: the affected rank restarts from the shared weights. If a round's sum overflows, all
 ranks drop it and include its updates in the next round.
 """
 
@@ -98,14 +98,14 @@ class Rounds:
                 self._wait_and_apply(fragment)
 
     def reset_non_finite(self) -> None:
-        """Reset every fragment that contains NaN or Inf to the global model."""
+        """Reset every fragment that contains NaN or Inf to the shared weights."""
         for fragment in self.fragments:
             if not fragment.is_finite():
                 fragment.reset_to_global()
                 self._report_reset(fragment, fragment.since + 1)
 
     def adopt_replaced(self, names: Collection[str]) -> None:
-        """Copy parameters that the script overwrote into the global model. The next sync round sends them."""
+        """Copy parameters that the script overwrote into the shared weights. The next sync round sends them."""
         self.rest()
         for fragment in self.fragments:
             fragment.adopt_replaced(names)
@@ -175,7 +175,7 @@ class Rounds:
         self._reset_fragments()
 
     def copy_local_to_global(self) -> None:
-        """Copy the local weights into the global model."""
+        """Copy the local weights into the shared weights."""
         for bucket in self.buckets:
             bucket.read(bucket.global_weights)
 
@@ -243,8 +243,8 @@ class Rounds:
     def _report_reset(self, fragment: Fragment, steps: int) -> None:
         n_reset = sum(zero_non_finite_state(optimizer, fragment.parameters()) for optimizer in self._optimizers)
         self._costs.report(
-            f"This rank's parameters were not finite: it restarts from the global model, and its last {steps} steps do "
-            f"not count. The optimizer's state of {n_reset} parameters was reset."
+            f"This rank's parameters were not finite: it restarts from the shared weights, and its last {steps} steps "
+            f"do not count. The optimizer's state of {n_reset} parameters was reset."
         )
 
 
@@ -324,7 +324,7 @@ def align_replaced(fragment: Fragment, group: dist.ProcessGroup) -> int:
 
 
 def _copy_replaced(places: Mapping[str, tuple[ModelBucket, slice]], source: int, group: dist.ProcessGroup) -> int:
-    """Copy global weights and their outer momentum from `source`, and shift the local weights by the same amount."""
+    """Copy shared weights and their outer momentum from `source`, and shift the local weights by the same amount."""
     if group.rank() == 0:
         LOG.warning(
             "The script replaced %d parameters with values that differ between ranks. All ranks now use those of "

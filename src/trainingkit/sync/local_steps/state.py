@@ -15,7 +15,7 @@
 Saving waits for a round in flight and stores its mean, which is applied at its scheduled step after a resume.
 
 The state is converted for a different world size, and for a run that continues with gradient exchange. Every new rank
-computes the same result from the states of all old ranks, and starts from the global model. Updates that had not
+computes the same result from the states of all old ranks, and starts from the shared weights. Updates that had not
 reached it become residuals, or are applied in one last outer step.
 """
 
@@ -132,7 +132,7 @@ def check_model(state: Mapping[str, Any], fragments: Sequence[Fragment]) -> None
     mismatched = sorted(name for name in sizes | saved if sizes.get(name) != saved.get(name))
     if mismatched:
         raise CheckpointError(
-            "The snapshot's global weights do not match this model.",
+            "The snapshot's shared weights do not match this model.",
             field=f"sync.agreed.{mismatched[0]}",
             found=f"{saved[mismatched[0]]} elements" if mismatched[0] in saved else "no such parameter",
             expected=f"{sizes[mismatched[0]]} elements" if mismatched[0] in sizes else "no such parameter",
@@ -152,7 +152,7 @@ def _mean_residuals(states: Sequence[SavedState]) -> Tensors:
 
 
 def outstanding_updates(states: Sequence[SavedState]) -> Tensors:
-    """Return the mean update that has not reached the global model yet, as flat float64 tensors by name.
+    """Return the mean update that has not reached the shared weights yet, as flat float64 tensors by name.
 
     It sums the residuals that count, the rounds in flight, and each rank's weighted steps since its last round.
 
@@ -216,7 +216,7 @@ def gradient_state(states: Sequence[SavedState], rank: int | None) -> dict[str, 
 
 
 def is_settled(state: SavedState) -> bool:
-    """Return whether the global model includes every step, so that only residuals are outstanding."""
+    """Return whether the shared weights include every step, so that only residuals are outstanding."""
     return not any(fragment["since"] or fragment["flying"] for fragment in state["fragments"])
 
 

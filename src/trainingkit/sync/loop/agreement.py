@@ -79,6 +79,11 @@ PendingStatuses = Callable[[], list[RankStatus]]
 """Waits for the statuses of one exchange, and returns them in rank order."""
 
 
+def no_statuses() -> list[RankStatus]:
+    """Stand in for `PendingStatuses` while no exchange is in flight."""
+    return []
+
+
 def send_status(status: RankStatus, group: dist.ProcessGroup) -> PendingStatuses:
     """Start gathering the ranks' statuses in the background. All ranks must call this, in the same order."""
     row = status.to_row()

@@ -8,7 +8,7 @@ but a few steps old. The guard decides which of the two the model holds, and so 
 3. Ranks agree where they would under DDP, for the same reason.
 4. Streaming ends when the ranks pull apart, or when the loop has another trait that rules it out.
 
-The guard never communicates. Its driver exchanges `traits` and `written` through `sync.loop.agreement`.
+The guard sends nothing to other replicas. Its driver exchanges `traits` and `written` through `sync.loop.agreement`.
 """
 
 from __future__ import annotations
@@ -47,8 +47,9 @@ MIN_WRITE_INTERVAL = 100
 REPLACED_FACTOR = 10.0
 """Under `WriteRule.LARGE_CHANGES`, a write replaces a parameter if it is this many times its largest optimizer step."""
 ROLLBACK_FACTOR = 0.5
+"""The same for a write to the whole model, which may undo a single large step."""
 HABIT_INTERVAL = 10
-"""`ROLLBACK_FACTOR` applies instead to a write of the whole model, unless such writes recur within this many steps."""
+"""Writes to the whole model that recur within this many steps, such as manual weight decay, are no rollbacks."""
 
 
 @dataclass
@@ -213,7 +214,7 @@ class LoopGuard:
 
     @contextlib.contextmanager
     def showing(self, names: Collection[str] | None = None) -> Iterator[None]:
-        """Let user code read the shared values of these parameters, or of all, in this context. Writes are undone."""
+        """Let user code read the shared values of these parameters, or of all, in this context."""
         self._trap.disarm()
         if self._is_pinned or not self.takes_local_steps:
             yield
@@ -298,8 +299,8 @@ class LoopGuard:
 
     @cpu_default_device()
     def is_written(self, name: str) -> bool:
-        """Return whether `find_written` would name this parameter."""
-        if self._baseline is None:
+        """Return whether user code has changed this parameter. The swap of `showing` does not count."""
+        if self._baseline is None or self._is_pinned:
             return False
         current = summarize({name: self.parameters[name]})
         has_moved = current.values.device != self._baseline.summary.values.device

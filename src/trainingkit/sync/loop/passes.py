@@ -93,7 +93,8 @@ class PassInterceptor:
         self._sites = _Sites()
         self._rollouts = RolloutDetector()
         self._evaluated_steps = range(-1, -1)  # The latest run of consecutive steps with an evaluation.
-        self._trains_in_eval_mode = False
+        # A loop that keeps its own weights may have resumed in mid-period, before any step has shown its mode.
+        self._trains_in_eval_mode = not guard.contract.shares_between_steps
         trained = set(guard.parameters.values())
         modules = [module for module in self._model.modules() if not trained.isdisjoint(module.parameters())]
         self._owners = {module for module in modules if not trained.isdisjoint(module.parameters(recurse=False))}
@@ -103,6 +104,12 @@ class PassInterceptor:
         self._uncalled_owners = set(self._owners)
         self._below_owners = {part for owner in self._owners for part in owner.modules() if part is not owner}
         self._interceptors = [CallInterceptor(module, self._call) for module in modules]
+
+    @property
+    def needs_own_weights(self) -> bool:
+        """Whether a pass is running, or a checkpoint must reproduce a pass that may have been an evaluation."""
+        is_unconfirmed = not self._sites.unconfirmed <= self._sites.training
+        return self._pass is not None or (self.awaits_backward and is_unconfirmed)
 
     def after_backward(self) -> None:
         """Note that a backward pass has finished."""
@@ -155,7 +162,8 @@ class PassInterceptor:
         current = _Pass(module, find_batch(tree_leaves(arguments)), identify_call_site())
         self._pass = current
         if self._is_training(current):
-            self._prepare_training(current, is_certain=is_compiled or self._guard.steps < WATCHED_STEPS)
+            is_early = self._model.training and self._guard.steps < WATCHED_STEPS
+            self._prepare_training(current, is_certain=is_compiled or is_early)
         elif is_compiled or module in self._owners or self._reads_weights_directly(module):
             self._prepare_evaluation(current)
         else:  # The pass may use only frozen weights, as DPO's reference does with LoRA.
@@ -212,7 +220,9 @@ class PassInterceptor:
         current.awaits_weights = False
         is_between_steps = guard.contract.shares_between_steps and not self.awaits_backward
         is_routine = self._count_evaluation()
-        if self._rollouts.add_pass(current.site, current.batch, is_suspect=is_routine and self._model.training):
+        # If the loop keeps its own weights, its local steps may never end, so generation in eval mode counts too.
+        is_suspect = is_routine and (self._model.training or not guard.contract.shares_between_steps)
+        if self._rollouts.add_pass(current.site, current.batch, is_suspect=is_suspect):
             guard.reclaim()
             if is_between_steps and guard.takes_local_steps:
                 current.undo.callback(guard.lend_on_read)

@@ -54,7 +54,7 @@ class LocalMode(Mode):
     """Lets ranks train alone between sync rounds.
 
     A rank's weight in a round is the sum of its step weights. A skipped step still counts as a step, with weight zero.
-    NaN and Inf are never sent: the affected rank restarts from the global model.
+    NaN and Inf are never sent: the affected rank restarts from the shared weights.
 
     Args:
         module: The module to call for a forward pass. If it is DDP, its gradient exchange is turned off.
@@ -184,7 +184,7 @@ class LocalMode(Mode):
         return not self.detached and any(fragment.since or fragment.in_flight for fragment in self.fragments)
 
     def adopt(self) -> None:
-        """Copy the local weights into the global model. They must be equal on all ranks, with no sync round pending."""
+        """Copy the own weights into the shared ones. They must be equal on all ranks, with no sync round pending."""
         self._costs.restart()
         self.schedule.reset_counters()
         self.schedule.copy_local_to_global()
@@ -254,7 +254,7 @@ class LocalMode(Mode):
     def state_views(self) -> dict[str, Any]:
         """Wait for sync rounds in flight, and return the full state (see `sync.local_steps.state`).
 
-        After `detach`, the current weights are stored as the global model.
+        After `detach`, the current weights are stored as the shared weights.
         """
         self.rest()
         if self.detached:
@@ -297,7 +297,7 @@ class LocalMode(Mode):
         return {"steps": self.steps, "rounds": self.rounds}
 
     def global_crc32(self) -> int:
-        """Return a checksum of a sample of the global weights."""
+        """Return a checksum of a sample of the shared weights."""
         return sample_crc32(self.schedule.buckets)
 
     def replay_round(self, messages: FragmentMessages) -> None:
@@ -322,7 +322,7 @@ class LocalMode(Mode):
     def restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a state saved by the same rank, including its local weights. All ranks must call this.
 
-        Rounds in flight are discarded. A state from gradient exchange makes the current weights the global model.
+        Rounds in flight are discarded. A state from gradient exchange makes the current weights the shared weights.
         The state may contain tensors of `state_views` that the caller has overwritten in place.
 
         Raises:

@@ -152,7 +152,7 @@ def convert(state_dict: Mapping[str, Any], own: Place, weights: Mapping[str, tor
     if len(places) == source.ranks != own.ranks:
         state = _resize([entries[place]["sync"] for place in places], own.ranks)
         warning = f"The checkpoint was saved by {source.ranks} ranks, and {own.ranks} continue. All start from its "
-        warning += "global model, and share the updates that had not reached it."
+        warning += "shared weights, and divide the updates that had not reached them."
         if saved.get("optimizer"):
             warning += f" Rank r gets the optimizer state of rank (r mod {source.ranks})."
         return Converted(state, entries[places[own.rank % len(places)]], warning=warning * bool(lost and not own.rank))
@@ -172,7 +172,7 @@ def _resize(states: list[State], ranks: int) -> State:
 
 
 def _keep_counters(state: State, weights: Mapping[str, torch.Tensor]) -> State:
-    """Return a state with the same step counts, in which the current weights are the global model."""
+    """Return a state with the same step counts, in which the current weights are the shared weights."""
     counters = SyncState(state).without(Scope.PARAMETERS)
     if not is_local_steps(state):
         return counters
@@ -196,7 +196,7 @@ def _convert_legacy_state(state: State, own: Place, weights: Mapping[str, torch.
         return Converted(state, {})
     warning = (
         "The resume is not exact: this distributed checkpoint is from an earlier release, and kept the synchronizer's "
-        "state of only one rank. Training continues from the global model, without residuals."
+        "state of only one rank. Training continues from the shared weights, without residuals."
     )
     if own.shards > 1:
         return Converted(_keep_counters(state, weights), {}, warning=warning)

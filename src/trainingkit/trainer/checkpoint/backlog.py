@@ -29,7 +29,7 @@ RECENT_ENTRIES = 8
 LASTING_GAP_STEPS = 2
 """After this many consecutive steps that cannot be replayed, the next ones are expected to be the same."""
 GLOBAL_MODEL_STEP = -1
-"""Replaces the step in the cursor of a global model, which rounds change and steps do not."""
+"""Replaces the step in the cursor of the shared weights, which rounds change and steps do not."""
 
 Cursor = tuple[int, int | None]
 """A step, and a checksum of a sample of the weights after it."""
@@ -195,7 +195,7 @@ class Backlog:
 
 
 def global_cursor(parameters: Mapping[str, torch.Tensor]) -> Cursor:
-    """Return the backlog position under local steps: a checksum of samples of the flat fp32 global weights."""
+    """Return the backlog position under local steps: a checksum of samples of the flat fp32 shared weights."""
     samples = [flat[:: max(1, flat.numel() // SAMPLE_ELEMENTS)] for _, flat in sorted(parameters.items())]
     return GLOBAL_MODEL_STEP, zlib.crc32(torch.cat(samples).cpu().numpy().tobytes())
 

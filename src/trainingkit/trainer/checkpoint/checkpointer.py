@@ -195,7 +195,9 @@ class Checkpointer:
         """
         self.wait()
         training, rest = training_tensors(self._model, self._optimizer)
-        dtypes = {name: tensor.dtype for name, tensor in training.items()}  # local steps keep the global model in fp32
+        dtypes = {
+            name: tensor.dtype for name, tensor in training.items()
+        }  # local steps keep the shared weights in fp32
         if self._parallel is None:
             tensors, sync = rank_state.collect_rank_state(training, self._sync.state_views(), self._session.rank)
         else:
@@ -502,7 +504,7 @@ class Checkpointer:
             if old_world_size == ranks and self._sync.continues(restored.sync):
                 return restored
             if rank_state.has_finished(snapshot, self._config.run.steps) and is_settled(restored.sync):
-                # The global model is the run's result. Adding the residuals would give this host a different one.
+                # The shared weights are the run's result. Adding the residuals would give this host a different one.
                 return replace(restored, sync={})
             restored, text = rank_state.convert_local_steps(
                 partial(read_rank, snapshot), old_world_size, (rank, ranks), self._sync

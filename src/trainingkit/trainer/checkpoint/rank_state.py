@@ -3,7 +3,7 @@
 **Replicas.** The model, optimizer and schedule are the same on all ranks. When their number changes, the error-feedback
 residuals are divided among the new ranks so that their mean, which is what reaches the model, is preserved.
 
-**Local steps.** `model/` is the global model. Each rank stores its own parameters, optimizer state and residuals:
+**Local steps.** `model/` is the shared weights. Each rank stores its own parameters, optimizer state and residuals:
 
     model/..., sync/agreed/...                            equal on all ranks
     rank-R/sync/..., rank-R/optim/..., rank-R/group/...   specific to rank R
@@ -116,8 +116,8 @@ def convert_local_steps(
     own = restored[rank % old if local_steps else 0]
     if local_steps:
         return RestoredState(own.training, own.rest, redistribute(states, alone=ranks == 1)), (
-            f"The snapshot was taken by {old} ranks: all start from its global model and its residuals, and rank r has "
-            f"the optimizer state of rank (r mod {old})."
+            f"The snapshot was taken by {old} ranks: all start from its shared weights and its residuals, and rank r "
+            f"has the optimizer state of rank (r mod {old})."
         )
     training = dict(own.training)
     for name, values in final_model(states).items():
@@ -125,13 +125,13 @@ def convert_local_steps(
         training[f"model/{name}"] = values.view(live.shape).to(live.dtype)
     pending = gradient_state(states, rank if ranks == old else None)
     return RestoredState(training, own.rest, {name: value for name, value in pending.items() if name != "pilot"}), (
-        "The snapshot was taken with local steps: all ranks start from its global model and its residuals, with the "
+        "The snapshot was taken with local steps: all ranks start from its shared weights and its residuals, with the "
         "optimizer state of rank 0."
     )
 
 
 def with_global_model(training: Mapping[str, Tensor], sync_state: Mapping[str, Any]) -> Tensors:
-    """Return the tensors with the local parameters replaced by fp32 views of the global model."""
+    """Return the tensors with the local parameters replaced by fp32 views of the shared weights."""
     tensors = dict(training)
     for name, values in sync_state[AGREED]["parameters"].items():
         tensors[f"model/{name}"] = values.view(training[f"model/{name}"].shape)
@@ -299,7 +299,7 @@ def read_mesh_state(
     tensors = snapshot.open(source, sharded.load_target)
     own = sharded.from_snapshot(tensors)
     before, after = state.get(MESH) or f"{old} x replicate", now or f"{session.world_size} x replicate"
-    common = ", starting from the last global model" if is_local_steps(state["sync"]) else ""
+    common = ", starting from the last shared weights" if is_local_steps(state["sync"]) else ""
     text = "" if same else f"The snapshot was taken with {before}: this run resumes with {after}{common}."
     if repartitioned:
         text = f"The pipeline is partitioned differently than in the snapshot{common}."

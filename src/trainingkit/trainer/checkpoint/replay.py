@@ -4,7 +4,7 @@ Each step's messages are decoded into gradients, clipped with the recorded norm 
 Parameters, buffers, optimizer, LR schedule, data position and RNG state end up bitwise equal to those after the last
 complete step. Error-feedback residuals remain those of the snapshot, and the user is told so.
 
-With local steps, the sync rounds are applied to the global model instead. All ranks resume from it with the snapshot's
+With local steps, the sync rounds are applied to the shared weights instead. Ranks resume from them with the snapshot's
 optimizer state, and repeat the steps after the last round.
 """
 
@@ -136,7 +136,7 @@ def replay(
     global_model = ""
     if target.sync.round_messages is not None:
         global_model = (
-            f"All ranks continue from the global model of the last sync, with the optimizer state of step {step}. "
+            f"All ranks continue from the shared weights of the last sync, with the optimizer state of step {step}. "
         )
     text = (
         f"Snapshot of step {step}, then {count} step{'s' if count > 1 else ''} replayed from the journal in "
@@ -302,10 +302,10 @@ def _restore_rates(state: TrainState, saved: Mapping[str, Any] | None) -> None:
 
 
 def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
-    """Apply a step's sync rounds to the global model and step the LR schedule. The local optimizer is unchanged.
+    """Apply a step's sync rounds to the shared weights and step the LR schedule. The local optimizer is unchanged.
 
     Raises:
-        CheckpointError: If the result differs from the recorded global model.
+        CheckpointError: If the result differs from the recorded shared weights.
     """
     messages = target.sync.round_messages
     assert messages is not None
@@ -323,7 +323,7 @@ def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
     checksum = messages.global_crc32()
     if step.ends and checksum != step.numbers["agreed"]:
         raise CheckpointError(
-            f"Replaying step {step.step} does not reproduce the recorded global model.",
+            f"Replaying step {step.step} does not reproduce the recorded shared weights.",
             field="journal",
             found=f"{checksum:08x}, the checksum of a sample",
             expected=f"{step.numbers['agreed']:08x}",

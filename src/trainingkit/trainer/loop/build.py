@@ -32,11 +32,12 @@ from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_local import build_local_steps
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.control import detect_lost_peers, max_over_ranks
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
+from trainingkit.sync.loop_contract import ATTACH
 from trainingkit.sync.options import SyncOptions
 from trainingkit.sync.parameters import parameter_names, trainable_elements
 from trainingkit.sync.section import NO_ISLANDS
@@ -250,6 +251,11 @@ def make_sync(
         shard_two_ranks=shard_two_ranks,
         host_replicas=host_replicas,
     )
+    contract = driver.contract
+    if not driver.runs_user_code and all_agree is None and (section.setting.chooses_mode or local_steps):
+        # A recipe may have callbacks on only some ranks, but the guard's collectives need all of them.
+        (any_has_callbacks,) = max_over_ranks(session.control_group, [contract.runs_user_code])
+        contract = ATTACH if any_has_callbacks else contract
     with detect_lost_peers():
         if local_steps is not None:
             sync = build_local_steps(
@@ -260,7 +266,7 @@ def make_sync(
                 group=group,
                 bucket_mb=bucket_size_mb(trainable_elements(model), section.bucket_mb),
                 all_agree=all_agree or decide_alone,
-                contract=driver.contract,
+                contract=contract,
             )
         else:
             assert group is not None
@@ -269,7 +275,7 @@ def make_sync(
             )
             auto = auto_settings(config, session, driver, ranks=group.size(), must_wait=must_wait, link=link)
             switching = optimizer if all_agree is None else None
-            sync = build_sync(ddp, section.setting, options, optimizer=switching, auto=auto, contract=driver.contract)
+            sync = build_sync(ddp, section.setting, options, optimizer=switching, auto=auto, contract=contract)
     facts = sync.describe()
     if "host_replicas" in facts or (session.world_size >= MIN_RANKS_FOR_ISLANDS and "islands" in facts):
         session.record_decision(0, "islands", facts["islands"], facts["islands_reason"])

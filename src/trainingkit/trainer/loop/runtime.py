@@ -53,7 +53,7 @@ class Handover:
     """The state that a closed runtime passes to its successor, in memory.
 
     Attributes:
-        sync: The synchronizer's state: residuals, compression level and, with local steps, the global model.
+        sync: The synchronizer's state: residuals, compression level and, with local steps, the shared weights.
         usual_weight: The per-rank loss weight of the previous step; see `StepEngine.previous_weight`.
         random: The state of the global random generators, from which reconnecting may draw.
         checkpointer: See `Checkpointer.state_dict`.

@@ -5,7 +5,7 @@ A replica is split into what all members share and what is its own:
     shared   the model, the optimizer, the second moments and the synchronizer's counters
     own      the error-feedback residuals, and the gradients of a hidden step whose exchange was interrupted
 
-Under local steps, the global model and the outer momentum are shared, and the model holds the global weights for now.
+Under local steps, members have equal shared weights and outer momentum, and the model holds those weights for now.
 The optimizer and the local weights are then the worker's own.
 
 A returning worker starts from the snapshot and the journal that it still has, without writing to its run folder.
@@ -180,7 +180,7 @@ class Replica:
         has_optimizer: Whether the optimizer's state is that of this run.
 
     Attributes:
-        landed: Under local steps, the number of rounds in the global model. It is -1 if the last step was hidden and
+        landed: Under local steps, the number of rounds in the shared weights. It is -1 if the last step was hidden and
             could not be applied.
         received_bytes, replayed_steps: What bringing it up to date has taken so far.
         copied_bytes: The part of `received_bytes` that was copied as tensors while training waited.
@@ -237,7 +237,7 @@ class Replica:
         return self.state.step - behind, probe(self.state.optimizer).get(PARAMETERS)
 
     def use_global_weights(self) -> None:
-        """Under local steps, load the global weights into the model, so that it is equal on all members."""
+        """Under local steps, load the shared weights into the model, so that it is equal on all members."""
         if not self.takes_local_steps:
             return
         parameters = dict(unwrap_model(self.state.model).named_parameters())
@@ -245,7 +245,7 @@ class Replica:
             parameters[name].detach().copy_(flat.view(parameters[name].shape))
 
     def begin_streaming(self, start: StreamStart, base: Mapping[str, Tensor], *, ranks: int) -> None:
-        """Turn the state of one host's `ranks` into that of local steps whose global model is the older `base`."""
+        """Turn the state of one host's `ranks` into that of local steps whose shared weights are the older `base`."""
         trainable = trainable_by_name(unwrap_model(self.state.model))
         self._local = {name: each.detach().to("cpu", copy=True).reshape(-1) for name, each in trainable.items()}
         weights = {name: base.get(name, own).to(torch.float32, copy=True) for name, own in self._local.items()}
@@ -391,7 +391,7 @@ class Replica:
             self._update["answer"][name] = [(start, values) for start, values in pieces if start not in elements]
 
     def _has_moved(self, fragment: int, previous: Mapping[str, Any]) -> bool:
-        """Return whether a fragment's global weights differ from those in the `previous` shared state."""
+        """Return whether a fragment's shared weights differ from those in the `previous` shared state."""
         before = previous[AGREED]["parameters"]
         now = self._shared[AGREED]["parameters"]
         keys = self._shared["fragments"][fragment]["names"]

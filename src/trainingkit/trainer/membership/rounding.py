@@ -46,7 +46,7 @@ def weight_name(name: str) -> str:
 
 
 def select_weights(tensors: Mapping[str, Tensor]) -> Weights:
-    """Return the model's part of a `SharedState`'s tensors. Under local steps, that is the global model."""
+    """Return the model's part of a `SharedState`'s tensors. Under local steps, those are the shared weights."""
     return {weight_name(name): each.cpu().reshape(-1) for name, each in tensors.items() if weight_name(name)}
 
 
