@@ -450,6 +450,9 @@ class Synchronizer(Sync):
                 undo.callback(parameter.requires_grad_, True)
             self._active_mode.settle()
         local.merge_replicas()
+        # Opposed gradients have inflated the moments. Other endings keep them, so that released runs replay exactly.
+        if local.correction is not None and Trait.PULLED_APART in self.guard.agreed_traits:
+            local.correction.rescale_second_moments()
 
     def end_hiding(self) -> None:
         """Apply a script's pending update, and remove its hidden mode. All ranks must call this."""

@@ -141,6 +141,30 @@ def test_meter_continues_at_another_level_and_restarts_from_an_old_state(pool, c
         assert resumed.index(True) == uninterrupted.index(True) + delay
 
 
+def step_with_rescaled_moments(context):
+    """Return the weights after a step with the corrected rate, and after one with rescaled moments instead."""
+    with training(context, Job()) as (sync, optimizer, run):
+        run(4)
+        weight = optimizer.param_groups[0]["params"][0]
+        start = weight.detach().clone()
+        state = deepcopy(optimizer.state_dict())
+        optimizer.zero_grad(set_to_none=False)
+        optimizer.step()
+        corrected = weight.detach().clone()
+
+        weight.data.copy_(start)
+        optimizer.load_state_dict(state)
+        sync.local.correction.remove()
+        sync.local.correction.rescale_second_moments()
+        optimizer.step()
+        return corrected, weight.detach()
+
+
+def test_rescaled_moments_keep_the_step_size_of_four_ranks(pool):
+    for corrected, rescaled in pool.run(step_with_rescaled_moments, 4):
+        torch.testing.assert_close(rescaled, corrected)
+
+
 def test_long_run_ignores_a_brief_pull_and_remembers_a_lasting_one():
     counters = PullCounters(windows=10_000)
     for shows_pull in ([True] * 10 + [False] * 10) * 5:

@@ -35,6 +35,7 @@ MAX_RELATIVE_LR = 0.2
 SHARE_DECAY = 0.9
 """Shares are averaged over about ten steps, because the number of tokens varies from batch to batch."""
 REPORTED_CHANGE = 0.15
+SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
 DECOUPLED_DECAY = re.compile("adamw|lion|muon", re.IGNORECASE)
 """Matches the classes of optimizers that multiply their weight decay by the learning rate."""
 
@@ -159,6 +160,19 @@ class LrCorrection:
                 f"This {replica} computes {self._share:.0%} of the batch, so its local steps use up to {factor:.2f} "
                 "times the learning rate. Schedules and logs keep their values."
             )
+
+    def rescale_second_moments(self) -> None:
+        """Shrink Adam's merged second moments after the ranks have pulled apart, equally on all ranks.
+
+        They come from small batches with opposed gradients, whose mean is much smaller. Adam would remember them for
+        about a thousand steps, and move too slowly. This lengthens its steps by at most `MAX_FACTOR`.
+        """
+        for optimizer in self._optimizers:
+            for parameter in self._parameters:
+                state = optimizer.state.get(parameter, {})
+                for moment in map(state.get, SECOND_MOMENTS):
+                    if type(moment) is Tensor and moment.is_floating_point():  # Quantized state stays as it is.
+                        moment.div_(MAX_FACTOR**2)
 
     def state_dict(self) -> dict[str, Any]:
         """Wait for the sum in flight, and return this rank's measurements."""
