@@ -396,6 +396,14 @@ class Loop:
         losses = [self.validate(lambda _: features @ head), self.validate(lambda rows: self.reload()[0](rows) @ head)]
         self.reproduced.append(losses)
 
+    def validate_own_weights(self):
+        """Return the loss of the weights with which this rank would continue to train."""
+        with contextlib.ExitStack() as stack:
+            for wrapper in self.wrappers:
+                if hasattr(wrapper, "launched_replica"):
+                    stack.enter_context(wrapper.launched_replica.target.sync.guard.merging())
+            return self.validate(copy.deepcopy(self.model))
+
     def settle(self):
         """Do what the way in asks of a script after its last step."""
 
@@ -428,6 +436,7 @@ class Loop:
         if self.traits.ending == "fit_head":
             self.fit_head()
         self.check_checkpoint()
+        own_loss = self.validate_own_weights()
         self.settle()
         dist.barrier()
         return {
@@ -440,6 +449,7 @@ class Loop:
             "decisions": self.decisions,
             "settings": settings,
             "initial_loss": self.initial_loss,
+            "own_loss": own_loss,
             "loss": self.validate(self.reload()),
         }
 

@@ -89,7 +89,7 @@ class RecordHead(tk.Callback):
         self.saved = {}
 
     def on_checkpoint(self, kit, step):
-        self.saved[step] = kit.model.head.weight.unique().tolist()
+        self.saved[step] = kit.local_model.head.weight.unique().tolist()
 
 
 def save_after_write(context, folder):
@@ -188,3 +188,14 @@ def train_as_recipe(context, folder):
 def test_callbacks_of_a_recipe_read_and_write_the_shared_weights(pool, tmp_path):
     first, second = pool.run(train_as_recipe, 2, tmp_path)
     assert first == second
+
+
+def train_with_a_callback_on_one_rank(context, folder):
+    callbacks = [RecordHead()] if context.rank == 0 else []
+    options = {"callbacks": callbacks, "driver": RECIPE_DRIVER, "sections": {"snapshot": {"every": 6}}}
+    return train(context, folder, "auto", 14, do_nothing, **options)[:2]
+
+
+def test_a_recipe_may_have_callbacks_on_only_one_rank(pool, tmp_path):
+    (weights, streamed), (other_weights, _) = pool.run(train_with_a_callback_on_one_rank, 2, tmp_path)
+    assert weights == other_weights and streamed > 0
