@@ -451,7 +451,8 @@ class Synchronizer(Sync):
             self._active_mode.settle()
         local.merge_replicas()
         # Opposed gradients have inflated the moments. Other endings keep them, so that released runs replay exactly.
-        if local.correction is not None and Trait.PULLED_APART in self.guard.agreed_traits:
+        has_ended_before = self._script is not None and self._script.has_fallen_back
+        if local.correction is not None and Trait.PULLED_APART in self.guard.agreed_traits and not has_ended_before:
             local.correction.rescale_second_moments()
 
     def end_hiding(self) -> None:
