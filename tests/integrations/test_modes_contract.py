@@ -123,20 +123,11 @@ def test_all_ranks_end_with_one_model_that_has_every_update(tmp_path, entry, mod
         weights, *others = run(job, entry, MODES[mode])
 
     assert others
-    keeps_own_weights = (entry, mode) == ("launch", "local")
     for other in others:
-        if keeps_own_weights:
-            assert_has_every_update(other, entry, mode)
-        else:
-            torch.testing.assert_close(other, weights, rtol=0, atol=0)
-    assert_has_every_update(weights, entry, mode)
-
-
-def assert_has_every_update(weights, entry, mode):
+        torch.testing.assert_close(other, weights, rtol=0, atol=0)
     max_behind = 2 * MAX_STEPS_BEHIND[mode] if entry == "launch" else 0
     behind = STEPS + weights["clock"].mean().item() / LR
-    clock_behind = 0 if mode == "local" else max_behind  # A rank's own steps advance the clock as the mean would.
-    assert min(1, clock_behind) - 0.1 < behind < clock_behind + 0.1
+    assert min(1, max_behind) - 0.1 < behind < max_behind + 0.1
     uses = -weights["seen"] * BATCH / LR
     assert (uses - STEPS * BATCH / SAMPLES).abs().max() < 0.5 + min(2, max_behind)
     model = modes_job.Net()

@@ -28,6 +28,9 @@ RESIDUAL_BYTES = 4
 """One copy of a residual. The committed and the pending one exist side by side."""
 MOMENT_BYTES = 12
 """The second moment of a normalized codec, its proposed successor and the unit."""
+PULL_SAMPLES = 2048
+PULL_SAMPLE_BYTES = 56
+"""The number of weights that `local_steps.pull` samples, and what it saves for each."""
 GLOBAL_MODEL_BYTES = 4
 ROUND_BYTES = 4
 """Each buffer of a sync round in flight: the update, its pending residual, and the weights at its start."""
@@ -208,11 +211,12 @@ def _local_steps_footprint(
         working = 8 * bucket
     global_model = GLOBAL_MODEL_BYTES * parameters.elements * (2 if every.outer_momentum else 1)
     weights = parameters.element_bytes * parameters.elements
+    pull_meter = PULL_SAMPLE_BYTES * min(PULL_SAMPLES, parameters.elements)
     return SyncFootprint(
         state=global_model + exchange.state,
         working=working + exchange.working,
         messages=exchange.messages * in_flight // max(1, parameters.elements),
         evaluation=weights,
-        saved=global_model + weights + exchange.saved + (8 * in_flight if every.lag else 0),
+        saved=global_model + weights + pull_meter + exchange.saved + (8 * in_flight if every.lag else 0),
         overlaps=every.lag > 0,
     )

@@ -104,6 +104,8 @@ class Replicas:
 
     def update(self, report: RankReport, others: Iterable[Totals] = ()) -> None:
         """Put the totals of all DDP models and of `others` into the report."""
+        if report.is_last:  # An earlier report may have come between the last step's start and its sync round.
+            self._unreported.update(replica for replica in self._replicas.values() if replica.totals.sent_bytes)
         self._update_totals()
         models = [*self._totals, *others]
         report.codec = ", ".join(dict.fromkeys(totals.codec for totals in models if totals.sent_bytes))

@@ -30,9 +30,9 @@ from numpy.typing import NDArray
 from torch.optim import Optimizer
 
 from trainingkit.device import HostCopy, to_device
+from trainingkit.sync.footprint import PULL_SAMPLES
 from trainingkit.sync.local_steps.bucket import ModelBucket
 
-SAMPLES = 2048
 LAGS = (2, 3)
 """The ages of the compared windows. Momentum correlates adjacent windows, and an epoch can match one lag."""
 MIN_WINDOW_STEPS = 8
@@ -141,18 +141,19 @@ class PullMeter:
         self._windows[0] = 0.0
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the measurements. They do not depend on how the model is divided into buckets."""
+        """Return the measurements, without a copy. They do not depend on how the model is divided into buckets."""
         self._read_samples()
-        return {"counters": asdict(self._counters), "values": torch.from_numpy(self._values.flatten())}
+        return {"counters": asdict(self._counters), "values": torch.from_numpy(self._values.reshape(-1))}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the measurements of the same model, or restart them if the state is empty."""
         self._unread_updates.clear()
         self._unread_results.clear()
         self._counters = PullCounters(**state_dict.get("counters", {}))
-        self._values.fill(0.0)
         if "values" in state_dict:
             torch.from_numpy(self._values.reshape(-1)).copy_(state_dict["values"])
+        else:
+            self._values.fill(0.0)
 
     @np.errstate(all="ignore")  # The weights of a diverging run may overflow.
     def _read_samples(self) -> None:
@@ -241,7 +242,7 @@ def _momentum(group: Mapping[str, Any]) -> float:
 
 
 def choose_samples(buckets: Sequence[ModelBucket]) -> dict[ModelBucket, BucketSample]:
-    """Choose up to `SAMPLES` elements of the model, which depend only on its parameters' names and sizes."""
+    """Choose up to `PULL_SAMPLES` elements of the model, which depend only on its parameters' names and sizes."""
     sizes = {piece.name: piece.parameter.numel() for bucket in buckets for piece in bucket.slices.values()}
     offsets = {}
     total = 0
@@ -250,7 +251,7 @@ def choose_samples(buckets: Sequence[ModelBucket]) -> dict[ModelBucket, BucketSa
         total += sizes[name]
 
     # A fixed stride could hit the same column in every row of a matrix.
-    count = min(SAMPLES, total)
+    count = min(PULL_SAMPLES, total)
     generator = random.Random(0)
     chosen = [number * total // count + int(generator.random() * (total // count)) for number in range(count)]
     positions = np.array(chosen, dtype=np.int64)

@@ -28,6 +28,7 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.modules import buffer_table
 from trainingkit.compat.tensors import preserved_versions
 from trainingkit.core.errors import PeerLost
+from trainingkit.device import HostCopy
 from trainingkit.sync.alignment import persistent_buffers
 from trainingkit.sync.hooks import ModuleHook, weak_hook
 from trainingkit.sync.local_steps.fragment import named_parameters
@@ -78,15 +79,17 @@ class _WriteHistory:
     Args:
         step, whole_model_step: The step of the latest write, and of the latest one to all trained parameters.
         digest: A digest of the weights before the writes in `LoopGuard.written`.
-        lent, lent_earlier: The shared weights of the latest loan, and those of the latest loan in an earlier step.
+        lent, lent_step: The summary's values in the latest loan, and its step.
+        lent_earlier: Those of the latest loan in an earlier step.
         step_sizes: Exists after the first optimizer step under `WriteRule.LARGE_CHANGES`.
     """
 
     step: float = -math.inf
     whole_model_step: int = 0
     digest: str = ""
-    lent: _Baseline | None = None
-    lent_earlier: Summary | None = None
+    lent: HostCopy | None = None
+    lent_step: int = -1
+    lent_earlier: HostCopy | None = None
     step_sizes: StepSizes | None = None
 
 
@@ -181,9 +184,10 @@ class LoopGuard:
         loan = self._start_loan(self.parameters)
         self._baseline = _Baseline(self._summarize(), self.steps, loan)
         history = self._history
-        if history.lent is not None and history.lent.step != self.steps:
-            history.lent_earlier = history.lent.summary
-        history.lent = _Baseline(self._baseline.summary, self.steps)
+        if history.lent_step != self.steps:
+            history.lent_earlier = history.lent
+        history.lent = HostCopy(self._baseline.summary.values)
+        history.lent_step = self.steps
 
     def lend_on_read(self) -> None:
         """Call `lend` only if user code reads a parameter before the next `reclaim`."""
@@ -374,11 +378,18 @@ class LoopGuard:
         """Return whether user code may have restored the whole model, although some shared weights look unchanged."""
         if written and baseline.loads:
             return True
-        earlier = self._history.lent_earlier
-        merged = set() if earlier is None else baseline.summary.find_changed(earlier) & self.parameters.keys()
+        merged = self._find_merged(baseline.summary)
         if merged:  # A return to any earlier step undoes the latest merge.
             return merged <= written
         return baseline.loads % 2 == 1  # A second load usually undoes the first.
+
+    def _find_merged(self, lent: Summary) -> set[str]:
+        """Return the parameters whose shared values have changed since the loan of an earlier step."""
+        copy = self._history.lent_earlier
+        if copy is None or len(copy.wait()) != len(lent.values):
+            return set()
+        earlier = lent._replace(values=copy.wait().to(lent.values.device))
+        return lent.find_changed(earlier) & self.parameters.keys()
 
     def _find_large_changes(self, written: set[str], before: Summary, after: Summary) -> set[str]:
         """Return those of the written parameters whose change does not count as local progress."""
