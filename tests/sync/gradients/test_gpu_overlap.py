@@ -57,8 +57,9 @@ def test_only_compressed_messages_are_copied_to_the_host(
     pool: Pool, ranks: int, codec: str, options: Any, allowed_waits: int
 ) -> None:
     """A sync round may synchronize with the GPU once, to check that this rank's update is finite."""
+    sampled = 2 * 4 * 2048 if codec.startswith("every") else 0  # The pull meter's two rows do not grow with the model.
     for found in pool.run(trace_steady_steps, ranks, codec, options):
-        assert 0 < found["sent"] <= found["copied"] <= 1.1 * found["sent"]
+        assert 0 < found["sent"] <= found["copied"] - sampled <= 1.1 * found["sent"]
         assert len(found["waits"]) == allowed_waits, found["waits"]
         assert {thread for _, thread in found["nccl"]} <= {"training"}
 
