@@ -428,6 +428,7 @@ class Loop:
         if self.traits.ending in ("restore_best", "copy_best"):
             self.settle()
             self.diverge_and_restore()
+        self.label_bias.zero_()  # A rank that trains alone on biased labels gets worse the faster it learns.
         for _ in range(6 if "train_alone" in self.traits.habits and self.rank == 0 else 0):
             self.model.zero_grad()
             self.backward(self.model.train())
