@@ -98,8 +98,9 @@ def check_loop(pool, way, traits, *, ranks=2, is_auto=False, is_sparse=False):
         assert "apart" not in first["notices"]
     elif traits.wrappers != "expert" and len(first["local_steps"]) > 2 * STEPS:  # An expert absorbs the difference.
         assert re.search("apart|Every step waits", first["notices"])
-    # Under `compress`, a named codec cannot exchange gradients. Merging in every step trains separate data worse.
-    margin = 0.05 if way == COMPRESS and traits.split == "separate" and not is_auto else 0.02
+    # Under `compress`, a named codec never exchanges gradients, neither in the first steps nor with separate data.
+    needs_gradients = traits.split == "separate" or (is_sparse and ranks > 2)
+    margin = 0.05 if way == COMPRESS and needs_gradients and not is_auto else 0.02
     for plain, ours in (*exact, *unequal):
         assert ours["own_loss"] < 1.25 * plain["loss"] + margin * plain["initial_loss"]
         # After so few steps, the shared weights lack a noticeable part of what small messages have not sent yet.

@@ -385,7 +385,8 @@ class Kit:
         source = self._loop.runtime.engine.loss_source
         source.submit(loss_fn, batch, weight)
         loss = self.step_with(source)
-        self._return_to_script()
+        if self._loop.runtime.weights.has_guard:
+            self._return_to_script()
         return loss
 
     def step_with(self, source: GradientSource[Any], *, settles: bool = False) -> float:

@@ -204,9 +204,10 @@ class Loop:
     def before_step(self) -> None:
         """Take any deferred snapshot. Raise if the script continues after the run stopped for exceeding its memory."""
         self.runtime.saving.save_due()
-        self.runtime.weights.reclaim()
-        if self.runtime.engine.between_steps:
-            self.runtime.weights.before_step()
+        if self.runtime.weights.has_guard:
+            self.runtime.weights.reclaim()
+            if self.runtime.engine.between_steps:
+                self.runtime.weights.before_step()
         if self._usage is not None and self.runtime.engine.between_steps:
             self._usage.before_step()
         if self.state.stopped is not None and self.runtime.engine.between_steps:

@@ -407,7 +407,7 @@ class StepEngine:
             defer_snapshot=state.kept.holds_tensors(),
             admit=self._backlog is not None and self._session.has_joiner(),
             suspect=self._faults is not None and self._faults.take_flag(),
-            findings=self._weights.has_findings,
+            findings=self._weights.has_guard and self._weights.has_findings,
             has_gradient=totals.has_gradient,
             weight=weight,
             weighted_loss=loss * weight,

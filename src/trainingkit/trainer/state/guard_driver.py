@@ -49,6 +49,9 @@ class GuardDriver:
     Args:
         group: The control group, or None in a single process.
         notify: Receives notices for the user.
+
+    Attributes:
+        has_guard: False in a single process and with plain DDP, whose steps need not call this object.
     """
 
     def __init__(
@@ -56,6 +59,7 @@ class GuardDriver:
     ) -> None:
         replicas = sync.inner if isinstance(sync, ReplicaSync) else sync
         self._guard = replicas.guard if isinstance(replicas, Synchronizer) else None
+        self.has_guard = self._guard is not None
         self._state = state
         self._sync = sync
         self._group = group
@@ -144,8 +148,9 @@ class GuardDriver:
 
     def after_step(self, *, any_has_findings: bool) -> None:
         """Agree if any rank has asked for it, and merge if an obstacle requires that. All ranks call it."""
-        if self._guard is not None:  # "auto" also agrees, before it starts local steps.
-            self._state.obstacles.update(self._guard.agreed_traits)
+        if self._guard is None:
+            return
+        self._state.obstacles.update(self._guard.agreed_traits)  # "auto" also agrees, before it starts local steps.
         if self.guard is None or not (any_has_findings or self._merges_every_step):
             return
         with self._state.clock.phase("stall"), detect_lost_peers():

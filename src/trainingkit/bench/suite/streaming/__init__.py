@@ -10,6 +10,7 @@ The default takes about 20 minutes. With --json, the same command resumes, and o
 
 Examples:
   trainingkit bench streaming --json streaming.json
+  trainingkit bench streaming --tasks classes,languages
   trainingkit bench streaming --tasks gpt,finetune --method 'stream(16)' --method powersgd --seeds 1
   trainingkit bench streaming --tasks chat --model EleutherAI/pythia-14m --data chats.jsonl
 """

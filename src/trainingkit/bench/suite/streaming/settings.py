@@ -36,7 +36,7 @@ class Outcome(NamedTuple):
 class StreamingSettings(Settings):
     """The options of `bench streaming`."""
 
-    tasks: tuple[Annotated[str, one_of((*LAUNCHED_TASKS, *TRAINER_TASKS))], ...] = LAUNCHED_TASKS
+    tasks: tuple[Annotated[str, one_of((*LAUNCHED_TASKS, *TRAINER_TASKS))], ...] = SHUFFLED_TASKS
     """The tasks. The chat tasks use a Trainer script, and need --data: `chat` trains LoRA, `chat-full` all weights."""
     method: list[str] | None = None
     """A codec to compare with DDP, or `powersgd` for PyTorch's hook with rank 8. May be repeated. Default: the level
