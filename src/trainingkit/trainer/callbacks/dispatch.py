@@ -84,7 +84,8 @@ class Dispatcher:
 
     def step_end(self, metrics: StepMetrics) -> None:
         """Report a finished step."""
-        self._lend_for("on_step_end")
+        if "on_step_end" in self._user_hooks:  # This runs in every step, so it avoids the call of `_lend_for`.
+            self._lend()
         with script_default_device():
             for callback in self._callbacks:
                 callback.on_step_end(self._kit, metrics)
