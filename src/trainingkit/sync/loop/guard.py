@@ -35,7 +35,7 @@ from trainingkit.sync.local_steps.fragment import named_parameters
 from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
 from trainingkit.sync.loop.loan import ReadTrap, WeightLoan, WriteExtent
 from trainingkit.sync.loop.traits import Trait, copies_weights, share_memory
-from trainingkit.sync.loop.writes import StepSizes, Summary, TensorSummary, summarize
+from trainingkit.sync.loop.writes import StepSizes, Summary, TensorSummary, find_reinitialized, summarize
 from trainingkit.sync.loop_contract import LoopContract, WriteRule
 from trainingkit.sync.modes.hidden import BATCH_NORMS
 from trainingkit.sync.modes.local import LocalMode
@@ -405,7 +405,11 @@ class LoopGuard:
             history.whole_model_step = self.steps
             if not is_habit and names & sizes.find_moved(before, after, ROLLBACK_FACTOR):
                 return names
-        return names & sizes.find_moved(before, after, REPLACED_FACTOR)
+        large = sizes.find_moved(before, after, REPLACED_FACTOR)
+        if self.steps - history.step > HABIT_INTERVAL:
+            # The ranks' steps differ in size, so by those alone, only some ranks might replace a new head.
+            large |= find_reinitialized(before, after)
+        return names & large
 
     def _note_write(self, changed: set[str], baseline: _Baseline) -> None:
         names = changed & {*self.parameters, *self.find_masks()}

@@ -18,6 +18,8 @@ from trainingkit.sync.parameters import SUPPORTED_DTYPES
 
 SAMPLE_ELEMENTS = 64
 """Number of evenly spaced elements compared per tensor."""
+REINITIALIZED_DISTANCE = 0.75
+"""Relative to a tensor's norm, zeroing it moves it by 1, and drawing new values by about 1.4."""
 MAX_EXACT_ELEMENTS = 2**16
 """A vector of up to this length counts as a column, so that all of its elements are compared."""
 
@@ -123,6 +125,15 @@ class StepSizes:
 
     def _measure(self, before: Summary, after: Summary) -> Tensor:
         return torch.zeros_like(self._largest).index_add_(0, self._owners, (after.samples - before.samples).abs())
+
+
+def find_reinitialized(before: Summary, after: Summary) -> set[str]:
+    """Return the names of the tensors that have changed by about their own size. The layouts must be equal."""
+    names = set()
+    for (name, old), new in zip(before.split().items(), after.split().values(), strict=True):
+        if old.sample.dist(new.sample) > REINITIALIZED_DISTANCE * old.sample.norm():
+            names.add(name)
+    return names
 
 
 def sample_view(tensor: Tensor) -> Tensor:
