@@ -146,6 +146,7 @@ def test_streaming_ends_if_ranks_have_separate_data(pool, way, is_auto):
         for first in range(0, seeds, SEEDS_PER_TEST)
     ],
 )
+@pytest.mark.timeout(900)
 def test_generated_loops_match_ddp(pool, way, first):
     streamed = [check_seed(pool, way, seed) for seed in range(first, first + SEEDS_PER_TEST)]
     assert sum(streamed) >= SEEDS_PER_TEST / 3, "synchronous steps would pass the comparisons trivially"
