@@ -60,8 +60,12 @@ class Traits:
 
     @property
     def steps(self):
-        """Ranks with their own classes need longer to pull apart."""
-        return 160 if self.split == "classes" else 48
+        if self.split == "classes":  # Such ranks need longer to pull apart.
+            return 160
+        # A write to the shared weights discards the steps that they lack. With this codec, those are about ten.
+        if self.codec == SPARSE and self.habits.keys() & {"rollback", "decay"}:
+            return 64
+        return 48
 
 
 class AveragingAdam(torch.optim.Adam):

@@ -1,12 +1,13 @@
 """What the trainer does with the guard's findings: its notices, and their effect after a resume or a rebuild."""
 
 import contextlib
+from functools import partial
 
 import pytest
 import torch
 
 import trainingkit as tk
-from support.generated_kit_loops import BATCH, Script, Traits, counting_streamed_steps
+from support.generated_kit_loops import BATCH, SPARSE, Script, Traits, counting_streamed_steps
 from support.slow_link import pretend_link
 from support.small_runs import config, digest, events, open_rank
 from trainingkit.core.errors import ConfigError
@@ -77,6 +78,34 @@ def test_every_keeps_its_result_and_warns(pool, tmp_path):
     (weights, _, notices), _ = pool.run(train, 2, tmp_path / "calls", "every(4)|none", 10, predict)
     assert weights == expected
     assert notices.count("Warning: local steps may harm the model") == 1
+
+
+def compare_merges_with_updates(context, folder):
+    """Return the distance between what 30 merged steps have changed and the sum of their updates, relative to that."""
+    sums = {}
+
+    def add_weight(weight, sign, *_):
+        sums["updates"].add_(weight.detach(), alpha=sign)
+
+    def body(kit, script):
+        predict(kit, script)
+        weight = script.model.body.weight
+        if kit.step_number == 10:
+            sums["merges"] = -weight.detach()
+            sums["updates"] = torch.zeros_like(weight)
+            script.optimizer.register_step_pre_hook(partial(add_weight, weight, -1))
+            script.optimizer.register_step_post_hook(partial(add_weight, weight, 1))
+        if kit.step_number == 40:
+            sums["merges"] += weight.detach()
+
+    train(context, folder, SPARSE, 40, body, Traits(algorithm="sgd"))
+    torch.distributed.all_reduce(sums["updates"])
+    expected = sums["updates"] / 2
+    return (sums["merges"].dist(expected) / expected.norm()).item()
+
+
+def test_merging_after_every_step_loses_no_progress(pool, tmp_path):
+    assert max(pool.run(compare_merges_with_updates, 2, tmp_path)) < 0.1
 
 
 def write_on_one_rank(kit, script):

@@ -251,6 +251,8 @@ class LocalHooks(Mode):
             self._mode.module.require_backward_grad_sync = True
 
     def _count_step(self, *, taken: bool, weight: float = 0.0) -> None:
+        if self._merges_every_step:
+            self._mode.stop_streaming()
         self._mode.end_step(taken=taken, weight=weight)
         if self._merges_every_step:
             self._mode.settle()

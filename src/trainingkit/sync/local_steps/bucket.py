@@ -154,15 +154,20 @@ class ModelBucket:
         if self.delta is not None:
             self.delta.zero_()
 
-    def launch(self, *, is_final: bool = False) -> None:
-        """Start averaging the update in the background. After a final round, the rank keeps no progress."""
+    def launch(self, *, is_final: bool = False, keeps_residuals: bool = False) -> None:
+        """Start averaging the update in the background.
+
+        Args:
+            is_final: Whether the rank keeps no progress afterwards. Such a round drops a sparse codec's residuals.
+            keeps_residuals: Send the residuals anyway, because they are only the previous final round's rounding error.
+        """
         if self._wire is None:
             return
         self._round = self._final_round if is_final else self._usual_round
         self._kept_fraction = 0.0 if is_final else self._every.kept_fraction
         if self._wire.exchange == HIERARCHICAL:  # Its residuals are those of a whole island's sum.
             self._kept_fraction /= self._wire.communicators[0].world_size
-        if is_final and is_sparse_stream(self._every, self._wire.matrices.spec):
+        if is_final and not keeps_residuals and is_sparse_stream(self._every, self._wire.matrices.spec):
             self.forget_residuals()
         self._is_committed = False
         if not self._recomputes:

@@ -124,8 +124,8 @@ class Fragment:
         if self._every.kept_fraction:
             self.count(self.weight)
 
-    def launch(self, meter: PullMeter, *, is_final: bool = False) -> bool:
-        """Start a sync round. See `ModelBucket.launch` for `is_final`.
+    def launch(self, meter: PullMeter, *, is_final: bool = False, keeps_residuals: bool = False) -> bool:
+        """Start a sync round. See `ModelBucket.launch` for the options.
 
         Returns:
             False if this rank's update had NaN or Inf. The rank is then reset to the shared weights, with weight zero.
@@ -145,7 +145,7 @@ class Fragment:
         self._received = False
         self.loaded = False
         for bucket in self.buckets:
-            bucket.launch(is_final=is_final)
+            bucket.launch(is_final=is_final, keeps_residuals=keeps_residuals)
         meter.evaluate()
         return finite
 

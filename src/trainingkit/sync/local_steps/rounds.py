@@ -76,6 +76,7 @@ class Rounds:
         self._module = module
         self._optimizers = optimizers
         self._costs = costs
+        self._is_streaming = True
 
     @property
     def buckets(self) -> list[ModelBucket]:
@@ -89,6 +90,8 @@ class Rounds:
 
     def step_done(self, steps: int) -> None:
         """Apply and start the sync rounds that are due after `steps` counted steps."""
+        if not self._is_streaming:
+            return
         for fragment in self.fragments:
             if fragment.is_due:
                 self._wait_and_apply(fragment)
@@ -96,6 +99,13 @@ class Rounds:
                 self._launch_round(fragment)
             if fragment.is_due:
                 self._wait_and_apply(fragment)
+
+    def stop_streaming(self) -> None:
+        """Start no more scheduled rounds, because the caller merges after every step. No step may be unmerged.
+
+        The merges then carry their rounding errors over. After a sparse round, each would drop the residuals instead.
+        """
+        self._is_streaming = False
 
     def reset_non_finite(self) -> None:
         """Reset every fragment that contains NaN or Inf to the shared weights."""
@@ -168,6 +178,7 @@ class Rounds:
         """Discard the sync rounds in flight and the step counters."""
         self.rest()
         self._reset_fragments()
+        self._is_streaming = True  # The next state may have a sparse codec's backlog.
 
     def reset_counters(self) -> None:
         """Reset the counters of all fragments. No sync round may be in flight."""
@@ -210,7 +221,7 @@ class Rounds:
         if self.observer is not None:
             self.observer.before_launch(fragment)
         self.started += 1
-        if not fragment.launch(self.pull, is_final=is_final):
+        if not fragment.launch(self.pull, is_final=is_final, keeps_residuals=not self._is_streaming):
             self._report_reset(fragment, since)
 
     def _wait_and_apply(self, fragment: Fragment) -> None:

@@ -183,6 +183,11 @@ class LocalMode(Mode):
         """Whether this rank's own weights are ahead of the shared ones."""
         return not self.detached and any(fragment.since or fragment.in_flight for fragment in self.fragments)
 
+    def stop_streaming(self) -> None:
+        """Note that the caller merges after the next step and all later ones. All ranks must call this."""
+        if not self.has_unmerged_steps:  # Otherwise the next merge still has to end the stream.
+            self.schedule.stop_streaming()
+
     def adopt(self) -> None:
         """Copy the own weights into the shared ones. They must be equal on all ranks, with no sync round pending."""
         self._costs.restart()

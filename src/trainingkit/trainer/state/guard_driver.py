@@ -143,8 +143,11 @@ class GuardDriver:
             return
         if Trait.OPAQUE_STATE in obstacles and self._undone_share is None:
             self._check_optimizer()
-        if self._obstacles:
-            self._report_obstacle()
+        if not self._obstacles:
+            return
+        self._report_obstacle()
+        if self.streams and self._guard.local is not None:
+            self._guard.local.stop_streaming()
 
     def after_step(self, *, any_has_findings: bool) -> None:
         """Agree if any rank has asked for it, and merge if an obstacle requires that. All ranks call it."""
