@@ -419,7 +419,9 @@ class Loop:
             self.compared.append(flatten([self.model[0].first.weight, self.average[2]]))
             self.write()
             self.history.append(flatten(self.model.parameters()))
-            if not torch.equal(before, self.history[-1]) or self.does("clamp"):
+            # These writes change DDP's weights, but may leave the older, shared ones as they are.
+            may_be_unseen = self.does("clamp") or (self.does("lookahead") and self.step % 4 == 0)
+            if not torch.equal(before, self.history[-1]) or may_be_unseen:
                 self.writes.setdefault(self.step, len(self.passes))
         passes = list(self.passes)
         final_weights = flatten(self.reload().parameters())
