@@ -156,6 +156,30 @@ def test_head_that_one_rank_tunes_after_training_is_saved_with_its_backbone(pool
     assert saved == pytest.approx(reported) and saved < 0.8 * before
 
 
+def copy_around_an_evaluation(context):
+    script = Script()
+    script.module[0].weight.tag = "kept"
+    with compressed(context, script, STREAM):
+        script.train(14)
+        reported = script.evaluate()
+        twin, optimizer = copy.deepcopy((script.module, script.optimizer))
+        assert optimizer.param_groups[0]["params"][0] is twin[0].weight
+        file = io.BytesIO()
+        torch.save(script.module, file)
+        saved = torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+        assert vars(saved[0].weight) == {"tag": "kept"}
+        assert not torch.equal(flatten(saved.parameters()), script.weights)
+
+        script.train(1)
+        assert torch.equal(flatten(copy.deepcopy(script.module).parameters()), script.weights)
+    return reported, script.measure(twin), script.measure(saved)
+
+
+def test_whole_model_that_compress_has_just_evaluated_is_copied_with_those_weights(pool):
+    first, second = pool.run(copy_around_an_evaluation, 2)
+    assert len({*first, *second}) == 1
+
+
 def read_at_the_end(context, habit):
     with launched(STREAM) as notices:
         script = Script()

@@ -8,28 +8,22 @@ In `settle`, a rank that has run out of batches learns from them that it must ke
 from __future__ import annotations
 
 import contextlib
-import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-import torch
 import torch.distributed as dist
-from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import ignored_names
-from trainingkit.compat.tensors import local_tensor
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.sync.alignment import align_tensors, persistent_buffers
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.driver.checkpoints import SharedStateDict
 from trainingkit.sync.every import Stream
-from trainingkit.sync.hooks import ModuleHook
-from trainingkit.sync.local_steps.bucket import ModelBucket
 from trainingkit.sync.local_steps.fragment import Fragment
-from trainingkit.sync.local_steps.rounds import Rounds
 from trainingkit.sync.loop.agreement import (
     STATUS_BYTES,
     PendingStatuses,
@@ -83,7 +77,7 @@ class LocalHooks(Mode):
         self._statuses = None if group is None else RoundStatuses(guard, self._mode, group)
         self._rounds.observer = self._statuses
         self._state_dict = SharedStateDict(guard, self._rounds)
-        self._passes = PassInterceptor(guard)
+        self._passes = PassInterceptor(guard, on_borrowing_pass=self._state_dict.redirect_copies)
         guard.record_weights()
         self._handles = [
             model.optimizer.register_step_pre_hook(self._before_step),
@@ -176,6 +170,7 @@ class LocalHooks(Mode):
         self._mode.close()
 
     def _remove_step_hooks(self) -> None:
+        self._state_dict.restore_copies()
         self.steps.close()
         self._passes.close()
         for handle in self._handles:
@@ -224,6 +219,7 @@ class LocalHooks(Mode):
     def _after_merge(self) -> None:
         self._model.after_write()
         self._state_dict.active = not self._mode.detached
+        self._state_dict.restore_copies()
 
     def _before_step(self, *_: object) -> None:
         if not self._mode.detached:
@@ -355,54 +351,3 @@ class RoundStatuses:
                 next_step="Call sync.load_state_dict() on every rank, with states from the same checkpoint.",
             )
         return statuses
-
-
-class SharedStateDict:
-    """Makes `state_dict()` of a model and its submodules return the shared weights of the last sync round.
-
-    This covers `save_pretrained` and the checkpoints of Trainer, Lightning and Accelerate. Weights that the script has
-    changed since the last step are returned unchanged.
-
-    Attributes:
-        active: Whether local steps are in progress. If not, state dicts are left unchanged.
-    """
-
-    def __init__(self, guard: LoopGuard, rounds: Rounds) -> None:
-        model = guard.model
-        self.active = True
-        self._rounds = rounds
-        self._guard = guard
-        parameters = {name: parameter for parameter, name in model.names().items()}
-        self._places: dict[int, list[tuple[Fragment, ModelBucket, str]]] = {}
-        for fragment in rounds.fragments:
-            for bucket in fragment.buckets:
-                for key, piece in bucket.slices.items():
-                    self._places.setdefault(id(parameters[piece.name]), []).append((fragment, bucket, key))
-        self._cache: weakref.WeakValueDictionary[tuple[int, int], torch.Tensor] = weakref.WeakValueDictionary()
-        for part in model.module.modules():
-            if any(id(parameter) in self._places for parameter in part.parameters(recurse=False)):
-                part.register_state_dict_post_hook(ModuleHook(self._insert_shared_weights))
-
-    def _insert_shared_weights(self, module: nn.Module, state: dict[str, Any], prefix: str, _metadata: object) -> None:
-        if not self.active:
-            return
-        for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
-            local = state.get(prefix + name)
-            if isinstance(local, torch.Tensor) and local is not parameter and id(parameter) in self._places:
-                state[prefix + name] = self._shared_value(parameter, local)
-
-    def _shared_value(self, parameter: nn.Parameter, local: torch.Tensor) -> torch.Tensor:
-        """Return a parameter's shared value, or `local` if that is up to date. Tied parameters share one tensor."""
-        places = self._places[id(parameter)]
-        is_behind = any(fragment.since or fragment.in_flight for fragment, _, _ in places)
-        _, bucket, key = places[0]
-        if not is_behind or self._guard.is_written(bucket.slices[key].name):
-            return local
-        cache_key = (id(parameter), self._rounds.started)
-        value = self._cache.get(cache_key)
-        if value is None:
-            value = torch.empty_like(local, memory_format=torch.contiguous_format)
-            for _, bucket, key in places:
-                local_tensor(value).view(-1)[bucket.slices[key].span].copy_(bucket.global_weights[bucket.spans[key]])
-            self._cache[cache_key] = value
-        return value

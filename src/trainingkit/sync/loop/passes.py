@@ -71,6 +71,7 @@ class PassInterceptor:
     Args:
         is_wrapped_call: Returns whether the model's DDP wrapper is making the current call.
         on_training_pass: Called before a training pass, while the model may still hold the shared weights.
+        on_borrowing_pass: Called before an evaluation that gets the shared weights only until it returns.
 
     Attributes:
         awaits_backward: Whether a training pass has run since `after_backward` or `before_update`.
@@ -82,12 +83,14 @@ class PassInterceptor:
         *,
         is_wrapped_call: Callable[[], bool] = lambda: True,
         on_training_pass: Callable[[], None] = lambda: None,
+        on_borrowing_pass: Callable[[], None] = lambda: None,
     ) -> None:
         self.awaits_backward = False
         self._guard = guard
         self._model = guard.model.module
         self._is_wrapped_call = is_wrapped_call
         self._on_training_pass = on_training_pass
+        self._on_borrowing_pass = on_borrowing_pass
         self._thread = threading.get_ident()
         self._pass: _Pass | None = None
         self._sites = _Sites()
@@ -231,6 +234,7 @@ class PassInterceptor:
         elif guard.local is not None and guard.local.has_unmerged_steps:
             if current.module in self._below_owners:  # Its caller may read weights that this pass cannot get.
                 guard.traits.add(Trait.PARTIAL_EVALUATION)
+            self._on_borrowing_pass()
             current.undo.enter_context(guard.showing(self._list_names(current.module) - guard.find_written()))
 
     def _list_names(self, module: nn.Module) -> set[str]:
