@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import cProfile
 from collections.abc import Callable
+from pathlib import Path
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -14,3 +15,14 @@ def count_calls(function: Callable[[], T]) -> tuple[T, int]:
     with cProfile.Profile(subcalls=False) as profile:
         result = function()
     return result, sum(entry.callcount for entry in profile.getstats())
+
+
+def count_bytes_read(function: Callable[[], T]) -> tuple[T, int]:
+    """Return the result of `function()` and the bytes that this thread read meanwhile, as counted by the kernel."""
+
+    def total() -> int:
+        return int(Path("/proc/thread-self/io").read_text(encoding="ascii").split()[1])
+
+    before = total()
+    result = function()
+    return result, total() - before

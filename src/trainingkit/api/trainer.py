@@ -18,6 +18,7 @@ from trainingkit.config.recipe import Recipe, resolved_text
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.logging import LOG, print_line
+from trainingkit.core.records import last_start
 from trainingkit.core.registry import has_user_entries
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.launch.extension import restore_tokenizer, rewind_if_extended
@@ -100,7 +101,7 @@ class Trainer(trainer.Trainer):
             return f"new processes would lack this program's callbacks or classes. Start it with `{launch}`."
         if not (self._overrides_workers or self._file_sets_workers):
             return "Trainer starts workers only on request. Set `workers` in the overrides, or use trainingkit.train."
-        if (start := read_run(run).last_start) and start.world_size == 1 and any(run.snapshots.glob("step-*")):
+        if (start := last_start(run.metrics(0))) and start.world_size == 1 and any(run.snapshots.glob("step-*")):
             return "this run has used one so far. To change that, use trainingkit.open_run(RUN).resume(workers=N)."
         return ""
 

@@ -47,14 +47,24 @@ def record(path: Path, *, step: int, choice: str, value: Any, reason: str, requi
         LOG.info("the disk is full, so this decision is not recorded: %s", row)
 
 
-def read(path: Path) -> list[dict[str, Any]]:
-    """Return all decisions in order, skipping lines that a crash left incomplete."""
+def read(path: Path, choice: str | None = None) -> list[dict[str, Any]]:
+    """Return the decisions in order, skipping lines that a crash left incomplete.
+
+    Args:
+        choice: Return only these decisions. The others are not parsed, which keeps the start of a long run fast.
+    """
     rows: list[dict[str, Any]] = []
     if not path.exists():
         return rows
-    for line in path.read_text(encoding="utf-8", errors="replace").splitlines():
-        try:
-            rows.append(json.loads(line))
-        except ValueError:
-            continue
+    wanted = "" if choice is None else json.dumps(choice)
+    with open(path, encoding="utf-8", errors="replace") as file:
+        for line in file:
+            if wanted not in line:
+                continue
+            try:
+                row = json.loads(line)
+            except ValueError:
+                continue
+            if isinstance(row, dict) and choice in (None, row.get("choice")):
+                rows.append(row)
     return rows

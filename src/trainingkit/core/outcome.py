@@ -14,6 +14,7 @@ import socket
 import time
 import traceback
 from dataclasses import dataclass
+from pathlib import Path
 
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import (
@@ -138,14 +139,23 @@ def clear(run: RunFolder) -> None:
 
 def read(run: RunFolder) -> dict[int, Outcome]:
     """Return the outcomes in the run folder by rank."""
-    by_rank: dict[int, Outcome] = {}
-    for path in sorted(run.outcomes_folder.glob("rank-*.json")):
-        try:
-            outcome = Outcome(**json.loads(path.read_text(encoding="utf-8")))
-        except (ValueError, TypeError, OSError):
-            continue
-        by_rank[outcome.rank] = outcome
-    return by_rank
+    outcomes = map(_read_file, sorted(run.outcomes_folder.glob("rank-*.json")))
+    return {outcome.rank: outcome for outcome in outcomes if outcome is not None}
+
+
+def read_own(run: RunFolder, rank: int) -> Outcome | None:
+    """Return the outcome that this process has written. Other files are read only if it is not that of `rank`."""
+    expected = _read_file(run.outcome(rank))
+    if expected is not None and expected.pid == os.getpid():
+        return expected
+    return next((each for each in read(run).values() if each.pid == os.getpid()), None)
+
+
+def _read_file(path: Path) -> Outcome | None:
+    try:
+        return Outcome(**json.loads(path.read_text(encoding="utf-8")))
+    except (ValueError, TypeError, OSError):
+        return None
 
 
 def trained_step(run: RunFolder) -> int:

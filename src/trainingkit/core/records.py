@@ -1,16 +1,20 @@
 """Run metrics, stored in `metrics/rank-*.jsonl` as one JSON object per line.
 
 The files are append-only. A resumed run writes a higher `attempt`, and the latest attempt wins for repeated steps.
+A file grows with every step, so a start reads only its end, or finds an attempt in it by bisection.
 """
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 import json
 import math
+import os
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, BinaryIO
 
 from trainingkit.core.files import end_last_line
 
@@ -137,6 +141,9 @@ KINDS: dict[str, type[Record]] = {
     "log": LogRecord,
 }
 _NAMES = {kind: name for name, kind in KINDS.items()}
+_FIELDS = {kind: frozenset(each.name for each in dataclasses.fields(kind)) for kind in KINDS.values()}
+END_BYTES = 1 << 14
+"""The size of what counts as the end of a file or an attempt: about 40 steps."""
 _ENCODE = json.JSONEncoder(allow_nan=False).encode
 
 
@@ -161,23 +168,128 @@ class RecordWriter:
         self._handle.close()
 
 
+def parse_record(line: bytes) -> Record | None:
+    """Return the record in a line, or None if it is unreadable. Fields of newer releases are ignored."""
+    try:
+        row = json.loads(line.decode(errors="replace"))
+        kind = KINDS[row.pop("kind")]
+        if not row.keys() <= _FIELDS[kind]:
+            row = {name: value for name, value in row.items() if name in _FIELDS[kind]}
+        record = kind(**row)
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return None
+    return record if isinstance(record.attempt, int) else None
+
+
 def read_records(path: Path) -> tuple[list[Record], int]:
-    """Return a file's records and its number of unreadable lines. A killed rank leaves at most one."""
-    records: list[Record] = []
-    bad = 0
+    """Return all of a file's records and its number of unreadable lines. A killed rank leaves at most one."""
     if not path.exists():
-        return records, bad
-    for line in path.read_text(encoding="utf-8", errors="replace").splitlines():
-        if not line.strip():
-            continue
-        try:
-            row = json.loads(line)
-            kind = KINDS[row.pop("kind")]
-            known = {f.name for f in dataclasses.fields(kind)}
-            records.append(kind(**{k: v for k, v in row.items() if k in known}))
-        except (ValueError, KeyError, TypeError, AttributeError):
-            bad += 1
-    return records, bad
+        return [], 0
+    with open(path, "rb") as file:
+        parsed = [parse_record(line) for line in file if line.strip()]
+    records = [record for record in parsed if record is not None]
+    return records, len(parsed) - len(records)
+
+
+def lines_backward(file: BinaryIO, begin: int, end: int) -> Iterator[bytes]:
+    """Yield the lines between two offsets without their line breaks, the last one first."""
+    pieces: list[bytes] = []  # These belong to a line whose start is in an earlier block.
+    while end > begin:
+        size = min(END_BYTES, end - begin)
+        end -= size
+        first, *lines = os.pread(file.fileno(), size, end).split(b"\n")
+        for line in reversed(lines):
+            yield line + b"".join(reversed(pieces))
+            pieces = []
+        pieces.append(first)
+    yield b"".join(reversed(pieces))
+
+
+def records_backward(path: Path) -> Iterator[Record]:
+    """Yield a file's readable records, the last one first. Only as much is read as the caller consumes."""
+    if path.is_file():
+        with open(path, "rb") as file:
+            lines = lines_backward(file, 0, file.seek(0, os.SEEK_END))
+            yield from filter(None, map(parse_record, lines))
+
+
+def last_attempt(path: Path) -> int:
+    """Return the highest attempt number at the end of a file, or 0 if the file has no records."""
+    if not path.is_file():
+        return 0
+    with open(path, "rb") as file:
+        return max((record.attempt for record in _read_end(file, file.seek(0, os.SEEK_END))), default=0)
+
+
+def read_outline(path: Path) -> list[Record]:
+    """Return the start record and the last records of each attempt, in order, without reading the steps between."""
+    if not path.is_file():
+        return []
+    outline: list[Record] = []
+    with open(path, "rb") as file:
+        end = file.seek(0, os.SEEK_END)
+        while last_records := _read_end(file, end):
+            attempt = last_records[-1].attempt
+            begin = find_attempt(file, attempt, end)
+            start = read_start(file, begin, end)
+            ending = [each for each in last_records if each.attempt == attempt and each != start]
+            outline[:0] = ending if start is None else [start, *ending]
+            end = begin
+    return outline
+
+
+def last_start(path: Path) -> StartRecord | None:
+    """Return the start record of the latest attempt in a file, or None if there is none."""
+    return next((each for each in reversed(read_outline(path)) if isinstance(each, StartRecord)), None)
+
+
+def find_attempt(file: BinaryIO, attempt: int, end: int) -> int:
+    """Return the offset of the line at which `attempt` begins. The search stops at `end`."""
+
+    def has_begun(offset: int) -> bool:
+        record = next(_read_from(file, offset, end), None)
+        return record is None or record.attempt >= attempt
+
+    if has_begun(0):
+        return 0
+    return _seek_line(file, bisect.bisect_left(range(end), True, key=has_begun))
+
+
+def read_start(file: BinaryIO, begin: int, end: int) -> StartRecord | None:
+    """Return the start record of the attempt that begins at an offset, or None if that record was lost."""
+    for record in _read_from(file, begin, end):
+        if not isinstance(record, EventRecord):  # A change of hosts can be announced first.
+            return record if isinstance(record, StartRecord) else None
+    return None
+
+
+def _read_from(file: BinaryIO, begin: int, end: int) -> Iterator[Record]:
+    """Yield the readable records whose lines start in the range from `begin` to `end`."""
+    _seek_line(file, begin)
+    while file.tell() < end and (line := file.readline()):
+        if record := parse_record(line):
+            yield record
+
+
+def _seek_line(file: BinaryIO, offset: int) -> int:
+    """Move to the first line that starts at or after an offset, and return its position."""
+    file.seek(max(0, offset - 1))
+    if offset:
+        file.readline()
+    return file.tell()
+
+
+def _read_end(file: BinaryIO, end: int) -> list[Record]:
+    """Return about `END_BYTES` of records that precede an offset, not counting unreadable lines."""
+    records: list[Record] = []
+    size = 0
+    for line in lines_backward(file, 0, end):
+        if record := parse_record(line):
+            records.append(record)
+            size += len(line)
+        if size >= END_BYTES:
+            break
+    return records[::-1]
 
 
 def _nonfinite_to_none(value: Any) -> Any:

@@ -36,6 +36,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
@@ -193,7 +194,7 @@ class RunFolder:
                 folder.mkdir(parents=True, exist_ok=True)
             probe = self.root / f".writable.{os.getpid()}"
             probe.write_bytes(b"")
-            probe.unlink()
+            probe.unlink(missing_ok=True)  # A rank on another host may have the same process ID.
 
     def remove_unused(self) -> None:
         """Remove the folder of a launch that was refused before training, unless it contains other files."""
@@ -247,6 +248,16 @@ class RunFolder:
                 next_step="List runs with: ls runs",
             )
         return run
+
+
+def list_ranks(folder: Path, suffix: str) -> list[int]:
+    """Return the ranks that have an entry such as `rank-7.json` in a folder, in ascending order."""
+    pattern = re.compile(rf"rank-(0|[1-9][0-9]*){re.escape(suffix)}")
+    try:
+        names = os.listdir(folder)  # noqa: PTH208  Thousands of `Path` objects would take longer.
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return sorted(int(match[1]) for match in map(pattern.fullmatch, names) if match)
 
 
 def new_run_path(parent: Path, name: str) -> Path:

@@ -19,7 +19,7 @@ from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import short_path
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
-from trainingkit.core.records import StartRecord, read_records
+from trainingkit.core.records import last_start
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.units import format_count
@@ -126,9 +126,8 @@ def _tokens_per_step(run: RunFolder) -> int:
     recipe = check(Recipe, table)
     replicas = 1
     if recipe.batch.global_size is None:  # A model-parallel run stores the batch of one replica.
-        records, _ = read_records(run.metrics(0))
-        starts = [each for each in records if isinstance(each, StartRecord)]
-        replicas = starts[-1].world_size // (recipe.parallel.tensor * recipe.parallel.pipeline) if starts else 0
+        start = last_start(run.metrics(0))
+        replicas = start.world_size // (recipe.parallel.tensor * recipe.parallel.pipeline) if start else 0
     return recipe.samples_per_step(replicas) * recipe.data["seq_len"]
 
 

@@ -12,6 +12,7 @@ import signal
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.config.changed_settings import SettingChange, resumed_recipe
@@ -34,8 +35,8 @@ from trainingkit.core.files import write_atomic
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
-from trainingkit.core.records import StepRecord, read_records
-from trainingkit.core.runfolder import RunFolder, new_run_path
+from trainingkit.core.records import StepRecord, records_backward
+from trainingkit.core.runfolder import RunFolder, list_ranks, new_run_path
 from trainingkit.core.section import check
 from trainingkit.launch import console
 from trainingkit.launch.checks import (
@@ -176,12 +177,19 @@ def _restore_recipe(
     run: RunFolder, stored: str, *, refused: Recipe, changes: Sequence[SettingChange], began_s: float
 ) -> None:
     """Undo the changes of a resume that the workers have refused before its first step, so that the run can resume."""
-    records = (each for path in run.metrics_folder.glob("rank-*.jsonl") for each in read_records(path)[0])
-    has_trained = any(isinstance(each, StepRecord) and each.time_s >= began_s for each in records)
+    place = find_place()
+    # Under torchrun or srun, every rank gets here, and all have taken the same steps.
+    ranks = [place.rank] if place.world_size > 1 else list_ranks(run.metrics_folder, ".jsonl")
+    has_trained = any(_has_step_since(run.metrics(rank), began_s) for rank in ranks)
     if not has_trained and run.recipe.read_text(encoding="utf-8").endswith(resolved_text(refused)):
         write_atomic(run.recipe, stored)
         undone = [SettingChange(each.setting, each.new, each.old, "the resume was refused") for each in changes]
         report_changes(run, undone)
+
+
+def _has_step_since(metrics: Path, time_s: float) -> bool:
+    last = next((each for each in records_backward(metrics) if isinstance(each, StepRecord)), None)
+    return last is not None and last.time_s >= time_s
 
 
 def _note_kept_settings(given: Recipe, run: RunFolder, *, ignore: Sequence[str]) -> None:

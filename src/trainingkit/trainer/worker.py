@@ -61,7 +61,7 @@ def run_worker(run_path: str, make_trainer: Callable[[RunFolder], Trainer]) -> N
         with contextlib.suppress(OSError):  # stderr is the log file, whose disk may be full
             traceback.print_exc()
         if elastic is not None:
-            own = next((each for each in outcome.read(run).values() if each.pid == os.getpid()), None)
+            own = outcome.read_own(run, rank)
             elastic.report("outcome", asdict(own or outcome.failed(rank, 0, error)))
         elif not run.outcome(rank).exists():
             outcome.write_failure(run, rank, 0, error)

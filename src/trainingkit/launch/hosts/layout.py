@@ -176,7 +176,7 @@ def chosen_settings(recipe: Recipe, run: RunFolder) -> dict[str, Any]:
     """Return the stored `[parallel]` settings that were chosen for a run, if `recipe` itself names no layout."""
     if not recipe.leaves_layout_open or not run.recipe.is_file():
         return {}
-    keys = [key for row in decisions.read(run.decisions) if row.get("choice") == LAYOUT_CHOICE for key in row["value"]]
+    keys = [key for row in decisions.read(run.decisions, LAYOUT_CHOICE) for key in row["value"]]
     return {key: value for key, value in toml.load(run.recipe).get("parallel", {}).items() if key in keys}
 
 

@@ -140,7 +140,7 @@ def _print_traceback(error: BaseException, script: str) -> None:
 
 def _record_outcome(run: RunFolder, result: outcome.Outcome, *, is_joiner: bool) -> outcome.Outcome:
     """Combine the script's outcome with its kit's. A run has finished only if both have."""
-    own = next((each for each in outcome.read(run).values() if each.pid == os.getpid()), None)
+    own = outcome.read_own(run, result.rank)
     if own is not None:
         was_stopped = own.status == "preempted" and result.status == "done"
         result = own if was_stopped else replace(result, rank=own.rank, step=own.step)

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from trainingkit.core.errors import CheckpointError
+from trainingkit.core.runfolder import list_ranks
 from trainingkit.recovery import jsonstate
 
 RECORD_MAGIC = b"TKJR"
@@ -40,7 +41,6 @@ Bytes = bytes | bytearray | memoryview
 SEGMENT_MAGIC = b"TKJOURN1"
 VERSION = 1
 _NAME = re.compile(r"seg-(\d{8,})\.a(\d+)\.tkj")
-_RANK = re.compile(r"rank-(\d+)")
 
 
 class BadFrame(Exception):
@@ -179,14 +179,18 @@ def segment_path(journal: Path, origin: Origin) -> Path:
 
 def slots(journal: Path) -> list[Slot]:
     """List the segments by rank, attempt and first step, without opening them."""
+    return [slot for rank in list_ranks(journal, "") for slot in rank_slots(journal, rank)]
+
+
+def rank_slots(journal: Path, rank: int) -> list[Slot]:
+    """List one rank's segments by attempt and first step."""
+    folder = rank_folder(journal, rank)
     segments: list[Slot] = []
-    for folder in journal.iterdir() if journal.is_dir() else ():
-        rank = _RANK.fullmatch(folder.name)
-        for path in folder.iterdir() if rank else ():
-            name = _NAME.fullmatch(path.name)
-            if rank and name and path.is_file():
-                segments.append(Slot(int(rank[1]), int(name[1]), int(name[2]), path))
-    return sorted(segments, key=lambda slot: (slot.rank, slot.attempt, slot.first_step))
+    for path in folder.iterdir() if folder.is_dir() else ():
+        name = _NAME.fullmatch(path.name)
+        if name and path.is_file():
+            segments.append(Slot(rank, int(name[1]), int(name[2]), path))
+    return sorted(segments, key=lambda slot: (slot.attempt, slot.first_step))
 
 
 def encode_segment_start(origin: Origin) -> list[Bytes]:

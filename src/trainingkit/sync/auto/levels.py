@@ -409,7 +409,7 @@ def write_resume(path: Path, step: int) -> None:
 
 def has_changes(path: Path) -> bool:
     """Return whether the decision log records any compression level, even just the initial one."""
-    return any(row.get("choice") == LEVEL_KEY for row in decisions.read(path))
+    return bool(decisions.read(path, LEVEL_KEY))
 
 
 def read_changes(path: Path) -> list[LevelChange]:

@@ -144,7 +144,8 @@ class StageFit:
         """Choose and record the stages' block limits and the output head's cost factor. Only rank 0 returns them."""
         if session.rank != 0:
             return []
-        recorded = {row.get("choice"): row.get("value") for row in decisions.read(session.run.decisions)}
+        choices = (BLOCK_LIMITS_CHOICE, PARTITION_CHOICE, HEAD_SHARE_CHOICE)
+        recorded = {name: row.get("value") for name in choices for row in decisions.read(session.run.decisions, name)}
         limits, cuts = recorded.get(BLOCK_LIMITS_CHOICE), recorded.get(PARTITION_CHOICE) or ()
         share, fitting = recorded.get(HEAD_SHARE_CHOICE, 1.0), self._memory.fitting_blocks(capacities)
         is_new = len(cuts) != len(fitting)
@@ -345,8 +346,8 @@ class StageBalancer(LoadBalancer):
     def _consider_repartition(self, control_sums: Sequence[float], steps_left: int | None) -> Repartition | None:
         if self._repartition_policy is None:
             name = lambda rank: f"rank {rank} ({self._hosts[rank]})"  # noqa: E731
-            rows = decisions.read(self._session.run.decisions)
-            repartitions = sum(row.get("choice") == SPEEDS_CHOICE and row.get("step", 0) > 0 for row in rows)
+            rows = decisions.read(self._session.run.decisions, SPEEDS_CHOICE)
+            repartitions = sum(row.get("step", 0) > 0 for row in rows)
             cost_s = (self.restart_s or 0.0) * 2**repartitions  # Exponential backoff.
             self._repartition_policy = RepartitionPolicy(self._partition, self._places, cost_s=cost_s, name=name)
         ranks = len(self._places)
@@ -385,7 +386,7 @@ def _read_last_decision(session: Session, choice: str) -> list[Any] | None:
     """Return the latest value of `choice` in rank 0's decision log, on every rank."""
 
     def newest() -> list[Any] | None:
-        rows = decisions.read(session.run.decisions) if session.rank == 0 else []
-        return next((row["value"] for row in reversed(rows) if row.get("choice") == choice), None)
+        rows = decisions.read(session.run.decisions, choice) if session.rank == 0 else []
+        return rows[-1]["value"] if rows else None
 
     return on_all_ranks(session.snapshot_group, newest, doing="reading what is known of the machines")[0]

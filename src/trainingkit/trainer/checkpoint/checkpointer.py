@@ -553,7 +553,7 @@ class Checkpointer:
 
     def _between_failures_s(self) -> float:
         """Estimate the mean time between failures from `snapshot.mtbf` and the run's records."""
-        history, _ = records.read_records(self._session.run.metrics(self._session.rank))
+        history = records.read_outline(self._session.run.metrics(self._session.rank))
         stated_s = parse_seconds(self._config.snapshot.mtbf, field="snapshot.mtbf")
         return between_failures_s(stated_s, *failure_history(history, attempt=self._session.attempt))
 

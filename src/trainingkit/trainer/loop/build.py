@@ -309,7 +309,8 @@ def agree_on_two_rank_exchange(session: Session, config: KitConfig) -> bool:
     A new run does so if a third host may join it and it has no journal. A resumed run keeps its choice whatever its
     hosts and its journal are now, because the two exchanges round differently and have different residuals.
     """
-    choices = [row.get("value") for row in decisions.read(session.run.decisions) if row.get("choice") == PAIR_CHOICE]
+    rows = decisions.read(session.run.decisions, PAIR_CHOICE) if session.disks.is_leader else []
+    choices = [row.get("value") for row in rows]
     stored = choices[-1:] == ["sharded"]
     own = bool(published_paths(session.run.snapshots)), stored, session.has_room_for_third_host
     with detect_lost_peers():

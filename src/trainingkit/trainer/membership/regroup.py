@@ -68,7 +68,8 @@ from trainingkit.trainer.loop.runtime import Handover
 from trainingkit.trainer.membership import rounding
 from trainingkit.trainer.membership.admission import StreamStart
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, state_digest
-from trainingkit.trainer.session.session import Session, clear_outcomes
+from trainingkit.trainer.session.earlier_attempts import clear_outcomes
+from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.state.rng import random_state
 from trainingkit.trainer.state.train_state import PLAIN, TENSORS, TrainState

@@ -26,13 +26,13 @@ from trainingkit.cluster.interface import own_address
 from trainingkit.cluster.machine import has_fast_bf16, host_key, thread_limit, threads_per_worker
 from trainingkit.cluster.membership.liveness import PeerWatch
 from trainingkit.cluster.membership.membership import ARRIVING, LAUNCHER, Elastic, Membership
-from trainingkit.cluster.messages import all_gather_json, broadcast_json
+from trainingkit.cluster.messages import all_gather_json, broadcast_json, max_over_ranks
 from trainingkit.cluster.rank import ALONE, Place, find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, Rendezvous, find_ranks
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.distributed import default_store, master_address
 from trainingkit.config.recipe import KitConfig, Recipe
-from trainingkit.core import decisions, outcome, records
+from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError, PeerLost, RunFolderError
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import capture_output, print_line, to_file
@@ -42,10 +42,10 @@ from trainingkit.device import is_gpu
 from trainingkit.device.gpus import deterministic_algorithms, prepare_deterministic_matmuls
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.precision.compute import choose_compute
-from trainingkit.recovery.journal import slots
 from trainingkit.recovery.mirror import reconcile_folders
 from trainingkit.sync.codec_setting import AUTO_CODEC
 from trainingkit.trainer.session.agreement import check_ranks_agree, optimizer_fingerprint, settings_fingerprint
+from trainingkit.trainer.session.earlier_attempts import begin_attempt
 from trainingkit.trainer.session.liveness import (
     LostRankHandler,
     joining_membership,
@@ -259,11 +259,11 @@ def open_session(
         disks = detect_disks(folder.root, joined.store, place.rank, place.world_size) if joined else Disks.single()
     with contextlib.ExitStack() as closing:
         _lock_folder(folder, joined, place, disks, closing, joins=joins, join_s=config.sync.join_s)
-        clear_outcomes(folder, disks)
+        attempt = begin_attempt(folder, disks, joined.group if joined else None)
         closing.callback(to_file(folder.log(place.rank)))
         if config.run.deterministic:
             closing.enter_context(deterministic_algorithms())
-        session = _set_up(config, folder, joined, place, chosen, disks, closing, capture=capture)
+        session = _set_up(config, folder, joined, place, chosen, disks, closing, attempt=attempt, capture=capture)
         membership = start_membership(config, elastic, rendezvous, session.device) if rendezvous else None
         if membership is not None:
             closing.callback(membership.close)
@@ -310,12 +310,12 @@ def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *,
             capture_output(log, keep_stdout=place.local_rank == 0)
         if config.run.deterministic:
             closing.enter_context(deterministic_algorithms())
-        session = _set_up(config, scratch, None, place, chosen, Disks.single(), closing, capture=False)
+        # The run has begun, so settings that depend on the number of ranks are not errors.
+        session = _set_up(config, scratch, None, place, chosen, Disks.single(), closing, attempt=2, capture=False)
         membership = joining_membership(config, elastic, place, session.device)
         closing.callback(membership.close)
         return dataclasses.replace(
             session,
-            attempt=2,  # the run has begun, so settings that depend on the number of ranks are not errors
             membership=membership,
             joins=folder,
             on_leave=close_groups,
@@ -332,6 +332,7 @@ def _set_up(
     disks: Disks,
     closing: contextlib.ExitStack,
     *,
+    attempt: int,
     capture: bool,
 ) -> Session:
     """Choose threads and compute dtype, and create the session's process groups. All ranks must call this."""
@@ -343,14 +344,15 @@ def _set_up(
     if capture:
         capture_output(folder.log(place.rank), keep_stdout=place.local_rank == 0)
     threads, cores = _choose_threads(config.run.threads, place)
-    notes = [("device", note) for note in (chosen.note, _thread_note(config.run.threads, threads, folder)) if note]
+    # Only a host's first rank shows notes, and this one has to search the run's decisions.
+    thread_note = _thread_note(config.run.threads, threads, folder) if place.local_rank == 0 else ""
+    notes = [("device", note) for note in (chosen.note, thread_note) if note]
     contention = ContentionMonitor()
     if device.type == "cpu":
         keep_freed_memory()
         if config.run.threads is not None:  # Otherwise the threads are the script's.
             closing.enter_context(contention.watching(threads))
     compute, why = choose_compute(config.precision, device, cpu_has_bf16=has_fast_bf16())
-    attempt = max(all_gather_json(_next_attempt(folder) if disks.is_leader else 1, group))
     reconcile_folders(folder, disks, group)
     if place.rank == 0:
         with folder.written():
@@ -419,7 +421,7 @@ def _thread_note(wanted: int | None, threads: int, folder: RunFolder) -> str:
             f"Note: OMP_NUM_THREADS is {limit}, but a worker's share of the CPUs is {threads}. "
             f"To exceed it, set run.threads={limit}."
         )
-    earlier = [row.get("value") for row in decisions.read(folder.decisions) if row.get("choice") == THREADS_CHOICE]
+    earlier = [row.get("value") for row in decisions.read(folder.decisions, THREADS_CHOICE)]
     if not earlier or earlier[-1] == threads:
         return ""
     return (
@@ -450,7 +452,10 @@ def _agree_on_run_folder(joined: JoinedRanks | None, number: int, config: KitCon
         return own.absolute()
     number = broadcast_json(number, joined.group)  # ranks may have opened different numbers of sessions before
     first = Path(joined.share_across_restarts(f"run/{number}", str(own)))
-    paths = all_gather_json([host_key(), str(_local_path(config.run.folder, first, place.rank))], joined.group)
+    local = _local_path(config.run.folder, first, place.rank)
+    if not max_over_ranks(joined.group, local != first)[0]:
+        return first.absolute()
+    paths = all_gather_json([host_key(), str(local)], joined.group)
     return Path(next(path for host, path in paths if host == host_key())).absolute()
 
 
@@ -496,6 +501,8 @@ def _lock_folder(
             closing.enter_context(folder.locked(wait_s=wait_s, joins=joins))
         except RunFolderError as error:
             refusal = error
+    if joined is not None and not max_over_ranks(joined.group, refusal is not None)[0]:
+        return
     own = [refusal.problem, f"{folder.root} on {socket.gethostname()}", refusal.next_step] if refusal else None
     refusals = [each for each in all_gather_json(own, joined.group if joined else None) if each]
     if refusals:
@@ -503,23 +510,6 @@ def _lock_folder(
             joined.leave()
         problem, where, next_step = refusals[0]
         raise refusal or RunFolderError(problem, field="run.folder", found=where, next_step=next_step)
-
-
-def clear_outcomes(folder: RunFolder, disks: Disks) -> None:
-    """Remove the previous attempt's outcome files. One rank per disk also removes those of ranks on other disks."""
-    folder.outcome(disks.rank).unlink(missing_ok=True)
-    for rank in outcome.read(folder) if disks.is_leader else ():
-        if rank not in disks.local_ranks:
-            folder.outcome(rank).unlink(missing_ok=True)
-
-
-def _next_attempt(folder: RunFolder) -> int:
-    """Return an attempt number higher than any in the metrics records or the journal, as a crash can lose either."""
-    attempts = [slot.attempt for slot in slots(folder.journal)]
-    for path in folder.metrics_folder.glob("rank-*.jsonl"):
-        history, _ = records.read_records(path)
-        attempts += [record.attempt for record in history if isinstance(record, records.StartRecord)]
-    return 1 + max(attempts, default=0)
 
 
 def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False) -> Tuner:

@@ -33,8 +33,8 @@ def choose_stage_codec(setting: str, session: Session) -> tuple[str, str | None]
         return UNCOMPRESSED, None
     if setting != "auto":
         return setting, INT4_WARNING if setting == "int4" else None
-    rows = decisions.read(session.run.decisions) if session.disks.is_leader else []
-    logged = next((row["value"] for row in reversed(rows) if row.get("choice") == CHOICE), None)
+    rows = decisions.read(session.run.decisions, CHOICE) if session.disks.is_leader else []
+    logged = rows[-1]["value"] if rows else None
     earlier, spans_hosts = zip(*all_gather_json([logged, mesh.spans_hosts("pipeline")], group), strict=True)
     if kind := next(filter(None, earlier), None):
         reason = "as earlier in this run"
