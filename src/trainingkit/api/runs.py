@@ -20,6 +20,7 @@ from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitErro
 from trainingkit.core.files import short_path, user_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report import read_run, render, steptable, write
+from trainingkit.report.history import UNLIMITED
 from trainingkit.report.status import RunStatus, read_status
 
 if TYPE_CHECKING:
@@ -147,7 +148,7 @@ class Run:
 
         An evaluated step also has `validation_loss`, and the task's other metrics with the same prefix.
         """
-        data = read_run(self._run)
+        data = read_run(self._run, UNLIMITED)
         table = steptable.build(data.ranks)
         rates = {record.step: record.lr for rank in data.ranks for record in rank.steps}
         columns = (column.tolist() for column in (table.step, table.loss, table.tokens, table.step_s))

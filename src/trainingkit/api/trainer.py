@@ -24,6 +24,7 @@ from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.launch.extension import restore_tokenizer, rewind_if_extended
 from trainingkit.launch.workers.worker_count import file_sets_workers, workers_given
 from trainingkit.report import read_run, write
+from trainingkit.report.history import FOR_STATUS
 from trainingkit.report.status import read_status
 from trainingkit.trainer import trainer
 from trainingkit.trainer.callbacks.base import Callback
@@ -116,6 +117,6 @@ class Trainer(trainer.Trainer):
             except KeyboardInterrupt:
                 if read_status(run).state != "stopped":  # As in one process, a saved stop is a result.
                     raise
-        status, evaluations = read_status(run), read_run(run).evals
+        status, evaluations = read_status(run), read_run(run, FOR_STATUS).evals
         code = exitcodes.DONE if status.state == "finished" else exitcodes.PREEMPTED
         return FitResult(run, status.step, evaluations[-1].metrics if evaluations else {}, code, leads_disk=True)

@@ -11,6 +11,7 @@ import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from trainingkit.cli.next_step import command_after_training, newest_step, next_step, resume_alone_lines, resume_command
 from trainingkit.cluster.channel import printable
@@ -24,7 +25,8 @@ from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import SAVED_ELSEWHERE, Verdict
-from trainingkit.core.runfolder import RunFolder, new_run_path
+from trainingkit.core.records import last_start
+from trainingkit.core.runfolder import RunFolder, list_ranks, new_run_path
 from trainingkit.core.units import format_bytes, format_count, format_plural
 from trainingkit.launch.checks import show_warnings
 from trainingkit.launch.extension import extension_command
@@ -36,6 +38,9 @@ from trainingkit.launch.workers.worker_count import with_gpu_split
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
+
+if TYPE_CHECKING:
+    from trainingkit.report import RunData, StepTable
 
 MIN_FREE_BYTES = 100_000
 """A disk with less free space is reported as full."""
@@ -136,8 +141,6 @@ def sample_lines(run: RunFolder) -> Iterator[str]:
 
 def answer_lines(run: RunFolder) -> Iterator[str]:
     """Generate and save the sample answers for `eval.answers`, and yield a note if they are skipped."""
-    from trainingkit.report.rundata import read_run
-
     recipe, info = toml.read(run.recipe) if run.recipe.is_file() else {}, saved_data_info(run)
     if not recipe.get("eval", {}).get("answers"):
         return
@@ -150,7 +153,8 @@ def answer_lines(run: RunFolder) -> Iterator[str]:
     def announce() -> None:
         print_line("Generating answers before and after training for the report (eval.answers=0 skips this).")
 
-    training_s = max((sum(step.step_s for step in rank.steps) for rank in read_run(run).ranks), default=0.0)
+    _, table = _read_lowest_rank(run)
+    training_s = table.total(table.step_s)
     try:
         answers = generate_answers(run, parameters=_parameter_count(run), training_s=training_s, announce=announce)
         answers.write(run.answers)
@@ -162,20 +166,29 @@ def answer_lines(run: RunFolder) -> Iterator[str]:
 
 def traffic_lines(run: RunFolder) -> Iterator[str]:
     """Yield a line on how much traffic compression saved compared with fp32, for the run folder's lowest rank."""
-    from trainingkit.report.rundata import read_run
-
-    data = read_run(run)
+    data, table = _read_lowest_rank(run)
     if not data.ranks:
         return
-    first = data.ranks[0]
-    per_step = {start.attempt: start.sync.get("fp32_bytes", 0) for start in data.starts if start.rank == first.rank}
-    sent = sum(step.wire_bytes for step in first.steps)
-    plain = sum(per_step.get(step.attempt, 0) for step in first.steps)
+    rank = data.ranks[0].rank
+    per_step = {start.attempt: start.sync.get("fp32_bytes", 0) for start in data.starts if start.rank == rank}
+    sent = table.total(table.wire_bytes)
+    rows = zip(table.attempt.tolist(), table.weight.tolist(), strict=True)
+    plain = sum(per_step.get(attempt, 0) * steps for attempt, steps in rows)
+    estimate = "" if table.step_count == len(table) else ", estimated from a sample of the steps"
     if plain > 1.02 * sent > 0:
         yield (
-            f"Compression saved {format_bytes(plain - sent)}: rank {first.rank} sent {format_bytes(sent)} "
-            f"instead of {format_bytes(plain)} in fp32 ({plain / sent:.1f}x less)."
+            f"Compression saved {format_bytes(plain - sent)}: rank {rank} sent {format_bytes(sent)} "
+            f"instead of {format_bytes(plain)} in fp32 ({plain / sent:.1f}x less{estimate})."
         )
+
+
+def _read_lowest_rank(run: RunFolder) -> tuple[RunData, StepTable]:
+    """Return the run's records, and the steps of the lowest rank in its folder."""
+    from trainingkit.report import read_run, steptable
+    from trainingkit.report.history import FOR_STATUS
+
+    data = read_run(run, FOR_STATUS)
+    return data, steptable.build(data.ranks[:1], is_sampled=data.sample is not None)
 
 
 def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_range: bool = False) -> int:
@@ -245,9 +258,8 @@ def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_
 
 
 def _parameter_count(run: RunFolder) -> int:
-    from trainingkit.report.rundata import read_run
-
-    return max((start.model.get("parameters", 0) for start in read_run(run).starts), default=0)
+    starts = (last_start(run.metrics(rank)) for rank in list_ranks(run.metrics_folder, ".jsonl"))
+    return next((start.model.get("parameters", 0) for start in starts if start is not None), 0)
 
 
 def _reason(error: Exception) -> str:

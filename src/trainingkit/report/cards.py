@@ -15,10 +15,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from trainingkit.core.records import SPEED_EVENT
-from trainingkit.core.units import format_count, format_seconds
+from trainingkit.core.units import format_count, format_names, format_seconds
 from trainingkit.report import sentences, summary
 from trainingkit.report.figures import phase_color
-from trainingkit.report.rundata import RunData
+from trainingkit.report.rundata import MAX_NAMES, RunData
 from trainingkit.report.sentences import plural
 from trainingkit.report.slow_machine import slow_machine, slow_stage
 from trainingkit.report.steptable import StepTable
@@ -66,7 +66,7 @@ def _loss_card(run: RunData, table: StepTable) -> Card:
         return Card("Did the loss fall?", "unknown", ("No finite loss was seen. See the script's own output.",))
     change = summary.loss_change(run, table)
     total_s = float(table.elapsed_s[-1]) if len(table) else 0.0
-    text = sentences.loss_sentence(change, len(table), total_s)
+    text = sentences.loss_sentence(change, table.step_count, total_s)
     return Card("Did the loss fall?", sentences.loss_headline(change), (text,), unit=change.unit if change else "")
 
 
@@ -119,7 +119,7 @@ def _run_card(run: RunData, table: StepTable) -> Card:
     figure = f"{name} · {format_count(count)}" if isinstance(count, (int, float)) else name
     workers = start.world_size if start else len(run.ranks)
     planned = start.total_steps if start else None
-    what = sentences.run_sentence(model, start.data if start else {}, workers, len(table), planned)
+    what = sentences.run_sentence(model, start.data if start else {}, workers, table.step_count, planned)
     last_step = int(table.step[-1]) if len(table) else 0
     early = next((e.text for e in reversed(run.events) if e.event == "early_stop"), "")
     end = sentences.ending_sentence(summary.ending(run), run.attempts, last_step, early)
@@ -130,10 +130,10 @@ def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) 
     """Return the cost per million tokens or samples. Skipped steps add to the time but not to the tokens."""
     if run.job is not None:  # Only the script knows its tokens.
         seconds = float(table.elapsed_s[-1]) if len(table) else 0.0
-        sentence = f"{plural(len(table), 'step')} took {format_seconds(seconds)}, at {price_per_hour:g} per hour."
+        sentence = f"{plural(table.step_count, 'step')} took {format_seconds(seconds)}, at {price_per_hour:g} per hour."
         return Card("What did it cost?", _format_money(price_per_hour * seconds / 3600), (sentence,))
     complete = _recorded_by_all_ranks(run, table)
-    question, trained = "What did it cost?", float(table.tokens[table.committed & complete].sum())
+    question, trained = "What did it cost?", table.total(table.tokens * (table.committed & complete))
     if not trained:
         return Card(question, "not known yet", ("No step has been reported by all ranks.",))
     seconds = float(np.diff(table.elapsed_s, prepend=0.0)[complete].sum())
@@ -162,7 +162,7 @@ def state_card(run: RunData, table: StepTable) -> Card:
     hosts = sorted({*map(str, names), *(each.host for each in run.starts if each.attempt == start.attempt)})
     levels = [event.text for event in run.events if event.event == "rung" and event.attempt == start.attempt]
     level = levels[-1] if levels else f"Codec: {start.sync.get('name', 'none')}."
-    text = (f"Hosts: {', '.join(hosts)}.", *_host_changes(run)[-RECENT_CHANGES:], level)
+    text = (f"Hosts: {format_names(hosts, MAX_NAMES)}.", *_host_changes(run)[-RECENT_CHANGES:], level)
     if not _recorded_by_all_ranks(run, table)[-2:-1].all():  # ranks write the newest step at slightly different times
         text += (
             "Loss and throughput of the latest steps cover only the ranks that share this disk. "
@@ -173,6 +173,8 @@ def state_card(run: RunData, table: StepTable) -> Card:
 
 def _recorded_by_all_ranks(run: RunData, table: StepTable) -> NDArray[np.bool_]:
     """Return a mask of the table's steps for which no rank's record is missing."""
+    if run.sample is not None:  # The table has been scaled up to all ranks.
+        return np.ones(len(table), dtype=np.bool_)
     world_sizes = {start.attempt: start.world_size for start in run.starts}
     counts = Counter(record.step for rank in run.ranks for record in rank.steps)
     rows = zip(table.step.tolist(), table.attempt.tolist(), strict=True)

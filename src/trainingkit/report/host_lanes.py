@@ -38,8 +38,12 @@ class _Host:
 
 
 def host_lanes(run: RunData, last_step: int) -> list[Lane]:
-    """Return a lane for each host, in the order of arrival. Steps that a restart discarded are left out."""
-    attempts = [list(starts) for _, starts in groupby(run.starts, key=lambda start: start.attempt)]
+    """Return a lane for each host, in the order of arrival. Steps that a restart discarded are left out.
+
+    In a large run, only the hosts of the sampled ranks get a lane.
+    """
+    known = [start for start in run.starts if run.sample is None or start.rank in run.sample.ranks]
+    attempts = [list(starts) for _, starts in groupby(known, key=lambda start: start.attempt)]
     members = {event.attempt: event.detail.get("members") for event in run.member_changes}
     begins = [starts[0].start_step if isinstance(starts[0].start_step, int) else 0 for starts in attempts]
     hosts: list[_Host] = []

@@ -11,7 +11,7 @@ from typing import cast
 
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report.page import plotly, render
-from trainingkit.report.rundata import RunData, read_run
+from trainingkit.report.rundata import RunData, RunReader
 
 ADDRESS = "127.0.0.1"
 MAX_CPU_SHARE = 0.1
@@ -23,7 +23,7 @@ class LiveReport:
     """The latest rendering of a run, shared by all browser tabs."""
 
     def __init__(self, run: RunFolder, price_per_hour: float | None = None) -> None:
-        self._run = run
+        self._reader = RunReader(run)
         self._price_per_hour = price_per_hour
         self._lock = threading.Lock()
         self._data: RunData | None = None
@@ -35,7 +35,7 @@ class LiveReport:
         with self._lock:
             if time.monotonic() >= self._next_read_s:
                 start_cpu_s = time.thread_time()
-                data = read_run(self._run)
+                data = self._reader.read()
                 if data != self._data:
                     self._html, self._data = render(data, price_per_hour=self._price_per_hour, live=True), data
                 self._next_read_s = time.monotonic() + (time.thread_time() - start_cpu_s) / MAX_CPU_SHARE

@@ -72,7 +72,7 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
         price_per_hour: The price of all machines together. Adds the cost per million tokens.
         live: Render for `report.live`, which serves Plotly's script separately and is polled for updates.
     """
-    table = steptable.build(run.ranks)
+    table = steptable.build_for_run(run)
     comparison = summary.compare(run)
     plots = build_plots(run, table, comparison)
     start = run.last_start
@@ -188,7 +188,7 @@ def build_tables(run: RunData) -> list[tables.Table]:
 
 def collect_warnings(run: RunData, table: StepTable) -> list[str]:
     """Return the warnings shown at the top of the report."""
-    warnings = list(run.warnings)
+    warnings = [*_describe_sample(run), *run.warnings]
     if run.job is not None:
         return warnings
     aborted = int((~table.committed).sum())
@@ -199,10 +199,24 @@ def collect_warnings(run: RunData, table: StepTable) -> list[str]:
             "Nothing was evaluated on held-out data: the training loss alone does not show that the model generalizes."
         )
     if aborted:
-        warnings.append(f"{aborted} of {sentences.plural(len(table), 'step')} aborted without updating the model.")
+        rows = sentences.plural(len(table), table.row_name)
+        warnings.append(f"{aborted} of {rows} aborted without updating the model.")
     if run.repeated_steps:
         warnings.append(f"{sentences.plural(run.repeated_steps, 'step')} had to be repeated after a resume.")
     return warnings
+
+
+def _describe_sample(run: RunData) -> list[str]:
+    if run.sample is None:
+        return []
+    steps = f"one in {run.sample.step_spacing} steps" if run.sample.step_spacing > 1 else "the steps"
+    ranks = f"{len(run.sample.ranks)} of its {len(run.ranks)} ranks"
+    if len(run.sample.ranks) == len(run.ranks):
+        ranks = "each rank"
+    return [
+        f"This run is large, so it is sampled. The curves and totals are estimated from {steps} of {ranks}. "
+        f"The ranks are compared over their last {run.sample.recent_steps} steps. The run folder has all records."
+    ]
 
 
 def script_json(value: Any) -> str:
@@ -221,11 +235,11 @@ def _trace_url(run: RunData) -> str:
 
 def _bytes_sentence(run: RunData, table: StepTable) -> str:
     alone = [start.attempt for start in run.starts if start.world_size == 1]
-    sent = table.wire_bytes[~np.isin(table.attempt, alone)]  # Plain DDP also sends nothing on a single rank.
-    if len(sent) == 0 or (run.job and not _has_traffic(run)):
+    weights = table.weight * ~np.isin(table.attempt, alone)  # Plain DDP also sends nothing on a single rank.
+    if not weights.any() or (run.job and not _has_traffic(run)):
         return ""
     sync = run.last_start.sync if run.last_start else {}
-    return sentences.bytes_sentence(float(sent.mean()), sync)
+    return sentences.bytes_sentence(float(np.average(table.wire_bytes, weights=weights)), sync)
 
 
 def asset(name: str) -> str:

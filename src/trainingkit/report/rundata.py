@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 import os
-import re
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import psutil
 
@@ -19,19 +19,22 @@ from trainingkit.core.records import (
     USAGE_EVENT,
     EvalRecord,
     EventRecord,
-    LogRecord,
     Record,
     StartRecord,
     StepRecord,
-    read_records,
 )
-from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.runfolder import RunFolder, list_ranks
 from trainingkit.core.timeline import Timeline
+from trainingkit.core.units import format_names
+from trainingkit.report.history import FOR_REPORT, Limits, MetricsReader, RankRecords, Sample, file_version
 
 if TYPE_CHECKING:
     from trainingkit.launch.workers.job_reports import JobStatus
 
-_RANK_FILE = re.compile(r"rank-(\d+)\.jsonl")
+MAX_TIMELINES = 64
+MAX_NAMES = 32
+"""The most ranks or hosts that a sentence or a table lists."""
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -56,6 +59,8 @@ class RunData:
         warnings: Messages about missing or unreadable files.
         answers: The answers before and after a fine-tune, if there are any.
         job: The status of a `launch` job, which has no recipe, no outcomes and only this host's records.
+        sample: Which records of a large run were read, or None if all were. Only the sampled ranks have the starts
+            of earlier attempts.
     """
 
     name: str
@@ -72,11 +77,17 @@ class RunData:
     warnings: tuple[str, ...]
     answers: Answers | None = None
     job: JobStatus | None = None
+    sample: Sample | None = None
 
     @property
     def is_single_process(self) -> bool:
         """Whether no attempt had more than one rank."""
         return all(start.world_size == 1 for start in self.starts) and all(rank.rank == 0 for rank in self.ranks)
+
+    @property
+    def sampled_ranks(self) -> tuple[RankData, ...]:
+        """The ranks whose steps cover the whole run. In a small run, these are all."""
+        return tuple(each for each in self.ranks if self.sample is None or each.rank in self.sample.ranks)
 
     @property
     def last_start(self) -> StartRecord | None:
@@ -104,34 +115,74 @@ class RunData:
         return max(1, len({record.attempt for record in records} - {event.attempt for event in self.member_changes}))
 
 
-def read_run(run: RunFolder) -> RunData:
-    """Read a run folder in which any file may be missing."""
-    by_rank, warnings = _read_metrics(run)
-    records = [record for rows in by_rank.values() for record in rows]
-    starts = sorted(_of_type(StartRecord, records), key=lambda s: (s.attempt, s.rank))
-    first_steps = _first_steps(records)
-    outcomes = outcome.read(run)
-    ranks = tuple(_rank_data(rank, rows, first_steps, outcomes) for rank, rows in sorted(by_rank.items()))
-    job = _read_job(run)
-    recipe = None if job else _read_recipe(run, warnings)
-    decision_rows = _read_decisions(run, warnings)
-    warnings += _missing_rank_warnings(starts, by_rank)
-    return RunData(
-        name=run.root.name,
-        recipe=recipe,
-        starts=tuple(starts),
-        ranks=ranks,
-        evals=_latest_evals(_of_type(EvalRecord, records), first_steps),
-        events=_distinct_events(_of_type(EventRecord, records)),
-        decisions=decision_rows,
-        outcomes=outcomes,
-        repeated_steps=_count_repeated_steps(by_rank, ranks),
-        timelines=_read_timelines(run, warnings),
-        running=run_index.is_active(run) if job else _is_running(starts),
-        job=job,
-        answers=_read_answers(run, warnings),
-        warnings=tuple(warnings),
-    )
+class RunReader:
+    """Reads a run folder in which any file may be missing. Later calls of `read` skip what has not changed."""
+
+    def __init__(self, run: RunFolder, limits: Limits = FOR_REPORT) -> None:
+        self._run = run
+        self._metrics = MetricsReader(run, limits)
+        self._unchanged: dict[str, tuple[object, Any]] = {}
+
+    def read(self) -> RunData:
+        """Return the current contents."""
+        run = self._run
+        files, sample = self._metrics.read()
+        warnings = _unreadable_warnings(files)
+        by_rank = {rank: file.records for rank, file in files.items()}
+        records = [record for rows in by_rank.values() for record in rows]
+        starts = sorted(_of_type(StartRecord, records), key=lambda s: (s.attempt, s.rank))
+        repeated_from = _find_repeated_steps(records)
+        outcome_files = [run.outcome(rank) for rank in list_ranks(run.outcomes_folder, ".json")]
+        outcomes = self._read_if_changed("outcomes", outcome_files, lambda: outcome.read(run))
+        ranks = tuple(_rank_data(rank, rows, repeated_from, outcomes) for rank, rows in by_rank.items())
+        job = _read_job(run)
+        recipe = None if job else _read_recipe(run, warnings)
+        decision_rows, notes = self._read_if_changed("decisions", [run.decisions], lambda: _read_decisions(run))
+        warnings += [*notes, *_missing_rank_warnings(starts, by_rank)]
+        timelines = self._read_timelines(warnings)
+        return RunData(
+            name=run.root.name,
+            recipe=recipe,
+            starts=tuple(starts),
+            ranks=ranks,
+            evals=_latest_evals(_of_type(EvalRecord, records), repeated_from),
+            events=_distinct_events(_of_type(EventRecord, records)),
+            decisions=decision_rows,
+            outcomes=outcomes,
+            repeated_steps=_count_repeated_steps(files, ranks, sample),
+            timelines=timelines,
+            running=run_index.is_active(run) if job else _is_running(starts),
+            job=job,
+            answers=_read_answers(run, warnings),
+            warnings=tuple(warnings),
+            sample=sample,
+        )
+
+    def _read_timelines(self, warnings: list[str]) -> tuple[Timeline, ...]:
+        paths = [self._run.timeline(rank) for rank in list_ranks(self._run.timeline_folder, ".json")]
+        if len(paths) > MAX_TIMELINES:
+            warnings.append(f"The timeline and the memory table cover the first {MAX_TIMELINES} of {len(paths)} ranks.")
+            paths = paths[:MAX_TIMELINES]
+        contents = self._read_if_changed("timelines", paths, lambda: [timeline.read(path) for path in paths])
+        timelines: list[Timeline] = []
+        for path, read in zip(paths, contents, strict=True):
+            if read is None:
+                warnings.append(f"timeline/{path.name} could not be read and is left out.")
+            else:
+                timelines.append(read)
+        newest = max((each.step for each in timelines), default=0)
+        return tuple(sorted((each for each in timelines if each.step == newest), key=lambda each: each.rank))
+
+    def _read_if_changed(self, name: str, paths: Sequence[Path], read: Callable[[], T]) -> T:
+        versions = [(path, file_version(path)) for path in paths]
+        if name not in self._unchanged or self._unchanged[name][0] != versions:
+            self._unchanged[name] = versions, read()
+        return self._unchanged[name][1]
+
+
+def read_run(run: RunFolder, limits: Limits = FOR_REPORT) -> RunData:
+    """Read a run folder in which any file may be missing. A run that exceeds the limits is sampled."""
+    return RunReader(run, limits).read()
 
 
 def _read_job(run: RunFolder) -> JobStatus | None:
@@ -142,78 +193,53 @@ def _read_job(run: RunFolder) -> JobStatus | None:
     return replace(JobStatus.read(run) or JobStatus("starting"), updated_s=None)
 
 
-def _read_metrics(run: RunFolder) -> tuple[dict[int, list[Record]], list[str]]:
-    by_rank: dict[int, list[Record]] = {}
+def _unreadable_warnings(files: dict[int, RankRecords]) -> list[str]:
+    if not files:
+        return ["There are no metrics: no rank wrote a record."]
     warnings: list[str] = []
-    for path in run.metrics_folder.glob("rank-*.jsonl"):
-        match = _RANK_FILE.fullmatch(path.name)
-        if match is None:
-            continue
-        records, unreadable = read_records(path)
-        valid_records = [record for record in records if _has_valid_types(record)]
-        unreadable += len(records) - len(valid_records)
-        if unreadable:
-            lines = "1 line" if unreadable == 1 else f"{unreadable} lines"
-            warnings.append(
-                f"metrics/{path.name}: {lines} could not be read and {'is' if unreadable == 1 else 'are'} left out."
-            )
-        by_rank[int(match[1])] = valid_records
-    if not by_rank:
-        warnings.append("There are no metrics: no rank wrote a record.")
-    return by_rank, warnings
-
-
-def _has_valid_types(record: Record) -> bool:
-    """Check a record's value types. A damaged line can still be valid JSON."""
-    numbers: list[Any] = [record.attempt, record.time_s]
-    if isinstance(record, StepRecord):
-        tables = [record.phases, record.hidden]
-        numbers += [record.step, record.tokens, record.wire_bytes, record.step_s]
-        numbers += [v for table in tables if isinstance(table, dict) for v in table.values()]
-    elif isinstance(record, EvalRecord):
-        tables = [record.metrics]
-        numbers += [record.step, record.seconds]
-    elif isinstance(record, LogRecord):
-        tables = [record.values]
-        numbers += [record.step]
-    elif isinstance(record, EventRecord):
-        tables = [record.detail]
-        numbers += [record.step]
-    else:
-        tables = [record.model, record.data, record.machine, record.versions, record.sync]
-        numbers += [record.rank, record.world_size]
-    return all(isinstance(t, dict) for t in tables) and all(
-        isinstance(n, (int, float)) and math.isfinite(n) for n in numbers
-    )
+    for rank, file in files.items():
+        if file.unreadable:
+            lines, verb = ("1 line", "is") if file.unreadable == 1 else (f"{file.unreadable} lines", "are")
+            warnings.append(f"metrics/rank-{rank}.jsonl: {lines} could not be read and {verb} left out.")
+    if len(warnings) > MAX_NAMES:
+        warnings[MAX_NAMES:] = [f"{len(warnings) - MAX_NAMES} more metrics files have lines that could not be read."]
+    return warnings
 
 
 def _of_type(kind: type[Any], records: Iterable[Record]) -> list[Any]:
     return [record for record in records if isinstance(record, kind)]
 
 
-def _first_steps(records: Iterable[Record]) -> dict[int, int]:
-    """Return the first step of each attempt."""
-    first_steps: dict[int, int] = {}
+def _find_repeated_steps(records: Iterable[Record]) -> dict[int, float]:
+    """Return, for each attempt, the first step that a later attempt has taken. It is infinite if there is none."""
+    first_steps: dict[int, float] = {}
     for record in records:
-        if isinstance(record, StepRecord):
-            first_steps[record.attempt] = min(record.step, first_steps.get(record.attempt, record.step))
-    return first_steps
+        step = record.step if isinstance(record, StepRecord) else math.inf
+        first_steps[record.attempt] = min(step, first_steps.get(record.attempt, step))
+    repeated_from: dict[int, float] = {}
+    earliest = math.inf
+    for attempt in sorted(first_steps, reverse=True):
+        repeated_from[attempt] = earliest
+        earliest = min(earliest, first_steps[attempt])
+    return repeated_from
 
 
-def _is_current(record: StepRecord | EvalRecord, first_steps: dict[int, int]) -> bool:
+def _is_current(record: StepRecord | EvalRecord, repeated_from: dict[int, float]) -> bool:
     """Return whether a record is still valid, meaning that no later attempt resumed from before its step."""
-    return all(record.step < first for attempt, first in first_steps.items() if attempt > record.attempt)
+    return record.step < repeated_from[record.attempt]
 
 
-def _rank_data(rank: int, records: list[Record], first_steps: dict[int, int], outcomes: dict[int, Outcome]) -> RankData:
+def _rank_data(
+    rank: int, records: list[Record], repeated_from: dict[int, float], outcomes: dict[int, Outcome]
+) -> RankData:
     starts = _of_type(StartRecord, records)
     host = starts[-1].host if starts else outcomes[rank].host if rank in outcomes else ""
-    steps = {record.step: record for record in _of_type(StepRecord, records) if _is_current(record, first_steps)}
+    steps = {record.step: record for record in _of_type(StepRecord, records) if _is_current(record, repeated_from)}
     return RankData(rank, str(host), tuple(steps[step] for step in sorted(steps)))
 
 
-def _latest_evals(evals: list[EvalRecord], first_steps: dict[int, int]) -> tuple[EvalRecord, ...]:
-    current = {e.step: e for e in sorted(evals, key=lambda e: e.attempt) if _is_current(e, first_steps)}
+def _latest_evals(evals: list[EvalRecord], repeated_from: dict[int, float]) -> tuple[EvalRecord, ...]:
+    current = {e.step: e for e in sorted(evals, key=lambda e: e.attempt) if _is_current(e, repeated_from)}
     return tuple(current[step] for step in sorted(current))
 
 
@@ -225,8 +251,12 @@ def _distinct_events(events: list[EventRecord]) -> tuple[EventRecord, ...]:
     return tuple(distinct.values())
 
 
-def _count_repeated_steps(by_rank: dict[int, list[Record]], ranks: Sequence[RankData]) -> int:
-    return max((len(_of_type(StepRecord, by_rank[r.rank])) - len(r.steps) for r in ranks), default=0)
+def _count_repeated_steps(files: dict[int, RankRecords], ranks: Sequence[RankData], sample: Sample | None) -> int:
+    if sample is None:
+        return max((files[each.rank].step_count - len(each.steps) for each in ranks), default=0)
+    # The lowest rank is part of every attempt, and its first and last steps are in the sample.
+    steps = ranks[0].steps
+    return max(0, files[ranks[0].rank].step_count - (steps[-1].step - steps[0].step + 1)) if steps else 0
 
 
 def _read_recipe(run: RunFolder, warnings: list[str]) -> str | None:
@@ -245,27 +275,16 @@ def _read_answers(run: RunFolder, warnings: list[str]) -> Answers | None:
         return None
 
 
-def _read_decisions(run: RunFolder, warnings: list[str]) -> tuple[dict[str, Any], ...]:
+def _read_decisions(run: RunFolder) -> tuple[tuple[dict[str, Any], ...], list[str]]:
+    """Return the decisions, and a warning if some are unreadable."""
     if not run.decisions.exists():
-        return ()
-    rows = [row for row in decisions.read(run.decisions) if isinstance(row, dict)]
-    lines = run.decisions.read_text(encoding="utf-8", errors="replace").splitlines()
-    unreadable = sum(1 for line in lines if line.strip()) - len(rows)
-    if unreadable > 0:
-        warnings.append(f"decisions.jsonl: {unreadable} line(s) could not be read and are left out.")
-    return tuple(rows)
-
-
-def _read_timelines(run: RunFolder, warnings: list[str]) -> tuple[Timeline, ...]:
-    timelines: list[Timeline] = []
-    for path in run.timeline_folder.glob("rank-*.json"):
-        read = timeline.read(path)
-        if read is None:
-            warnings.append(f"timeline/{path.name} could not be read and is left out.")
-        else:
-            timelines.append(read)
-    newest = max((each.step for each in timelines), default=0)
-    return tuple(sorted((each for each in timelines if each.step == newest), key=lambda each: each.rank))
+        return (), []
+    with open(run.decisions, "rb") as file:
+        lines = sum(1 for line in file if line.strip())
+    rows = tuple(decisions.read(run.decisions))
+    if lines <= len(rows):
+        return rows, []
+    return rows, [f"decisions.jsonl: {lines - len(rows)} line(s) could not be read and are left out."]
 
 
 def _missing_rank_warnings(starts: Sequence[StartRecord], by_rank: dict[int, list[Record]]) -> list[str]:
@@ -274,7 +293,7 @@ def _missing_rank_warnings(starts: Sequence[StartRecord], by_rank: dict[int, lis
     missing = [str(rank) for rank in range(int(starts[-1].world_size)) if not by_rank.get(rank)]
     if not missing:
         return []
-    return [f"No records of rank {', '.join(missing)}: the figures cover only the other ranks."]
+    return [f"No records of rank {format_names(missing, MAX_NAMES)}: the figures cover only the other ranks."]
 
 
 def _is_running(starts: Sequence[StartRecord]) -> bool | None:

@@ -68,10 +68,10 @@ class SlowMachine:
 def slow_machine(ranks: Sequence[RankData]) -> SlowMachine | None:
     """Find the slow machine from the latest steps. Return None if speeds are similar or the data is insufficient."""
     common = set.intersection(*({step.step for step in rank.steps} for rank in ranks)) if len(ranks) > 1 else set()
-    last = sorted(common)[-RECENT_STEPS:]
+    last = set(sorted(common)[-RECENT_STEPS:])
     if len(last) < MIN_STEPS:
         return None
-    steps = [[step for step in rank.steps if step.step in set(last)] for rank in ranks]
+    steps = [[step for step in rank.steps if step.step in last] for rank in ranks]
     tokens = [statistics.median(step.tokens for step in each) for each in steps]
     if not all(tokens):
         return None  # ranks within one model-parallel replica do not all count tokens

@@ -10,12 +10,15 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
+import numpy as np
+
 from trainingkit.core import outcome, run_index
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.space_wait import describe_space_wait
 from trainingkit.core.units import format_plural
 from trainingkit.report import steptable
 from trainingkit.report.diagnosis import Diagnosis
+from trainingkit.report.history import FOR_STATUS
 from trainingkit.report.hosts import HostShare, describe_hosts
 from trainingkit.report.rundata import RunData, read_run
 
@@ -73,7 +76,7 @@ def read_status(run: RunFolder) -> RunStatus:
     is_active, (launched_s, pid) = run_index.is_active(run), run_index.latest_launch(run)
     if run.job.is_file():
         return _read_job_status(run, pid, is_active=is_active)
-    data = read_run(run)
+    data = read_run(run, FOR_STATUS)
     table, start = steptable.build(data.ranks), data.last_start
     step = max([*table.step[-1:].tolist(), start.start_step if start else 0])
     total = start.total_steps if start else None
@@ -102,8 +105,9 @@ def read_status(run: RunFolder) -> RunStatus:
         state, message = "waiting", last_message(run.output)
     else:
         state = "training"
-        times = table.time_s[table.attempt == table.attempt[-1]][-RECENT_STEPS:]
-        step_s = (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else recent[-1]
+        rows = np.flatnonzero(table.attempt == table.attempt[-1])[-RECENT_STEPS:]
+        steps = table.step[rows[-1]] - table.step[rows[0]]
+        step_s = (table.time_s[rows[-1]] - table.time_s[rows[0]]) / steps if steps else recent[-1]
         left_s = max(0.0, float(step_s)) * (total - step) if total else None
     names = {each.host for each in data.starts if start and each.attempt == start.attempt}
     shares, diagnosis = describe_hosts(data)

@@ -5,15 +5,16 @@ Its long columns can be downsampled for plotting in a way that preserves their e
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
 
 from trainingkit.core.records import PHASES, EvalRecord, EventRecord, StepRecord
-from trainingkit.report.rundata import RankData
+from trainingkit.report.rundata import RankData, RunData
 
 Floats = NDArray[np.float64]
 
@@ -22,7 +23,7 @@ MAX_POINTS = 2000
 
 @dataclass(frozen=True)
 class StepTable:
-    """One row per step; all arrays are [steps].
+    """One row per step, or per sampled step of a large run. All arrays are [rows].
 
     Args:
         step: int64, ascending.
@@ -36,6 +37,7 @@ class StepTable:
         wire_bytes: sent per rank, mean over ranks.
         committed: bool; False when a rank aborted the step.
         phases, hidden: mean seconds over ranks by phase, for the phases that occur, in the order of PHASES.
+        weight: int64, the number of steps that the row stands for. It is 1 unless the steps are sampled.
     """
 
     step: NDArray[np.int64]
@@ -50,9 +52,24 @@ class StepTable:
     committed: NDArray[np.bool_]
     phases: dict[str, Floats]
     hidden: dict[str, Floats]
+    weight: NDArray[np.int64]
 
     def __len__(self) -> int:
         return len(self.step)
+
+    @property
+    def step_count(self) -> int:
+        """The number of steps that the rows stand for."""
+        return int(self.weight.sum())
+
+    @property
+    def row_name(self) -> str:
+        """What a caption calls a row."""
+        return "step" if self.step_count == len(self) else "sampled step"
+
+    def total(self, values: Floats) -> float:
+        """Sum a column over all steps. For sampled steps, this is an estimate."""
+        return float((values * self.weight).sum())
 
 
 def phase_names(tables: Sequence[dict[str, float]]) -> list[str]:
@@ -69,8 +86,36 @@ def complete_phases(record: StepRecord) -> dict[str, float]:
     return {**record.phases, "other": record.phases.get("other", 0.0) + rest}
 
 
-def build(ranks: Sequence[RankData]) -> StepTable:
-    """Merge the ranks' steps. A step that only some ranks have is averaged over those."""
+def build_for_run(run: RunData) -> StepTable:
+    """Merge a run's steps. In a large run, the tokens of the sampled ranks are scaled up to all ranks."""
+    table = build(run.sampled_ranks, is_sampled=run.sample is not None)
+    if run.sample is None:
+        return table
+    world_sizes = {start.attempt: start.world_size for start in run.starts}
+    counts = Counter(record.step for rank in run.sampled_ranks for record in rank.steps)
+    rows = zip(table.step.tolist(), table.attempt.tolist(), strict=True)
+    scale = np.array([world_sizes.get(attempt, counts[step]) / counts[step] for step, attempt in rows])
+    # Ranks count different tokens if their batches are balanced, or if several form one replica.
+    sampled_tokens = _recent_tokens(run.sampled_ranks, run.sample.recent_steps)
+    if sampled_tokens:
+        scale *= _recent_tokens(run.ranks, run.sample.recent_steps) / sampled_tokens
+    return replace(table, tokens=table.tokens * scale, tokens_per_s=table.tokens_per_s * scale)
+
+
+def _recent_tokens(ranks: Sequence[RankData], steps: int) -> float:
+    """Return the mean tokens per rank in the last steps of the latest attempt."""
+    recent = [record for rank in ranks for record in rank.steps[-steps:]]
+    attempt = max((record.attempt for record in recent), default=0)
+    tokens = [record.tokens for record in recent if record.attempt == attempt]
+    return sum(tokens) / max(1, len(tokens))
+
+
+def build(ranks: Sequence[RankData], *, is_sampled: bool = False) -> StepTable:
+    """Merge the ranks' steps. A step that only some ranks have is averaged over those.
+
+    Args:
+        is_sampled: Whether gaps between the steps are due to sampling, so that a row also stands for missing steps.
+    """
     rows = [record for rank in ranks for record in rank.steps]
     step, index = np.unique(np.array([r.step for r in rows], dtype=np.int64), return_inverse=True)
     count = np.bincount(index, minlength=len(step)).astype(np.float64)
@@ -88,6 +133,7 @@ def build(ranks: Sequence[RankData]) -> StepTable:
     phases = [complete_phases(r) for r in rows]
     step_s = total([r.step_s for r in rows]) / count
     time_s = total([r.time_s for r in rows]) / count
+    steps_per_row = _count_steps_per_row(step, attempt) if is_sampled else np.ones(len(step), dtype=np.int64)
     with np.errstate(divide="ignore", invalid="ignore"):
         rate = np.where(slowest > 0, total(tokens) / slowest, np.nan)
         mean_loss = total(np.where(weight > 0, loss * weight, 0.0)) / total(weight)
@@ -95,7 +141,7 @@ def build(ranks: Sequence[RankData]) -> StepTable:
         step=step,
         attempt=attempt,
         time_s=time_s,
-        elapsed_s=_elapsed_seconds(time_s, step_s, attempt),
+        elapsed_s=_elapsed_seconds(time_s, step_s, attempt, np.diff(step) - 1 if is_sampled else 0),
         loss=np.where(np.isfinite(mean_loss), mean_loss, np.nan),
         tokens=total(tokens),
         step_s=step_s,
@@ -104,7 +150,17 @@ def build(ranks: Sequence[RankData]) -> StepTable:
         committed=total([0.0 if r.committed else 1.0 for r in rows]) == 0,
         phases=_mean_phase_times(phases, total, count),
         hidden=_mean_phase_times([r.hidden for r in rows], total, count),
+        weight=steps_per_row,
     )
+
+
+def _count_steps_per_row(step: NDArray[np.int64], attempt: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Assign the missing steps to the next row. An attempt's first step is slow, so it stands only for itself."""
+    counts = np.diff(step, prepend=step[:1] - 1)
+    for row in np.flatnonzero(np.diff(attempt)) + 1:
+        counts[row - 1] += counts[row] - 1
+        counts[row] = 1
+    return counts
 
 
 def elapsed_after(table: StepTable, step: int) -> float:
@@ -115,18 +171,24 @@ def elapsed_after(table: StepTable, step: int) -> float:
 
 def is_between_steps(table: StepTable, record: EvalRecord | EventRecord) -> bool:
     """Return whether an event lies between two steps of the table, so that `elapsed_s` includes its time."""
-    row = int(np.searchsorted(table.step, record.step))
-    around = table.attempt[row : row + 2]
-    return len(around) == 2 and table.step[row] == record.step and bool((around == record.attempt).all())
+    row = int(np.searchsorted(table.step, record.step, side="right")) - 1
+    around = table.attempt[row : row + 2] if row >= 0 else ()
+    return len(around) == 2 and around[0] == around[1] == record.attempt
 
 
-def _elapsed_seconds(time_s: Floats, step_s: Floats, attempt: NDArray[np.int64]) -> Floats:
-    """Accumulate wall time. After a pause or a backward clock jump, add only the step's duration."""
+def _elapsed_seconds(
+    time_s: Floats, step_s: Floats, attempt: NDArray[np.int64], skipped: NDArray[np.int64] | int
+) -> Floats:
+    """Accumulate wall time. After a pause or a backward clock jump, add only the durations of the steps.
+
+    Args:
+        skipped: The number of steps between each two rows that sampling has left out.
+    """
     if len(time_s) == 0:
         return time_s
     gap = np.diff(time_s)
     usable = (np.diff(attempt) == 0) & (gap > 0)
-    return np.cumsum(np.concatenate([step_s[:1], np.where(usable, gap, step_s[1:])]))
+    return np.cumsum(np.concatenate([step_s[:1], np.where(usable, gap, step_s[1:] + skipped * step_s[:-1])]))
 
 
 def _mean_phase_times(

@@ -170,14 +170,14 @@ def _loss_change(source: str, unit: str, values: list[float | None], steps: list
 
 def time_shares(run: RunData, table: StepTable) -> TimeShares | None:
     """Return the mean step time by phase, or None if no time was recorded."""
-    steps_s = float(table.step_s.sum())
+    steps_s = table.total(table.step_s)
     if steps_s <= 0:
         return None
-    sums = {name: float(seconds.sum()) for name, seconds in table.phases.items()}
+    sums = {name: table.total(seconds) for name, seconds in table.phases.items()}
     total = sum(sums.values()) or 1.0
     shares = {name: value / total for name, value in sorted(sums.items(), key=lambda pair: -pair[1]) if value > 0}
     return TimeShares(
-        step_s=steps_s / len(table),
+        step_s=steps_s / table.step_count,
         shares=shares,
         total_s=float(table.elapsed_s[-1]),
         steps_s=steps_s,
@@ -196,7 +196,7 @@ def compare(run: RunData) -> Comparison:
     """Compare the ranks of the latest attempt over the steps that all of them ran."""
     start = run.last_start
     chosen = [r for r in run.ranks if r.steps and (start is None or r.rank < start.world_size)]
-    left_out = tuple(r.rank for r in run.ranks if r.steps and r not in chosen)
+    left_out = tuple(r.rank for r in run.ranks if r.steps and start is not None and r.rank >= start.world_size)
     shared = set.intersection(*({s.step for s in r.steps} for r in chosen)) if chosen else set()
     ranks = tuple(_rank_means(r, shared or {s.step for s in r.steps}) for r in chosen)
     if len(ranks) < 2:

@@ -10,7 +10,7 @@ from typing import Any
 from trainingkit.core.decisions import LAYER_FORMAT, TUNED
 from trainingkit.core.records import HOSTS_EVENT, StartRecord
 from trainingkit.core.units import format_bytes, format_count
-from trainingkit.report.rundata import RunData
+from trainingkit.report.rundata import MAX_NAMES, RunData
 from trainingkit.report.sentences import format_timestamp
 
 MAX_ROWS = 300
@@ -52,10 +52,12 @@ def machine_table(run: RunData) -> Table:
     hosts: dict[str, list[StartRecord]] = {}
     for start in last:
         hosts.setdefault(str(start.host), []).append(start)
-    described = {host: _describe_machine(starts) for host, starts in hosts.items()}
+    described = {host: _describe_machine(starts) for host, starts in list(hosts.items())[:MAX_NAMES]}
     names = list(dict.fromkeys(name for values in described.values() for name in values))
     rows = tuple((name.replace("_", " "), *(d.get(name, "") for d in described.values())) for name in names)
     note = "" if rows else "No machine information was recorded."
+    if len(hosts) > MAX_NAMES:
+        note = f"The first {MAX_NAMES} of {len(hosts)} hosts are shown."
     return Table("Machine", ("what", *described), rows, note)
 
 

@@ -130,7 +130,8 @@ def _loss_caption(table: StepTable, unit: str, against_time: bool) -> str:
     elif unit == "bits per byte":
         text += " Training loss is converted to the unit of validation, bits per byte."
     if len(table) > MAX_POINTS:
-        text += f" The faint line shows the minimum and maximum of every {-(-len(table) // (MAX_POINTS // 2))} steps."
+        rows = -(-len(table) // (MAX_POINTS // 2))
+        text += f" The faint line shows the minimum and maximum of every {rows} {table.row_name}s."
     return text
 
 
@@ -321,4 +322,4 @@ def _binned_line(table: StepTable, values: np.ndarray, *, color: str, unit: str)
         "showlegend": False,
         "hovertemplate": f"step %{{x}}<br>%{{y:{_format(values)}}}{unit}<extra></extra>",
     }
-    return [trace], f" Each point is the mean of {size} steps." if size > 1 else ""
+    return [trace], f" Each point is the mean of {size} {table.row_name}s." if size > 1 else ""

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from trainingkit.core.timeline import Span, Timeline
-from trainingkit.core.units import format_seconds
+from trainingkit.core.units import format_names, format_seconds
 from trainingkit.report.figures import style
 from trainingkit.report.figures.style import Figure, axes, label, numbers, phase_marker
 from trainingkit.report.steptable import StepTable, bin_edges, bin_mean, phase_names
@@ -20,6 +20,9 @@ MAX_BARS = 120
 ROW_PX = 30
 FRAME_PX = 130
 
+MAX_RANK_BARS = 64
+EXTREME_RANKS = 16
+"""With more ranks than bars, this many of the fastest and of the slowest are drawn."""
 MAX_RANKS = 32
 MAX_SPANS = 4000
 TIMELINE_ROW_PX = 26
@@ -40,7 +43,7 @@ def phases_over_steps(table: StepTable) -> Figure:
     layout["xaxis"] |= style.step_ticks(table.step)
     caption = "Mean over ranks; the height of a bar is the time of a step. Hatched segments are time spent waiting."
     if len(table) > MAX_BARS:
-        caption += f" Each bar is the mean of {int(edges[1])} steps."
+        caption += f" Each bar is the mean of {int(edges[1])} {table.row_name}s."
     heights = sum(phases.values(), np.zeros(len(edges) - 1))
     y_range = style.capped_range(heights)
     if y_range is not None:
@@ -80,7 +83,7 @@ def _overlap_trace(table: StepTable, edges: np.ndarray, means: np.ndarray, names
 
 def phases_per_rank(comparison: Comparison) -> Figure:
     """Plot each rank's mean seconds per step by phase, with rank 0 at the top."""
-    ranks = comparison.ranks
+    ranks = _select_ranks(comparison.ranks)
     names = phase_names([rank.phases for rank in ranks])
     labels = [rank_label(rank, comparison) for rank in ranks]
     data = [_rank_bars(ranks, labels, name) for name in names]
@@ -90,11 +93,22 @@ def phases_per_rank(comparison: Comparison) -> Figure:
     caption += " less time by itself waits (stall) for the slowest."
     if comparison.slowest is not None:
         caption += f" Slowest: rank {comparison.slowest.rank}, marked with an arrow."
+    if len(ranks) < len(comparison.ranks):
+        caption += f" Of {len(comparison.ranks)} ranks, the slowest and the fastest {EXTREME_RANKS} are drawn."
     if comparison.left_out:
-        earlier = ", ".join(map(str, comparison.left_out))
+        earlier = format_names(list(map(str, comparison.left_out)), MAX_RANKS)
         caption += f" Not shown, because they ran only in earlier attempts: rank {earlier}."
     height = FRAME_PX + ROW_PX * max(2, len(ranks))
     return Figure("ranks", "Ranks side by side", caption, data, layout, height=height)
+
+
+def _select_ranks(ranks: tuple[RankMeans, ...]) -> tuple[RankMeans, ...]:
+    """Return all ranks if they fit into the plot, and otherwise the fastest and the slowest."""
+    if len(ranks) <= MAX_RANK_BARS:
+        return ranks
+    by_time = sorted(ranks, key=lambda rank: rank.own_s)
+    extremes = [*by_time[:EXTREME_RANKS], *by_time[-EXTREME_RANKS:]]
+    return tuple(sorted(extremes, key=lambda rank: rank.rank))
 
 
 def rank_label(rank: RankMeans, comparison: Comparison) -> str:
@@ -136,7 +150,7 @@ def step_timeline(timelines: Sequence[Timeline]) -> Figure:
     caption = f"Step {step}, measured with each rank's own clock."
     caption += " A bar is a micro-batch in a stage; white is waiting for other stages." if staged else ""
     if len(timelines) > MAX_RANKS:
-        caption += f" The first {MAX_RANKS} of {len(timelines)} ranks are drawn; the trace has all."
+        caption += f" The first {MAX_RANKS} of {len(timelines)} ranks in the trace are drawn."
     height = TIMELINE_FRAME_PX + TIMELINE_ROW_PX * max(2, len(rows))
     return Figure("timeline", "Timeline by rank", caption, data, layout, height=height)
 
