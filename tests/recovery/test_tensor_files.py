@@ -55,13 +55,12 @@ def test_casting_and_transposing_allocate_two_chunks_and_reading_allocates_none(
     assert target.equal(weight.bfloat16())
 
 
-@pytest.mark.parametrize("limit", [1, 256])
-def test_lazily_opened_tensors_match_loaded_tensors(tmp_path: Path, monkeypatch, limit: int) -> None:
-    monkeypatch.setattr(reading, "MAX_LAZY_PER_FILE", limit)
-    saved = every_kind()
+@pytest.mark.parametrize("others", [0, 300])
+def test_lazily_opened_tensors_match_loaded_tensors(tmp_path: Path, others: int) -> None:
+    saved = every_kind() | {f"small-{number}": torch.tensor(number) for number in range(others)}
     write(tmp_path, saved | {"rank-1/own": torch.ones(1)})
     opened = reading.open_tensors(lambda: tmp_path)
-    assert isinstance(opened["tied"].detach(), reading.StoredTensor) == (limit > 1)
+    assert isinstance(opened["tied"].detach(), reading.StoredTensor)
     assert (opened["tied"].view(-1)[2:] * 2).equal(saved["tied"].view(-1)[2:] * 2)
     loaded = reading.materialize(opened)
     (tmp_path / FILE).unlink()

@@ -51,15 +51,11 @@ def is_initializing_optimizer() -> bool:
     )
 
 
-def read_safetensors_metadata(folder: str) -> Any:
-    """Return DCP's metadata of a folder of safetensors files. PyTorch 2.8 would take some dtypes for fp32."""
-    from torch.distributed.checkpoint import _hf_utils, hf_storage
+def safetensors_dtype(name: str) -> torch.dtype:
+    """Return the dtype that a safetensors header calls `name`. Raise KeyError if there is none."""
+    from safetensors.torch import _TYPES
 
-    if torch.__version__ < "2.9":
-        from safetensors.torch import _TYPES
-
-        vars(_hf_utils)["DTYPE_MAP"].update(_TYPES)
-    return hf_storage.HuggingFaceStorageReader(folder).read_metadata()
+    return _TYPES[name]
 
 
 def register_dict_subclass(kind: type[dict[str, Any]]) -> None:

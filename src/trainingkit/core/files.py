@@ -9,7 +9,7 @@ import os
 import shutil
 import tempfile
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
@@ -144,12 +144,13 @@ def end_last_line(path: Path) -> None:
             handle.write(b"\n")
 
 
-def crc32_of(path: Path) -> int:
-    """Compute the zlib CRC-32 of a file, reading it in blocks."""
+def crc32_of(path: Path, after_block: Callable[[], object] = bool) -> int:
+    """Compute the zlib CRC-32 of a file, reading it in blocks and calling `after_block` for each."""
     crc = 0
     with open(path, "rb") as handle:
         while block := handle.read(CRC_BLOCK_BYTES):
             crc = zlib.crc32(block, crc)
+            after_block()
     return crc
 
 

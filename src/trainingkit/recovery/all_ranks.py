@@ -1,27 +1,38 @@
-"""Run a task on all ranks of a group, and fail on all of them when it fails on one."""
+"""Run a task on all ranks of a group, and fail on all of them when it fails on one.
+
+A task may outlast the group's timeout as long as it calls `heartbeat.keep_alive`. Its first heartbeat takes the place
+of its answer. All ranks then repeat a small all-reduce until none is busy, and answer again.
+"""
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import dataclasses
 import sys
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+import torch
 from torch.distributed import ProcessGroup
 
-from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.messages import all_gather_json, reduce_max
 from trainingkit.core.errors import CheckpointError, PeerLost, TrainingKitError
 from trainingkit.recovery import jsonstate
+from trainingkit.recovery.heartbeat import sending_heartbeats
 
 MAX_RESULT_BYTES = 1 << 28
 """Size limit of one rank's result as JSON, before compression."""
+_BUSY = ""
+"""The message of a rank whose task is still running."""
 _TYPE = "@type"
 _ERROR_FIELDS = ("problem", "field", "found", "expected", "next_step")
 
 T = TypeVar("T")
+Answers = TypeVar("Answers")
+Outcome = tuple[T | None, CheckpointError | None]
 
 
 def on_all_ranks(group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> list[T]:
@@ -36,18 +47,112 @@ def on_all_ranks(group: ProcessGroup | None, task: Callable[[], T], *, doing: st
     Raises:
         CheckpointError: On every rank, the error of the lowest rank whose task failed. Also if a peer is lost.
     """
-    outcomes: list[Any] = [try_task(task)]
-    if group is not None:
-        message, unsendable = try_task(lambda: _pack(outcomes[0]))
-        try:
-            messages = all_gather_json(message or _pack((None, unsendable)), group)
-        except RuntimeError as error:
-            raise peer_lost(doing, error) from error
-        outcomes = [_unpack(each) for each in messages]
+    outcomes: list[Any] = gather_outcomes(group, task, doing=doing)
     for _, problem in outcomes:
         if problem is not None:
             raise problem
     return [value for value, _ in outcomes]
+
+
+def gather_outcomes(group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> list[Outcome[T]]:
+    """Do what `on_all_ranks` does, but return each rank's (result, error). Only a lost peer raises an error."""
+    if group is None:
+        return [try_task(task)]
+
+    def answer(outcome: Outcome[T] | None) -> list[str] | None:
+        message = _BUSY
+        if outcome is not None:
+            packed, unsendable = try_task(lambda: _pack(outcome))
+            message = packed or _pack((None, unsendable))
+        with detecting_lost_peer(doing):
+            messages = all_gather_json(message, group)
+        return None if _BUSY in messages else messages
+
+    _, messages = _run_and_answer(group, task, answer, doing)
+    return _unpack_all(messages)
+
+
+def run_together(group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> T:
+    """Do what `on_all_ranks` does, but return only this rank's result. The cost does not grow with the ranks."""
+    result: Any
+    result, errors = gather_errors(group, task, doing=doing)
+    for error in errors.values():
+        raise error
+    return result
+
+
+def gather_errors(
+    group: ProcessGroup | None, task: Callable[[], T], *, doing: str
+) -> tuple[T | None, dict[int, CheckpointError]]:
+    """Run `task` on every rank, and return this rank's result and the errors by rank. Only a lost peer raises one."""
+    if group is None:
+        result, error = try_task(task)
+        return result, {} if error is None else {0: error}
+
+    def answer(outcome: Outcome[T] | None) -> bool | None:
+        is_busy, has_failed = _reduce_flags(group, [outcome is None, bool(outcome and outcome[1])], doing)
+        return None if is_busy else has_failed
+
+    (result, error), has_failed = _run_and_answer(group, task, answer, doing)
+    errors = on_all_ranks(group, lambda: error, doing=doing) if has_failed else []
+    return result, {rank: each for rank, each in enumerate(errors) if each is not None}
+
+
+def any_rank(group: ProcessGroup | None, flag: bool, *, doing: str) -> bool:
+    """Return whether `flag` is set on any rank. All ranks must call this."""
+    return flag if group is None else _reduce_flags(group, [flag], doing)[0]
+
+
+def _reduce_flags(group: ProcessGroup, flags: Sequence[bool], doing: str) -> list[bool]:
+    with detecting_lost_peer(doing):
+        return reduce_max(torch.tensor(flags, dtype=torch.int64, device="cpu"), group).bool().tolist()
+
+
+def _run_and_answer(
+    group: ProcessGroup, task: Callable[[], T], answer: Callable[[Outcome[T] | None], Answers | None], doing: str
+) -> tuple[Outcome[T], Answers]:
+    """Run `task` with heartbeats, and return its outcome and the answers of all ranks.
+
+    Args:
+        answer: A collective that takes the outcome, or None from a busy rank. It returns None if any rank is busy.
+    """
+    has_reported_busy = False
+    lost: Exception | None = None
+
+    def send_heartbeat() -> None:
+        nonlocal has_reported_busy, lost
+        if lost is not None:
+            raise lost
+        try:
+            if has_reported_busy:
+                any_rank(group, True, doing=doing)
+            else:
+                answer(None)
+        except Exception as error:
+            lost = error
+            raise
+        has_reported_busy = True
+
+    with sending_heartbeats(send_heartbeat):
+        outcome = try_task(task)
+    if lost is not None:
+        raise lost  # Another collective would wait for the timeout again.
+    answers = None if has_reported_busy else answer(outcome)
+    if answers is None:
+        while any_rank(group, False, doing=doing):
+            pass
+        answers = answer(outcome)
+    assert answers is not None
+    return outcome, answers
+
+
+@contextlib.contextmanager
+def detecting_lost_peer(doing: str) -> Iterator[None]:
+    """Convert the failure of a collective into `SavingPeerLost`."""
+    try:
+        yield
+    except RuntimeError as error:
+        raise peer_lost(doing, error) from error
 
 
 class SavingPeerLost(CheckpointError, PeerLost):
@@ -66,7 +171,7 @@ def peer_lost(doing: str, error: Exception) -> SavingPeerLost:
     )
 
 
-def try_task(task: Callable[[], T]) -> tuple[T | None, CheckpointError | None]:
+def try_task(task: Callable[[], T]) -> Outcome[T]:
     """Run `task` and return (result, None) or (None, error)."""
     try:
         return task(), None
@@ -91,6 +196,21 @@ def _pack(value: Any) -> str:
     if len(raw) > MAX_RESULT_BYTES:
         raise ValueError(f"a message of {len(raw):,} bytes exceeds the limit of {MAX_RESULT_BYTES:,}")
     return base64.b64encode(zlib.compress(raw)).decode()
+
+
+def _unpack_all(messages: Sequence[str]) -> list[Any]:
+    """Decode the messages of all ranks. Most are equal, and those that hold nothing mutable are decoded once."""
+    immutable: dict[str, Any] = {}
+    outcomes = []
+    for message in messages:
+        outcome = immutable.get(message)
+        if outcome is None:
+            outcome = _unpack(message)
+            with contextlib.suppress(TypeError):
+                hash(outcome)
+                immutable[message] = outcome
+        outcomes.append(outcome)
+    return outcomes
 
 
 def _unpack(message: str) -> Any:

@@ -35,15 +35,17 @@ import torch.distributed as dist
 
 from trainingkit.core.files import fsync_folder, write_atomic
 from trainingkit.recovery import diskspace, layout, manifest
-from trainingkit.recovery.all_ranks import on_all_ranks, peer_lost
-from trainingkit.recovery.layout import newest_good
+from trainingkit.recovery.all_ranks import any_rank, on_all_ranks, peer_lost, run_together
+from trainingkit.recovery.locate import newest_intact_step
 from trainingkit.recovery.manifest import FROZEN, BadManifest, FileRecord, Manifest, is_intact
-from trainingkit.recovery.staging import copy_durably, find_intact, link_or_copy
+from trainingkit.recovery.staging import EarlierFiles, copy_durably, link_or_copy
 from trainingkit.recovery.writing import (
     Assignment,
     SnapshotContent,
     SnapshotTarget,
     explained_write_errors,
+    parse_records,
+    render_records,
     seal,
     write_files,
 )
@@ -130,19 +132,28 @@ def write_in_memory(target: SnapshotTarget, memory: Path, content: SnapshotConte
     """
     doing = f"keeping the snapshot of step {content.step} in memory"
     rank_path = rank_folder(memory, target.rank)
-    partial, earlier = rank_path / PARTIAL, work.earlier
+    partial = rank_path / PARTIAL
 
-    def write() -> Files:
+    def write() -> str:
         with explained_write_errors(partial, work.needed_bytes):
-            return write_files(content, work, partial)
+            return render_records(write_files(content, work, partial))
 
-    on_all_ranks(target.group, lambda: _create_partial_folder(partial, work.needed_bytes), doing=doing)
+    def request() -> str:
+        previous_rank = _ring_neighbor(target, -1)
+        files = parse_records([parts[previous_rank]] if previous_rank != target.rank else [])
+        return render_records(_link_or_request(partial, files, EarlierFiles(work.earlier)))
+
+    def exchange() -> None:
+        outgoing, incoming = (parse_records([wanted[_ring_neighbor(target, shift)]]) for shift in (1, 0))
+        _exchange_files(target, partial, outgoing, incoming, work.needed_bytes)
+
+    run_together(target.group, lambda: _create_partial_folder(partial, work.needed_bytes), doing=doing)
     parts = on_all_ranks(target.group, write, doing=doing)
-    wanted = on_all_ranks(target.group, lambda: _link_or_request(target, partial, parts, earlier), doing=doing)
-    on_all_ranks(target.group, lambda: _exchange_files(target, partial, wanted, work.needed_bytes), doing=doing)
-    files = {name: record for rank in target.disks.local_ranks for name, record in parts[rank].items()}
+    wanted = on_all_ranks(target.group, request, doing=doing)
+    run_together(target.group, exchange, doing=doing)
+    files = parse_records(parts[rank] for rank in target.disks.local_ranks)
     snapshot = Manifest(content.step, target.world_size, work.time_s, files)
-    on_all_ranks(target.group, lambda: _publish_in_memory(rank_path, snapshot), doing=doing)
+    run_together(target.group, lambda: _publish_in_memory(rank_path, snapshot), doing=doing)
     for old in rank_path.glob("step-*"):
         if old.name != f"step-{content.step:08d}":
             shutil.rmtree(old, ignore_errors=True)
@@ -161,12 +172,11 @@ def _ring_neighbor(target: SnapshotTarget, shift: int) -> int:
     return ring[(ring.index(target.rank) + shift) % len(ring)]
 
 
-def _link_or_request(target: SnapshotTarget, partial: Path, parts: Sequence[Files], earlier: Sequence[Path]) -> Files:
-    """Link the previous rank's frozen files from an earlier snapshot, and return the files that it must send."""
-    previous_rank = _ring_neighbor(target, -1)
+def _link_or_request(partial: Path, files: Files, earlier: EarlierFiles) -> Files:
+    """Link the frozen ones of the previous rank's `files` from an earlier snapshot, and return those it must send."""
     wanted: Files = {}
-    for name, record in parts[previous_rank].items() if previous_rank != target.rank else ():
-        stored = find_intact(name, earlier) if name.startswith(FROZEN) else None
+    for name, record in files.items():
+        stored = earlier.find_intact(name) if name.startswith(FROZEN) else None
         if stored is not None and stored[1] == record:
             link_or_copy(stored[0], partial / name)
         else:
@@ -174,10 +184,10 @@ def _link_or_request(target: SnapshotTarget, partial: Path, parts: Sequence[File
     return wanted
 
 
-def _exchange_files(target: SnapshotTarget, partial: Path, wanted: Sequence[Files], needed: int) -> None:
+def _exchange_files(target: SnapshotTarget, partial: Path, to_send: Files, to_receive: Files, needed: int) -> None:
     """Send the requested files to the next rank and receive those of the previous rank, one chunk at a time."""
     failure: OSError | None = None
-    outgoing, incoming = _file_chunks(wanted[_ring_neighbor(target, 1)]), _file_chunks(wanted[target.rank])
+    outgoing, incoming = _file_chunks(to_send), _file_chunks(to_receive)
     for (source, offset, count), (name, _, size) in itertools.zip_longest(outgoing, incoming, fillvalue=("", 0, 0)):
         sent = np.fromfile(partial / source, np.uint8, count, offset=offset) if count else None
         received = _send_and_receive(target, sent, size)
@@ -248,13 +258,9 @@ def restore_from_memory(
         CheckpointError: If it cannot be written. The memory is then left unchanged.
     """
     disks, folder = target.disks, target.folder
-    on_all = functools.partial(on_all_ranks, target.group, doing=_RESTORING)
-    parts_by_rank = on_all(lambda: _local_parts(memory))
+    on_all = functools.partial(run_together, target.group, doing=_RESTORING)
+    parts_by_rank = on_all_ranks(target.group, lambda: _local_parts(memory), doing=_RESTORING)
     parts = [parts_by_rank[rank] if leader == disks.leader else [] for rank, leader in enumerate(disks.leader_of)]
-
-    def newest_step_on_disk() -> int:
-        newest = newest_good(folder)[0] if disks.is_leader else None
-        return newest.step if newest else 0
 
     def begin(snapshot: Manifest) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -269,8 +275,8 @@ def restore_from_memory(
         for each in (memory, *former) if frees_memory else ():
             shutil.rmtree(each, ignore_errors=True)
 
-    on_disk = on_all(newest_step_on_disk)[disks.leader]
     newest = _newest_complete(parts)
+    on_disk = newest_intact_step(target) if any_rank(target.group, newest is not None, doing=_RESTORING) else 0
     chosen = newest if newest is not None and newest.step > on_disk else None
 
     def run_stage(stage: Callable[[Manifest], None], takes_part: bool) -> None:

@@ -12,6 +12,7 @@ Only a disk's leader prunes old snapshots, and only once a new one is durable.
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 from collections.abc import Collection, Iterator, Sequence
@@ -20,7 +21,9 @@ from pathlib import Path
 
 from trainingkit.core.files import fsync_folder
 from trainingkit.recovery import manifest
-from trainingkit.recovery.manifest import MANIFEST, BadManifest, Manifest
+from trainingkit.recovery.file_plan import divide_files
+from trainingkit.recovery.heartbeat import keep_alive
+from trainingkit.recovery.manifest import HOLDERS, INDEX, MANIFEST, BadManifest, Manifest
 
 _NAME = re.compile(r"(?:step-(\d{8,})|\.step-(\d{8,})\.(partial|replaced|removed))")
 PUBLISHED = "published"
@@ -82,18 +85,30 @@ def discard(folder: Path, step: int) -> None:
     """Delete the partial folder of `step`, if there is one."""
     partial = hidden_path(folder, step, "partial")
     if partial.exists():
-        shutil.rmtree(partial)
+        delete_folder(partial)
+
+
+def delete_folder(path: Path) -> None:
+    """Delete a folder, with heartbeats. On a network file system, thousands of files take minutes."""
+    if not path.is_symlink():
+        with os.scandir(path) as entries:
+            files = [entry.path for entry in entries if not entry.is_dir(follow_symlinks=False)]
+        for file in files:
+            keep_alive()
+            Path(file).unlink()
+    shutil.rmtree(path)
 
 
 def publish(folder: Path, step: int) -> None:
     """Rename a fully written snapshot folder to its final name. Raise OSError on failure.
 
-    An intact snapshot of the same step is first moved aside, where it stays usable. A damaged one is deleted.
+    A snapshot of the same step is first moved aside, where it stays usable. If another one is there already, the
+    published one takes its place only if it is intact.
     """
     final = published_path(folder, step)
     if final.exists():
         replaced = hidden_path(folder, step, "replaced")
-        if verify_snapshot(SnapshotFolder(step, PUBLISHED, final)).problem is not None:
+        if verify_snapshot(SnapshotFolder(step, PUBLISHED, final), contents=replaced.exists()).problem is not None:
             remove(folder, step, final)
         else:
             if replaced.exists():
@@ -108,10 +123,10 @@ def remove(folder: Path, step: int, path: Path) -> None:
     """Delete a snapshot folder. It is renamed first, so that an interrupted deletion does not look like damage."""
     trash = hidden_path(folder, step, "removed")
     if trash.exists():
-        shutil.rmtree(trash)
+        delete_folder(trash)
     if path != trash:
         path.rename(trash)
-        shutil.rmtree(trash)
+        delete_folder(trash)
 
 
 @dataclass(frozen=True)
@@ -151,8 +166,16 @@ def newest_good(folder: Path) -> tuple[SnapshotStatus | None, list[SnapshotStatu
     return None, skipped
 
 
-def verify_snapshot(entry: SnapshotFolder, *, contents: bool = True) -> SnapshotStatus:
-    """Verify one snapshot folder. With `contents=False`, compare only file names and sizes."""
+def verify_snapshot(
+    entry: SnapshotFolder, *, contents: bool = True, rank: int = 0, ranks: Sequence[int] = (0,), world_size: int = 0
+) -> SnapshotStatus:
+    """Verify one snapshot folder, or one rank's share of it. It is intact if no share has a problem.
+
+    Args:
+        contents: If False, compare only file names and sizes.
+        rank, ranks: This rank, and all that divide the checksums. The first of them also lists the folder.
+        world_size: The number of ranks in the job. If as many wrote the snapshot, each verifies files that it held.
+    """
     if entry.kind == "partial":
         problem = "it is being written, or its writing was cut short"
         return SnapshotStatus(entry.step, entry.path, problem, unfinished=True)
@@ -163,8 +186,30 @@ def verify_snapshot(entry: SnapshotFolder, *, contents: bool = True) -> Snapshot
     invalid = manifest_problem(entry.path, snapshot)
     if invalid is not None:
         return SnapshotStatus(entry.step, entry.path, invalid)
-    problem = manifest.mismatch(entry.path, snapshot, checksums_of=None if contents else set())
+    problem = None
+    share = None if contents else set[str]()
+    if contents and len(ranks) > 1:
+        # Ranks that read different holders would divide the files differently, and leave some unverified.
+        problem = manifest.mismatch(entry.path, snapshot, checksums_of={HOLDERS, INDEX}, lists_folder=False)
+        if problem is None:
+            verifiers = _divide_checksums(entry.path, snapshot, ranks, same_ranks=world_size == snapshot.world_size)
+            share = {name for name, verifier in verifiers.items() if verifier == rank}
+    problem = problem or manifest.mismatch(entry.path, snapshot, checksums_of=share, lists_folder=rank == ranks[0])
     return SnapshotStatus(entry.step, entry.path, problem, snapshot.world_size)
+
+
+def _divide_checksums(path: Path, snapshot: Manifest, ranks: Sequence[int], *, same_ranks: bool) -> dict[str, int]:
+    """Choose the rank that verifies each file. A rank that held it reads it again soon, from the page cache."""
+    files, local = snapshot.files, set(ranks)
+    holders: dict[str, list[int]] = {}
+    if same_ranks:
+        holders = {name: [owner] for name in files if (owner := manifest.owner_of_file(name)) is not None}
+        for listing in sorted({HOLDERS, INDEX} & set(files)):
+            holders |= manifest.Index.parse((path / listing).read_bytes()).holders
+    held = [(name, files[name].bytes, each) for name, each in holders.items() if name in files]
+    held = [(name, size, each) for name, size, each in held if not local.isdisjoint(each)]
+    others = sorted(set(files) - {name for name, _, _ in held}, key=lambda name: (-files[name].bytes, name))
+    return divide_files([*held, *((name, files[name].bytes, ranks) for name in others)], ranks)
 
 
 def _verify_all(folder: Path) -> Iterator[SnapshotStatus]:

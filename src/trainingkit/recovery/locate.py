@@ -19,16 +19,19 @@ from trainingkit.cluster.transfer import transfer_progress
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery import layout, manifest
-from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.all_ranks import on_all_ranks, run_together
 from trainingkit.recovery.file_copies import copy_from_peers
-from trainingkit.recovery.file_plan import list_shards, plan_files
-from trainingkit.recovery.layout import SnapshotStatus, find, verify_snapshot
+from trainingkit.recovery.file_plan import list_shards, plan_frozen_files
+from trainingkit.recovery.layout import SnapshotFolder, SnapshotStatus, find, verify_snapshot
 from trainingkit.recovery.manifest import FROZEN, MODEL, PER_RANK, STATE, FileRecord, Index, Manifest, read_index
-from trainingkit.recovery.reading import Placer, open_tensors, unsharded_template
-from trainingkit.recovery.staging import FrozenTensors, find_intact, link_or_copy
+from trainingkit.recovery.reading import Placer, SameShards, open_tensors, unsharded_template
+from trainingkit.recovery.staging import EarlierFiles, FrozenTensors, link_or_copy
 from trainingkit.recovery.writing import SnapshotTarget, begin_partial, explained_write_errors, seal
 
 _LOCATING = "choosing a snapshot"
+
+_Listing = tuple[tuple[int, str, str], ...]
+"""The step, kind and name of each snapshot folder on a disk. It is empty on all ranks but the leader."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -123,12 +126,10 @@ class LocatedSnapshot:
                 text = f"Rank {rank} received {format_bytes(size)} of the snapshot of step {self.step} from a peer."
                 self._notify("resume", text)
 
-    def open(self, rank: int, place: Placer = unsharded_template) -> dict[str, Tensor]:
+    def open(self, rank: int, place: Placer = unsharded_template, same: SameShards | None = None) -> dict[str, Tensor]:
         """Open the fetched tensors lazily, as `reading.open_tensors` does. All ranks must call this."""
-        tensors: dict[str, Tensor] = {}
-        read = functools.partial(open_tensors, lambda: self.path, rank=rank, place=place)
-        on_all_ranks(self._target.group, lambda: tensors.update(read()), doing="reading a snapshot")
-        return tensors
+        read = functools.partial(open_tensors, lambda: self.path, rank=rank, place=place, same=same)
+        return run_together(self._target.group, read, doing="reading a snapshot")
 
     def _find_file_source(self, name: str) -> tuple[int, FileRecord]:
         return next((rank, c.manifest.files[name]) for rank, c in self._copies.items() if name in c.manifest.files)
@@ -138,8 +139,9 @@ class LocatedSnapshot:
         if not needed:
             return
         folder = self._target.folder
-        partial, earlier = layout.hidden_path(folder, self.step, "partial"), layout.published_paths(folder)
-        stored = {name: copy for name in needed if name.startswith(FROZEN) and (copy := find_intact(name, earlier))}
+        partial = layout.hidden_path(folder, self.step, "partial")
+        earlier = EarlierFiles(layout.published_paths(folder))
+        stored = {name: copy for name in needed if name.startswith(FROZEN) and (copy := earlier.find_intact(name))}
         size = sum(self._find_file_source(name)[1].bytes for name in needed - set(stored))
         with explained_write_errors(folder, size):
             begin_partial(folder, self.step, size)
@@ -149,7 +151,7 @@ class LocatedSnapshot:
                 link_or_copy(source, partial / name)
                 present[name] = record
             live = FrozenTensors.from_tensors(frozen)
-            for file in plan_files({0: list_shards(live.chunked_tensors(), live.digests)}):
+            for file in plan_frozen_files(list_shards(live.chunked_tensors(), live.digests)):
                 if file.name in needed and file.name not in present:
                     present[file.name] = live.write(partial / file.name, file.tensors)
 
@@ -171,12 +173,12 @@ def locate(
     Returns:
         The snapshot or None, and the damaged, unfinished or incomplete snapshots that were skipped.
     """
-    listings = on_all_ranks(target.group, lambda: [entry.step for entry in _local_folders(target)], doing=_LOCATING)
+    listings = on_all_ranks(target.group, lambda: _list_local_folders(target, step), doing=_LOCATING)
     skipped: list[SnapshotStatus] = []
-    for candidate in sorted({each for steps in listings for each in steps if step in (None, each)}, reverse=True):
-        results = on_all_ranks(target.group, lambda step=candidate: _verify_local_copy(target, step), doing=_LOCATING)
-        skipped += [status for _, rejected in results for status in rejected]
-        copies = {rank: copy for rank, (copy, _) in enumerate(results) if copy is not None}
+    for candidate in sorted({each for listing in listings for each, _, _ in listing}, reverse=True):
+        intact, rejected = _verify_copies(target, listings, candidate)
+        skipped += rejected
+        copies = _describe_copies(target, intact) if intact else {}
         for time_s in sorted({copy.manifest.time_s for copy in copies.values()}, reverse=True):
             located = LocatedSnapshot(target, {r: c for r, c in copies.items() if c.manifest.time_s == time_s}, notify)
             if not (hosts := located.missing_shards()):
@@ -189,27 +191,95 @@ def locate(
     return None, skipped
 
 
-def _local_folders(target: SnapshotTarget) -> list[layout.SnapshotFolder]:
+def newest_intact_step(target: SnapshotTarget) -> int:
+    """Return the step of the newest intact snapshot on this rank's disk, or 0. All ranks must call this."""
+    listings = on_all_ranks(target.group, lambda: _list_folders(target), doing=_LOCATING)
+    leaders = target.disks.leaders
+    newest: dict[int, int] = {}
+    for step in sorted({each for listing in listings for each, _, _ in listing}, reverse=True):
+        pending = [() if rank in newest else listing for rank, listing in enumerate(listings)]
+        newest |= dict.fromkeys(_verify_copies(target, pending, step)[0], step)
+        if len(newest) == len(leaders):
+            break
+    return newest.get(target.disks.leader, 0)
+
+
+def _list_local_folders(target: SnapshotTarget, step: int | None) -> _Listing:
+    """List this disk's snapshots, or only those of `step`, after completing any interrupted commit."""
+    for each, kind, name in () if target.disks.shared else _list_folders(target):
+        if kind == "partial" and step in (None, each) and (target.folder / name / manifest.MANIFEST).exists():
+            # The job was killed just before the rename, and other disks may have published this snapshot already.
+            with contextlib.suppress(OSError):
+                layout.publish(target.folder, each)
+    return tuple(entry for entry in _list_folders(target) if step in (None, entry[0]))
+
+
+def _list_folders(target: SnapshotTarget) -> _Listing:
     entries = layout.list_snapshot_folders(target.folder) if target.disks.is_leader else []
-    return [entry for entry in entries if entry.kind != "removed"]
+    return tuple((entry.step, entry.kind, entry.path.name) for entry in entries if entry.kind != "removed")
 
 
-def _verify_local_copy(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | None, list[SnapshotStatus]]:
-    """Return this disk's intact copy of a snapshot, and the copies that were rejected."""
-    sealed = layout.hidden_path(target.folder, step, "partial") / manifest.MANIFEST
-    if not target.disks.shared and target.disks.is_leader and sealed.exists():
-        # The job was killed just before the rename, and other disks may have published this snapshot already.
-        with contextlib.suppress(OSError):
-            layout.publish(target.folder, step)
-    rejected: list[SnapshotStatus] = []
-    for status in (verify_snapshot(entry) for entry in _local_folders(target) if entry.step == step):
-        if status.problem is None:
-            return _DiskCopy(status.path.name, manifest.read(status.path), read_index(status.path)), rejected
-        if not status.unfinished:
-            target.distrusted.add(status.path)
-        where = "" if target.disks.shared else f" (on the disk of rank {target.rank})"
-        rejected.append(dataclasses.replace(status, problem=status.problem + where))
-    return None, rejected
+def _verify_copies(
+    target: SnapshotTarget, listings: Sequence[_Listing], step: int
+) -> tuple[dict[int, str], list[SnapshotStatus]]:
+    """Verify the folders of `step` until each disk has an intact one. The ranks of a disk divide the checksums.
+
+    Returns:
+        The names of the intact folders by disk leader, and the folders that were rejected.
+    """
+    disks = target.disks
+    is_shared = disks.shared
+    untried = {
+        leader: [SnapshotFolder(step, kind, target.folder / name) for each, kind, name in listing if each == step]
+        for leader, listing in enumerate(listings)
+        if listing
+    }
+    intact: dict[int, str] = {}
+    rejected: dict[int, list[SnapshotStatus]] = {leader: [] for leader in untried}
+    while entries := {leader: rest.pop(0) for leader, rest in untried.items() if rest and leader not in intact}:
+        verify = functools.partial(_verify_share, target, entries.get(disks.leader))
+        failed: dict[int, SnapshotStatus] = {}
+        for leader, status in zip(disks.leader_of, on_all_ranks(target.group, verify, doing=_LOCATING), strict=True):
+            if status is not None:
+                failed.setdefault(leader, status)
+        intact |= {leader: entry.path.name for leader, entry in entries.items() if leader not in failed}
+        for leader, status in failed.items():
+            if leader == disks.leader and not status.unfinished:
+                target.distrusted.add(entries[leader].path)
+            where = "" if is_shared else f" (on the disk of rank {leader})"
+            rejected[leader].append(dataclasses.replace(status, problem=f"{status.problem}{where}"))
+    return dict(sorted(intact.items())), [status for each in rejected.values() for status in each]
+
+
+def _verify_share(target: SnapshotTarget, entry: SnapshotFolder | None) -> SnapshotStatus | None:
+    """Verify this rank's share of a folder, and return the status only if it has a problem."""
+    if entry is None:
+        return None
+    status = verify_snapshot(entry, rank=target.rank, ranks=target.disks.local_ranks, world_size=target.world_size)
+    return None if status.problem is None else status
+
+
+def _describe_copies(target: SnapshotTarget, intact: Mapping[int, str]) -> dict[int, _DiskCopy]:
+    """Read the manifests and the indexes of the `intact` folders, by disk leader. All ranks must call this."""
+    disks = target.disks
+    path = target.folder / intact.get(disks.leader, "")
+    if disks.shared:
+        own = run_together(target.group, lambda: (manifest.read(path), read_index(path)), doing=_LOCATING)
+        return {disks.leader: _DiskCopy(path.name, *own)}
+
+    def read_texts() -> tuple[str, str] | None:
+        if target.rank not in intact:
+            return None
+        index = path / manifest.INDEX
+        return manifest.render(manifest.read(path)), index.read_text(encoding="utf-8") if index.exists() else ""
+
+    parse_index = functools.cache(Index.parse)  # The disks of one snapshot have the same index.
+    copies: dict[int, _DiskCopy] = {}
+    for leader, texts in enumerate(on_all_ranks(target.group, read_texts, doing=_LOCATING)):
+        if texts is not None:
+            index = parse_index(texts[1]) if texts[1] else None
+            copies[leader] = _DiskCopy(intact[leader], manifest.parse(texts[0].encode()), index)
+    return copies
 
 
 def _commit_copied(folder: Path, snapshot: Manifest, copied: set[str]) -> Path:

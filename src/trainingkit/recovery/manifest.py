@@ -5,26 +5,31 @@ with its size and CRC-32, and carries a CRC-32 of its own content. A reader acce
 version would write, so it detects any flipped bit.
 
 `index.json` is the same on every disk and lists the tensor files of all of them. Files of the same name are
-interchangeable between disks. A snapshot that was written to a single disk has no index.
+interchangeable between disks. A snapshot that was written to a single disk has no index. If its ranks held different
+shards, `holders.json` has the same form, so that a rank can find its own files without opening the others.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import bisect
 import json
+import os
+import re
 import stat
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from trainingkit.core.files import crc32_of
+from trainingkit.recovery.heartbeat import keep_alive
 
 MANIFEST = "manifest.json"
 FORMAT = 1
 
 INDEX = "index.json"
+HOLDERS = "holders.json"
 
 MODEL = "model"
 """File name prefix for parameters and buffers."""
@@ -34,6 +39,13 @@ STATE = "state"
 """File name prefix for other tensors that replicas have in common, such as the optimizer state."""
 PER_RANK = "rank"
 """File name prefix for tensors that belong to one rank, such as its residuals."""
+_RANK_FILE = re.compile(r"rank-(\d+)(?:\.json|-\d+\.safetensors)")
+
+
+def owner_of_file(name: str) -> int | None:
+    """Return the rank whose JSON state or per-rank tensors a file holds, or None for any other file."""
+    match = _RANK_FILE.fullmatch(name)
+    return int(match[1]) if match else None
 
 
 @dataclass(frozen=True)
@@ -72,7 +84,7 @@ class BadManifest(Exception):
 
 def render(manifest: Manifest) -> str:
     """Return the canonical text of a manifest."""
-    files = {name: dataclasses.asdict(manifest.files[name]) for name in sorted(manifest.files)}
+    files = {name: {"bytes": each.bytes, "crc32": each.crc32} for name, each in sorted(manifest.files.items())}
     body = {
         "format": FORMAT,
         "step": manifest.step,
@@ -118,50 +130,72 @@ def read(folder: Path) -> Manifest:
         raise BadManifest(f"it cannot be opened ({error.strerror})") from error
 
 
-def mismatch(folder: Path, manifest: Manifest, *, checksums_of: set[str] | None = None) -> str | None:
+def mismatch(
+    folder: Path, manifest: Manifest, *, checksums_of: Collection[str] | None = None, lists_folder: bool = True
+) -> str | None:
     """Describe the first difference between a folder and its manifest, or return None.
 
     Names, kinds and sizes are compared first; contents are read afterwards.
 
     Args:
         checksums_of: The files whose checksums to verify, or None for all.
+        lists_folder: False if another rank lists the folder. Only the files in `checksums_of` are then examined.
     """
+    checked = {name: each for name, each in manifest.files.items() if checksums_of is None or name in checksums_of}
     try:
-        present = {entry.name: entry.lstat() for entry in folder.iterdir()}
-        return _differing_names(present, manifest) or _differing_content(folder, manifest, checksums_of)
+        return (
+            (_differing_names(folder, manifest) if lists_folder else None)
+            or _differing_sizes(folder, manifest.files if lists_folder else checked)
+            or _differing_content(folder, checked)
+        )
     except OSError as error:
         return f"{error.filename or folder} cannot be read ({error.strerror})"
+
+
+def checksum(path: Path) -> int:
+    """Compute the CRC-32 of a file, with heartbeats."""
+    return crc32_of(path, keep_alive)
 
 
 def is_intact(path: Path, record: FileRecord) -> bool:
     """Return whether a file exists and has the recorded size and checksum."""
     try:
-        return path.stat().st_size == record.bytes and crc32_of(path) == record.crc32
+        return path.stat().st_size == record.bytes and checksum(path) == record.crc32
     except OSError:
         return False
 
 
-def _differing_names(present: Mapping[str, Any], manifest: Manifest) -> str | None:
-    missing = sorted(set(manifest.files) - set(present))
+def _differing_names(folder: Path, manifest: Manifest) -> str | None:
+    present: set[str] = set()
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            keep_alive()
+            present.add(entry.name)
+    missing = sorted(set(manifest.files) - present)
     if missing:
         return f"{missing[0]} is missing, expected {manifest.files[missing[0]].bytes} bytes"
-    extra = sorted(set(present) - set(manifest.files) - {MANIFEST})
+    extra = sorted(present - set(manifest.files) - {MANIFEST})
     if extra:
         return f"{extra[0]} is not listed in the manifest, expected only the {len(manifest.files)} files it lists"
-    for name, record in manifest.files.items():
-        if not stat.S_ISREG(present[name].st_mode):
-            return f"{name} is not a regular file"
-        if present[name].st_size != record.bytes:
-            return f"{name} has the wrong size: found {present[name].st_size} bytes, expected {record.bytes}"
     return None
 
 
-def _differing_content(folder: Path, manifest: Manifest, names: set[str] | None) -> str | None:
-    for name, record in manifest.files.items():
-        if names is None or name in names:
-            crc = crc32_of(folder / name)
-            if crc != record.crc32:
-                return f"{name} has changed: found CRC-32 {crc:08x}, expected {record.crc32:08x}"
+def _differing_sizes(folder: Path, files: Mapping[str, FileRecord]) -> str | None:
+    for name, record in files.items():
+        keep_alive()
+        status = os.lstat(f"{folder}/{name}")
+        if not stat.S_ISREG(status.st_mode):
+            return f"{name} is not a regular file"
+        if status.st_size != record.bytes:
+            return f"{name} has the wrong size: found {status.st_size} bytes, expected {record.bytes}"
+    return None
+
+
+def _differing_content(folder: Path, files: Mapping[str, FileRecord]) -> str | None:
+    for name, record in files.items():
+        crc = checksum(folder / name)
+        if crc != record.crc32:
+            return f"{name} has changed: found CRC-32 {crc:08x}, expected {record.crc32:08x}"
     return None
 
 
@@ -184,7 +218,8 @@ class Index:
 
     Args:
         hosts: Each rank's host name, for messages.
-        holders: For each tensor file, the ranks that held its tensors in memory. Their disks have the file.
+        holders: For each tensor file, the ranks that held its tensors in memory, in ascending order. Their disks have
+            the file. Files with the same holders may share one list.
         shapes: The full shape of each sharded tensor.
     """
 
@@ -194,7 +229,13 @@ class Index:
 
     def files(self, *kinds: str, rank: int | None = None) -> set[str]:
         """Return the names of the files with the given prefixes, optionally only those that `rank` held."""
-        return {name for name, ranks in self.holders.items() if name.startswith(kinds) and rank in (None, *ranks)}
+        names = (name for name in self.holders if name.startswith(kinds))
+        return {name for name in names if rank is None or self._holds(rank, name)}
+
+    def _holds(self, rank: int, name: str) -> bool:
+        ranks = self.holders[name]
+        position = bisect.bisect_left(ranks, rank)
+        return position < len(ranks) and ranks[position] == rank
 
     def hosts_of(self, files: set[str]) -> str:
         """Name hosts whose disks together have `files`."""
@@ -202,14 +243,33 @@ class Index:
         return ", ".join(f"{self.hosts[rank]} (rank {rank})" for rank in ranks)
 
     def render(self) -> str:
-        """Return the text of `index.json`."""
-        return json.dumps(dataclasses.asdict(self))
+        """Return the text of `index.json`. A list of ranks that several files share is stored once, under `groups`."""
+        groups = {id(ranks): ranks for ranks in self.holders.values()}
+        numbers = {identity: number for number, identity in enumerate(groups)}
+        holders = {name: numbers[id(ranks)] for name, ranks in self.holders.items()}
+        table = {"hosts": self.hosts, "groups": list(groups.values()), "holders": holders, "shapes": self.shapes}
+        return json.dumps(table, separators=(",", ":"))
+
+    @staticmethod
+    def parse(text: str | bytes) -> Index:
+        """Parse the text of `index.json`. Earlier releases wrote no `groups`, but a list of ranks for each file."""
+        table = json.loads(text)
+        if "groups" in table:
+            groups = dict(enumerate(table.pop("groups")))
+            table["holders"] = {name: groups[number] for name, number in table["holders"].items()}
+        return Index(**table)
 
 
 def read_index(snapshot: Path) -> Index | None:
     """Return the index of a verified snapshot folder, or None if the snapshot was written to a single disk."""
     path = snapshot / INDEX
-    return Index(**json.loads(path.read_bytes())) if path.exists() else None
+    return Index.parse(path.read_bytes()) if path.exists() else None
+
+
+def read_holders(snapshot: Path) -> Index | None:
+    """Return which ranks held the files of a verified snapshot, on any number of disks, or None if it does not say."""
+    path = snapshot / HOLDERS
+    return Index.parse(path.read_bytes()) if path.exists() else read_index(snapshot)
 
 
 def absent_shards(snapshot: Path, *kinds: str) -> set[str]:

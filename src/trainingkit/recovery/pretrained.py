@@ -20,6 +20,8 @@ from trainingkit.models.deferred import DeferredTensor, absent_files, value_chun
 from trainingkit.models.partial_checkpoint import allows_absent_files
 from trainingkit.recovery import store
 from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.file_plan import owner_of
+from trainingkit.recovery.manifest import STATE, owner_of_file
 from trainingkit.recovery.reading import check_all_shards, check_specs, read_shared
 from trainingkit.recovery.training_state import model_tensors, unwrap_model
 
@@ -98,7 +100,7 @@ def check_pretrained(loaded: Mapping[str, str], omitted: Mapping[str, str]) -> N
         )
 
 
-def load_weights(snapshot: Path, model: nn.Module, *, preferred_prefix: str = "model/") -> None:
+def load_weights(snapshot: Path, model: nn.Module, *, preferred_prefix: str = "model/", verify: bool = True) -> None:
     """Load a snapshot's parameters and buffers into `model`, and verify the pretrained weights that it omits.
 
     Deferred parameters stay deferred, with the snapshot as their source. Absent Hub files are not verified: the run's
@@ -106,17 +108,22 @@ def load_weights(snapshot: Path, model: nn.Module, *, preferred_prefix: str = "m
 
     Args:
         preferred_prefix: Tensors that are also stored under this prefix are read from there. They may be flat.
+        verify: False if the caller has verified the files already.
 
     Raises:
         CheckpointError: If the snapshot is damaged, lacks shards or does not match the model.
     """
-    omitted = read_shared(snapshot).get(PRETRAINED, {})
+    omitted = read_shared(snapshot, verify=verify).get(PRETRAINED, {})
     absent = {name for name, each in getattr(model, _POSTPONED, {}).items() if absent_files([each])}
     present = {name: digest for name, digest in omitted.items() if name not in absent}
     check_pretrained(take_digests(model, present), present)
     tensors = {f"model/{name}": tensor for name, tensor in model_tensors(model).items() if name not in omitted}
     check_all_shards(snapshot)
-    reader = store.Reader(snapshot)
+    # The optimizer's files and those of other ranks hold most of a snapshot's header entries.
+    names = [path.name for path in snapshot.iterdir() if not path.name.startswith(STATE)]
+    reader = store.Reader(
+        snapshot, (name for name in names if owner_of_file(name) in (None, owner_of(preferred_prefix)))
+    )
     check_specs(tensors, {name: spec for name, spec in reader.specs.items() if name.startswith("model/")})
     reader.read({name: tensor for name, tensor in tensors.items() if not isinstance(tensor, DeferredTensor)})
     for name, tensor in tensors.items():

@@ -7,10 +7,11 @@ tensor to its place. `best_snapshot` finds the snapshot with the lowest validati
 
 from __future__ import annotations
 
+import contextlib
 import shlex
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -23,18 +24,24 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
 from trainingkit.recovery import jsonstate, layout, manifest
-from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.all_ranks import run_together
 from trainingkit.recovery.file_plan import owner_of
-from trainingkit.recovery.layout import SnapshotStatus, manifest_problem, newest_good, verify_snapshot
-from trainingkit.recovery.manifest import FROZEN, MODEL, BadManifest, Manifest, read_index
+from trainingkit.recovery.layout import PUBLISHED, SnapshotFolder, SnapshotStatus, newest_good, verify_snapshot
+from trainingkit.recovery.manifest import (
+    FROZEN,
+    MODEL,
+    PER_RANK,
+    STATE,
+    Manifest,
+    owner_of_file,
+    read_holders,
+    read_index,
+)
 from trainingkit.recovery.store import Reader, TensorSpec, spec_of
 from trainingkit.recovery.writing import SHARED, rank_file
 
 _READING = "reading a snapshot"
 NAMES_SHOWN = 3
-
-MAX_LAZY_PER_FILE = 256
-"""A file with more tensors is loaded at once. They are small, and each lazy read would parse the long header again."""
 
 Placer = Callable[[str, TensorSpec], Tensor | None]
 
@@ -69,9 +76,10 @@ def load(
         CheckpointError: On every rank of `group`, if the snapshot is damaged or does not match `tensors`.
     """
     snapshot = _verify(path, rank, world_size, group)
-    on_all_ranks(group, lambda: check_all_shards(path), doing=_READING)
-    on_all_ranks(group, lambda: check_specs(tensors, _stored_specs(path, rank, only)), doing=_READING)
-    on_all_ranks(group, lambda: Reader(path).read(tensors), doing=_READING)
+    run_together(group, lambda: check_all_shards(path), doing=_READING)
+    reader = run_together(group, lambda: _open_reader(path, rank), doing=_READING)
+    run_together(group, lambda: check_specs(tensors, _stored_specs(reader, rank, only)), doing=_READING)
+    run_together(group, lambda: reader.read(tensors), doing=_READING)
     return {} if only else _read_rank_state(path, snapshot, rank, world_size)
 
 
@@ -96,13 +104,13 @@ def load_new(
     owner = rank if of is None else of
     snapshot = _verify(path, rank, world_size, group) if verify else manifest.read(path)
     if place is None:
-        on_all_ranks(group, lambda: check_all_shards(path), doing=_READING)
-    specs: dict[str, TensorSpec] = {}
-    on_all_ranks(group, lambda: specs.update(_stored_specs(path, owner, only)), doing=_READING)
+        run_together(group, lambda: check_all_shards(path), doing=_READING)
+    reader = run_together(group, lambda: _open_reader(path, owner), doing=_READING)
+    specs = _stored_specs(reader, owner, only)
     make = place or (lambda _name, spec: torch.zeros(spec.shape, dtype=spec.dtype))
     allocated = {name: make(name, spec) for name, spec in specs.items()}
     tensors = {name: tensor for name, tensor in allocated.items() if tensor is not None}
-    on_all_ranks(group, lambda: Reader(path).read(tensors), doing=_READING)
+    run_together(group, lambda: reader.read(tensors), doing=_READING)
     if of is not None:
         return tensors, read_state(path, of)
     return tensors, {} if only else _read_rank_state(path, snapshot, owner, world_size)
@@ -139,10 +147,14 @@ def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
     return next(((status, loss) for status, loss in ranked if status.problem is None), None)
 
 
-def _stored_specs(path: Path, rank: int, only: str = "") -> dict[str, TensorSpec]:
-    """Return the shape and dtype of each tensor that a verified snapshot holds for `rank`."""
-    specs = Reader(path).specs
-    return {n: spec for n, spec in specs.items() if owner_of(n) in (None, rank) and n.startswith(only)}
+def _open_reader(path: Path, rank: int) -> Reader:
+    """Open all files of a verified snapshot, except those with the tensors of other ranks."""
+    return Reader(path, (file.name for file in path.iterdir() if owner_of_file(file.name) in (None, rank)))
+
+
+def _stored_specs(reader: Reader, rank: int, only: str = "") -> dict[str, TensorSpec]:
+    """Return the shape and dtype of each tensor that a snapshot holds for `rank`."""
+    return {n: spec for n, spec in reader.specs.items() if owner_of(n) in (None, rank) and n.startswith(only)}
 
 
 def check_all_shards(path: Path) -> None:
@@ -194,20 +206,16 @@ def check_names(*, found: Iterable[str], expected: Iterable[str]) -> None:
 
 def _verify(path: Path, rank: int, world_size: int, group: ProcessGroup | None) -> Manifest:
     """Verify every file and return the manifest. The ranks of `group` share the work and must see the same folder."""
-    part, parts = (rank, world_size) if group is not None else (0, 1)
+    rank, ranks = (rank, range(world_size)) if group is not None else (0, range(1))
+    entry = SnapshotFolder(layout.step_of(path) or 0, PUBLISHED, path)
 
     def check() -> Manifest:
-        try:
-            snapshot = manifest.read(path)
-        except BadManifest as error:
-            raise _damaged_error(path, f"{manifest.MANIFEST}: {error}") from error
-        assigned = set(sorted(snapshot.files)[part::parts])
-        problem = manifest_problem(path, snapshot) or manifest.mismatch(path, snapshot, checksums_of=assigned)
+        problem = verify_snapshot(entry, rank=rank, ranks=ranks, world_size=len(ranks)).problem
         if problem is not None:
             raise _damaged_error(path, problem)
-        return snapshot
+        return manifest.read(path)
 
-    return on_all_ranks(group, check, doing=_READING)[0]
+    return run_together(group, check, doing=_READING)
 
 
 def _damaged_error(path: Path, problem: str) -> CheckpointError:
@@ -272,32 +280,47 @@ def unsharded_template(_name: str, spec: TensorSpec) -> Tensor:
     return torch.empty(spec.shape, dtype=spec.dtype, device="meta")
 
 
-def open_tensors(folder: Callable[[], Path], *, rank: int = 0, place: Placer = unsharded_template) -> dict[str, Tensor]:
+class SameShards(NamedTuple):
+    """Says that a rank expects to hold the shards that `rank` saved, which include tensors of these `names`."""
+
+    rank: int
+    names: Collection[str]
+
+
+def open_tensors(
+    folder: Callable[[], Path], *, rank: int = 0, place: Placer = unsharded_template, same: SameShards | None = None
+) -> dict[str, Tensor]:
     """Return the common tensors of a verified snapshot and those of `rank`, as `StoredTensor`s or DTensors of them.
 
     Args:
         folder: Returns the snapshot's folder, which can be renamed when files arrive from a peer.
         place: Returns a meta tensor or DTensor that describes the wanted shard, or None to skip the tensor.
+        same: Open only the files that this rank held, unless they turn out to lack something.
 
     Raises:
         CheckpointError: If a shard is missing.
     """
-    reader = Reader(folder())
-    crowded = reader.in_crowded_files(MAX_LAZY_PER_FILE)
+    path = folder()
+    if same is not None and (index := read_holders(path)) is not None:
+        held = index.files(MODEL, FROZEN, STATE, rank=same.rank) | index.files(PER_RANK, rank=rank)
+        with contextlib.suppress(CheckpointError):  # The shards have moved, or another disk has some of the files.
+            reader = Reader(path, held)
+            if reader.specs.keys() >= set(same.names):
+                return _open_lazily(reader, folder, rank, place)
+    return _open_lazily(_open_reader(path, rank), folder, rank, place)
 
+
+def _open_lazily(reader: Reader, folder: Callable[[], Path], rank: int, place: Placer) -> dict[str, Tensor]:
     def open_shard(name: str, template: Tensor) -> Tensor:
-        shard = local_shard(template)
-        if name in crowded:
-            return torch.empty_like(shard, device="cpu")
-        items = reader.plan(name, template)
-        return StoredTensor(spec_of(shard), lambda target: reader.execute(items, {name: target}, folder()))
+        reads = reader.plan(name, template)
+        spec = spec_of(local_shard(template))
+        return StoredTensor(spec, lambda target: reader.execute(reads, {name: target}, folder()))
 
     tensors: dict[str, Tensor] = {}
-    for name, spec in reader.specs.items():
-        if owner_of(name) in (None, rank) and (template := place(name, spec)) is not None:
+    for name, spec in _stored_specs(reader, rank).items():
+        if (template := place(name, spec)) is not None:
             shard = open_shard(name, template)
             tensors[name] = dtensor_like(shard, template) if isinstance(template, DTensor) else shard
-    reader.read({name: tensor for name, tensor in tensors.items() if name in crowded})
     return tensors
 
 

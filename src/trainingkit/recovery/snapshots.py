@@ -31,7 +31,7 @@ from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.device import Event
 from trainingkit.recovery import jsonstate
-from trainingkit.recovery.all_ranks import wrap_unexpected_error
+from trainingkit.recovery.all_ranks import any_rank, wrap_unexpected_error
 from trainingkit.recovery.file_plan import owner_of, select_files_within
 from trainingkit.recovery.in_memory import rank_folder, write_in_memory
 from trainingkit.recovery.manifest import FROZEN
@@ -165,6 +165,10 @@ class Snapshots:
             work = assign_files(target, content, target.folder if memory is None else rank_folder(memory, target.rank))
             writes_frozen = bool(work.index.files(FROZEN, rank=target.rank) - work.linked)
             content, work = self._stage(content, work, 0 if wait else staging_bytes)
+            if memory is None:
+                live = [file.name for file in work.files if content.live.is_pending(file.name)]
+                if any_rank(target.group, bool(live) and not wait, doing=f"saving the snapshot of step {step}"):
+                    content = dataclasses.replace(content, live=LiveFiles(live, is_shared=True))
             for device in {local_shard(tensor).device for tensor in tensors.values()}:
                 Event(device).synchronize()  # the writer thread does not use this thread's stream
             thread = threading.Thread(target=self._write, args=(content, work, memory), name="snapshot-writer")

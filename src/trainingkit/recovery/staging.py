@@ -8,10 +8,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
+import functools
 import os
-import shutil
 import threading
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -25,6 +24,7 @@ from trainingkit.compat.parallel import local_shard
 from trainingkit.device import host_buffer, is_gpu
 from trainingkit.recovery import manifest, store
 from trainingkit.recovery.diskspace import NotWritten
+from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.recovery.manifest import BadManifest, FileRecord
 from trainingkit.recovery.store import TensorStream
 
@@ -72,9 +72,15 @@ class Staging:
 
 
 class LiveFiles:
-    """Blocks training while snapshot files are written directly from the training tensors, without a copy."""
+    """Blocks training while snapshot files are written directly from the training tensors, without a copy.
 
-    def __init__(self, names: Iterable[str] = ()) -> None:
+    Args:
+        is_shared: Block until `release`, which follows the files of all ranks. A rank that continued earlier would wait
+            for the slowest disk in its next step, under that collective's timeout.
+    """
+
+    def __init__(self, names: Iterable[str] = (), *, is_shared: bool = False) -> None:
+        self.is_shared = is_shared
         self._pending = set(names)
         self._released = threading.Event()
         self._abandoned = False
@@ -82,18 +88,22 @@ class LiveFiles:
     def wait(self) -> None:
         """Block until the writer thread has finished reading the training tensors."""
         try:
-            if self._pending:
+            if self._pending or self.is_shared:
                 self._released.wait()
         except BaseException:
             self._abandoned = True
             raise
+
+    def is_pending(self, name: str) -> bool:
+        """Return whether training waits for this file."""
+        return name in self._pending
 
     def written(self, name: str) -> None:
         """Record that a file is complete. Raise NotWritten if `wait` was interrupted, as tensors may have changed."""
         if name in self._pending and self._abandoned:
             raise NotWritten("A snapshot was interrupted while it was being written.", found=name)
         self._pending.discard(name)
-        if not self._pending:
+        if not (self._pending or self.is_shared):
             self.release()
 
     def release(self) -> None:
@@ -133,14 +143,27 @@ class FrozenTensors:
         return record
 
 
-def find_intact(name: str, snapshots: Iterable[Path]) -> tuple[Path, FileRecord] | None:
-    """Find a file in one of the `snapshots`. Its checksum is verified, so that a new snapshot inherits no damage."""
-    for snapshot in snapshots:
-        with contextlib.suppress(BadManifest):
-            record = manifest.read(snapshot).files.get(name)
-            if record is not None and manifest.is_intact(snapshot / name, record):
-                return snapshot / name, record
-    return None
+class EarlierFiles:
+    """Finds files in the given snapshot folders. Each manifest is read at most once."""
+
+    def __init__(self, snapshots: Iterable[Path]) -> None:
+        self._snapshots = list(snapshots)
+        self._read_records = functools.cache(_read_records)
+
+    def find_intact(self, name: str) -> tuple[Path, FileRecord] | None:
+        """Find a file and verify its checksum, so that a new snapshot inherits no damage."""
+        for snapshot in self._snapshots:
+            records = self._read_records(snapshot)
+            if name in records and manifest.is_intact(snapshot / name, records[name]):
+                return snapshot / name, records[name]
+        return None
+
+
+def _read_records(snapshot: Path) -> Mapping[str, FileRecord]:
+    try:
+        return manifest.read(snapshot).files
+    except BadManifest:
+        return {}
 
 
 def link_or_copy(source: Path, target: Path) -> None:
@@ -153,6 +176,9 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 def copy_durably(source: Path, target: Path) -> None:
     """Copy a file, and fsync the copy."""
-    shutil.copyfile(source, target)
-    with open(target, "rb+") as handle:
-        os.fsync(handle.fileno())
+    with open(source, "rb") as reader, open(target, "wb") as writer:
+        while block := reader.read(BLOCK_BYTES):
+            keep_alive()
+            writer.write(block)
+        writer.flush()
+        os.fsync(writer.fileno())

@@ -3,9 +3,10 @@
 Nothing here is collective, because DCP's own coordination pickles its plans and assumes one shared folder.
 `recovery.file_plan` decides which rank writes which tensors instead.
 
-DCP parses the files and plans the resharding. Its writer is not used, because it clones views and builds each file in
-memory while holding the GIL. A `TensorStream` presents a tensor as chunks of bytes instead, so that saving it needs no
-full copy on the host or the device. Writes bypass the page cache (`core.directio`).
+DCP plans the resharding. Its writer is not used, because it clones views and builds each file in memory while holding
+the GIL. A `TensorStream` presents a tensor as chunks of bytes instead, so that saving it needs no full copy on the host
+or the device. Writes bypass the page cache (`core.directio`). DCP's reader is not used either, because it parses the
+headers of all files, and parses a header again whenever it opens the file.
 """
 
 from __future__ import annotations
@@ -15,30 +16,33 @@ import functools
 import json
 import math
 import os
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, BinaryIO, NamedTuple
 
 import safetensors.torch
 import torch
 from torch import Tensor
-from torch.distributed.checkpoint.metadata import ChunkStorageMetadata
-from torch.distributed.checkpoint.planner import ReadItem
+from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, TensorProperties, TensorStorageMetadata
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 from torch.distributed.tensor import DTensor
 
-from trainingkit.compat.checkpoint import read_safetensors_metadata
+from trainingkit.compat.checkpoint import safetensors_dtype
 from trainingkit.compat.parallel import local_shard, shard_offsets
 from trainingkit.core.directio import DirectWriter
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery.manifest import FileRecord, read_index
+from trainingkit.recovery.heartbeat import keep_alive
+from trainingkit.recovery.manifest import FileRecord, read_holders
 
 CHUNK_BYTES = 4 << 20
 
 FILE_BYTES = 16 << 20
-"""Target size of one file, the unit in which ranks divide and stage a snapshot. A larger tensor is not split."""
+"""Least target size of a file, the unit in which ranks divide and stage a snapshot. A larger tensor is not split."""
+
+SUFFIX = ".safetensors"
+_SHARDING_INFO = "DCP_SHARDING_INFO"
 
 
 @dataclass(frozen=True)
@@ -118,6 +122,7 @@ def write(path: Path, streams: Mapping[str, TensorStream]) -> FileRecord:
         for stream in aligned.values():
             for chunk in map(Tensor.cpu, stream.chunks()):
                 file.write(_host_bytes(chunk))
+                keep_alive()
         os.fsync(file.fileno())
         return FileRecord(file.tell(), file.crc32)
 
@@ -129,7 +134,7 @@ def _host_bytes(chunk: Tensor) -> memoryview:
 
 def _header(streams: Mapping[str, TensorStream]) -> bytes:
     shards = json.dumps({name: {"saved_offsets": stream.offsets} for name, stream in streams.items()})
-    entries: dict[str, Any] = {"__metadata__": {"DCP_SHARDING_INFO": shards, "DCP_VERSION": "1.0", "format": "pt"}}
+    entries: dict[str, Any] = {"__metadata__": {_SHARDING_INFO: shards, "DCP_VERSION": "1.0", "format": "pt"}}
     end = 0
     for name, stream in streams.items():
         start, end = end, end + stream.nbytes
@@ -146,24 +151,72 @@ def _dtype_name(dtype: torch.dtype) -> str:
     return entry["dtype"]
 
 
+class _StoredShard(NamedTuple):
+    """Where a shard lies in its tensor, and the position of its first byte in its file."""
+
+    offsets: tuple[int, ...]
+    shape: tuple[int, ...]
+    file: str
+    start: int
+
+
+class ShardRead(NamedTuple):
+    """A copy of a box with the given `lengths` from a stored shard to this rank's shard of the tensor `name`."""
+
+    name: str
+    source: _StoredShard
+    source_offsets: Sequence[int]
+    target_offsets: Sequence[int]
+    lengths: Sequence[int]
+
+
 class Reader:
     """Parses the headers of a verified snapshot folder once, for any number of reads.
 
+    Args:
+        files: The files to read. By default, all in the folder. Other files than tensor files are ignored.
+
     Attributes:
         specs: The full shape and the dtype of every tensor, by name.
+
+    Raises:
+        CheckpointError: If a header cannot be read.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, files: Iterable[str] | None = None) -> None:
         self._folder = folder
-        metadata = read_safetensors_metadata(str(folder))
-        index = read_index(folder)
-        self._entries = cast("Mapping[str, Any]", metadata.state_dict_metadata)
-        self._files = {shard: Path(info.relative_path).name for shard, info in metadata.storage_data.items()}
-        shapes = index.shapes if index else {}  # DCP infers shapes from the shards, and a disk may lack some
+        self._shards: dict[str, list[_StoredShard]] = defaultdict(list)
+        self._dtypes: dict[str, torch.dtype] = {}
+        self._interned: dict[tuple[int, ...], tuple[int, ...]] = {}  # Millions of shards share a few shapes.
+        try:
+            for name in sorted((path.name for path in folder.iterdir()) if files is None else files):
+                if name.endswith(SUFFIX):
+                    self._parse_header(name)
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise _unreadable_error(folder, f"{type(error).__name__}: {error}") from error
+        index = read_holders(folder)
+        shapes = index.shapes if index else {}  # The shards show the full shape only if none is left out.
         self.specs = {
-            name: TensorSpec(tuple(shapes.get(name, list(entry.size))), entry.properties.dtype)
-            for name, entry in self._entries.items()
+            name: TensorSpec(tuple(shapes.get(name) or _extent(self._shards[name])), dtype)
+            for name, dtype in self._dtypes.items()
         }
+
+    def _parse_header(self, file_name: str) -> None:
+        keep_alive()
+        with open(self._folder / file_name, "rb", buffering=0) as file:
+            length = int.from_bytes(_read_exactly(file, 0, 8), "little")
+            if length > os.fstat(file.fileno()).st_size:
+                raise ValueError(f"{file_name} is not a safetensors file")
+            entries = json.loads(_read_exactly(file, 8, length))
+        sharding = json.loads(entries.pop("__metadata__", {}).get(_SHARDING_INFO) or "{}")
+        intern = self._interned.setdefault
+        for name, entry in entries.items():
+            shape = tuple(entry["shape"])
+            offsets = tuple(sharding[name]["saved_offsets"]) if sharding else (0,) * len(shape)
+            start = 8 + length + entry["data_offsets"][0]
+            self._shards[name].append(_StoredShard(intern(offsets, offsets), intern(shape, shape), file_name, start))
+            if name not in self._dtypes:
+                self._dtypes[name] = safetensors_dtype(entry["dtype"])
 
     def read(self, tensors: Mapping[str, Tensor]) -> None:
         """Fill tensors or DTensors in place. Their shapes must be those in `specs`.
@@ -171,39 +224,82 @@ class Reader:
         Raises:
             CheckpointError: If a file cannot be read or a shard is missing.
         """
-        items = [item for name, tensor in tensors.items() for item in self.plan(name, tensor)]
-        self.execute(items, {name: local_shard(tensor) for name, tensor in tensors.items()}, self._folder)
+        reads = [read for name, tensor in tensors.items() for read in self.plan(name, tensor)]
+        self.execute(reads, {name: local_shard(tensor) for name, tensor in tensors.items()}, self._folder)
 
-    def plan(self, name: str, tensor: Tensor) -> list[ReadItem]:
+    def plan(self, name: str, tensor: Tensor) -> list[ShardRead]:
         """Return the reads that fill this rank's shard of `tensor`. Raise CheckpointError if they leave a gap."""
+        keep_alive()
         if name not in self.specs or self.specs[name].shape != tuple(tensor.shape):
             raise _unreadable_error(self._folder, f"there is no {name} of shape {list(tensor.shape)}")
-        shard = ChunkStorageMetadata(torch.Size(shard_offsets(tensor)), local_shard(tensor).shape)
-        items = create_read_items_for_chunk_list(name, self._entries[name], [shard])
-        unread = math.prod(shard.sizes) - sum(item.lengths.numel() for item in items)
+        wanted = ChunkStorageMetadata(torch.Size(shard_offsets(tensor)), local_shard(tensor).shape)
+        shards = self._shards[name]
+        if tensor.dim():  # DCP's objects are costly, and most shards of a large job hold other rows.
+            first, end = wanted.offsets[0], wanted.offsets[0] + wanted.sizes[0]
+            shards = [each for each in shards if first - each.shape[0] < each.offsets[0] < end]
+        # A tensor is stored twice if only some ranks have found it frozen.
+        shards = list({each.offsets: each for each in shards if all(each.shape)}.values())
+        chunks = [ChunkStorageMetadata(torch.Size(each.offsets), torch.Size(each.shape)) for each in shards]
+        stored = TensorStorageMetadata(TensorProperties(self._dtypes[name]), torch.Size(tensor.shape), chunks)
+        items = create_read_items_for_chunk_list(name, stored, [wanted])
+        unread = math.prod(wanted.sizes) - sum(item.lengths.numel() for item in items)
         if unread > 0:
             raise _unreadable_error(self._folder, f"{unread} elements of {name} are in no file")
-        return [item for item in items if item.lengths.numel()]
+        return [
+            ShardRead(
+                name, shards[item.storage_index.index or 0], item.storage_offsets, item.dest_offsets, item.lengths
+            )
+            for item in items
+            if item.lengths.numel()
+        ]
 
-    def execute(self, items: Iterable[ReadItem], shards: Mapping[str, Tensor], folder: Path) -> None:
-        """Copy planned reads into `shards`, mapping one file at a time. `folder` is the snapshot's current path."""
-        by_file: dict[str, list[ReadItem]] = defaultdict(list)
-        for item in items:
-            by_file[self._files[item.storage_index]].append(item)
+    def execute(self, reads: Iterable[ShardRead], shards: Mapping[str, Tensor], folder: Path) -> None:
+        """Copy planned reads into `shards`, with one open file at a time. `folder` is the snapshot's current path."""
         try:
-            for file_name, reads in by_file.items():
-                with safetensors.safe_open(folder / file_name, framework="pt") as file:
-                    for item in reads:
-                        name = item.storage_index.fqn
-                        target = shards[name][_slices(item.dest_offsets, item.lengths)]
-                        target.copy_(file.get_slice(name)[_slices(item.storage_offsets, item.lengths)])
-        except (OSError, safetensors.SafetensorError) as error:
+            for read in reads:
+                target = shards[read.name][_slices(read.target_offsets, read.lengths)]
+                with open(folder / read.source.file, "rb", buffering=0) as file:
+                    shape, dtype = read.source.shape, self._dtypes[read.name]
+                    _read_box(file, read.source.start, TensorSpec(shape, dtype), read.source_offsets, target)
+        except OSError as error:
             raise _unreadable_error(folder, f"{type(error).__name__}: {error}") from error
 
-    def in_crowded_files(self, limit: int) -> set[str]:
-        """Return the names of the tensors in files that hold more than `limit` of them."""
-        counts = Counter(self._files.values())
-        return {shard.fqn for shard, file_name in self._files.items() if counts[file_name] > limit}
+
+def _extent(shards: Sequence[_StoredShard]) -> list[int]:
+    """Return the shape of the smallest tensor that contains all `shards`."""
+    return [max(each.offsets[dim] + each.shape[dim] for each in shards) for dim in range(len(shards[0].shape))]
+
+
+def _read_box(file: BinaryIO, start: int, stored: TensorSpec, offsets: Sequence[int], target: Tensor) -> None:
+    """Fill `target` from `offsets` in the tensor that begins at byte `start`, in blocks of at most `CHUNK_BYTES`."""
+    if not stored.shape:
+        _read_box(file, start, TensorSpec((1,), stored.dtype), (0,), target.unsqueeze(0))
+        return
+    row = TensorSpec(stored.shape[1:], stored.dtype)
+    row_bytes = math.prod(row.shape) * row.dtype.itemsize
+    start += offsets[0] * row_bytes
+    if row.shape and row_bytes > CHUNK_BYTES:
+        for number in range(len(target)):
+            _read_box(file, start + number * row_bytes, row, offsets[1:], target[number])
+        return
+    columns = _slices(offsets[1:], target.shape[1:])
+    rows = max(1, CHUNK_BYTES // row_bytes)
+    for first in range(0, len(target), rows):
+        keep_alive()
+        part = target[first : first + rows]
+        raw = _read_exactly(file, start + first * row_bytes, len(part) * row_bytes)
+        part.copy_(torch.frombuffer(raw, dtype=row.dtype).view(-1, *row.shape)[(slice(None), *columns)])
+
+
+def _read_exactly(file: BinaryIO, position: int, size: int) -> bytearray:
+    raw = bytearray(size)
+    filled = 0
+    while filled < size:
+        count = os.preadv(file.fileno(), [memoryview(raw)[filled:]], position + filled)
+        if not count:
+            raise OSError(f"{file.name} ends too early")
+        filled += count
+    return raw
 
 
 def _slices(offsets: Sequence[int], lengths: Sequence[int]) -> tuple[slice, ...]:

@@ -8,6 +8,7 @@ elements, because different hardware may round an update differently.
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import shutil
 import socket
@@ -41,7 +42,7 @@ from trainingkit.recovery import (
     restore_training,
     training_tensors,
 )
-from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.all_ranks import any_rank, on_all_ranks, run_together
 from trainingkit.recovery.diskspace import DiskFull, NotWritten, PartlyWritten
 from trainingkit.recovery.in_memory import has_memory_id, memory_folder, restore_from_memory, retired_memory_folders
 from trainingkit.recovery.layout import published_path
@@ -363,7 +364,7 @@ class Checkpointer:
             self._notify("resume", rank_state.describe_lost(snapshot))
         if self._parallel is not None or was_model_parallel(snapshot):
             restored, state, tensors, text = rank_state.read_mesh_state(
-                snapshot, session, self._parallel, self._model, self._optimizer
+                snapshot, session, self._parallel, self._model, self._optimizer, self._pretrained
             )
             if text:
                 self._notify("resume", text)
@@ -374,7 +375,7 @@ class Checkpointer:
         restore = partial(
             restore_training, self._model, self._optimizer, restored.training, restored.rest, omitted=self._pretrained
         )
-        for note in on_all_ranks(session.snapshot_group, restore, doing="reading a snapshot")[session.rank]:
+        for note in run_together(session.snapshot_group, restore, doing="reading a snapshot"):
             self._notify("resume", note)
         self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
         if self._rate is not None and state["rate"] is not None:
@@ -418,7 +419,7 @@ class Checkpointer:
         # Weights that the snapshot does store replace the loaded ones, so later snapshots must store them too.
         loaded, self._pretrained = self._pretrained, shared.get(PRETRAINED, {})
         verify = partial(check_pretrained, loaded, self._pretrained)
-        on_all_ranks(self._session.snapshot_group, verify, doing="verifying the pretrained weights")
+        run_together(self._session.snapshot_group, verify, doing="verifying the pretrained weights")
         self._improvements = shared.get(IMPROVEMENTS, []) if self._config.snapshot.keep_best else []
         validation = on_all_ranks(self._session.snapshot_group, lambda: self._validation, doing="resuming")[0]
         if self._improvements and shared.get(VALIDATION) != validation:
@@ -522,8 +523,11 @@ class Checkpointer:
     def _recover_from_memory(self) -> None:
         """Move a newer in-memory snapshot to disk, even if `snapshot.memory_every` has been turned off since."""
         target = self._snapshots.target
-        wanted = on_all_ranks(target.group, lambda: has_memory_id(target.folder), doing="opening the memory")
-        if not (self._memory_every or any(wanted)):
+        doing = "opening the memory"
+        has_id = run_together(
+            target.group, lambda: target.disks.is_leader and has_memory_id(target.folder), doing=doing
+        )
+        if not any_rank(target.group, has_id or bool(self._memory_every), doing=doing):
             return
         memory, former = self._find_in_memory_snapshots()
         assert memory is not None
@@ -607,20 +611,24 @@ class ReplicaCheck:
         group = session.snapshot_group
         sample = {name: values.to(self._initial.get(name, values)) for name, values in _sample_weights(weights).items()}
         places = session.mesh.coordinates() if session.mesh else {}
-        shard = [place for axis, place in places.items() if axis != "replicate"]
-        summary = shard, combined_digest(map(tensor_digest, sample.values())), socket.gethostname()
-        shards, digests, hosts = zip(*on_all_ranks(group, lambda: summary, doing=_COMPARING), strict=True)
-        if all(digest == digests[shards.index(each)] for each, digest in zip(shards, digests, strict=True)):
+        shard = str([place for axis, place in places.items() if axis != "replicate"])
+        summary = shard, combined_digest(map(tensor_digest, sample.values()))
+        summaries = on_all_ranks(group, lambda: summary, doing=_COMPARING)
+        shards = [each for each, _ in summaries]
+        if len(set(summaries)) == len(set(shards)):  # Each shard has one digest.
             return
         first = shards.index(shard)
         changes = {name: values.float() - self._initial.get(name, 0.0) for name, values in sample.items()}
         published = {name: change.tolist() for name, change in changes.items() if session.rank == first}
-        reference = on_all_ranks(group, lambda: published, doing=_COMPARING)[first]
+        # As text, so that a rank parses only the elements of its own shard.
+        text = json.dumps(published)
+        reference = json.loads(on_all_ranks(group, lambda: text, doing=_COMPARING)[first])
         shared = (name for name in reference if name in sample)
         drifted = (n for n in shared if exceeds_rounding(changes[n], changes[n].new_tensor(reference[n]), sample[n]))
         for rank, name in enumerate(on_all_ranks(group, lambda: next(drifted, None), doing=_COMPARING)):
             if name is not None:
                 other = shards.index(shards[rank])
+                hosts = on_all_ranks(group, socket.gethostname, doing=_COMPARING)
                 raise StepError(
                     f"The replicas have drifted apart, so step {step} was not saved.",
                     found=f"{name} differs between rank {other} (host {hosts[other]}) and rank {rank} "

@@ -17,8 +17,9 @@ On separate disks every replica stores both, so that any one is enough to resume
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -31,9 +32,12 @@ from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.sharded_state import ShardedState
 from trainingkit.recovery import SnapshotStatus, attach_tensors, detach_tensors, read_states
+from trainingkit.recovery.all_ranks import run_together
+from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.manifest import PER_RANK, read_index
-from trainingkit.recovery.reading import read_state
+from trainingkit.recovery.reading import SameShards, read_state
+from trainingkit.recovery.training_state import model_tensors, parameter_group_names
 from trainingkit.sync.contract import is_local_steps
 from trainingkit.sync.every import Stream, parse_every
 from trainingkit.sync.gradients.residuals import (
@@ -261,8 +265,12 @@ def read_mesh_state(
     parallel: ParallelModel | None,
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
+    omitted: Container[str] = (),
 ) -> tuple[RestoredState, dict[str, Any], dict[str, torch.Tensor], str]:
     """Open this rank's shards lazily. All ranks must call this.
+
+    Args:
+        omitted: Names of parameters that the snapshot does not store.
 
     Returns:
         The training state, the loop state, its tensors, and a notice if the parallel layout has changed.
@@ -277,9 +285,13 @@ def read_mesh_state(
     else:  # an unsharded model, in the interface of a sharded one
         stored = model.state_dict()
         parts = LocalShards(dict(model.named_parameters()), {n: b for n, b in model.named_buffers() if n in stored})
-    sharded, states = ShardedState(parts), read_states(snapshot.path, old)
-    state = states[old_rank]
-    rest = sharded.settings(optimizer, [each["training"] for each in states])
+    sharded = ShardedState(parts)
+    state = read_state(snapshot.path, old_rank)
+    names = {name for group in parameter_group_names(parts, optimizer) for name in group}
+    read_settings = partial(_read_optimizer_settings, snapshot, state["training"], names)
+    rest = run_together(
+        session.snapshot_group, lambda: sharded.settings(optimizer, read_settings()), doing="reading a snapshot"
+    )
     now = str(parallel.mesh.degrees) if parallel else ""
     same = state.get(MESH, "") == now and old == session.world_size
     repartitioned = (
@@ -296,7 +308,8 @@ def read_mesh_state(
         snapshot.common_files(old_rank if same else None)
         | (snapshot.own_files(source) if uses_own or state.get(TENSORS) else set())
     )
-    tensors = snapshot.open(source, sharded.load_target)
+    weights = [f"model/{name}" for name in model_tensors(parts) if name not in omitted]
+    tensors = snapshot.open(source, sharded.load_target, SameShards(old_rank, weights) if continues else None)
     own = sharded.from_snapshot(tensors)
     before, after = state.get(MESH) or f"{old} x replicate", now or f"{session.world_size} x replicate"
     common = ", starting from the last shared weights" if is_local_steps(state["sync"]) else ""
@@ -308,7 +321,24 @@ def read_mesh_state(
         own |= {name.removeprefix(prefix): tensor for name, tensor in own.items() if name.startswith(prefix)}
     sync = attach_tensors(state["sync"], tensors) if continues else {}
     state = {**state, REFERENCE_WEIGHT: state.get(REFERENCE_WEIGHT, 0.0) if continues else 0.0}
-    return RestoredState(own, rest, sync), {**state, TENSORS: states[source].get(TENSORS)}, own, text
+    if source != old_rank:
+        state[TENSORS] = read_state(snapshot.path, source).get(TENSORS)
+    return RestoredState(own, rest, sync), state, own, text
+
+
+def _read_optimizer_settings(snapshot: LocatedSnapshot, own: Mapping[str, Any], names: set[str]) -> list[Any]:
+    """Return the training states of enough old ranks to cover the parameters `names`, starting with `own`."""
+    missing = names - _parameter_names(own)
+    states = [own]
+    for rank in range(snapshot.world_size):
+        if not missing:
+            break
+        keep_alive()
+        other = read_state(snapshot.path, rank)["training"]
+        if covered := missing & _parameter_names(other):
+            missing -= covered
+            states.append(other)
+    return states
 
 
 def _parameter_names(rest: Mapping[str, Any]) -> set[str]:

@@ -26,7 +26,7 @@ from trainingkit.models.quiet_loading import without_tensor_notices
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import SnapshotStatus, find, newest_good
-from trainingkit.recovery.layout import published_paths
+from trainingkit.recovery.layout import list_snapshot_folders, published_paths, verify_snapshot
 from trainingkit.recovery.manifest import MODEL, absent_shards
 from trainingkit.recovery.pretrained import load_weights
 from trainingkit.recovery.reading import best_snapshot, check_all_shards, read_improvements
@@ -90,7 +90,8 @@ def load_trained(
     else:
         model = recipe.build_model(info, weights=False, deferred=True)
     cast_weights(model, recipe.precision.weights)
-    load_weights(snapshot.path, model, preferred_prefix="model/" if best else find_newest_weights(snapshot))
+    prefix = "model/" if best else find_newest_weights(snapshot)
+    load_weights(snapshot.path, model, preferred_prefix=prefix, verify=False)
     if deferred:
         if recipe.quantization:
             round_to_4bit(model, recipe.quantization)
@@ -192,11 +193,12 @@ def _find_snapshot(run: RunFolder, step: int | None) -> SnapshotStatus:
         if good is not None:
             return good
         raise no_snapshot_error(run, damaged)
-    known = find(run.snapshots)
-    at_step = [place for place in known if place.step == step and not place.unfinished]
+    entries = [entry for entry in list_snapshot_folders(run.snapshots) if entry.step == step]
+    at_step = [verify_snapshot(entry) for entry in entries if entry.kind not in ("partial", "removed")]
     intact = next((place for place in at_step if place.problem is None), None)
     if intact is None:
-        raise _missing_snapshot_error(step, at_step, sorted({place.step for place in known if place.problem is None}))
+        others = {place.step for place in find(run.snapshots) if place.problem is None}
+        raise _missing_snapshot_error(step, at_step, sorted(others))
     return intact
 
 
