@@ -72,6 +72,8 @@ class ControlSum:
             with detect_lost_peers():
                 self._work.wait()
             self._work = None
+        if not self._direct:
+            return self._rows[0].tolist()
         return [functools.reduce(operator.add, column) for column in self._rows.T.tolist()]
 
 

@@ -1,7 +1,7 @@
 """The training loop's interface to load balancing: per-rank batch sizes, and the timings and memory behind them.
 
-Timings are exchanged in the step's control all-reduce. Each rank fills its own slots and leaves the others zero, so the
-sum contains every rank's values. They describe the previous step, and a new split applies from the next batch.
+Timings are exchanged in the step's control all-reduce (`timing_slots.py`). They describe the previous step, and a new
+split applies from the next batch.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ from trainingkit.trainer.balance.batch_split import (
     HISTORY_STEPS,
     SCALING_PHASES,
     Speed,
+    SpeedFit,
     StepTiming,
+    Work,
     give_one_sample,
     split_batch,
 )
@@ -41,6 +43,7 @@ from trainingkit.trainer.balance.split_policy import (
     SplitChange,
     Straggler,
 )
+from trainingkit.trainer.balance.timing_slots import TimingSlots
 from trainingkit.trainer.balance.torch_loader import prefetched_batches, with_unequal_batches
 
 USABLE_FREE_FRACTION = 0.8
@@ -61,8 +64,6 @@ LOADERS_DIFFER = (
     "Batches are split equally because the ranks' loaders differ. To balance by speed, give every rank the "
     "same num_workers and prefetch_factor."
 )
-VALUES_PER_RANK = 3 + len(SCALING_PHASES)
-"""Values per rank: batch size, seconds of each batch-dependent phase, fixed seconds, and the batch size limit."""
 STORED_AFTER = (MIN_WINDOW, MAX_WINDOW, HISTORY_STEPS)
 """The numbers of steps with the same split after which the speeds are stored for later runs."""
 EARLIER_RUNS = "as in earlier runs on these machines"
@@ -106,6 +107,7 @@ class Balancer:
         known: Speeds that are known before the first step. Those of rank 0 apply.
         speed_cache: The cache in which this rank stores speeds for later runs.
         history: The ranks' speeds in earlier runs with any model. It takes effect with `set_workload`.
+        extra_values: How many values of a subclass accompany each timing.
         name: Formats a rank for messages.
         notify: Called with (event, text) to show a message.
 
@@ -126,6 +128,7 @@ class Balancer:
         known: KnownSpeeds | None = None,
         speed_cache: SpeedCache | None = None,
         history: SpeedHistory | None = None,
+        extra_values: int = 0,
         name: Callable[[int], str] = "rank {}".format,
         notify: Callable[[str, str], None] = lambda event, text: None,
     ) -> None:
@@ -142,12 +145,15 @@ class Balancer:
         self._workload: Workload | None = None
         self._is_resumed = self._warned = False
         self._store_after = STORED_AFTER
-        self._own_values = [0.0] * VALUES_PER_RANK
+        # A row has the batch size, the seconds of each phase that grows with it, the fixed seconds, and the extras.
+        self._fit_start = 2 + len(SCALING_PHASES) + extra_values
+        fit_values = 0 if tracker is None or tracker.fits_all else len(SpeedFit().to_row())
+        self._slots = TimingSlots(rank, ranks, self._fit_start + fit_values)
 
     @property
     def width(self) -> int:
         """The number of slots that load balancing needs in each step's control all-reduce."""
-        return 0 if self._tracker is None else self._ranks * len(self._own_values)
+        return 0 if self._tracker is None else self._slots.width
 
     @property
     def adapts(self) -> bool:
@@ -173,10 +179,7 @@ class Balancer:
 
     def control_values(self) -> list[float]:
         """Return this rank's timings of the previous step, with zeros in the other ranks' slots."""
-        if self._tracker is None:
-            return []
-        before, after = (len(self._own_values) * ranks for ranks in (self._rank, self._ranks - self._rank - 1))
-        return [0.0] * before + self._own_values + [0.0] * after
+        return [] if self._tracker is None else self._slots.control_values()
 
     def work_by_rank(self, agreed: Sequence[float]) -> list[tuple[float, float, float]]:
         """Return each rank's batch size, its seconds, and the fixed seconds, from the summed `control_values`.
@@ -185,9 +188,8 @@ class Balancer:
         """
         if self._tracker is None:
             return []
-        width, end = len(self._own_values), 1 + len(SCALING_PHASES)
-        rows = [agreed[rank * width : (rank + 1) * width] for rank in range(self._ranks)]
-        return [(row[0], sum(row[1:end]), row[end]) for row in rows]
+        end = 1 + len(SCALING_PHASES)
+        return [(row[0], sum(row[1:end]), row[end]) for row in self._slots.latest_rows(agreed)]
 
     def _broadcast_speeds(
         self, speeds: Sequence[Speed] | None, values: Sequence[float], group: dist.ProcessGroup | None
@@ -200,13 +202,31 @@ class Balancer:
         return tuple(Speed(*row) for row in rows) if rows[0][0] > 0 else None, maxima[: len(values)]
 
     def _exchange_timings(
-        self, agreed: Sequence[float], size: float, phases: Mapping[str, float], *more: float
-    ) -> list[Sequence[float]]:
-        """Store this rank's timings for the next all-reduce, and return all ranks' timings of the previous step."""
+        self, agreed: Sequence[float], step: int, size: float, phases: Mapping[str, float], *extras: float
+    ) -> tuple[list[StepTiming], list[Sequence[float]]]:
+        """Store this rank's timing for the next all-reduce, and return all ranks' earlier timings and extra values.
+
+        Both lists are empty while the ranks of a large job are still taking their turns.
+        """
+        assert self._tracker is not None
         self.straggler = None
         fixed_s = sum(phases.get(phase, 0.0) for phase in FIXED_PHASES)
-        self._own_values = own = [float(size), *(phases.get(kind, 0.0) for kind in SCALING_PHASES), fixed_s, *more]
-        return [agreed[at : at + len(own)] for at in range(0, len(agreed), len(own))]
+        own = [float(size), *(phases.get(kind, 0.0) for kind in SCALING_PHASES), fixed_s, *extras]
+        if not self._tracker.fits_all:
+            own += self._tracker.fit_own(self._read_timing(step, own)).to_row()
+        rows = self._slots.exchange(step, own, agreed)
+        timings = [self._read_timing(step - 1, row) for row in rows]
+        return timings, [row[2 + len(SCALING_PHASES) : self._fit_start] for row in rows]
+
+    def _read_timing(self, step: int, row: Sequence[float]) -> StepTiming:
+        size, *scaling, fixed_s = row[: 2 + len(SCALING_PHASES)]
+        fit = SpeedFit.from_row(row[self._fit_start :]) if len(row) > self._fit_start else None
+        dealt = self._read_work(size, row[2 + len(SCALING_PHASES) : self._fit_start])
+        return StepTiming(step, int(size) if dealt is None else int(size > 0), tuple(scaling), fixed_s, dealt, fit)
+
+    def _read_work(self, size: float, extras: Sequence[float]) -> Work | None:
+        """Return the work that a rank was dealt, or None if `size` counts its samples."""
+        return None
 
     def _conclude_step(self, counts: Sequence[int], *, is_equal: bool) -> None:
         """Update `straggler`, and save the measured speeds for later runs once they have been stable long enough.
@@ -246,6 +266,7 @@ class LoadBalancer(Balancer):
         self,
         setting: str | Sequence[float],
         *,
+        rank: int,
         ranks: int,
         accumulate: int = 1,
         memory: MemoryHeadroom | None = None,
@@ -254,12 +275,29 @@ class LoadBalancer(Balancer):
         **options: Any,
     ) -> None:
         adapts = is_adaptive_split(setting) and ranks > 1
-        self._policy = BatchSplitPolicy(ranks, name=name, may_idle=may_idle) if adapts else None
-        super().__init__(setting, self._policy, ranks=ranks, name=name, **options)
+        self._policy = BatchSplitPolicy(ranks, name=name, may_idle=may_idle, rank=rank) if adapts else None
+        super().__init__(setting, self._policy, rank=rank, ranks=ranks, extra_values=1, name=name, **options)
         self.accumulate, self._memory = accumulate, memory
         self._own_limit, self._limits = math.inf, [math.inf] * ranks
         self._loader: SplittableLoader | None = None
         self._counts: tuple[int, ...] | None = None
+
+    @property
+    def width(self) -> int:
+        """The number of values in the control all-reduce: the timings, and any slots for lowered limits."""
+        return super().width + self._ranks * self._sends_limits
+
+    def control_values(self) -> list[float]:
+        """Return this rank's timings and, in a large job, its limit plus 1 if that is below its batch size."""
+        lowered = [0.0] * (self._ranks * self._sends_limits)
+        if lowered and self._loader is not None and self._own_limit < self._loader.counts[self._rank]:
+            lowered[self._rank] = self._own_limit + 1.0
+        return [*super().control_values(), *lowered]
+
+    @property
+    def _sends_limits(self) -> bool:
+        """Whether each rank has a slot in every step, because one that runs out of memory cannot wait for its turn."""
+        return self._policy is not None and self._slots.takes_turns
 
     @property
     def is_idle(self) -> bool:
@@ -374,12 +412,14 @@ class LoadBalancer(Balancer):
             self._own_limit = count // 2
         max_batch = self._memory.max_batch_size(count) if self._memory is not None else math.inf
         limit = min(max_batch, self._own_limit, float(self._loader.global_batch))
-        rows = self._exchange_timings(agreed, count, phases, limit)
-        if sum(row[0] for row in rows) != self._loader.global_batch:
-            return None  # This is the first step, or the short last batch of an epoch.
-        limits = [min(limit, row[-1]) for limit, row in zip(self._limits, rows, strict=True)]
-        counts = [int(row[0]) for row in rows]
-        oom_ranks = [rank for rank, row in enumerate(rows) if row[-1] < row[0]]
+        timings, extras = self._exchange_timings(agreed, step, count, phases, limit)
+        if self._sends_limits and (change := self._apply_lowered_limits(agreed[-self._ranks :])):
+            return change
+        counts = [timing.samples for timing in timings]
+        if sum(counts) != self._loader.global_batch:
+            return None  # This is the first step or the short last batch of an epoch, or some turns are still to come.
+        limits = [min(limit, sent) for limit, (sent,) in zip(self._limits, extras, strict=True)]
+        oom_ranks = [rank for rank, (sent,) in enumerate(extras) if sent < counts[rank]]
         if oom_ranks:
             new = self._split_within_limits(limits, counts, oom_ranks)
             return (
@@ -389,7 +429,6 @@ class LoadBalancer(Balancer):
             )
         known, self._known = self._known, None
         change = self._policy.begin(known, counts, limits) if known is not None else None
-        timings = [StepTiming(step - 1, int(size), tuple(scaling), fixed) for size, *scaling, fixed, _limit in rows]
         change = change or self._policy.observe(timings, left=left, limits=limits)
         self._conclude_step(counts, is_equal=self._counts is None)
         return self._apply_split(change)
@@ -419,6 +458,18 @@ class LoadBalancer(Balancer):
         new = self._split_within_limits(self._limits, counts, ranks)
         self._loader.again(self.accumulate)
         return self._apply_split(SplitChange(new, self._describe_oom(ranks, "the step is repeated")))
+
+    def _apply_lowered_limits(self, slots: Sequence[float]) -> SplitChange | None:
+        """Change the split if a rank's slot holds a limit below its batch size."""
+        assert self._loader is not None
+        counts = self._loader.counts
+        oom_ranks = [rank for rank, slot in enumerate(slots) if slot and slot - 1.0 < counts[rank]]
+        if not oom_ranks:
+            return None
+        for rank in oom_ranks:
+            self._limits[rank] = slots[rank] - 1.0
+        new = self._split_within_limits(self._limits, counts, oom_ranks)
+        return self._apply_split(SplitChange(new, self._describe_oom(oom_ranks, "its gradients were discarded")))
 
     def _split_within_limits(
         self, limits: Sequence[float], counts: Sequence[int], oom_ranks: Sequence[int]

@@ -21,7 +21,7 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -58,6 +58,8 @@ Successive differences are used because a lasting change of speed barely affects
 SIGNIFICANCE = 2.0
 """Two medians count as different speeds if they are more than this many standard errors apart."""
 MIN_SECONDS = 1e-7
+MAX_GROUP_RANKS = 32
+"""Up to this many ranks each deal the whole batch and fit all speeds. In a larger job, a rank does only its part."""
 
 
 class Work(NamedTuple):
@@ -105,7 +107,7 @@ def split_batch(
     The arithmetic is deterministic, so every rank computes the same split.
 
     Args:
-        samples: The global batch size. Must be at least the number of ranks.
+        samples: The global batch size. Must be at least the number of ranks that are not `optional`.
         limits: Each rank's memory limit in samples. Samples beyond the sum of the limits are assigned by speed.
         optional: Ranks that get no sample if the others would finish it sooner.
 
@@ -114,7 +116,7 @@ def split_batch(
     >>> split_batch(8, [Speed(1.0), Speed(20.0)], optional=[1])
     (8, 0)
     """
-    assert samples >= len(speeds), (samples, speeds)
+    assert samples >= len(speeds) - len(optional), (samples, speeds)
     limits = [max(1.0, limit) for limit in limits] if limits is not None else [math.inf] * len(speeds)
     min_counts = [0 if rank in optional else 1 for rank in range(len(speeds))]
     end_s = ideal_step_seconds(samples, speeds)
@@ -166,6 +168,27 @@ def step_s(counts: Sequence[float], speeds: Sequence[Speed]) -> float:
     return max(speed.seconds(count) for count, speed in zip(counts, speeds, strict=True))
 
 
+class SpeedFit(NamedTuple):
+    """The results of a `SpeedEstimate`, which a rank of a large job computes for itself and sends to the others."""
+
+    steps: int = 0
+    speed: Speed | None = None
+    phases: tuple[float, ...] = (0.0,) * len(SCALING_PHASES)
+    since: int | None = None
+
+    def to_row(self) -> list[float]:
+        """Convert to the values that `from_row` reads. A speed or a step that is unknown becomes zero."""
+        return [self.steps, self.since or 0, *self.phases, *astuple(self.speed or Speed(0.0))]
+
+    @staticmethod
+    def from_row(row: Sequence[float]) -> SpeedFit:
+        """Read the result of `to_row`."""
+        steps, since, *values = row
+        speed = Speed(*values[len(SCALING_PHASES) :])
+        phases = tuple(values[: len(SCALING_PHASES)])
+        return SpeedFit(int(steps), speed if speed.sample_s else None, phases, int(since) or None)
+
+
 @dataclass(frozen=True)
 class StepTiming:
     """One rank's compute time in one step, excluding time spent waiting.
@@ -176,6 +199,7 @@ class StepTiming:
         growing_s: Seconds in each phase of `SCALING_PHASES`.
         fixed_s: Seconds in the optimizer update and other phases that do not depend on the batch size.
         dealt: The work that the rank was dealt under `batch.global`.
+        fit: In a large job, the rank's own estimate of its speed up to this step.
     """
 
     step: int
@@ -183,6 +207,7 @@ class StepTiming:
     growing_s: tuple[float, ...]
     fixed_s: float
     dealt: Work | None = None
+    fit: SpeedFit | None = None
 
     @property
     def work(self) -> Work:
@@ -322,6 +347,13 @@ class SpeedEstimate:
             self._since = self._recent[len(same) - same[::-1].index(False)].step
         return self._since
 
+    def summarize(self, steps: int) -> SpeedFit:
+        """Return `speed`, `phases` and `since` for this window."""
+        speed = self.speed(steps)
+        if speed is None:
+            return SpeedFit(self.steps)
+        return SpeedFit(self.steps, speed, self.phases(steps), self.since(steps))
+
     def _steady_window(self, times: Sequence[float], steps: int) -> tuple[int, float]:
         """Return how many recent steps match the current speed, and the noise of a single step."""
         noise_s = MEDIAN_ERROR_FACTOR * statistics.median([abs(after - before) for before, after in pairwise(times)])
@@ -330,6 +362,35 @@ class SpeedEstimate:
         while length < len(times) and abs(statistics.median(times[-2 * length :]) - usual_s) <= away_s:
             length = min(2 * length, len(times))
         return length, noise_s
+
+
+class ReportedEstimate:
+    """Stands in for a rank's `SpeedEstimate` with the latest `SpeedFit` that it has sent, whatever the window."""
+
+    def __init__(self) -> None:
+        self._fit = SpeedFit()
+
+    @property
+    def steps(self) -> int:
+        """See `SpeedEstimate`."""
+        return self._fit.steps
+
+    def add(self, timing: StepTiming) -> None:
+        """Keep the fit that came with a timing."""
+        assert timing.fit is not None
+        self._fit = timing.fit
+
+    def speed(self, _steps: int) -> Speed | None:
+        """See `SpeedEstimate.speed`."""
+        return self._fit.speed
+
+    def phases(self, _steps: int) -> tuple[float, ...]:
+        """See `SpeedEstimate.phases`."""
+        return self._fit.phases
+
+    def since(self, _steps: int) -> int | None:
+        """See `SpeedEstimate.since`."""
+        return self._fit.since
 
 
 def _assign_greedily(samples: int, counts: list[int], speeds: Sequence[Speed], limits: Sequence[float]) -> None:

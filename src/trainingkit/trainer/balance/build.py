@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
@@ -96,7 +97,8 @@ def _adaptive_balance(
     rows = on_all_ranks(session.snapshot_group, lambda: own, doing="comparing machines")
     hosts, devices, kinds, free, records, tokens = zip(*rows, strict=True)
     if not is_gpu(session.device):
-        free = [each / hosts.count(name) for each, name in zip(free, hosts, strict=True)]
+        sharing = Counter(hosts)
+        free = [each / sharing[name] for each, name in zip(free, hosts, strict=True)]
     speed_cache = SpeedCache(name_workers(list(zip(hosts, devices, strict=True))), _workload_hash(config), free)
     if config.balance == AUTO_BALANCE:
         known = speed_cache.load() if session.rank == 0 and len(hosts) > 1 else None

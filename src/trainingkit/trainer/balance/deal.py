@@ -85,6 +85,7 @@ def deal(
     leads: Sequence[float] = (),
     excluded: Collection[tuple[int, int]] = (),
     hosts: Hosts = (),
+    refinements: int | None = None,
 ) -> list[list[int]]:
     """Assign samples to ranks so that the slowest finishes early, and return each rank's sorted sample indices.
 
@@ -94,6 +95,7 @@ def deal(
         leads: The seconds by which each rank starts early.
         excluded: Pairs of a rank and a sample that it does not get, unless it is `required` and has no other.
         hosts: Groups of ranks that end a step together, without waiting for the other groups.
+        refinements: The most moves and swaps. By default, `REFINEMENTS_PER_RANK` for each rank.
 
     >>> deal([3, 3, 2, 2, 2], [Speed(1.0), Speed(1.0)])
     [[2, 3, 4], [0, 1]]
@@ -111,15 +113,17 @@ def deal(
         shares[rank].append(sample)
         ends[rank] = after[rank]
     if len(speeds) > 1 and len(set(costs)) > 1 and len(costs) <= MAX_REFINED_SHARE * len(speeds):
-        for _ in range(REFINEMENTS_PER_RANK * len(speeds)):
+        for _ in range(REFINEMENTS_PER_RANK * len(speeds) if refinements is None else refinements):
             if not _relieve_slowest(shares, ends, table):
                 break
     if hosts:
         _fill_slowest_host(shares, ends, table, hosts)
     for rank in sorted(required):
+        if shares[rank]:
+            continue
         donors = [each for each in ranks if len(shares[each]) > (each in required)]
         spare = [(math.isinf(by_sample[n][rank]), sizes[n], n, r) for r in donors for n in shares[r]]
-        if spare and not shares[rank]:
+        if spare:
             *_, sample, donor = min(spare)
             shares[donor].remove(sample)
             shares[rank].append(sample)
@@ -132,7 +136,8 @@ def too_long(lengths: Sequence[int], longest: Sequence[float]) -> tuple[tuple[in
     >>> too_long([10, 90, 900], [50, 400])
     ((0, 1), (0, 2))
     """
-    smaller = [rank for rank, each in enumerate(longest) if each < max(longest)]
+    highest = max(longest, default=math.inf)
+    smaller = [rank for rank, each in enumerate(longest) if each < highest]
     return tuple((rank, sample) for rank in smaller for sample, each in enumerate(lengths) if each > longest[rank])
 
 
@@ -155,7 +160,8 @@ def next_leads(
         host_end = max(ends[rank] for rank in host)
         for rank in host:
             ends[rank] = host_end
-    return tuple(min(slack_s, max(ends) - end) for end in ends)
+    latest_s = max(ends)
+    return tuple(min(slack_s, latest_s - end) for end in ends)
 
 
 def _sample_seconds(costs: Costs, speeds: Sequence[Speed]) -> np.ndarray:
@@ -193,25 +199,29 @@ def _fill_slowest_host(shares: list[list[int]], ends: list[float], table: np.nda
 def _relieve_slowest(shares: list[list[int]], ends: list[float], table: np.ndarray) -> bool:
     """Move or swap one of the slowest rank's samples so that it finishes sooner. Return False if nothing helps."""
     slowest = max(range(len(shares)), key=lambda rank: ends[rank] if shares[rank] else -math.inf)
-    best_s, best = ends[slowest] - 1e-9 * abs(ends[slowest]), None
-    for other in (rank for rank in range(len(shares)) if rank != slowest):
-        # The last column swaps for nothing, which moves the sample.
-        saved, added = (
-            table[rank, shares[slowest]][:, None] - np.append(table[rank, shares[other]], 0.0)
-            for rank in (slowest, other)
-        )
-        after = np.maximum(ends[slowest] - saved, ends[other] + added)
-        at = divmod(int(after.argmin()), after.shape[1])
-        if after[at] < best_s:
-            best_s, best = float(after[at]), (other, *at, float(saved[at]), float(added[at]))
-    if best is None:
+    own = np.array(shares[slowest])[:, None]
+    # There is a column for each sample of each rank. A rank's last column swaps for nothing, which moves the sample.
+    samples = np.array([sample for share in shares for sample in (*share, -1)])
+    widths = [len(share) + 1 for share in shares]
+    starts = np.cumsum([0, *widths[:-1]])
+    owners = np.repeat(np.arange(len(shares)), widths)
+    with np.errstate(invalid="ignore"):  # Two excluded samples give NaN, which rules out their ranks' swaps below.
+        saved = table[slowest, own] - np.where(samples < 0, 0.0, table[slowest, samples])
+        added = table[owners, own] - np.where(samples < 0, 0.0, table[owners, samples])
+        after = np.maximum(ends[slowest] - saved, np.array(ends)[owners] + added)
+        best_s = np.minimum.reduceat(after.min(axis=0), starts)
+    best_s[np.isnan(best_s)] = math.inf
+    best_s[slowest] = math.inf
+    other = int(best_s.argmin())
+    if not best_s[other] < ends[slowest] - 1e-9 * abs(ends[slowest]):
         return False
-    other, given, taken, saved_s, added_s = best
+    start = starts[other]
+    given, taken = divmod(int(after[:, start : start + widths[other]].argmin()), widths[other])
     if taken < len(shares[other]):
         shares[slowest].append(shares[other].pop(taken))
     shares[other].append(shares[slowest].pop(given))
-    ends[slowest] -= saved_s
-    ends[other] += added_s
+    ends[slowest] -= float(saved[given, start + taken])
+    ends[other] += float(added[given, start + taken])
     return True
 
 

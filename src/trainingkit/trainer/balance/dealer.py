@@ -19,7 +19,7 @@ import torch.distributed as dist
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.control import max_over_ranks
-from trainingkit.trainer.balance.balancer import EARLIER_RUNS, STORED_AFTER, VALUES_PER_RANK, Balancer
+from trainingkit.trainer.balance.balancer import EARLIER_RUNS, STORED_AFTER, Balancer
 from trainingkit.trainer.balance.batch_split import (
     MIN_STEPS,
     TIMING_NOISE,
@@ -27,6 +27,7 @@ from trainingkit.trainer.balance.batch_split import (
     StepTiming,
     Work,
     ideal_shares,
+    split_batch,
     step_s,
 )
 from trainingkit.trainer.balance.deal import Hosts, MicroBatchLimit, deal, deal_seconds
@@ -81,12 +82,12 @@ class Dealer(Balancer):
     def __init__(
         self, setting: str | Sequence[float], *, rank: int, ranks: int, may_idle: Collection[int] = (), **options: Any
     ) -> None:
-        tracker = SpeedTracker(ranks, may_idle) if is_adaptive_split(setting) else None
-        super().__init__(setting, tracker, rank=rank, ranks=ranks, **options)
+        tracker = SpeedTracker(ranks, may_idle, rank) if is_adaptive_split(setting) else None
+        # The extra values are the work for labels and for attention, and the seconds of a hidden exchange.
+        super().__init__(setting, tracker, rank=rank, ranks=ranks, extra_values=3, **options)
         self.speeds = (Speed(1.0),) * ranks
         self.longest: Sequence[float] = (math.inf,) * ranks
         self._own_longest = math.inf
-        self._own_values = [0.0] * (VALUES_PER_RANK + 2)  # The work has three parts, and the limit is the exchange.
         self._required = frozenset(each for each in range(ranks) if each not in may_idle)
         self._dealt: GlobalLoader | None = None
         self._restored: Sequence[Speed] | None = None
@@ -225,22 +226,19 @@ class Dealer(Balancer):
         if self._dealt is None or self._dealt.latest is None:
             return None
         self._apply_length_limits(agreed[-self._ranks :])
-        agreed = agreed[: -self._ranks]
         if (tracker := self._tracker) is None:
             return None
         work, exchange_s, self._exchange_s = self._dealt.latest.work or Work(0.0), self._exchange_s, 0.0
-        rows = self._exchange_timings(agreed, work.samples, phases, work.labels, work.attention, exchange_s)
-        if not any(row[0] for row in rows):
-            return None  # This is the first step.
-        timings = [
-            StepTiming(step - 1, int(size > 0), tuple(scaling), fixed_s, Work(size, labels, attention))
-            for size, *scaling, fixed_s, labels, attention, _ in rows
-        ]
+        own_extras = work.labels, work.attention, exchange_s
+        timings, extras = self._exchange_timings(agreed, step, work.samples, phases, *own_extras)
+        if not any(timing.samples for timing in timings):
+            return None  # This is the first step, or some turns are still to come.
         is_due, change = tracker.record(timings), None
-        if self._has_new_members and not tracker.step_s:
+        # With turns, only the first senders' timings would include warming up.
+        if self._has_new_members and not tracker.step_s and not self._slots.takes_turns:
             change = self._rebalance_early(timings)
         elif self._ranks > 1 and tracker.step_s:
-            exchange_s = min(row[-1] for row in rows)  # The last rank to begin it waits for no other.
+            exchange_s = min(seconds for *_, seconds in extras)  # The last rank to begin it waits for no other.
             self._spare_s.append(max(0.0, tracker.step_s - exchange_s) if exchange_s > 0 else 0.0)
             self._batches.append(self._dealt.latest.costs)
             self._age += 1
@@ -249,6 +247,10 @@ class Dealer(Balancer):
             self._dealt.deal_by(self.speeds, self._required | self._on_trial, self._slack_s)
         self._conclude_step([0] * self._ranks, is_equal=self._is_equal)
         return change
+
+    def _read_work(self, size: float, extras: Sequence[float]) -> Work:
+        labels, attention, _ = extras
+        return Work(size, labels, attention)
 
     def _length_slots(self) -> list[float]:
         """Return one all-reduce slot per rank. This rank's holds its length limit plus 1, so that 0 means unknown."""
@@ -259,8 +261,11 @@ class Dealer(Balancer):
             return
         before, self.longest = self.longest, tuple(each - 1.0 for each in slots)
         self._dealt.limit_lengths(self.longest)
-        for rank, tokens in enumerate(self.longest if self._dealt.deals_by_length else ()):
-            if tokens < max(self.longest) and before[rank] == max(before):
+        if self.longest == before or not self._dealt.deals_by_length:
+            return
+        highest, highest_before = max(self.longest), max(before)
+        for rank, tokens in enumerate(self.longest):
+            if tokens < highest and before[rank] == highest_before:
                 text = (
                     f"Samples of more than {tokens:,.0f} tokens do not fit on {self.name(rank)}, so others take them."
                 )
@@ -297,13 +302,15 @@ class Dealer(Balancer):
         if gain < EARLY_GAIN or gain * max(each.samples_s for each in timings) < EARLY_GAIN_S:
             return None
         self.speeds = speeds
-        self._on_trial = {rank for rank, tokens in enumerate(self.longest) if tokens == max(self.longest)}
+        highest = max(self.longest)
+        self._on_trial = {rank for rank, tokens in enumerate(self.longest) if tokens == highest}
         self._dealt.deal_by(speeds, self._required | self._on_trial, self._slack_s)
         return self._describe_speeds(" in its first steps")
 
     def _schedule_trials(self, tracker: SpeedTracker, timings: Sequence[StepTiming]) -> None:
         """Periodically give an idle rank samples to measure its speed again, as in `split_policy`."""
         assert self._dealt is not None
+        highest = max(self.longest)
         for rank, timing in enumerate(timings):
             if timing.samples:
                 tracker.idle.pop(rank, None)
@@ -311,7 +318,7 @@ class Dealer(Balancer):
                     self._on_trial.discard(rank)
             elif rank in self._on_trial or self._dealt.global_batch < self._ranks:
                 continue
-            elif self.longest[rank] < max(self.longest):  # A trial could force a sample on it that does not fit.
+            elif self.longest[rank] < highest:  # A trial could force a sample on it that does not fit.
                 tracker.idle.pop(rank, None)
             elif rank not in tracker.idle:
                 speed = tracker.estimates[rank].speed(MAX_WINDOW) or Speed(tracker.step_s, timing.fixed_s)
@@ -332,7 +339,7 @@ class Dealer(Balancer):
         gain = self._gain(self.speeds, speeds)
         is_better = is_worthwhile(gain * tracker.step_s, tracker.step_s, margin, left)
         if is_better and not self._slack_s:  # Without slack, whole samples decide.
-            gain = self._gain_on_recent_batches(speeds)
+            gain = self._gain_on_recent_batches(speeds) if tracker.fits_all else self._gain_on_equal_samples(speeds)
             is_better = gain > margin
         if not is_better and (self._is_equal or self._age < self._refresh_at):
             return None
@@ -376,12 +383,24 @@ class Dealer(Balancer):
         )
         return 1 - then_s / now_s
 
+    def _gain_on_equal_samples(self, speeds: Sequence[Speed]) -> float:
+        """Return the gain with whole samples in a large job, whose ranks know only the lengths in their own groups."""
+        assert self._dealt is not None
+        samples, optional = self._dealt.global_batch, set(range(self._ranks)) - self._required
+        now_s, then_s = (
+            step_s(split_batch(samples, each, optional=optional), speeds) for each in (self.speeds, speeds)
+        )
+        return 1 - then_s / now_s
+
     def _describe_speeds(self, detail: str) -> SplitChange:
         """Describe the ranks' shares of the work in percent, and the slowest rank."""
         assert self._dealt is not None
         samples, rates = self._dealt.global_batch, [each.sample_s for each in self.speeds]
-        shares = tuple(round(100 * each / samples) for each in ideal_shares(samples, self.speeds))
+        ideal = ideal_shares(samples, self.speeds)
+        shares = tuple(round(100 * each / samples) for each in ideal)
         slowest = rates.index(max(rates))
         reason = f"{self.name(slowest)} takes {max(rates) / min(rates):.1f}x the time of the fastest rank{detail}"
-        listed = ", ".join(f"{each}%" for each in shares) if self._ranks <= 16 else f"{min(shares)}% to {max(shares)}%"
+        listed = ", ".join(f"{each}%" for each in shares)
+        if self._ranks > 16:
+            listed = f"{100 * min(ideal) / samples:.2g}% to {100 * max(ideal) / samples:.2g}%"
         return SplitChange(shares, reason, message=f"New shares of the work: {listed}. R{reason[1:]}.")

@@ -1,8 +1,8 @@
 """The loaders for `batch.global`, which yield one rank's part of a whole step as a `RankBatch`.
 
 Step s trains on the positions [s * G, (s + 1) * G) of the sample order, whatever the number of ranks. Every rank deals
-them in the same way (`deal.py`), and reads only its own. Lengths come from the source's `sample_size`, and without that
-method the samples count as equal.
+them in the same way (`deal.py`), and reads only its own. In a large job, it deals only its group's (`deal_groups.py`).
+Lengths come from the source's `sample_size`, and without that method the samples count as equal.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from trainingkit.data.batch import Batch, RankBatch, collate_for, read_samples, sample_length, select_indices
 from trainingkit.data.contract import Sample, Source
 from trainingkit.data.loader import HostLoader, Loader, Prefetcher
-from trainingkit.trainer.balance.batch_split import Speed, Work, ideal_shares, step_s
+from trainingkit.data.order import SampleOrder
+from trainingkit.trainer.balance.batch_split import MAX_GROUP_RANKS, Speed, Work, ideal_shares, step_s
 from trainingkit.trainer.balance.deal import (
     MAX_REFINED_SHARE,
     CostModel,
@@ -29,6 +30,7 @@ from trainingkit.trainer.balance.deal import (
     next_leads,
     too_long,
 )
+from trainingkit.trainer.balance.deal_groups import DealGroup
 
 REFERENCE_SAMPLES = 64
 """The mean cost of this many evenly spaced samples is the unit of work."""
@@ -38,7 +40,16 @@ CARRY_STEPS = 16
 """The ranks' leads return to zero at every multiple of this step, so that a deal needs no state but the position."""
 MAX_HOST_LEAD = 0.5
 """A streaming host is planned to run at most this many steps ahead. Its messages need the rest of their delay."""
-ShareFunction = Callable[[int], tuple[tuple[Work, ...], list[int]]]
+WHOLE_DEAL_KEY = "whole_deal_ranks"
+"""The snapshot key of the most ranks that deal as a single group. Earlier releases had no groups and no such key."""
+
+
+class Share(NamedTuple):
+    """One rank's part of a step: the costs of all samples dealt with it, and its own samples' offsets and costs."""
+
+    costs: tuple[Work, ...]
+    own: list[int]
+    own_costs: Sequence[Work]
 
 
 @dataclass(frozen=True)
@@ -46,7 +57,7 @@ class DealtBatch(RankBatch):
     """A `RankBatch`, with what load balancing needs to know about it.
 
     Attributes:
-        costs: The work for every sample of the global batch, in mean samples.
+        costs: The work for every sample of the global batch, or of this rank's `DealGroup`, in mean samples.
         work: The sum of this rank's costs, or None if it has no samples.
         source, samples: This rank's samples, and where they come from.
         groups: The numbers of the samples in each micro-batch.
@@ -85,6 +96,7 @@ class GlobalLoader(Loader):
         self.limit = self._initial_limit = limit
         self.latest: DealtBatch | None = None
         self._wanted = samples
+        self._whole_ranks = MAX_GROUP_RANKS
         self._costs = SampleCosts(source, cost_model)
         self.resize(self.rank, self.world_size)
 
@@ -108,6 +120,16 @@ class GlobalLoader(Loader):
         self._slack_s = 0.0
         self._hosts: Hosts = ()
         self._longest: tuple[float, ...] = ()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of `Loader`, and in a large job whether its ranks deal in groups."""
+        is_large = max(self.world_size, self._whole_ranks) > MAX_GROUP_RANKS
+        return super().state_dict() | ({WHOLE_DEAL_KEY: self._whole_ranks} if is_large else {})
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Resume as `Loader` does. A large run that has dealt as one group continues so, in order to resume exactly."""
+        super().load_state_dict(state_dict)
+        self._whole_ranks = max(MAX_GROUP_RANKS, state_dict.get(WHOLE_DEAL_KEY, state_dict.get("world_size", 1)))
 
     def deal_by(self, speeds: Sequence[Speed], required: frozenset[int], slack_s: float = 0.0) -> None:
         """Assign samples by these speeds from the next step on. All ranks must pass equal values at the same step.
@@ -159,9 +181,13 @@ class GlobalLoader(Loader):
         indices, costs = select_indices(len(source), limit), SampleCosts(source, self._costs.model)
         speeds, stride = [Speed(each.sample_s) for each in speeds], MAX_REFINED_SHARE * len(speeds)
         micro_batches = dataclasses.replace(bounds or self.limit, fewest=1)
+        longest = self._longest if costs.sizes else ()
         for start in range(0, len(indices), stride):
             part = indices[start : start + stride]
-            if own := deal(costs(part), speeds, excluded=costs.too_long(part, self._longest))[rank]:
+            group = DealGroup(rank, len(part), speeds, longest=longest, whole_ranks=self._whole_ranks)
+            part = part[group.offsets(functools.partial(costs.lengths, part))]
+            excluded = costs.too_long(part, group.longest)
+            if own := deal(costs(part), group.speeds, excluded=excluded, refinements=group.refinements)[group.rank]:
                 samples = read_samples(source, part[own], [0] * len(own))
                 yield from _collate_groups(source, samples, _group(samples, micro_batches))
 
@@ -171,13 +197,13 @@ class GlobalLoader(Loader):
 
         def fetch(number: int) -> DealtBatch:  # It must not reference the loader, which can thus be garbage-collected.
             position = first + number * stride
-            costs, own = own_share(position)
+            costs, own, own_costs = own_share(position)
             if not own:
                 return DealtBatch([{}], costs, None, source)
-            indices = order.indices(position, stride)[own]
+            indices = _indices_at(order, position, np.array(own))
             samples = read_samples(source, indices, [position + each for each in own])
             groups = _group(samples, limit)
-            work = Work(*map(math.fsum, zip(*(costs[each] for each in own), strict=True)))
+            work = Work(*map(math.fsum, zip(*own_costs, strict=True)))
             return DealtBatch(_collate_groups(source, samples, groups), costs, work, source, samples, groups)
 
         depth = max(1, min(self.depth, self.depth * PREFETCHED_SAMPLES // self.batch_size))
@@ -187,30 +213,41 @@ class GlobalLoader(Loader):
         """Return the start and the length of the next step's slice of the sample order."""
         return self._samples, self.global_batch
 
-    def _share_function(self) -> ShareFunction:
-        """Return a function that maps a step's data position to its sample costs and this rank's sample indices."""
-        speeds, required, rank, samples = self._speeds, self._required, self.rank, self.global_batch
-        order, costs_of, level, longest = self.order, self._costs, (0.0,) * len(speeds), self._longest
-        hosts = self._hosts
-        slack_s = MAX_HOST_LEAD * step_s(ideal_shares(samples, speeds), speeds) if hosts else self._slack_s
-        if samples > MAX_REFINED_SHARE * len(speeds):
+    def _share_function(self) -> Callable[[int], Share]:
+        """Return a function that maps a step's data position to this rank's share."""
+        order, costs_of, samples = self.order, self._costs, self.global_batch
+        group = DealGroup(
+            self.rank,
+            samples,
+            self._speeds,
+            required=self._required,
+            longest=self._longest,
+            hosts=self._hosts,
+            whole_ranks=self._whole_ranks,
+        )
+        speeds, hosts = group.speeds, group.hosts
+        level = (0.0,) * len(speeds)
+        slack_s = MAX_HOST_LEAD * step_s(ideal_shares(samples, self._speeds), self._speeds) if hosts else self._slack_s
+        if samples > MAX_REFINED_SHARE * len(self._speeds):
             slack_s = 0.0
 
         @functools.lru_cache(CARRY_STEPS if slack_s else 1)  # Equal samples repeat their deals.
         def deal_step(
             costs: tuple[Work, ...], leads: tuple[float, ...], excluded: tuple[tuple[int, int], ...]
         ) -> tuple[list[int], tuple[float, ...]]:
-            shares = deal(costs, speeds, required, leads, excluded, hosts)
-            return shares[rank], next_leads(shares, costs, speeds, leads, slack_s, hosts) if slack_s else level
+            shares = deal(costs, speeds, group.required, leads, excluded, hosts, group.refinements)
+            return shares[group.rank], next_leads(shares, costs, speeds, leads, slack_s, hosts) if slack_s else level
 
         @functools.lru_cache(CARRY_STEPS if slack_s else 1)
-        def deal_at(position: int) -> tuple[tuple[Work, ...], list[int], tuple[float, ...]]:
-            leads = deal_at(position - samples)[2] if slack_s and position // samples % CARRY_STEPS else level
-            indices = order.indices(position, samples)
+        def deal_at(position: int) -> tuple[Share, tuple[float, ...]]:
+            leads = deal_at(position - samples)[1] if slack_s and position // samples % CARRY_STEPS else level
+            offsets = group.offsets(lambda: costs_of.lengths(order.indices(position, samples)))
+            indices = _indices_at(order, position, offsets)
             costs = costs_of(indices)
-            return costs, *deal_step(costs, leads, costs_of.too_long(indices, longest))
+            own, leads = deal_step(costs, leads, costs_of.too_long(indices, group.longest))
+            return Share(costs, offsets[own].tolist(), [costs[each] for each in own]), leads
 
-        return lambda position: deal_at(position)[:2]
+        return lambda position: deal_at(position)[0]
 
 
 class HostGlobalLoader(GlobalLoader, HostLoader):
@@ -224,10 +261,15 @@ class HostGlobalLoader(GlobalLoader, HostLoader):
     def _window(self) -> tuple[int, int]:
         return self._host_samples_consumed(), self._local_world_size * self.batch_size
 
-    def _share_function(self) -> ShareFunction:
+    def _share_function(self) -> Callable[[int], Share]:
         own = list(range(self._local_rank * self.batch_size, (self._local_rank + 1) * self.batch_size))
         order, costs_of, samples = self.order, self._costs, self._window()[1]
-        return lambda position: (costs_of(order.indices(position, samples)), own)
+
+        def share_at(position: int) -> Share:
+            costs = costs_of(order.indices(position, samples))
+            return Share(costs, own, [costs[each] for each in own])
+
+        return share_at
 
 
 class SampleCosts:
@@ -252,7 +294,11 @@ class SampleCosts:
 
     def too_long(self, indices: np.ndarray, longest: Sequence[float]) -> tuple[tuple[int, int], ...]:
         """Return the (rank, index in the batch) pairs in which the sample exceeds that rank's length limit."""
-        return too_long([tokens for tokens, _ in self._sizes(indices)], longest) if longest and self.sizes else ()
+        return too_long(self.lengths(indices), longest) if longest and self.sizes else ()
+
+    def lengths(self, indices: np.ndarray) -> list[int]:
+        """Return the tokens of each sample. The source must know them."""
+        return [tokens for tokens, _ in self._sizes(indices)]
 
     def _sizes(self, indices: np.ndarray) -> list[tuple[int, int]]:
         return [(max(1, int(tokens)), int(labels)) for tokens, labels in map(self._size, indices.tolist())]
@@ -261,6 +307,14 @@ class SampleCosts:
         unit, usual_labels, usual_attention = self._mean
         samples = cost / unit
         return Work(samples, (labels - samples * usual_labels) / unit, (attention - samples * usual_attention) / unit)
+
+
+def _indices_at(order: SampleOrder, position: int, offsets: np.ndarray) -> np.ndarray:
+    """Return the order's indices at ascending offsets from a position, without computing the rest of the step."""
+    if not len(offsets):
+        return offsets
+    first, last = int(offsets[0]), int(offsets[-1])
+    return order.indices(position + first, last + 1 - first)[offsets - first]
 
 
 def _group(samples: Sequence[Sample], limit: MicroBatchLimit) -> list[list[int]]:

@@ -8,6 +8,7 @@ Without one, their runs on models of similar size are compared, with a large unc
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import math
@@ -151,6 +152,7 @@ class SpeedHistory:
             return None
         speeds = {rank: record.speed(workload) for rank, record in chosen.items()}
 
+        @functools.cache
         def usual(device: str) -> Speed:
             return median_speed([s for rank, s in speeds.items() if self.devices[rank] == device] or [*speeds.values()])
 

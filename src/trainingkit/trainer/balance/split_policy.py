@@ -19,12 +19,15 @@ from dataclasses import dataclass
 
 from trainingkit.core.units import format_seconds
 from trainingkit.trainer.balance.batch_split import (
+    MAX_GROUP_RANKS,
     MIN_SECONDS,
     MIN_STEPS,
     SCALING_PHASES,
     Overhead,
+    ReportedEstimate,
     Speed,
     SpeedEstimate,
+    SpeedFit,
     StepTiming,
     give_one_sample,
     ideal_step_seconds,
@@ -32,6 +35,7 @@ from trainingkit.trainer.balance.batch_split import (
     step_s,
 )
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds
+from trainingkit.trainer.balance.timing_slots import MAX_SENDERS
 
 SPLIT_CHOICE = "balance"
 """Key in `decisions.jsonl` of the per-rank micro-batch sizes."""
@@ -99,17 +103,25 @@ class Straggler:
 class SpeedTracker:
     """Maintains the model of every rank's step time. It is deterministic, so ranks that see the same timings agree.
 
+    In a large job, each rank fits only its own model (`fit_own`), and the timings carry the results.
+
     Args:
         may_idle: The ranks that can take a step without samples.
+        rank: This process's rank.
 
     Attributes:
+        fits_all: Whether this rank fits the models of all ranks.
         idle: The ranks that get no samples because they are too slow.
         step_s: The longest compute time in the latest step.
         straggler: The finding of the latest step, if it has one. Each rank is reported only once.
     """
 
-    def __init__(self, ranks: int, may_idle: Collection[int] = ()) -> None:
-        self.estimates = [SpeedEstimate() for _ in range(ranks)]
+    def __init__(self, ranks: int, may_idle: Collection[int] = (), rank: int = 0) -> None:
+        self.fits_all = ranks <= MAX_GROUP_RANKS
+        self.estimates = [SpeedEstimate() if self.fits_all else ReportedEstimate() for _ in range(ranks)]
+        self._rank = rank
+        self._own = SpeedEstimate()
+        self._own_steps = 0
         self.idle: dict[int, IdleRank] = {}
         self.step_s = 0.0
         self.straggler: Straggler | None = None
@@ -121,8 +133,20 @@ class SpeedTracker:
 
     def expect(self, speeds: Sequence[Speed]) -> None:
         """Initialize each rank's overhead estimate from `speeds`, unless a step has already been recorded."""
-        if not self._seen:
-            self.estimates = [SpeedEstimate(Overhead(each.pass_s / each.sample_s)) for each in speeds]
+        if self._seen:
+            return
+        overheads = [Overhead(each.pass_s / each.sample_s) for each in speeds]
+        if self.fits_all:
+            self.estimates = [SpeedEstimate(each) for each in overheads]
+        else:
+            self._own = SpeedEstimate(overheads[self._rank])
+
+    def fit_own(self, timing: StepTiming) -> SpeedFit:
+        """Record this rank's timing of every step of a large job, and return the fit to send with it."""
+        self._own_steps += 1
+        if timing.samples and self._own_steps > WARMUP_STEPS:
+            self._own.add(timing)
+        return self._own.summarize(window_length(self.step_s))
 
     def record(self, timings: Sequence[StepTiming]) -> bool:
         """Record every rank's timing of one step, and return whether it is time for a decision."""
@@ -137,11 +161,18 @@ class SpeedTracker:
             elif rank in self.idle:
                 self.idle[rank].add(timing.fixed_s, self.step_s)
         self.straggler = self._find_straggler(timings, seconds) if len(timings) > 1 else None
-        return not self._seen % math.ceil(DECISION_INTERVAL_S * len(timings) / max(self.step_s, 1e-3))
+        # With more ranks than `MAX_SENDERS`, proportionally more steps pass between two calls.
+        return not self._seen % math.ceil(DECISION_INTERVAL_S * min(len(timings), MAX_SENDERS) / max(self.step_s, 1e-3))
 
     def begin_trial(self, rank: int) -> None:
         """Discard the timings of an idle rank whose speed is about to be measured again."""
-        self.estimates[rank] = SpeedEstimate(self.estimates[rank].overhead)
+        estimate = self.estimates[rank]
+        if isinstance(estimate, SpeedEstimate):
+            self.estimates[rank] = SpeedEstimate(estimate.overhead)
+            return
+        self.estimates[rank] = ReportedEstimate()
+        if rank == self._rank:
+            self._own = SpeedEstimate(self._own.overhead)
 
     def settled_speeds(self, steps: int = MAX_WINDOW) -> list[Speed] | None:
         """Return every rank's speed, or None until the current split has lasted `steps` steps."""
@@ -181,13 +212,18 @@ class BatchSplitPolicy(SpeedTracker):
 
     Args:
         name: Formats a rank for messages.
-        may_idle: The ranks that can take a step without samples.
+        may_idle, rank: See `SpeedTracker`.
     """
 
     def __init__(
-        self, ranks: int, *, name: Callable[[int], str] = "rank {}".format, may_idle: Collection[int] = ()
+        self,
+        ranks: int,
+        *,
+        name: Callable[[int], str] = "rank {}".format,
+        may_idle: Collection[int] = (),
+        rank: int = 0,
     ) -> None:
-        super().__init__(ranks, may_idle)
+        super().__init__(ranks, may_idle, rank)
         self._name = name
         self._pending: tuple[int, ...] | None = None
 
@@ -252,7 +288,7 @@ class BatchSplitPolicy(SpeedTracker):
         """Return the best split. It leaves ranks idle only if that clearly beats giving each a sample."""
         all_active = split_batch(sum(counts), speeds, limits)
         fastest_s = min(speed.seconds(1) for speed in speeds)
-        slow = [rank for rank in self._may_idle if speeds[rank].seconds(1) >= IDLE_SLOWDOWN * fastest_s]
+        slow = {rank for rank in self._may_idle if speeds[rank].seconds(1) >= IDLE_SLOWDOWN * fastest_s}
         some_idle = split_batch(sum(counts), speeds, limits, optional=slow) if slow else all_active
         gain = MIN_GAIN if all(counts) else 0.0
         return some_idle if step_s(some_idle, speeds) < (1 - gain) * step_s(all_active, speeds) else all_active
