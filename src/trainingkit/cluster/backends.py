@@ -32,6 +32,7 @@ import torch.distributed as dist
 from trainingkit.cluster.groups import abort_collectives
 from trainingkit.cluster.interface import NCCL_VARIABLE, select_nccl_interface
 from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.store_gather import gather_in_store
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.distributed import Store, master_address
 from trainingkit.core.errors import ClusterError, ConfigError
@@ -182,8 +183,7 @@ def agree_backends(store: Store, rank: int, ranks: int, device: torch.device, co
     Raises:
         ConfigError: On all ranks, if NCCL must connect hosts whose versions differ.
     """
-    store.set(f"software/{rank}", json.dumps(astuple(HostSoftware.of_this_host(device))))
-    values = store.multi_get([f"software/{each}" for each in range(ranks)])
+    values = gather_in_store(store, "software", json.dumps(astuple(HostSoftware.of_this_host(device))), rank, ranks)
     hosts = tuple(HostSoftware(*json.loads(value)) for value in values)
 
     def links() -> Iterable[tuple[HostSoftware, LinkSpeed]]:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from trainingkit.cluster.store_gather import gather_in_store
 from trainingkit.compat.distributed import Store
 
 
@@ -69,8 +70,7 @@ def detect_disks(folder: Path, store: Store, rank: int, world_size: int) -> Disk
     """
 
     def all_gather(key: str, value: str) -> list[str]:
-        store.set(f"disks/{key}/{rank}", value)
-        return [raw.decode() for raw in store.multi_get([f"disks/{key}/{each}" for each in range(world_size)])]
+        return gather_in_store(store, f"disks/{key}", value, rank, world_size)
 
     return find_disks(folder, rank, all_gather)
 

@@ -285,7 +285,9 @@ def _create_tracked_group(connect: Callable[..., dist.ProcessGroup], timeout_s: 
     earlier_sockets = _BATCHES[0].earlier_sockets if _CONNECTED else open_sockets()
     try:
         with GROUP_SOCKETS.recording(), reusing_gloo_backends(_CONNECTED) if _CONNECTED else contextlib.nullcontext():
-            group = connect(timeout_s=connect_timeout_s(min([timeout_s, *_CONNECT_S]), timeout_s))
+            connect_s = connect_timeout_s(min([timeout_s, *_CONNECT_S]), timeout_s)
+            # A connection that was opened later would not be recorded, so `cut` could not end its collectives.
+            group = connect(timeout_s=connect_s, eager=GROUP_SOCKETS.enabled)
     except RuntimeError as error:  # Gloo has no error class for a failed connection.
         if _CONNECT_S:
             raise _not_connected_error(error) from error

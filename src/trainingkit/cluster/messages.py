@@ -4,7 +4,8 @@ These replace the `*_object` collectives of `torch.distributed`, which unpickle 
 the sender included, gets the decoded value: tuples become lists and dictionary keys become strings. Floats are exact,
 NaN and Inf included. As with any collective, a lost peer raises `RuntimeError`.
 
-In a tunnel, small messages of more than a few ranks go through one root (see `star`).
+In a tunnel, small messages of more than a few ranks go through one root (see `star`). Elsewhere, a large
+group reduces them along a tree (see `tree`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import torch.distributed as dist
 
 from trainingkit.cluster.groups import interruptible
 from trainingkit.cluster.star import Combine, StarWork, uses_root
+from trainingkit.cluster.tree import TreeWork, uses_tree
 from trainingkit.core.errors import ClusterError
 
 MAX_MESSAGE_BYTES = 64 << 20
@@ -89,6 +91,8 @@ def start_all_reduce(
     combine = functools.partial(functools.reduce, torch.add if op == "sum" else torch.maximum)
     if uses_root(values, group):
         return StarWork(values, values, combine, group)
+    if uses_tree(values, group):
+        return TreeWork(values, combine, group)
     if group.size() == 2 and values.numel():
         return _PairReduction(values, combine, group)
     work = dist.all_reduce(values, dist.ReduceOp.SUM if op == "sum" else dist.ReduceOp.MAX, group, async_op=True)

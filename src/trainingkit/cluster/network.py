@@ -6,6 +6,9 @@ in which traffic between hosts can be redirected. `interface` decides which of t
 While a tunnel is active (see `cluster.tunnel`), hosts have loopback addresses, and this host's agent carries every
 connection to another host's. Listeners need nothing special.
 
+Gloo connects every pair of a group's ranks. Large groups connect lazily instead, so that a rank has sockets only to the
+peers that its collectives use.
+
 Launchers open sockets before they configure PyTorch's logging, so this module loads without torch.
 """
 
@@ -24,6 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trainingkit.cluster.interface import reachable_interface, select_nccl_interface
+from trainingkit.cluster.open_files import reserve_open_files
 from trainingkit.cluster.tunnel.local import LocalAgent, active_agent, agent_for
 from trainingkit.core.errors import ConfigError
 
@@ -40,6 +44,11 @@ ACCEPT_POLL_S = 0.05
 MAX_SERVED_CONNECTIONS = 256
 STORE_RETRY_S = 0.2
 SEND_BUFFER_BYTES = 4 << 20
+MAX_SMALL_GROUP = 32
+"""Up to this many ranks connect all pairs at once, and read each other's keys in the store."""
+LAZY_VARIABLE = "TORCH_GLOO_LAZY_INIT"
+GROUP_FILES = 6
+"""The files of a Gloo group besides its connections, such as its listener and its event loop."""
 _NEW_DEVICE = threading.Lock()
 _ADDRESS = re.compile(r"(?:\[(?P<ipv6>[0-9a-fA-F:.]+)\]|(?P<host>[\w.-]*))(?::(?P<port>[0-9]{1,5}))?")
 
@@ -225,27 +234,49 @@ def connect_store(address: Address, *, timeout_s: float, serve: bool = False) ->
     return TCPStore(*address, is_master=serve, timeout=timeout, wait_for_workers=False, multi_tenant=True)
 
 
-def connect_default_group(store: Store, rank: int, ranks: int, *, backend: str, timeout_s: float) -> ProcessGroup:
-    """Initialize the default process group. `groups.open_default` also tracks it."""
+def connects_lazily(ranks: int) -> bool:
+    """Return whether a Gloo group of this size connects a pair only when it is first used. All ranks must agree."""
+    return ranks > MAX_SMALL_GROUP and active_agent() is None and os.environ.get(LAZY_VARIABLE) != "0"
+
+
+def count_first_peers(ranks: int) -> int:
+    """Return the connections of a new lazy group, which suffice for all-reduce, all-gather, broadcast and barrier.
+
+    >>> count_first_peers(1024)
+    19
+    """
+    return len({sign * (1 << bit) % ranks for bit in range((ranks - 1).bit_length()) for sign in (1, -1)})
+
+
+def connect_default_group(
+    store: Store, rank: int, ranks: int, *, backend: str, timeout_s: float, eager: bool = False
+) -> ProcessGroup:
+    """Initialize the default process group. `groups.open_default` also tracks it.
+
+    Args:
+        eager: Connect all pairs now, whatever the group's size.
+    """
     import torch.distributed as dist
 
-    with _interface_to(store, backend):
+    with _interface_to(store, backend), _connecting([ranks], eager=eager) as new_groups:
         timeout = datetime.timedelta(seconds=timeout_s)
         dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
-    assert dist.group.WORLD is not None
+        assert dist.group.WORLD is not None
+        new_groups.append(dist.group.WORLD)
     return dist.group.WORLD
 
 
-def connect_group(ranks: Sequence[int], *, backend: str, timeout_s: float) -> ProcessGroup:
+def connect_group(ranks: Sequence[int], *, backend: str, timeout_s: float, eager: bool = False) -> ProcessGroup:
     """Create a group of these ranks of the default group. `groups.new_group` also tracks it."""
     import torch.distributed as dist
 
     from trainingkit.compat.distributed import default_store
 
-    with _interface_to(default_store(), backend):
+    with _interface_to(default_store(), backend), _connecting([len(ranks)], eager=eager) as new_groups:
         timeout, is_partial = datetime.timedelta(seconds=timeout_s), len(ranks) < dist.get_world_size()
         group = dist.new_group(list(ranks), backend=backend, timeout=timeout, use_local_synchronization=is_partial)
-    assert isinstance(group, dist.ProcessGroup)
+        assert isinstance(group, dist.ProcessGroup)
+        new_groups.append(group)
     return group
 
 
@@ -262,10 +293,11 @@ def connect_mesh(
     from trainingkit.compat.distributed import default_store, master_address, set_group_timeout
 
     use_tunnel()
-    with reachable_interface(master_address(default_store())):
+    with reachable_interface(master_address(default_store())), _connecting(sizes, eager=False) as new_groups:
         mesh = init_device_mesh(device_type, sizes, mesh_dim_names=axes, backend_override=backends)
-    for group in mesh.get_all_groups():
-        set_group_timeout(group, timeout_s)
+        new_groups.extend(mesh.get_all_groups())
+        for group in new_groups:
+            set_group_timeout(group, timeout_s)
     return mesh
 
 
@@ -288,6 +320,30 @@ def use_tunnel() -> None:
 
         agent.attach()
         choose_gloo_devices(_tunneled_gloo_device)
+
+
+@contextlib.contextmanager
+def _connecting(sizes: Sequence[int], *, eager: bool) -> Iterator[list[ProcessGroup]]:
+    """Prepare for new groups of these sizes, which the caller creates in the context and adds to the yielded list.
+
+    Lazy groups then run a barrier, which connects the ranks at distances of 2^k. Without it, a late first collective
+    would need the store after rank 0 has exited, and a pipeline's first `irecv` could wait for its peer.
+    """
+    from trainingkit.compat.distributed import gloo_backend
+
+    is_lazy = not eager and connects_lazily(max(sizes))
+    sockets = sum(GROUP_FILES + (count_first_peers(size) if is_lazy else size - 1) for size in sizes)
+    reserve_open_files(sockets, f"a process group of {max(sizes):,} ranks", possible=sum(sizes) if is_lazy else 0)
+    sets_variable = is_lazy and LAZY_VARIABLE not in os.environ
+    new_groups: list[ProcessGroup] = []
+    with contextlib.ExitStack() as stack:
+        if sets_variable:  # The groups that a script creates later stay as they are.
+            os.environ[LAZY_VARIABLE] = "1"
+            stack.callback(os.environ.pop, LAZY_VARIABLE, None)
+        yield new_groups
+    for group in new_groups if is_lazy else ():
+        if (backend := gloo_backend(group)) is not None:
+            backend.barrier().wait()
 
 
 def _dial_store(agent: LocalAgent, address: Address, timeout_s: float) -> int:

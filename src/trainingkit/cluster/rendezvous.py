@@ -28,15 +28,18 @@ import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import torch.distributed as dist
 
-from trainingkit.cluster import groups
+from trainingkit.cluster import groups, network
 from trainingkit.cluster.gloo_batch import GlooBatch
 from trainingkit.cluster.interface import GLOO_VARIABLE
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.network import Address, connect, connect_store, serve_store
+from trainingkit.cluster.open_files import reserve_open_files
 from trainingkit.cluster.rank import Place
+from trainingkit.cluster.store_gather import gather_in_store
 from trainingkit.compat.distributed import PrefixStore, Store, default_store
 from trainingkit.core.errors import ClusterError
 
@@ -107,9 +110,7 @@ class Rendezvous:
 
     def collect(self, key: str, value: str) -> list[str]:
         """Return every rank's `value` in rank order. All ranks must call this."""
-        self.store.set(f"{key}/{self.place.rank}", value)
-        values = self.store.multi_get([f"{key}/{rank}" for rank in range(self.place.world_size)])
-        return [each.decode() for each in values]
+        return gather_in_store(self.store, key, value, self.place.rank, self.place.world_size)
 
     def connect_ahead(self, count: int, *, timeout_s: float) -> None:
         """In a tunnel, connect the Gloo backends of the next `count` groups at once. All ranks must call this."""
@@ -283,6 +284,8 @@ def _serve_on_master_addr(place: Place) -> None:
 def _open_store(place: Place, join_s: float) -> Store:
     serve = place.rank == 0 and not place.agent_store
     if serve and place.master_port not in _SERVED:
+        # On GPUs, every rank also connects to rank 0's `PeerWatch`, and NCCL opens further clients of the store.
+        reserve_open_files(place.world_size, f"the store of {place.world_size:,} ranks", possible=4 * place.world_size)
         _serve_on_master_addr(place)
     where = f"{place.master_addr}:{place.master_port}"
     try:
@@ -348,7 +351,7 @@ def _call_roll(store: Store, token: str, world_size: int, polls: Iterator[None])
         tokens = [value.decode() for value in store.multi_get(keys)]
         if tokens != called_tokens:
             called_tokens, name = tokens, uuid.uuid4().hex
-            store.set("roll", json.dumps({"name": name, "tokens": tokens}))
+            _publish_roll(store, name, tokens)
             store.set(f"{name}/answer/0", token)
         if store.check([f"{name}/answer/{rank}" for rank in range(world_size)]):
             store.set(f"{name}/complete", "1")
@@ -356,12 +359,28 @@ def _call_roll(store: Store, token: str, world_size: int, polls: Iterator[None])
     return None
 
 
+def _publish_roll(store: Store, name: str, tokens: list[str]) -> None:
+    """Start a roll call. Every rank polls it, so in a large job each token has a key of its own."""
+    if len(tokens) <= network.MAX_SMALL_GROUP:
+        store.set("roll", json.dumps({"name": name, "tokens": tokens}))
+        return
+    store.multi_set([f"{name}/token/{rank}" for rank in range(len(tokens))], tokens)
+    store.set("roll", json.dumps({"name": name, "tokens": []}))
+
+
+def _is_on_roll(store: Store, roll: dict[str, Any], rank: int, token: str) -> bool:
+    if roll["tokens"]:
+        return rank < len(roll["tokens"]) and roll["tokens"][rank] == token
+    key = f"{roll['name']}/token/{rank}"
+    return store.check([key]) and store.get(key).decode() == token
+
+
 def _answer_roll(store: Store, token: str, rank: int, polls: Iterator[None]) -> str | None:
     for _ in polls:
         if not store.check(["roll"]):
             continue
         roll = json.loads(store.get("roll"))
-        if rank >= len(roll["tokens"]) or roll["tokens"][rank] != token:
+        if not _is_on_roll(store, roll, rank, token):
             continue
         store.set(f"{roll['name']}/answer/{rank}", token)
         if store.check([f"{roll['name']}/complete"]):

@@ -107,6 +107,15 @@ def group_timeout_s(group: ProcessGroup) -> float:
     return getattr(backend, "wrapped_pg", backend).options._timeout.total_seconds()
 
 
+def gloo_backend(group: ProcessGroup) -> Any:
+    """Return the Gloo backend for a group's CPU tensors, or None if it has another one, a wrapped one or none."""
+    try:
+        backend = group._get_backend(torch.device("cpu"))
+    except (AttributeError, RuntimeError):
+        return None
+    return backend if isinstance(backend, ProcessGroupGloo) else None
+
+
 def checks_collectives() -> bool:
     """Return whether TORCH_DISTRIBUTED_DEBUG=DETAIL requires all ranks to have made equally many calls on a group."""
     from torch._C._distributed_c10d import DebugLevel, get_debug_level

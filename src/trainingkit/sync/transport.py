@@ -27,6 +27,7 @@ from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, 
 from trainingkit.cluster.machine import available_memory, host_key
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.probe.collectives import probe_islands
+from trainingkit.cluster.store_gather import gather_in_store
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.codec import Codec
 from trainingkit.codec.loading import load_kernels
@@ -373,15 +374,15 @@ def first_rank_first(group: dist.ProcessGroup, task: Callable[[], object]) -> No
     ranks = dist.get_process_group_ranks(group)
     key = next_group_key("compiled", ranks)
     if dist.get_rank() != ranks[0]:
-        default_store().wait([f"{key}/{ranks[0]}"], COMPILE_TIMEOUT)
+        default_store().wait([f"{key}/done/0"], COMPILE_TIMEOUT)
     task()
     _wait_for_compilers(key, ranks)
 
 
 def _wait_for_compilers(key: str, ranks: Sequence[int]) -> None:
-    store = default_store()
-    store.set(f"{key}/{dist.get_rank()}", "")
-    store.wait([f"{key}/{each}" for each in ranks], COMPILE_TIMEOUT)
+    gather_in_store(
+        default_store(), f"{key}/done", "", ranks.index(dist.get_rank()), len(ranks), timeout=COMPILE_TIMEOUT
+    )
 
 
 def model_device(model: nn.Module) -> torch.device:
