@@ -17,7 +17,7 @@ from trainingkit.api.rows import data_paths, path_argument
 from trainingkit.config.local_settings import overrides_from
 from trainingkit.core import run_index, toml
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
-from trainingkit.core.files import short_path, user_path
+from trainingkit.core.files import check_local_path, short_path, user_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report import read_run, render, steptable, write
 from trainingkit.report.history import UNLIMITED
@@ -231,6 +231,7 @@ class Run:
             **options: Other options of `trainingkit export`, such as `best=True`, `dtype="fp32"` or `gguf="q8_0"`.
         """
         target = self.folder / "export" if output is None else user_path(Path(output))
+        check_local_path(target, field="output")
         gguf = options.pop("gguf", None)
         options |= {"merge": merge, "gguf": "auto" if gguf is True else gguf}
         run_command(["export", str(self.folder), str(target)], options)
@@ -305,6 +306,7 @@ def _input_options(model: StrPath | None, data: Any, validation_data: Any, folde
             next_step="Save the model and its tokenizer with save_pretrained(FOLDER), and pass that folder.",
         )
     store = user_path(str(folder or "runs"))
+    check_local_path(store, field="folder")
     return {
         "model": None if model is None else path_argument(model),
         "data": data_paths(data, store, field="data"),

@@ -9,6 +9,7 @@ from cyclopts import Parameter
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE
+from trainingkit.core.files import check_local_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -88,6 +89,7 @@ def netlab(
     """
     from trainingkit.netlab import Lab, spec_from_texts
 
+    check_local_path(disks or "", field="--disks")
     spec = spec_from_texts(
         hosts=hosts,
         link=link,

@@ -1,19 +1,20 @@
 """Parse the arguments that commands have in common.
 
-Option values are read leniently, as in recipes: `1,024`, `7B`, `~/runs`, `BF16`. Integers cannot be fractional. A RUN
-argument is resolved to a run folder, and nearby runs are suggested if it is wrong.
+Option values are read leniently, as in recipes: `1,024`, `7B`, `~/runs`, `BF16`. Integers cannot be fractional, and
+paths cannot be URLs. A RUN argument is resolved to a run folder, and nearby runs are suggested if it is wrong.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 import cyclopts
 
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import RunFolderError
+from trainingkit.core.files import check_local_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names
 
@@ -25,12 +26,19 @@ Flag = Annotated[bool, cyclopts.Parameter(negative="")]
 
 def convert_option(kind: Any, tokens: Sequence[cyclopts.Token]) -> Any:
     """Convert an option to `kind` with the recipe's rules, falling back to those of cyclopts. Raises ValueError."""
+    for token in tokens if _takes_paths(kind) else ():
+        if "://" in token.value:
+            check_local_path(token.value, field=token.keyword or "PATH")
     if get_origin(kind) is Literal and len(tokens) == 1:
         tokens = [tokens[0].evolve(value=str(_convert_text(kind, tokens[0].value)))]
         return cyclopts.convert(kind, tokens)
     if kind is int and len(tokens) == 1:
         return _convert_text(kind, tokens[0].value)  # cyclopts would replace the error message
     return cyclopts.convert(kind, tokens, converter=_convert_text)
+
+
+def _takes_paths(kind: Any) -> bool:
+    return kind is Path or any(map(_takes_paths, get_args(kind)))
 
 
 def _convert_text(kind: Any, text: str) -> Any:

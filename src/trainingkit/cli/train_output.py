@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from trainingkit.cli.next_step import command_after_training, newest_step, next_step, resume_alone_lines, resume_command
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.machine import threads_per_worker
+from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.pretrain import with_pretraining_plan
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import exitcodes, toml
@@ -196,6 +197,7 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_
     from trainingkit.config.recipe import resolved_text
     from trainingkit.trainer.session.session import RUNS
 
+    check_output_paths(recipe)
     run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))
     if hosts > 1 or is_range:
         recipe = with_gpu_split(recipe, prefix="# ")

@@ -23,6 +23,7 @@ from trainingkit.cluster.garbage_collection import freeze_imports, resume_full_c
 from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.network import Address
 from trainingkit.config.compatibility import continues_in_process
+from trainingkit.config.outputs import check_output_paths
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE
@@ -74,6 +75,7 @@ def start_script(record: ScriptRecord, hosts: HostOptions | None, conclude: Conc
     folder = script.config.run.folder
     if folder is None and resume:
         folder = RUNS / script.name
+    check_output_paths(script.config, RunFolder(folder) if folder and not script.config.run.folder else None)
     if hosts is not None and hosts.invite is not None:
         invite = hosts.invite
         origin = script.origin()

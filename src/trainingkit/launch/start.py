@@ -17,6 +17,7 @@ from pathlib import Path
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.config.changed_settings import SettingChange, resumed_recipe
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
+from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.pretrain import without_pretrain
 from trainingkit.config.recipe import (
     Recipe,
@@ -83,6 +84,7 @@ def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None
 
 def start_run(recipe: Recipe, hosts: HostOptions | None, conclude: Conclude) -> int:
     """Start a new run, or continue the open run that the same command has left unfinished. Return the exit code."""
+    check_output_paths(recipe)
     if hosts is not None and hosts.is_open and hosts.invite is not None:
         invite = hosts.invite
         origin = describe_origin(recipe)
@@ -110,6 +112,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     table = toml.apply_overrides(toml.load(find_recipe(name), named=bundled_recipes()), overrides)
     given = check(Recipe, without_pretrain(table), options=True)
     run = RunFolder((given.run.folder or RUNS / given.name).absolute())
+    check_output_paths(given, None if given.run.folder else run)
     if has_snapshots(run) and run.recipe.is_file():
         if "pretrain" in table:
             return resume_run(run, [*repeated_overrides(table, run), *workers_given(overrides)], hosts, conclude)
@@ -144,6 +147,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
 def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | None, conclude: Conclude) -> int:
     """Continue a run with `overrides` applied to its stored recipe, and return its exit code."""
     recipe, changes = resumed_recipe(run, overrides)
+    check_output_paths(recipe, run)
     preload_workers(recipe, multi_host=hosts is not None)
     if hosts is None:
         if find_place().world_size == 1 and not has_snapshots(run):

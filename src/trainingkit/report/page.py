@@ -18,7 +18,7 @@ from markupsafe import Markup
 
 from trainingkit.core import timeline
 from trainingkit.core.errors import RunFolderError, TrainingKitError
-from trainingkit.core.files import short_path, write_atomic
+from trainingkit.core.files import check_local_path, short_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report import figures, hosts, sentences, steptable, summary, tables
 from trainingkit.report.cards import cost_card, headline_cards, state_card
@@ -34,6 +34,8 @@ def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float |
         RunFolderError: If the file cannot be written. An existing report is left unchanged.
     """
     path = run.report if output is None else Path(output)
+    if output is not None:
+        check_local_path(output, field="output")
     content = render(read_run(run), price_per_hour=price_per_hour)
     try:
         write_atomic(path, content)

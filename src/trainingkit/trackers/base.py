@@ -65,6 +65,10 @@ class TrackerSection(Section):
     def open(self, run: TrackedRun) -> Tracker:
         """Create the tracker's run, or continue the one with the same `run.id`."""
 
+    def output_paths(self) -> dict[str, str]:
+        """Return the settings, by key, that name a local file or folder to write to. URLs are refused for them."""
+        return {}
+
     def viewer_command(self, run: TrackedRun) -> str | None:
         """Return a shell command that displays the metrics, if there is one. It is printed when training starts."""
         return None

@@ -19,11 +19,12 @@ from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.garbage_collection import resume_full_collections
 from trainingkit.cluster.rank import Place
 from trainingkit.config.local_settings import overrides_from
+from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.recipe import Recipe, inherited_settings, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core import outcome, toml
 from trainingkit.core.errors import ConfigError, ModelError
-from trainingkit.core.files import user_path
+from trainingkit.core.files import check_local_path, user_path
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
@@ -98,6 +99,8 @@ class Trainer:
         callbacks: Iterable[Callback] = (),
     ) -> None:
         overrides = overrides_from(overrides)
+        if run is not None:
+            check_local_path(run.root if isinstance(run, RunFolder) else run, field="run")
         if run is not None and not isinstance(run, RunFolder):
             run = RunFolder(user_path(Path(run)).absolute())
         if isinstance(recipe, Recipe) and overrides:
@@ -106,6 +109,7 @@ class Trainer:
         given = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides, run=run)
         inherited = () if isinstance(recipe, Recipe) else inherited_settings(str(recipe), overrides)
         self.recipe = resolve_recipe(with_stored_defaults(given, run, inherited=inherited))
+        check_output_paths(self.recipe, run)
         self._run = run
         self._place: Place | None = None
         self._eval_samples: int | None = None

@@ -27,6 +27,10 @@ class TensorBoardSection(TrackerSection):
         """Start a new event file in the run's log folder."""
         return TensorBoardTracker(self._log_folder(run), run.start_step)
 
+    def output_paths(self) -> dict[str, str]:
+        """Return `log_dir`, if it is set."""
+        return {"log_dir": self.log_dir} if self.log_dir else {}
+
     def viewer_command(self, run: TrackedRun) -> str:
         """Return the command that serves the run's event files."""
         return f"tensorboard --logdir {shlex.quote(short_path(self._log_folder(run)))}"

@@ -31,6 +31,7 @@ from trainingkit.cluster.rank import ALONE, Place, find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, Rendezvous, find_ranks
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.distributed import default_store, master_address
+from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError, PeerLost, RunFolderError
@@ -235,6 +236,7 @@ def open_session(
     Raises:
         ClusterError, ConfigError, RunFolderError: If the rendezvous, the settings or the folder fail their checks.
     """
+    check_output_paths(config, run)
     elastic = read_elastic_settings(config)
     if config.run.deterministic:
         prepare_deterministic_matmuls()
