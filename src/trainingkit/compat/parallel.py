@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 
 def local_shard(tensor: Tensor) -> Tensor:
     """Return the local shard of a DTensor, or a plain tensor as it is, detached."""
-    shard = tensor.to_local() if isinstance(tensor, DTensor) else tensor
+    shard = tensor._local_tensor if isinstance(tensor, DTensor) else tensor  # `to_local` would go through autograd.
     return shard.detach()
 
 

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from trainingkit.compat.modules import child_table, share_buffers
 from trainingkit.compat.parallel import dtensor_like, local_shard
+from trainingkit.compat.tensors import local_tensor
 from trainingkit.models.parameters import EmbeddingOrHeadShards, embeddings, head, mark_proxy, parameter_ids
 
 
@@ -29,6 +30,9 @@ class LocalShards(nn.Module):
         buffer_owners: Modules whose buffers are mirrored by name, even after a module replaces one of them.
         replicated: Unsharded parameters that still get a separate proxy tensor, because DDP must not see their
             gradients before they are averaged within the replica.
+
+    Attributes:
+        by_name: The result of `named_parameters`, whose walk through the modules is too slow for every step.
     """
 
     def __init__(
@@ -55,6 +59,7 @@ class LocalShards(nn.Module):
             _ensure_submodule(self, owner).register_buffer(leaf, buffer)
         for path, module in (buffer_owners or {}).items():
             share_buffers(_ensure_submodule(self, path), module)
+        self.by_name = dict(self.named_parameters())
 
     def forward(self) -> None:
         """Do nothing. The module is called only to trigger its forward hooks at the start of a step."""
@@ -72,7 +77,9 @@ class LocalShards(nn.Module):
     def refresh_views(self) -> None:
         """Point each shard at its parameter's current memory, which FSDP may move in the first forward pass."""
         for shard, parameter in self._parameter_of_shard.items():
-            shard.data = local_shard(parameter)
+            current = local_tensor(parameter)
+            if shard.data_ptr() != current.data_ptr() or not current.data_ptr():
+                shard.data = current.detach()
 
     def take_gradients(self) -> None:
         """Set each shard's gradient from its parameter's gradient."""
@@ -85,8 +92,10 @@ class LocalShards(nn.Module):
         if parameter is None:
             return
         gradient: Any = parameter.grad
-        if isinstance(gradient, DTensor):  # a tensor-parallel gradient may have other placements
-            gradient = local_shard(gradient.redistribute(parameter.device_mesh, parameter.placements))
+        if isinstance(gradient, DTensor):
+            if gradient.placements != parameter.placements:  # as with tensor parallelism
+                gradient = gradient.redistribute(parameter.device_mesh, parameter.placements)
+            gradient = local_tensor(gradient)
         shard.grad = gradient
 
     def write_back_gradients(self) -> None:

@@ -35,6 +35,7 @@ class Mesh:
         forget_meshes()
         self.degrees = degrees
         self._timeout_s = timeout_s
+        self._axes: dict[str, DeviceMesh] = {}
         self._backend = "nccl" if device_type == "cuda" else "gloo"
         sizes = tuple(getattr(degrees, axis) for axis in AXES)
         self.devices = self._expert_mesh = self._connect(device_type, sizes, AXES)
@@ -47,7 +48,9 @@ class Mesh:
 
     def axis(self, name: str) -> DeviceMesh:
         """Return the one-dimensional submesh along an axis that contains this rank."""
-        return (self._expert_mesh if name in ("expert", "expert_shard") else self.devices)[name]
+        if name not in self._axes:  # Slicing a mesh takes a millisecond, and a step needs several axes.
+            self._axes[name] = (self._expert_mesh if name in ("expert", "expert_shard") else self.devices)[name]
+        return self._axes[name]
 
     def group(self, axis: str) -> dist.ProcessGroup:
         """Return this rank's process group along an axis."""

@@ -86,7 +86,7 @@ class MeshSync(ReplicaSync):
         self._model.average_replicated_gradients()
         self._model.all_reduce_tied_gradients(self._tied_codec)
         factor = self._gradient_factor()
-        for shard in self._model.shards.parameters() if factor != 1.0 else ():
+        for shard in self._model.shards.by_name.values() if factor != 1.0 else ():
             if shard.grad is not None:
                 shard.grad.mul_(factor)
         with self._inner.micro_batch(last=True):
@@ -115,7 +115,7 @@ class MeshSync(ReplicaSync):
 
     def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
         """Clip by the gradient norm of the full model, and return that norm."""
-        return clip_to_norm(list(self._model.shards.parameters()), norm, self._model.norm(), scale)
+        return clip_to_norm(list(self._model.shards.by_name.values()), norm, self._model.norm(), scale)
 
     def named_gradients(self) -> dict[str, torch.Tensor]:
         """Return the gradients of the local shards by name."""

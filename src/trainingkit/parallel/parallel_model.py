@@ -82,9 +82,8 @@ class ParallelModel:
         Args:
             codec: The format in which they are sent, or None to send them uncompressed.
         """
-        parameters = dict(self.shards.named_parameters())
         for name, group in self.tied_groups.items():
-            shard = parameters[name]
+            shard = self.shards.by_name[name]
             if not shard.requires_grad:
                 continue
             if shard.grad is None:
@@ -119,7 +118,7 @@ class ParallelModel:
     def norm(self) -> torch.Tensor:
         """Return the gradient norm of the full model, which is equal on all ranks of a replica."""
         squares = torch.zeros((), dtype=torch.float64, device=self.device)
-        for name, shard in self.shards.named_parameters():
+        for name, shard in self.shards.by_name.items():
             if shard.grad is not None:
                 squares += _sum_of_squares(shard.grad) / self.holder_counts[name]
         return self.mesh.sum_over(squares, "pipeline", "shard", "tensor").sqrt()
