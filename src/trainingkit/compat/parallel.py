@@ -137,6 +137,14 @@ def find_all_reduces(module: Any) -> list[FsdpAllReduce]:
     return [FsdpAllReduce(group) for group in groups if hasattr(group.mesh_info, "replicate_process_group")]
 
 
+def adopt_replaced_shards(module: nn.Module) -> None:
+    """Make FSDP pad and use the tensors that have replaced its shards. `to_empty` does so too, but discards values."""
+    for group in _list_parameter_groups(module):
+        for entry in group.fsdp_params:
+            with torch.no_grad():
+                entry.reset_sharded_param()
+
+
 def _list_parameter_groups(model: nn.Module) -> list[Any]:
     from torch.distributed.fsdp import FSDPModule
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -41,6 +42,29 @@ def preserved_versions(tensors: Sequence[Tensor]) -> AbstractContextManager[None
 def tensor_without_storage(kind: type[Tensor], shape: Sequence[int], **options: Any) -> Any:
     """Create an instance of a tensor subclass that has no memory but, unlike a meta tensor, reports a real device."""
     return Tensor._make_wrapper_subclass(kind, shape, **options)
+
+
+@contextmanager
+def intercept_trunc_normal(kind: type[Tensor], handle: Callable[..., None]) -> Iterator[None]:
+    """Make `nn.init.trunc_normal_` call `handle(tensor, draw, generator)` for tensors of one subclass.
+
+    It samples by rejection, so its operators depend on the values, and it does not support `__torch_function__`.
+    """
+    init: Any = torch.nn.init
+    original = init._no_grad_trunc_normal_
+
+    def intercepted(tensor: Tensor, mean: float, std: float, a: float, b: float, generator: Any = None) -> Tensor:
+        draw = partial(original, mean=mean, std=std, a=a, b=b)
+        if not isinstance(tensor, kind):
+            return draw(tensor, generator=generator)
+        handle(tensor, draw, generator)
+        return tensor
+
+    init._no_grad_trunc_normal_ = intercepted
+    try:
+        yield
+    finally:
+        init._no_grad_trunc_normal_ = original
 
 
 def swap_frozen_tensors(first: Any, second: Any) -> None:

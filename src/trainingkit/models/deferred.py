@@ -7,7 +7,9 @@ Any other operator reads the values and frees them afterwards, so a forward pass
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -29,12 +31,40 @@ from trainingkit.core.errors import ModelError
 from trainingkit.core.hub import HubFile
 
 _CHUNK_ELEMENTS = 1 << 18
+_REGION_CHUNK_ELEMENTS = 1 << 24
 _HEAD_COLUMNS, _HEAD_SLICES = 1 << 15, 16
 """A weight with this many outputs, which only a vocabulary has, is upcast for a matmul in this many slices."""
 _aten: Any = torch.ops.aten
 _COPIES = (_aten.clone.default, _aten.cat.default, _aten.stack.default, UNSAFE_VIEW)
 _SELECTIONS = (_aten.t.default, _aten.transpose.int, _aten.slice.Tensor, _aten.select.int)
 """Views that can precede a pending upcast, which then covers only the selected values."""
+_SPLITS = (_aten.split.Tensor, _aten.split_with_sizes.default)
+
+Box = tuple[range, ...]
+"""A rectangular part of a tensor: consecutive indices along each dimension."""
+
+
+@dataclass(frozen=True)
+class Region:
+    """The `load` of a `DeferredTensor` whose source can produce any part on its own. A slice then loads only itself.
+
+    Args:
+        read: Returns a part of the source.
+        box: The part that this region covers.
+    """
+
+    read: Callable[[Box], Tensor]
+    box: Box
+
+    def __call__(self) -> Tensor:
+        """Return the values."""
+        return self.read(self.box)
+
+    def slice(self, dim: int = 0, start: int | None = None, end: int | None = None) -> Region:
+        """Return the region of a slice along one dimension."""
+        box = list(self.box)
+        box[dim] = box[dim][start:end]
+        return Region(self.read, tuple(box))
 
 
 class DeferredTensor(Tensor):
@@ -172,6 +202,16 @@ def values_of(tensor: Tensor) -> Tensor:
     return tensor._load().to(tensor.dtype) if isinstance(tensor, DeferredTensor) else tensor.detach()
 
 
+def has_regions(module: nn.Module) -> bool:
+    """Return whether any parameter of a module loads from a `Region`, as deferred random weights do."""
+    return any(map(region_of, module.parameters()))
+
+
+def region_of(tensor: Tensor) -> Region | None:
+    """Return the `Region` from which a deferred tensor loads, if it has one."""
+    return tensor._load if isinstance(tensor, DeferredTensor) and isinstance(tensor._load, Region) else None
+
+
 def value_chunks(tensor: Tensor) -> Iterator[Tensor]:
     """Yield a matrix in blocks of rows with about `_CHUNK_ELEMENTS` values, without converting all of it at once."""
     values = stored_values(tensor)
@@ -210,9 +250,23 @@ def materialize(module: nn.Module, device: torch.device | None = None) -> None:
 def materialize_parameter(parameter: Tensor, device: torch.device | None = None) -> None:
     """Load a parameter onto `device` if it is deferred. A DTensor's local shard is loaded onto its current device."""
     if isinstance(parameter, DeferredTensor):
-        replace_data(parameter, _load_copy(parameter, device))
+        replace_data(parameter, load_copy(parameter, device))
     elif isinstance(parameter, DTensor) and isinstance(shard := shard_storage(parameter), DeferredTensor):
-        replace_shard_storage(parameter, _load_copy(shard, None))
+        replace_shard_storage(parameter, load_copy(shard, None))
+
+
+def load_copy(tensor: DeferredTensor, device: torch.device | None) -> Tensor:
+    """Load a deferred tensor into new memory on `device`, or by default on its own device."""
+    region = region_of(tensor)
+    if region is None:
+        return tensor._load().to(device or tensor.device, tensor.dtype, copy=True)
+    values = torch.empty(tensor.shape, dtype=tensor.dtype, device=device or tensor.device)
+    if values.numel() and not values.is_meta:
+        # Blocks of rows spare the host a second copy of a large matrix.
+        rows = max(1, _REGION_CHUNK_ELEMENTS * len(values) // values.numel())
+        for start in range(0, len(values), rows):
+            values[start : start + rows].copy_(region.slice(0, start, start + rows)())
+    return values
 
 
 def build_with_placeholders(build: Callable[[], nn.Module]) -> nn.Module:
@@ -257,10 +311,6 @@ def _random_placeholder(shape: torch.Size, dtype: torch.dtype) -> Tensor:
     return torch.empty(shape, dtype=dtype).uniform_(-0.02, 0.02, generator=torch.Generator().manual_seed(0))
 
 
-def _load_copy(tensor: DeferredTensor, device: torch.device | None) -> Tensor:
-    return tensor._load().to(device or tensor.device, tensor.dtype, copy=True)
-
-
 def _independent_alias(tensor: DeferredTensor) -> DeferredTensor:
     """Return a new deferred tensor with the same values, unaffected by a later `replace_data` on the original."""
     return DeferredTensor(
@@ -279,12 +329,18 @@ def _convert(tensor: DeferredTensor, dtype: torch.dtype, device: torch.device) -
         return like
     is_exact = dtype == torch.float32 and tensor.dtype in (torch.bfloat16, torch.float16)
     inherited: dict[str, Any] = {"stored_dtype": tensor.stored_dtype, "files": tensor.files}
-    return type(tensor)(lambda: load().to(device, None if is_exact else dtype), like, device=device, **inherited)
+
+    def convert(values: Tensor) -> Tensor:
+        return values.to(device, None if is_exact else dtype)
+
+    if isinstance(load, Region):
+        return type(tensor)(Region(lambda box: convert(load.read(box)), load.box), like, device=device, **inherited)
+    return type(tensor)(lambda: convert(load()), like, device=device, **inherited)
 
 
 def _defer_operator(operator: partial[Any], args: Any, source: DeferredTensor) -> Any:
     # The inputs of a concatenation are copied, so that each slice does not keep a whole tensor alive.
-    read = partial(_load_copy, device=None) if isinstance(args[0], (list, tuple)) else values_of
+    read = partial(load_copy, device=None) if isinstance(args[0], (list, tuple)) else values_of
     if source._views_only and operator.func in _SELECTIONS:
         read = stored_values
 
@@ -296,6 +352,23 @@ def _defer_operator(operator: partial[Any], args: Any, source: DeferredTensor) -
     stored = {leaf.stored_dtype for leaf in tree_leaves(args) if isinstance(leaf, DeferredTensor)}
     inherited = {"views_only": source._views_only, "stored_dtype": stored.pop() if len(stored) == 1 else None}
     make = partial(type(source), device=source.device, files=absent_files(tree_leaves(args)), **inherited)
+    regions = _result_regions(operator.func, args, layout)
     if isinstance(layout, Tensor):
-        return make(load, layout)
-    return [make(partial(load, index), each) for index, each in enumerate(layout)]
+        return make(regions[0] if regions else load, layout)
+    return [make(regions[index] if regions else partial(load, index), each) for index, each in enumerate(layout)]
+
+
+def _result_regions(operator: Any, args: Any, layout: Any) -> list[Region]:
+    """Return the region of each result of an operator that only slices or copies a region, and none for any other."""
+    region = region_of(args[0])
+    if region is None:
+        return []
+    if operator is _aten.clone.default or (operator is _aten.view.default and layout.shape == args[0].shape):
+        return [region]
+    if operator is _aten.slice.Tensor and tuple(args[4:]) in ((), (1,)):
+        return [region.slice(*args[1:4])]
+    if operator in _SPLITS:
+        dim = args[2] if len(args) > 2 else 0
+        ends = itertools.accumulate((part.shape[dim] for part in layout), initial=0)
+        return [region.slice(dim, start, end) for start, end in itertools.pairwise(ends)]
+    return []

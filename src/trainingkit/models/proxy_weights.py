@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from trainingkit.compat.modules import parameter_table
 from trainingkit.compat.tensors import TO_COPY
-from trainingkit.models.deferred import DeferredTensor, values_of
+from trainingkit.models.deferred import Box, DeferredTensor, Region, region_of, replace_data, values_of
 
 RANK = 32
 _aten: Any = torch.ops.aten
@@ -40,6 +40,22 @@ def stand_in_weights(model: nn.Module, *, dense: bool = False) -> Iterator[None]
             table.update({name: stand_ins[each] for name, each in replaced.items()})
             undo.callback(table.update, replaced)
         yield
+
+
+def skip_random_draws(model: nn.Module) -> None:
+    """Replace deferred random weights for good with stand-ins, which load as fast as memory can be copied.
+
+    This suits a model that is only timed, or whose weights a snapshot will overwrite.
+    """
+    pattern = cache(_random_view)
+    for parameter in filter(region_of, model.parameters()):
+        values = pattern(parameter.shape, parameter.dtype, "cpu", fan_in=min(parameter.shape[-2:]))
+        region = Region(partial(_copy_box, values), tuple(map(range, parameter.shape)))
+        replace_data(parameter, DeferredTensor(region, parameter))
+
+
+def _copy_box(values: Tensor, box: Box) -> Tensor:
+    return values[tuple(slice(each.start, each.stop) for each in box)].contiguous()
 
 
 class _StandIn(DeferredTensor):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
 
@@ -25,6 +25,14 @@ def _split_commas(value: Any) -> Any:
 
 Patterns = Annotated[list[str], BeforeValidator(_split_commas)]
 """Name patterns, given as a list or as comma-separated text."""
+
+Initialization = Literal["auto", "deferred", "eager"]
+MIN_DEFERRED_PARAMETERS = 30_000_000
+"""The size from which "auto" defers random weights. Smaller models get the values that transformers draws."""
+INIT_DESCRIPTION = (
+    "how random weights are drawn: 'deferred' by tile, so that a rank draws only its part; 'eager' as transformers "
+    f"does, whole on every rank; 'auto' defers from {MIN_DEFERRED_PARAMETERS:,} parameters"
+)
 
 
 class ModelSection(Section):
@@ -48,6 +56,10 @@ class ModelSection(Section):
             weights: If True, the values are those of `build`. If False, they are arbitrary.
         """
         return (self if weights else self.without_weights()).build(info)
+
+    def defers_random_weights(self, info: DataInfo) -> bool:
+        """Return whether the weights are random, and a rank draws only its part; see `models.initialization`."""
+        return False
 
     def parameter_count(self, info: DataInfo) -> int | None:
         """Return the number of parameters without allocating them, or None if that is not possible."""

@@ -6,6 +6,7 @@ numbers of batches.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -14,15 +15,17 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor
 
 from trainingkit.cluster.messages import all_gather_json, broadcast_bytes, broadcast_json
-from trainingkit.compat.tensors import tree_flatten, tree_unflatten
+from trainingkit.compat.parallel import adopt_replaced_shards, dtensor_like
+from trainingkit.compat.tensors import local_tensor, tree_flatten, tree_unflatten
 from trainingkit.compat.transformers import has_strict_fp32_modules
-from trainingkit.models.deferred import materialize
+from trainingkit.models.deferred import DeferredTensor, load_copy, materialize, replace_data
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.splitting import Chunk
-from trainingkit.parallel.tensor import shard_experts
 from trainingkit.precision.frozen_base import has_half_precision_base
 from trainingkit.recovery import attach_tensors, detach_tensors
 
@@ -68,14 +71,52 @@ def choose_shard_precision(
 def apply_fsdp(chunk: Chunk, experts: Iterable[str], mesh: Mesh, precision: ShardPrecision) -> set[nn.Parameter]:
     """Shard this rank's part of the model in place, and return the parameters that stay replicated."""
     replicated = {each for each in chunk.root.parameters() if precision.replicates_vectors and each.dim() < 2}
-    shard_experts(chunk.model, experts, mesh, _mp_policy(precision.blocks))
+    _shard_experts(chunk.model, experts, mesh, _mp_policy(precision.blocks))
     for block in chunk.blocks:
-        materialize(block)
         block.register_forward_hook(_copy_output)
-        fully_shard(block, mesh=mesh.axis("shard"), mp_policy=_mp_policy(precision.blocks), ignored_params=replicated)
-    materialize(chunk.root)
-    fully_shard(chunk.root, mesh=mesh.axis("shard"), mp_policy=_mp_policy(precision.rest), ignored_params=replicated)
+        _shard_and_load(block, mesh.axis("shard"), mp_policy=_mp_policy(precision.blocks), ignored_params=replicated)
+    _shard_and_load(chunk.root, mesh.axis("shard"), mp_policy=_mp_policy(precision.rest), ignored_params=replicated)
     return replicated
+
+
+def _shard_experts(model: nn.Module, names: Iterable[str], mesh: Mesh, policy: MixedPrecisionPolicy) -> None:
+    """Apply FSDP to experts, over the ranks that hold the same ones. Call this before sharding their parents.
+
+    Args:
+        model: The full model, or a stage that holds only some of the named modules.
+    """
+    degrees, modules = mesh.degrees, dict(model.named_modules())
+    for name in names if degrees.shard > 1 else ():
+        if name in modules:
+            sharded = _shard_and_load(modules[name], mesh.axis("expert_shard"), mp_policy=policy)
+            sharded.set_gradient_divide_factor(float(degrees.shard))  # experts see the samples of all shard ranks
+            if degrees.shard * degrees.tensor > degrees.expert:
+                sharded.set_force_sum_reduction_for_comms(True)  # Gloo cannot scale by a custom factor
+
+
+def _shard_and_load(module: nn.Module, mesh: DeviceMesh, **options: Any) -> FSDPModule:
+    """Apply `fully_shard`. Deferred matrices are sharded on the meta device, and then only this rank's rows load."""
+    sources: dict[str, torch.Tensor] = {}
+    for name, parameter in module.named_parameters():
+        local = local_tensor(parameter)
+        if isinstance(local, DeferredTensor) and local.dim() > 1:
+            sources[name] = local.detach()
+            _replace_local_tensor(parameter, torch.empty(local.shape, dtype=local.dtype, device="meta"))
+    materialize(module)
+    sharded: Any = fully_shard(module, mesh=mesh, **options)
+
+    for name, source in sources.items():
+        parameter = module.get_parameter(name)
+        start = mesh.get_local_rank() * math.ceil(len(source) / mesh.size())  # FSDP divides rows as `chunk` does.
+        rows = source[start : start + len(local_tensor(parameter))]
+        _replace_local_tensor(parameter, load_copy(rows, torch.device(mesh.device_type)).contiguous())
+    if sources:
+        adopt_replaced_shards(module)
+    return sharded
+
+
+def _replace_local_tensor(parameter: torch.Tensor, values: torch.Tensor) -> None:
+    replace_data(parameter, dtensor_like(values, parameter) if isinstance(parameter, DTensor) else values)
 
 
 def average_gradients(parameters: Iterable[nn.Parameter], group: dist.ProcessGroup) -> None:

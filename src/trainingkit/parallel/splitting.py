@@ -5,13 +5,15 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
 from trainingkit.cluster.messages import broadcast_json
-from trainingkit.models.deferred import DeferredTensor
+from trainingkit.core.errors import ConfigError
+from trainingkit.models.deferred import DeferredTensor, has_regions
 from trainingkit.models.parameters import describe_model
 from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.optim.matrix_layout import hidden_matrices
@@ -36,7 +38,7 @@ from trainingkit.parallel.tied_rows import TiedRows, can_lend_rows
 from trainingkit.precision.policies import hidden_linear_layers
 
 CHECK_TOKENS = 64
-"""The length of the excerpt on which the cuts of a pretrained language model are checked."""
+"""The length of the excerpt on which the cuts of a language model with deferred weights are checked."""
 
 
 class Chunk(NamedTuple):
@@ -136,10 +138,14 @@ def split_model(
     )
     assert outline is not None
     starts = [part.start for part in stages.ranges[1:]]
-    has_side_paths = check_cuts(model, outline, starts, sample, loss)
+    stage_indices = stages.by_rank[mesh.coordinate("pipeline")]
+    own_starts = [stages.ranges[number].start for number in stage_indices if number]
+    has_side_paths = _check_cuts_together(partial(check_cuts, model, outline, starts, sample, loss), own_starts, mesh)
+    # A long sample would take a large model minutes. The counts affect rounding, so other models keep the whole sample.
+    counted = _excerpt(sample) if has_regions(model) else sample
     with stand_in_weights(model):
-        traced = trace_loss(model, outline, lambda: loss(model(**_without_router_loss(model, outline, sample))))
-    counts = [weigh(sample), denominator(traced, sample) if denominator else 0.0]
+        traced = trace_loss(model, outline, lambda: loss(model(**_without_router_loss(model, outline, counted))))
+    counts = [weigh(counted), denominator(traced, counted) if denominator else 0.0]
     labels, terms = broadcast_json(counts, torch.distributed.group.WORLD)
     hidden = {id(parameter) for parameter in hidden_matrices(model)}
     hidden_names = {name for name, parameter in model.named_parameters() if id(parameter) in hidden}
@@ -147,7 +153,6 @@ def split_model(
 
     is_unsharded = mesh.degrees.shard == mesh.degrees.tensor == 1
     lends_rows = tied_rows and is_unsharded and "input_ids" in sample and can_lend_rows(model, outline)
-    stage_indices = stages.by_rank[mesh.coordinate("pipeline")]
     local_stages, experts = {}, []
     for number, each in zip(stage_indices, [*(copy.deepcopy(model) for _ in stage_indices[1:]), model], strict=True):
         experts = apply_parallel_plans(each, mesh)
@@ -175,10 +180,15 @@ def check_cuts(
     starts: Sequence[int],
     sample: Mapping[str, Any],
     loss: Callable[[Any], torch.Tensor],
+    *,
+    tried: Sequence[int] | None = None,
 ) -> bool:
     """Check that pipeline stages can begin at the blocks `starts`, and return the result of `check_side_paths`.
 
     This reads no deferred weights and needs no other rank.
+
+    Args:
+        tried: The cuts that are tried with a forward pass each. By default, all are.
 
     Raises:
         ConfigError: If the model cannot be cut there.
@@ -186,8 +196,19 @@ def check_cuts(
     is_deferred = any(isinstance(each, DeferredTensor) for each in model.parameters())
     inputs = _without_router_loss(model, outline, _excerpt(sample) if is_deferred else sample)
     with stand_in_weights(model):
-        check_pipeline_cuts(model, outline, starts, lambda: loss(model(**inputs)))
+        check_pipeline_cuts(model, outline, starts if tried is None else tried, lambda: loss(model(**inputs)))
         return check_side_paths(model, outline, starts, lambda: loss(model(**inputs)))
+
+
+def _check_cuts_together(check: Callable[..., bool], own_starts: Sequence[int], mesh: Mesh) -> bool:
+    """Run `check_cuts` on all stages, each of which tries only its own cuts, so that the cost stays constant."""
+    try:
+        has_side_paths = check(tried=own_starts)
+    except ConfigError:
+        has_side_paths = None
+    if mesh.sum_number(float(has_side_paths is None), "pipeline"):
+        return check()  # Every stage raises the same error.
+    return bool(has_side_paths)
 
 
 def _without_router_loss(model: nn.Module, outline: ModelOutline, sample: Mapping[str, Any]) -> Mapping[str, Any]:

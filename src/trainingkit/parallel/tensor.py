@@ -7,19 +7,16 @@ functions of `transformers.distributed`, whose use is confined to this file.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from trainingkit.compat.transformers import parallel_plans
 from trainingkit.compat.versions import PARALLEL_PLANS
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
-from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
 
 SHARED_NORM_STYLE = "replicated_with_grad_allreduce"
@@ -143,19 +140,3 @@ def check_heads(config: Any, tensor: int) -> None:
                 expected=f"a divisor of {heads}",
                 next_step=f"Set parallel.tensor = {math.gcd(heads, tensor)}, and use parallel.shard for the rest.",
             )
-
-
-def shard_experts(model: nn.Module, names: Iterable[str], mesh: Mesh, policy: MixedPrecisionPolicy) -> None:
-    """Apply FSDP to experts, over the ranks that hold the same ones. Call this before sharding their parents.
-
-    Args:
-        model: The full model, or a stage that holds only some of the named modules.
-    """
-    degrees, modules = mesh.degrees, dict(model.named_modules())
-    for name in names if degrees.shard > 1 else ():
-        if name in modules:
-            materialize(modules[name])
-            sharded = fully_shard(modules[name], mesh=mesh.axis("expert_shard"), mp_policy=policy)
-            sharded.set_gradient_divide_factor(float(degrees.shard))  # experts see the samples of all shard ranks
-            if degrees.shard * degrees.tensor > degrees.expert:
-                sharded.set_force_sum_reduction_for_comms(True)  # Gloo cannot scale by a custom factor

@@ -23,7 +23,7 @@ from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.recipe import Recipe, inherited_settings, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core import outcome, toml
-from trainingkit.core.errors import ConfigError, ModelError
+from trainingkit.core.errors import CheckpointError, ConfigError, ModelError
 from trainingkit.core.files import check_local_path, user_path
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
@@ -32,11 +32,13 @@ from trainingkit.core.units import format_names
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import HostLoader, Loader
+from trainingkit.models.deferred import has_regions
 from trainingkit.models.parameters import describe_model
+from trainingkit.models.proxy_weights import skip_random_draws
 from trainingkit.models.quiet_loading import NEW_TENSORS, without_tensor_notices
 from trainingkit.models.token_rows import describe_token_rows
 from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS
-from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
+from trainingkit.recovery.layout import PUBLISHED, list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.balance.deal import MicroBatchLimit
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.global_loader import GlobalLoader
@@ -213,6 +215,7 @@ class Trainer:
         recipe = with_total_steps(recipe, corpus.info, session)
         with building_stage(recipe, session):
             model = _build_model(recipe, corpus, session.run)
+        skips_draws = _skip_draws_on_resume(model, recipe, session)
         finetuning = _describe_finetuning(recipe, model)
         ineffective = ineffective_settings(recipe, model)
         model_notes = describe_token_rows(model, corpus.preprocessor)
@@ -250,6 +253,8 @@ class Trainer:
             stop=stop,
             callbacks=callbacks,
         )
+        if skips_draws:
+            _require_resumed(kit)
         if kit.session.disks.is_leader:
             save_preprocessing(kit.session.run, corpus)
         if finetuning is not None:
@@ -299,6 +304,28 @@ def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
         if recipe.freezes_weights or not resumable:
             raise
         return recipe.build_model(corpus.info, weights=False, deferred=True)
+
+
+def _skip_draws_on_resume(model: nn.Module, recipe: Recipe, session: Session) -> bool:
+    """Replace deferred random weights with stand-ins if a snapshot will overwrite all of them, and return whether."""
+    if recipe.freezes_weights or session.is_elastic or not session.disks.shared:
+        return False  # Such a rank may keep its frozen weights, or start from the state of another host.
+    # One published snapshot suffices, because a run whose snapshots are all damaged does not start.
+    steps = [each.step for each in list_snapshot_folders(session.run.snapshots) if each.kind == PUBLISHED]
+    if not steps or min(steps) == 0 or not has_regions(model):
+        return False
+    skip_random_draws(model)
+    return True
+
+
+def _require_resumed(kit: Kit) -> None:
+    if kit.step_number == 0:
+        raise CheckpointError(
+            "The run's snapshots were deleted while it was resuming.",
+            field="run.folder",
+            found=f"no snapshot in {kit.session.run.snapshots}",
+            next_step="Restore the snapshots, or start the run again.",
+        )
 
 
 def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, samples: int | None) -> dict[str, float]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
@@ -42,7 +42,7 @@ from trainingkit.models.model_folder import (
     weight_files,
 )
 from trainingkit.models.quiet_loading import NEW_TENSORS, TENSOR_NOTICE, without_load_report, without_progress_bars
-from trainingkit.models.registry import MODELS, ModelSection
+from trainingkit.models.registry import INIT_DESCRIPTION, MODELS, Initialization, ModelSection
 
 if TYPE_CHECKING:
     from torch import nn
@@ -56,7 +56,7 @@ DEQUANTIZED_METHODS = ("mxfp4", "fp8")
 class HfSection(ModelSection):
     """Settings of a transformers model."""
 
-    OLDER_DEFAULTS: ClassVar = {"whole_checkpoint": False, "balance_experts": False}
+    OLDER_DEFAULTS: ClassVar = {"whole_checkpoint": False, "balance_experts": False, "init": "eager"}
 
     path: Path = Field(strict=False, description="folder with config.json, or a Hub name (OWNER/NAME)")
     config: str | None = Field(default=None, description="the text of a config.json, in place of `path`")
@@ -76,6 +76,7 @@ class HfSection(ModelSection):
         description="for text data, load a vision-language model with its own class and train only its language model",
     )
     balance_experts: bool = Field(default=True, description="with `from_scratch`: add the experts' load-balancing loss")
+    init: Initialization = Field(default="auto", description=INIT_DESCRIPTION)
     _omits_weights: bool = PrivateAttr(default=False)
 
     @model_validator(mode="before")
@@ -108,7 +109,7 @@ class HfSection(ModelSection):
         return self._build(info, deferred=False)
 
     def build_deferred(self, info: DataInfo, *, weights: bool) -> nn.Module:
-        """Build the model without reading its pretrained matrices."""
+        """Build the model without reading its pretrained matrices, or drawing those that `init` defers."""
         from trainingkit.models.deferred import build_with_placeholders
 
         if weights:
@@ -116,7 +117,18 @@ class HfSection(ModelSection):
             return self._build(info, deferred=True)
         return build_with_placeholders(lambda: self.without_weights().build(info))
 
+    def defers_random_weights(self, info: DataInfo) -> bool:
+        """Return whether there are no pretrained weights, and a rank draws only its part of the random ones."""
+        from trainingkit.models.initialization import defers_random
+
+        if self.is_pretrained():
+            return False
+        config = self._build_config(info)
+        return defers_random(_constructor(self._model_class(info, config), config), self.init)
+
     def _build(self, info: DataInfo, *, deferred: bool) -> nn.Module:
+        from trainingkit.models.deferred import materialize
+        from trainingkit.models.initialization import build_random
         from trainingkit.models.token_rows import add_token_rows
 
         config = self._build_config(info)
@@ -127,7 +139,10 @@ class HfSection(ModelSection):
             if loaded:
                 model, new_tensors = self._load(loader, config, info, absent, deferred=deferred)
             else:
-                model, new_tensors = _from_config(loader, config).float(), []
+                model = build_random(_constructor(loader, config), self.init).float()
+                new_tensors = []
+                if not deferred:
+                    materialize(model)
             add_token_rows(model, info, has_weights=loaded)
         if not self.from_scratch and not loaded:
             LOG.warning("%s", self.notes()[0])
@@ -166,18 +181,28 @@ class HfSection(ModelSection):
         return (f"{self.path} has no weights: the model is randomly initialized.",)
 
     def training_warnings(self, info: DataInfo) -> tuple[str, ...]:
-        """Also warn if a new mixture of experts cannot be balanced."""
+        """Also warn if `init` has no effect, or if a new mixture of experts cannot be balanced."""
+        return (*self.notes(), *self._init_warnings(info), *self._balance_warnings(info))
+
+    def _init_warnings(self, info: DataInfo) -> tuple[str, ...]:
+        if self.init != "deferred" or self.defers_random_weights(info):
+            return ()
+        if self.is_pretrained():
+            return ("model.init has no effect on a pretrained model.",)
+        return ("model.init has no effect: this model's initializers need whole matrices, so every rank builds it.",)
+
+    def _balance_warnings(self, info: DataInfo) -> tuple[str, ...]:
         import torch
 
         if not (self.from_scratch and self.balance_experts and "expert" in str(config := self._build_config(info))):
-            return self.notes()
+            return ()
         with torch.device("meta"), self._translate_build_errors():
             warning = balance_experts(_from_config(self._model_class(info, config), config))
         return (warning,) if warning else ()
 
     def without_weights(self) -> HfSection:
         """Return settings that build the same architecture with random weights."""
-        section = self.model_copy(update={"from_scratch": True})
+        section = self.model_copy(update={"from_scratch": True, "init": "eager"})
         section._omits_weights = self._omits_weights or not self.from_scratch
         return section
 
@@ -522,6 +547,11 @@ def _from_pretrained(
     for file in absent:
         file.download()
     return loader.from_pretrained(folder, config=config, output_loading_info=True, trust_remote_code=False, **options)
+
+
+def _constructor(loader: Any, config: Any) -> Callable[[], nn.Module]:
+    """Return a function that builds a random model. transformers modifies the configuration, so each call copies it."""
+    return lambda: _from_config(loader, copy.deepcopy(config))
 
 
 def _from_config(loader: Any, config: Any) -> nn.Module:

@@ -7,14 +7,15 @@ head add V d each, and the final norm adds d.
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from pydantic import Field, model_validator
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
-from trainingkit.models.registry import MODELS, ModelSection
+from trainingkit.models.registry import INIT_DESCRIPTION, MODELS, Initialization, ModelSection
 
 if TYPE_CHECKING:
     from torch import nn
@@ -24,12 +25,15 @@ if TYPE_CHECKING:
 class LlamaSection(ModelSection):
     """Settings of the decoder."""
 
+    OLDER_DEFAULTS: ClassVar = {"init": "eager"}
+
     layers: int = Field(default=6, ge=1, description="number of blocks")
     hidden: int = Field(default=256, ge=8, description="width d")
     feed_forward: int = Field(default=704, ge=8, description="width f of the feed-forward part")
     heads: int = Field(default=4, ge=1, description="attention heads")
     kv_heads: int = Field(default=4, ge=1, description="key / value heads (fewer: grouped-query attention)")
     tie_embeddings: bool = Field(default=False, description="use the embedding as head")
+    init: Initialization = Field(default="auto", description=INIT_DESCRIPTION)
 
     @model_validator(mode="after")
     def _check_head_counts(self) -> LlamaSection:
@@ -46,6 +50,31 @@ class LlamaSection(ModelSection):
 
     def build(self, info: DataInfo) -> nn.Module:
         """Build the decoder for the data's vocabulary and sequence length."""
+        from trainingkit.models.deferred import materialize
+
+        model = self.build_deferred(info, weights=True)
+        materialize(model)
+        return model
+
+    def build_deferred(self, info: DataInfo, *, weights: bool) -> nn.Module:
+        """Build the model without drawing its matrices, unless they are needed and `init` is eager."""
+        from trainingkit.models.deferred import build_with_placeholders
+        from trainingkit.models.initialization import build_random
+
+        construct = partial(self._construct, info)
+        return build_random(construct, self.init) if weights else build_with_placeholders(construct)
+
+    def defers_random_weights(self, info: DataInfo) -> bool:
+        """Return whether a rank draws only its part of the weights."""
+        from trainingkit.models.initialization import defers_random
+
+        return defers_random(partial(self._construct, info), self.init)
+
+    def without_weights(self) -> LlamaSection:
+        """Return settings that only run the constructor, so that it can create meta or fake tensors."""
+        return self.model_copy(update={"init": "eager"})
+
+    def _construct(self, info: DataInfo) -> nn.Module:
         from transformers import LlamaConfig, LlamaForCausalLM
 
         vocab_size, seq_len = _require_token_data(info)
@@ -63,12 +92,6 @@ class LlamaSection(ModelSection):
             eos_token_id=None,
         )
         return LlamaForCausalLM(config)
-
-    def build_deferred(self, info: DataInfo, *, weights: bool) -> nn.Module:
-        """Build the model, with placeholders unless `weights` is set. Random initialization cannot be deferred."""
-        from trainingkit.models.deferred import build_with_placeholders
-
-        return self.build(info) if weights else build_with_placeholders(lambda: self.build(info))
 
     def parameter_count(self, info: DataInfo) -> int | None:
         """Count the parameters with the formula in the module docstring."""

@@ -22,7 +22,8 @@ from trainingkit.cluster.contention import sleeping_waits
 from trainingkit.compat.tensors import tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE
-from trainingkit.models.deferred import materialize
+from trainingkit.models.deferred import has_regions, materialize
+from trainingkit.models.proxy_weights import skip_random_draws, stand_in_weights
 from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model, preserve_buffers
 from trainingkit.precision.compute import ComputePrecision
@@ -152,7 +153,8 @@ class FirstBlock(FirstBatch):
     @functools.cached_property
     def _block(self) -> nn.Module:
         block = copy.deepcopy(self.blocks[0])
-        materialize(block)
+        skip_random_draws(block)
+        materialize(block, self.session.device)
         return block.to(self.session.device)
 
     @property
@@ -185,6 +187,8 @@ class FirstBlock(FirstBatch):
             self._preserve_rng_and_buffers(),
             contextlib.suppress(_ReachedBlock),
         ):
+            if has_regions(self.model):  # Looking up a few tokens would draw the whole embedding.
+                stack.enter_context(stand_in_weights(self.model))
             stack.callback(disable_kv_cache(self.model))
             stack.enter_context(self.blocks[0].register_forward_pre_hook(capture, with_kwargs=True))
             stack.enter_context(weights_in_fp32(self.model, skip=self.blocks))
