@@ -129,3 +129,17 @@ def test_commands_read_a_bounded_part_of_a_cluster_run(tmp_path: Path) -> None:
     assert calls < 5_000_000 and status_bytes < 4 * size and page_bytes < 10 * size
     assert "This run is large, so it is sampled." in page and "1 024 workers, 100 000 steps" in page
     assert len(page) < 1_000_000
+
+
+def test_utilization_covers_all_ranks_and_skips_the_first_step(tmp_path: Path) -> None:
+    machine = {"gpu": "H100", "gpu_bytes": 80e9, "peak_tflops": 1000.0}
+    records: dict[int, list[Record]] = {}
+    for rank in range(RANKS):
+        work = {"flops": 0.6 * 100e12 * (1 + rank), "peak_gpu_bytes": (50 + rank) * 10**9}
+        steps = [runs.step(number, step_s=60.0 if number == 1 else 0.6, **work) for number in range(1, 30)]
+        records[rank] = [runs.start(rank, RANKS, machine=machine), *steps]
+    run = runs.make_run(tmp_path, records)
+    for limits in (SMALL, UNLIMITED):
+        page = render(read_run(run, limits), live=True)
+        assert "35.0 % <small>MFU" in page and "1 667 tokens per second and 350 TFLOP/s" in page
+        assert "Peak GPU memory: 55 GB of 80 GB, on rank 5." in page

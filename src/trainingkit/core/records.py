@@ -74,6 +74,8 @@ class StepRecord:
         computed_tokens, real_tokens: The tokens that a pipeline computed, and those of its samples without padding.
         committed: False when the step was aborted, with `reason`.
         branch: As in `StartRecord`.
+        flops: This rank's model FLOPs, or None if they are unknown.
+        peak_gpu_bytes: The most memory that tensors have taken on its GPU in this attempt.
     """
 
     attempt: int
@@ -92,6 +94,8 @@ class StepRecord:
     branch: str = ""
     computed_tokens: int = 0
     real_tokens: int = 0
+    flops: float | None = None
+    peak_gpu_bytes: int = 0
 
 
 @dataclass(frozen=True)

@@ -122,8 +122,16 @@ def keep_host_values(copy: Tensor, source: Tensor) -> None:
 
 def host_values(tensor: Tensor) -> Tensor:
     """Return a tensor's values on the host. This synchronizes unless `keep_host_values` cached the current ones."""
+    values = known_host_values(tensor)
+    return tensor.cpu() if values is None else values
+
+
+def known_host_values(tensor: Tensor) -> Tensor | None:
+    """Return a tensor's values if they are on the host already, and otherwise None. This never synchronizes."""
+    if tensor.is_cpu:
+        return tensor
     values, kept_version = getattr(tensor, _HOST_VALUES, (None, None))
-    return tensor.cpu() if values is None or kept_version != version(tensor) else values
+    return None if values is None or kept_version != version(tensor) else values
 
 
 class HostCopy:

@@ -35,6 +35,7 @@ from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.parallel.stage_planning import SCHEDULES, plan_stages
 from trainingkit.parallel.tensor import apply_parallel_plans
 from trainingkit.parallel.tied_rows import TiedRows, can_lend_rows
+from trainingkit.planner.models.training_flops import count_training_flops
 from trainingkit.precision.policies import hidden_linear_layers
 
 CHECK_TOKENS = 64
@@ -116,6 +117,8 @@ def split_model(
     first_names: dict[nn.Parameter, str] = {}
     names = {name: first_names.setdefault(p, name) for name, p in model.named_parameters(remove_duplicate=False)}
     embedding_and_head, summary, outline = embedding_and_head_names(model), describe_model(model), outline_model(model)
+    if flops := count_training_flops(model, summary["parameters"]):  # This needs the whole model.
+        summary["flops"] = {name: value for name, value in vars(flops).items() if value}
 
     def chunk(root: nn.Module, inner: nn.Module) -> Chunk:
         return Chunk(root, inner, [block for block in model_blocks(inner, outline) if count_parameters(block)])

@@ -1,7 +1,7 @@
 """The summary cards at the top of the report.
 
 Every report shows the loss, the time per phase and the configuration. Several ranks add the slowest rank, several hosts
-the speedup, `watch` the current state, and a price the cost.
+the speedup, a GPU or known FLOPs the utilization, `watch` the current state, and a price the cost.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from trainingkit.core.records import SPEED_EVENT
-from trainingkit.core.units import format_count, format_names, format_seconds
+from trainingkit.core.units import format_bytes, format_count, format_names, format_seconds
 from trainingkit.report import sentences, summary
 from trainingkit.report.figures import phase_color
 from trainingkit.report.rundata import MAX_NAMES, RunData
 from trainingkit.report.sentences import plural
 from trainingkit.report.slow_machine import slow_machine, slow_stage
 from trainingkit.report.steptable import StepTable
+from trainingkit.report.utilization import Utilization, measure_utilization
 
 RECENT_CHANGES = 3
 
@@ -52,9 +53,11 @@ def headline_cards(run: RunData, table: StepTable, comparison: summary.Compariso
     """Return the summary cards in display order."""
     shares = summary.time_shares(run, table)
     speedup = _speedup_card(run)
+    utilization = measure_utilization(run)
     return [
         _loss_card(run, table),
         *([speedup] if speedup else []),
+        *([_utilization_card(utilization, throughput_unit(run))] if utilization else []),
         _time_card(shares, summary.snapshot_cost(run)),
         *([] if run.is_single_process else [_rank_card(run, comparison)]),
         _run_card(run, table),
@@ -83,6 +86,33 @@ def _speedup_card(run: RunData) -> Card | None:
         "This is estimated from its compute time in this run. It is too high if the hosts share CPU cores or a GPU.",
     )
     return Card("Did more hosts help?", f"{gain}x", text, unit="the speed of the fastest host alone (estimate)")
+
+
+def throughput_unit(run: RunData) -> str:
+    """Return what the run's throughput counts."""
+    return "samples" if run.last_start and run.last_start.data.get("task") == "images" else "tokens"
+
+
+def _utilization_card(use: Utilization, unit: str) -> Card:
+    device = "GPU" if use.is_gpu else "worker"
+    tokens = f"{use.tokens_per_s:,.0f}".replace(",", " ") if use.tokens_per_s >= 100 else f"{use.tokens_per_s:.3g}"
+    rates = f"{tokens} {unit} per second"
+    figure, figure_unit = tokens, f"{unit} per second and {device}"
+    if use.flops_per_s is not None:
+        tflops = _format_tflops(use.flops_per_s / 1e12)
+        rates += f" and {tflops} TFLOP/s"
+        figure, figure_unit = tflops, f"TFLOP/s per {device}"
+    text = [f"Over the last {plural(use.steps, 'step')}, a {device} averaged {rates}."]
+    if use.mfu is not None:
+        figure, figure_unit = f"{100 * use.mfu:.1f} %", "MFU"
+    if use.peak_bytes:
+        capacity = f" of {format_bytes(use.capacity_bytes)}" if use.capacity_bytes else ""
+        text.append(f"Peak GPU memory: {format_bytes(use.peak_bytes)}{capacity}, on rank {use.peak_rank}.")
+    return Card(f"How well were the {device}s used?", figure, tuple(text), unit=figure_unit)
+
+
+def _format_tflops(tflops: float) -> str:
+    return f"{tflops:.0f}" if tflops >= 100 else np.format_float_positional(tflops, 3, fractional=False, trim="-")
 
 
 def _time_card(shares: summary.TimeShares | None, snapshots: summary.SnapshotCost) -> Card:

@@ -319,6 +319,7 @@ def _has_valid_types(record: Record) -> bool:
     if isinstance(record, StepRecord):
         tables = [record.phases, record.hidden]
         numbers += [record.step, record.tokens, record.wire_bytes, record.step_s]
+        numbers += [record.flops or 0, record.peak_gpu_bytes]
         numbers += [v for table in tables if isinstance(table, dict) for v in table.values()]
     elif isinstance(record, EvalRecord):
         tables = [record.metrics]

@@ -21,7 +21,7 @@ from trainingkit.core.errors import RunFolderError, TrainingKitError
 from trainingkit.core.files import check_local_path, short_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report import figures, hosts, sentences, steptable, summary, tables
-from trainingkit.report.cards import cost_card, headline_cards, state_card
+from trainingkit.report.cards import cost_card, headline_cards, state_card, throughput_unit
 from trainingkit.report.figures import Figure
 from trainingkit.report.rundata import RunData, read_run
 from trainingkit.report.steptable import StepTable
@@ -84,7 +84,7 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
     if live:
         cards.append(state_card(run, table))
     if price_per_hour is not None:
-        cards.append(cost_card(run, table, price_per_hour, _throughput_unit(run)))
+        cards.append(cost_card(run, table, price_per_hour, throughput_unit(run)))
     return render_template(
         "page.html",
         plots,
@@ -130,7 +130,7 @@ def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) 
     return [
         figures.loss_against_step(run, table),
         figures.loss_against_time(run, table),
-        *([] if run.job else [figures.tokens_per_second(table, word=_throughput_unit(run))]),
+        *([] if run.job else [figures.tokens_per_second(table, word=throughput_unit(run))]),
         *([figures.bytes_per_step(table, _ddp_bytes(run))] if _has_traffic(run) else []),
         figures.phases_over_steps(table),
         *([] if run.is_single_process else [figures.phases_per_rank(comparison)]),
@@ -141,10 +141,6 @@ def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) 
 def _has_traffic(run: RunData) -> bool:
     """Return whether traffic was measured. `launch` does not count what a script exchanges itself."""
     return "sent" in run.job.summary if run.job else not run.is_single_process
-
-
-def _throughput_unit(run: RunData) -> str:
-    return "samples" if run.last_start and run.last_start.data.get("task") == "images" else "tokens"
 
 
 def _ddp_bytes(run: RunData) -> dict[str, float]:

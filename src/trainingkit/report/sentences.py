@@ -26,6 +26,8 @@ GLOSSARY: dict[str, str] = {
     "hidden work": "Encode, wire and decode time that overlapped with backward and so did not lengthen the step.",
     "between steps": "Evaluation, one full pass of Python's garbage collector early on, and your own code "
     "between two epochs.",
+    "MFU": "Model FLOPs utilization: the matmul FLOPs of forward and backward per second, without padding and "
+    "recomputation, as a share of the GPU's dense 16-bit peak.",
     "own work": "A rank's step time excluding stall. The rank with the highest value limits the speed.",
     "rank": "One worker process. All ranks take each step together, on different samples.",
 }

@@ -32,13 +32,14 @@ from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.stateful import Stateful
+from trainingkit.device import is_gpu
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.sync.contract import NULL_CONTEXT
 from trainingkit.sync.loop_contract import ATTACH
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks, is_user_code
 from trainingkit.trainer.callbacks.progress import Progress
-from trainingkit.trainer.callbacks.recording import Recorder, Timelines, Tracking, start_record
+from trainingkit.trainer.callbacks.recording import Recorder, Timelines, Tracking, describe_gpu, start_record
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.loop.accumulation import GradientSource
 from trainingkit.trainer.loop.build import build_state
@@ -152,7 +153,9 @@ class Kit:
             Recorder(session.run, lambda: start_record(state, loop.session, loop.runtime.sync), on_error),
             Timelines(state, session.run, session.device, on_error),
         ]
-        trackers = [Tracking()] if state.config.trackers else []
+        trackers: list[Callback] = []
+        if state.config.trackers:
+            trackers.append(Tracking(describe_gpu(session.device, state.local_model) if is_gpu(session.device) else {}))
         with preserved_random_state() if state.step else contextlib.nullcontext():
             for callback in (self._progress, *builtin, *trackers, *callbacks):
                 self._events.add(callback, self.keep)

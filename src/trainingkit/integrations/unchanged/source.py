@@ -250,9 +250,24 @@ class TrainerSource:
         has_only_bad_losses = bool(self.results) and not finite
         loss = math.nan if has_only_bad_losses else sum(finite) / share
         self._accumulator.add_mean(loss, float(samples), tokens, in_fp16=self._trainer.args.fp16)
+        self._accumulator.totals.flops = self._count_flops()
         if self._accumulator.kind.is_hidden:  # It sends the gradient as it is before clipping.
             self._on_own_gradient()
         return True
+
+    def _count_flops(self) -> float:
+        """Return the model FLOPs of this worker's samples, or NaN if they are unknown."""
+        counter = self._kit.loop.state.flops
+        if counter is None:
+            return math.nan
+        flops = 0.0
+        for part in self._plan.parts:
+            samples = self._plan.micro_batches[part.number]
+            rows = counter.count_rows(samples.batch.inputs)
+            if rows is None or len(rows) != samples.size:
+                return math.nan
+            flops += sum(rows[index] for index in part.indices)
+        return flops
 
     def confirm(self) -> bool:
         """Return whether the step may be applied, given the reports that were sent beside its exchange."""

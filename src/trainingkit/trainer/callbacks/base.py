@@ -44,6 +44,8 @@ class StepMetrics:
         local_loss: The mean loss over this rank's samples.
         local_tokens: This rank's share of `tokens`.
         skip_reason: Why the update was skipped, or None if it was applied.
+        flops: This rank's model FLOPs, without padding and recomputation, or None if they are unknown.
+        peak_gpu_bytes: The most memory that tensors have taken on this rank's GPU so far, or 0 on a CPU.
     """
 
     step: int
@@ -62,6 +64,8 @@ class StepMetrics:
     stage_bytes: int = 0
     computed_tokens: int = 0
     real_tokens: int = 0
+    flops: float | None = None
+    peak_gpu_bytes: int = 0
 
 
 class RunContext(Protocol):

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
 from trainingkit.cluster.machine import describe_machine, describe_versions
 from trainingkit.compat.parallel import local_bytes
@@ -39,9 +40,10 @@ from trainingkit.core.records import (
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import choose
 from trainingkit.core.timeline import Span, Timeline
-from trainingkit.device import gpu_name, peak_allocated_bytes, total_bytes
+from trainingkit.device import gpu_name, is_gpu, peak_allocated_bytes, total_bytes
 from trainingkit.models.parameters import describe_model
 from trainingkit.parallel.pipeline import Pipeline
+from trainingkit.planner.cluster.catalog import find_gpu
 from trainingkit.sync.contract import Sync
 from trainingkit.trackers import TRACKERS, BackgroundTracker, Point, TrackedRun
 from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, StepMetrics
@@ -103,6 +105,8 @@ class Recorder(Callback):
                 computed_tokens=metrics.computed_tokens,
                 real_tokens=metrics.real_tokens,
                 branch=self._start.branch,
+                flops=metrics.flops,
+                peak_gpu_bytes=metrics.peak_gpu_bytes,
             )
         )
 
@@ -144,7 +148,7 @@ def start_record(state: TrainState, session: Session, sync: Sync) -> StartRecord
     machine, parallel = describe_machine(), state.parallel
     machine["local_rank"] = session.place.local_rank
     if session.device.type == "cuda":
-        machine |= {"gpu": gpu_name(session.device), "gpu_bytes": total_bytes(session.device)}
+        machine |= describe_gpu(session.device, state.local_model)
     stages = {}
     if parallel is not None and parallel.stages:
         stages = {**parallel.stages.to_table(), "place": parallel.mesh.coordinate("pipeline")}
@@ -167,6 +171,19 @@ def start_record(state: TrainState, session: Session, sync: Sync) -> StartRecord
         stages=stages,
         disks=len(session.disks.leaders),
     )
+
+
+def describe_gpu(device: torch.device, model: nn.Module) -> dict[str, Any]:
+    """Return the GPU's name and memory, and its dense 16-bit peak if the planner's catalog has it.
+
+    `gpus` is present if a script has spread this rank's model over several GPUs.
+    """
+    name = gpu_name(device)
+    description: dict[str, Any] = {"gpu": name, "gpu_bytes": total_bytes(device)}
+    if gpu := find_gpu(name):
+        description["peak_tflops"] = max(gpu.peak_rate("bf16"), gpu.peak_rate("fp16")) / 1e12
+    gpus = len({parameter.device for parameter in model.parameters() if is_gpu(parameter.device)})
+    return description | ({"gpus": gpus} if gpus > 1 else {})
 
 
 class Timelines(Callback):
@@ -237,9 +254,14 @@ class Timelines(Callback):
 
 
 class Tracking(Callback):
-    """Sends step metrics, evaluations and `kit.log` values from rank 0 to each configured tracker."""
+    """Sends step metrics, evaluations and `kit.log` values from rank 0 to each configured tracker.
 
-    def __init__(self) -> None:
+    Args:
+        gpu: The result of `describe_gpu`, which is empty on a CPU.
+    """
+
+    def __init__(self, gpu: Mapping[str, Any] | None = None) -> None:
+        self._gpu = gpu or {}
         self._run_id: str | None = None
         self._is_open = False
         self._trackers: list[tuple[str, BackgroundTracker]] = []
@@ -282,8 +304,22 @@ class Tracking(Callback):
             "network/wait_seconds": metrics.phases.get("stall", 0.0),
             "network/bytes_sent": float(metrics.wire_bytes),
         }
-        self._submit(metrics.step, values)
+        self._submit(metrics.step, values | self._utilization(metrics, kit.world_size))
         self._report_problems(kit)
+
+    def _utilization(self, metrics: StepMetrics, ranks: int) -> dict[str, float]:
+        """Return the figures per device that are known. Except for the tokens, they are those of this rank."""
+        if not metrics.seconds or "gpus" in self._gpu:
+            return {}
+        values = {"speed/tokens_per_second_per_device": metrics.tokens / metrics.seconds / ranks}
+        if metrics.flops is not None:
+            tflops = metrics.flops / metrics.seconds / 1e12
+            values["speed/tflops_per_device"] = tflops
+            if "peak_tflops" in self._gpu:
+                values["speed/mfu"] = tflops / self._gpu["peak_tflops"]
+        if metrics.peak_gpu_bytes:
+            values["memory/peak_gpu_bytes"] = float(metrics.peak_gpu_bytes)
+        return values
 
     def on_eval(self, kit: RunContext, result: EvalRecord) -> None:
         """Submit the validation metrics."""

@@ -78,6 +78,7 @@ class StepTotals:
     """What this rank has computed in the current step. The denominator of each mean loss is its weight in the step.
 
     Attributes:
+        flops: The model FLOPs, or NaN if those of a micro-batch are unknown.
         is_exchanged: Whether the last backward pass has already exchanged the gradients.
         in_fp16: Whether the source has applied fp16 autocast of its own.
         inputs: The micro-batches, if they are kept for a retry.
@@ -86,6 +87,7 @@ class StepTotals:
     losses: list[torch.Tensor] = field(default_factory=list)
     denominators: list[float] = field(default_factory=list)
     tokens: int | torch.Tensor = 0
+    flops: float = 0.0
     has_gradient: bool = False
     is_exchanged: bool = False
     in_fp16: bool = False

@@ -49,6 +49,7 @@ from trainingkit.trainer.loop.topology import journal_prevents_host_replicas, ma
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.data_position import DataPosition
+from trainingkit.trainer.state.flops import FlopCounter
 from trainingkit.trainer.state.lr_schedule import LrSchedule, wrap_scheduler
 from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
@@ -127,6 +128,7 @@ def build_state(
         balance=balance,
         clock=clock,
         driver=driver,
+        flops=FlopCounter.build(model, parallel),
     )
 
 

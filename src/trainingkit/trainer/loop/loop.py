@@ -24,6 +24,7 @@ from trainingkit.core.errors import CheckpointError, PeerLost, StepError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG
 from trainingkit.core.outcome import Outcome, write_failure
+from trainingkit.device import peak_allocated_bytes
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.trainer.balance.build import handle_straggler, record_split
@@ -567,7 +568,15 @@ class Loop:
             local_loss=result.loss,
             local_tokens=result.tokens if session.counts_samples else 0,
             skip_reason=result.reason,
+            flops=None if state.flops is None or math.isnan(attempt.flops) else attempt.flops,
+            peak_gpu_bytes=self._update_peak_gpu_bytes() if session.device.type == "cuda" else 0,
         )
+
+    def _update_peak_gpu_bytes(self) -> int:
+        """Return the highest peak so far. Fitting micro-batches into memory resets the allocator's own."""
+        state = self.state
+        state.peak_gpu_bytes = max(state.peak_gpu_bytes, peak_allocated_bytes(self.runtime.session.device))
+        return state.peak_gpu_bytes
 
     def _prints_current_loss(self, result: StepResult) -> bool:
         """Return whether a local or hidden step waits for its mean loss, instead of reporting the previous step's."""

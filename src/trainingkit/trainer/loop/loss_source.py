@@ -204,6 +204,8 @@ class LossSource:
                 raise StartOver
             loss = self._nan_loss()
         self._accumulator.add_weight(self._find_weight(loss, micro_batch), count_tokens_on_device(micro_batch.batch))
+        if self._state.flops is not None:
+            totals.flops += self._state.flops.count(micro_batch.batch)
         totals.has_gradient = totals.has_gradient or loss.requires_grad
         return loss
 

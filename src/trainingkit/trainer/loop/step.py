@@ -224,6 +224,7 @@ class StepEngine:
             own_norm=norm if own_norm is None else float(own_norm.wait()),
             denominators=totals.denominators,
             in_fp16=totals.in_fp16,
+            flops=totals.flops,
         )
         if state.spikes is not None and math.isfinite(norm) and not self._accumulator.kind.is_local:
             control = self.wait_for_control()

@@ -38,6 +38,7 @@ class Attempt:
         own_norm: The unscaled norm of this rank's gradient before the exchange, if `FaultGuard` needs it.
         denominators: The denominator of each micro-batch's mean loss.
         in_fp16: Whether a script has computed the gradient under its own fp16 autocast.
+        flops: As in `StepTotals`.
     """
 
     step: int
@@ -53,6 +54,7 @@ class Attempt:
     own_norm: float = 0.0
     denominators: Sequence[float] = ()
     in_fp16: bool = False
+    flops: float = 0.0
 
 
 @dataclass(slots=True)

@@ -32,6 +32,7 @@ from trainingkit.trainer.balance.balancer import LoadBalancer
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.data_position import DataPosition
+from trainingkit.trainer.state.flops import FlopCounter
 from trainingkit.trainer.state.lr_schedule import LrSchedule, RecipeSchedule
 from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
@@ -97,6 +98,7 @@ class TrainState:
         local_model: The module that holds this rank's parameters. Without model parallelism this is `model`.
         parallel: The model's placement on a device mesh, or None.
         bf16_updates: Steps the optimizer if the model has bf16 parameters.
+        flops: Counts the FLOPs of a batch, if the planner knows the model.
         kept: The objects given to `kit.keep`, and the callbacks that have a state.
         step: The number of completed optimizer steps, including those before a resume.
         start_step: The value of `step` when this loop started, or when its members last changed.
@@ -119,6 +121,7 @@ class TrainState:
         is_updating: Whether the model, the optimizer and the counters may belong to different steps at the moment.
         obstacles: What the ranks have agreed rules out local steps (`state/guard_driver.py`).
         reported_obstacle: The consequence of those that the user was last told, or "".
+        peak_gpu_bytes: The most GPU memory that tensors have taken in any step of this loop.
     """
 
     config: KitConfig
@@ -137,6 +140,7 @@ class TrainState:
     balance: LoadBalancer | Dealer
     clock: PhaseClock
     driver: Driver
+    flops: FlopCounter | None = None
     kept: ExtraState = field(default_factory=lambda: ExtraState(None))
     step: int = 0
     start_step: int = 0
@@ -159,6 +163,7 @@ class TrainState:
     is_updating: bool = False
     obstacles: set[Trait] = field(default_factory=set)
     reported_obstacle: str = ""
+    peak_gpu_bytes: int = 0
     job_clock: JobClock = field(default_factory=JobClock)
 
     def __post_init__(self) -> None:
