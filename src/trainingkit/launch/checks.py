@@ -31,7 +31,7 @@ from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.diskspace import check_download
 from trainingkit.recovery.in_memory import has_snapshot_in_memory
-from trainingkit.recovery.layout import published_paths
+from trainingkit.recovery.layout import newest_complete_step, published_paths
 from trainingkit.trainer.memory.check import check_memory
 from trainingkit.trainer.resume_advice import describe_how_to_resume, require_same_length
 from trainingkit.trainer.setup.open_data import open_data
@@ -136,8 +136,7 @@ def show_warnings(info: DataInfo) -> None:
 def report_changes(run: RunFolder, changes: Sequence[SettingChange], *, record: bool = True) -> None:
     """Print the settings that changed on resume, and `record` them among the run's decisions."""
     if changes and record:
-        latest, _ = newest_good(run.snapshots)
-        record_setting_changes(run, changes, step=latest.step if latest else 0)
+        record_setting_changes(run, changes, step=newest_complete_step(run.snapshots) or 0)
     changed = {each.setting: "" for each in changes if each.reason != NEUTRAL_REASON and each.setting != "workers"}
     if changed:
         hosts = HostRecord.read(run)

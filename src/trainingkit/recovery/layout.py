@@ -166,6 +166,12 @@ def newest_good(folder: Path) -> tuple[SnapshotStatus | None, list[SnapshotStatu
     return None, skipped
 
 
+def newest_complete_step(folder: Path) -> int | None:
+    """Return the step of the newest snapshot whose file names and sizes match its manifest. No tensor is read."""
+    entries = (entry for entry in list_snapshot_folders(folder) if entry.kind != "removed")
+    return next((entry.step for entry in entries if verify_snapshot(entry, contents=False).problem is None), None)
+
+
 def verify_snapshot(
     entry: SnapshotFolder, *, contents: bool = True, rank: int = 0, ranks: Sequence[int] = (0,), world_size: int = 0
 ) -> SnapshotStatus:

@@ -17,7 +17,7 @@ from trainingkit.compat.ddp import remove_reducer
 from trainingkit.core.exchange_plan import Traffic
 from trainingkit.core.records import SPEED_EVENT
 from trainingkit.core.units import format_bytes
-from trainingkit.recovery.journal import slots
+from trainingkit.recovery.journal.segments import rank_slots
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.control import detect_lost_peers
@@ -232,7 +232,7 @@ class Runtime:
         if self.journal is not None:
             # A snapshot of this step may have opened an empty journal segment, which the successor opens again.
             empty = self.session.rank, self.session.attempt, self._state.step + 1
-            for slot in slots(self.session.run.journal):
+            for slot in rank_slots(self.session.run.journal, self.session.rank):
                 if (slot.rank, slot.attempt, slot.first_step) == empty:
                     slot.path.unlink()
         return handover

@@ -18,7 +18,8 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
-from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
+from trainingkit.recovery.all_ranks import run_together
+from trainingkit.recovery.layout import newest_complete_step
 from trainingkit.trainer.session.session import Session
 
 BATCH_SIZES = "batch_sizes.json"
@@ -33,13 +34,13 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
     if recipe.run.epochs is None:
         return recipe
     path = session.run.root / BATCH_SIZES
-    saved = [
-        place.step
-        for place in list_snapshot_folders(session.run.snapshots)
-        if verify_snapshot(place, contents=False).problem is None
-    ]
+
+    def find_saved_step() -> int | None:
+        return newest_complete_step(session.run.snapshots) if session.disks.is_leader else None
+
+    saved = run_together(session.control_group, find_saved_step, doing="listing snapshots") if step is None else step
     epoch_samples = info.train_samples * session.data_ranks / session.data_shard[1]
-    local = [max(saved, default=0) if step is None else step, _read_history(path), epoch_samples]
+    local = [saved or 0, _read_history(path), epoch_samples]
     gathered = all_gather_json(local, session.control_group)
     # The newest snapshot counts. With `data.per_host` the longest epoch counts, and other hosts repeat their data.
     resume_step, history, _ = max(gathered)
