@@ -25,14 +25,16 @@ import itertools
 import os
 import shutil
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.transfer import combined_digest
 from trainingkit.core.files import fsync_folder, write_atomic
 from trainingkit.recovery import diskspace, layout, manifest
 from trainingkit.recovery.all_ranks import any_rank, on_all_ranks, peer_lost, run_together
@@ -234,10 +236,24 @@ def _publish_in_memory(rank_path: Path, snapshot: Manifest) -> None:
 
 @dataclass(frozen=True)
 class _HostPart:
-    """One host's part of an in-memory snapshot: the manifest's text and the paths of the intact files."""
+    """What a host has of an in-memory snapshot.
 
-    step: int
+    Args:
+        identity: The step, and a digest of the manifest.
+        file_count: The number of files in the manifest.
+        files: The names of the intact files on this host.
+    """
+
+    identity: tuple[int, str]
+    file_count: int
+    files: tuple[str, ...]
+
+
+class _LocalCopy(NamedTuple):
+    """The manifest of an in-memory snapshot, and the paths of its intact files on this host."""
+
     text: str
+    file_count: int
     files: dict[str, Path]
 
 
@@ -259,8 +275,17 @@ def restore_from_memory(
     """
     disks, folder = target.disks, target.folder
     on_all = functools.partial(run_together, target.group, doing=_RESTORING)
-    parts_by_rank = on_all_ranks(target.group, lambda: _local_parts(memory), doing=_RESTORING)
-    parts = [parts_by_rank[rank] if leader == disks.leader else [] for rank, leader in enumerate(disks.leader_of)]
+    local = on_all(lambda: _find_local_copies(memory))
+    own_parts = tuple(_HostPart(identity, each.file_count, tuple(each.files)) for identity, each in local.items())
+    parts_by_rank = on_all_ranks(target.group, lambda: own_parts, doing=_RESTORING)
+    identity, sources = _newest_complete({rank: parts_by_rank[rank] for rank in disks.local_ranks})
+
+    def copy_own_files(snapshot: Manifest) -> None:
+        partial = layout.hidden_path(folder, snapshot.step, "partial")
+        for name in snapshot.files:
+            if sources[name] == target.rank:
+                copy_durably(local[identity].files[name], partial / name)
+        fsync_folder(partial)
 
     def begin(snapshot: Manifest) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -275,9 +300,15 @@ def restore_from_memory(
         for each in (memory, *former) if frees_memory else ():
             shutil.rmtree(each, ignore_errors=True)
 
-    newest = _newest_complete(parts)
-    on_disk = newest_intact_step(target) if any_rank(target.group, newest is not None, doing=_RESTORING) else 0
-    chosen = newest if newest is not None and newest.step > on_disk else None
+    chosen, on_disk = None, 0
+    if any_rank(target.group, bool(sources), doing=_RESTORING):
+        on_disk = newest_intact_step(target)
+        sender = min(sources.values(), default=None)  # A manifest lists the files of all ranks, so one rank sends it.
+        texts = on_all_ranks(
+            target.group, lambda: local[identity].text if target.rank == sender else "", doing=_RESTORING
+        )
+        if sender is not None and identity[0] > on_disk:
+            chosen = manifest.parse(texts[sender].encode())
 
     def run_stage(stage: Callable[[Manifest], None], takes_part: bool) -> None:
         if chosen is not None and takes_part:
@@ -286,42 +317,40 @@ def restore_from_memory(
 
     # Each disk decides for itself, but all ranks take part in every collective.
     on_all(lambda: run_stage(begin, disks.is_leader))
-    on_all(lambda: run_stage(functools.partial(_copy_own_files, target, parts), True))
+    on_all(lambda: run_stage(copy_own_files, True))
     on_all(lambda: run_stage(finish, disks.is_leader))
     on_all(free_memory)
     return (chosen.step, on_disk) if chosen else None
 
 
-def _local_parts(memory: Path) -> list[_HostPart]:
-    """Return this host's part of each in-memory snapshot that has a readable manifest."""
-    parts = []
+def _find_local_copies(memory: Path) -> dict[tuple[int, str], _LocalCopy]:
+    """Return what this host has of each in-memory snapshot with a readable manifest, by `_HostPart.identity`."""
+    copies: dict[tuple[int, str], _LocalCopy] = {}
     for path in sorted(memory.glob("rank-*/step-*")):
-        with contextlib.suppress(BadManifest):
+        with contextlib.suppress(BadManifest, OSError):
             snapshot = manifest.read(path)
-            files = {name: path / name for name, record in snapshot.files.items() if is_intact(path / name, record)}
-            parts.append(_HostPart(snapshot.step, manifest.render(snapshot), files))
-    return parts
+            text = manifest.render(snapshot)
+            identity = snapshot.step, combined_digest([text])
+            intact = copies.setdefault(identity, _LocalCopy(text, len(snapshot.files), {})).files
+            for file in path.iterdir():
+                record = snapshot.files.get(file.name)
+                if record is not None and file.name not in intact and is_intact(file, record):
+                    intact[file.name] = file
+    return copies
 
 
-def _copy_own_files(target: SnapshotTarget, parts: Sequence[Sequence[_HostPart]], snapshot: Manifest) -> None:
-    """Copy this rank's share of a snapshot's files to disk. Each file is copied by the lowest rank that has it."""
-    text, folder = manifest.render(snapshot), layout.hidden_path(target.folder, snapshot.step, "partial")
-    copies = [(rank, part.files) for rank, rank_parts in enumerate(parts) for part in rank_parts if part.text == text]
-    for name in snapshot.files:
-        rank, source = next((rank, files[name]) for rank, files in copies if name in files)
-        if rank == target.rank:
-            copy_durably(source, folder / name)
-    fsync_folder(folder)
+def _newest_complete(parts: Mapping[int, Iterable[_HostPart]]) -> tuple[tuple[int, str], dict[str, int]]:
+    """Find the newest snapshot whose files are all present on some host, given each rank's `parts`.
 
-
-def _newest_complete(parts: Sequence[Iterable[_HostPart]]) -> Manifest | None:
-    """Return the manifest of the newest snapshot whose files are all present on some host."""
-    names: dict[tuple[int, str], set[str]] = {}
-    for rank_parts in parts:
-        for part in rank_parts:
-            names.setdefault((part.step, part.text), set()).update(part.files)
-    for (_, text), present in sorted(names.items(), reverse=True):
-        snapshot = manifest.parse(text.encode())
-        if present >= set(snapshot.files):
-            return snapshot
-    return None
+    Returns:
+        Its identity, and the lowest rank that has each file. There are no files if no snapshot is complete.
+    """
+    sources: dict[tuple[int, str], dict[str, int]] = {}
+    file_counts: dict[tuple[int, str], int] = {}
+    for rank in sorted(parts, reverse=True):
+        for part in parts[rank]:
+            sources.setdefault(part.identity, {}).update(dict.fromkeys(part.files, rank))
+            file_counts[part.identity] = part.file_count
+    complete = [identity for identity, files in sources.items() if len(files) == file_counts[identity]]
+    newest = max(complete, default=(0, ""))
+    return newest, sources.get(newest, {})

@@ -26,6 +26,7 @@ from trainingkit.recovery.layout import SnapshotFolder, SnapshotStatus, find, ve
 from trainingkit.recovery.manifest import FROZEN, MODEL, PER_RANK, STATE, FileRecord, Index, Manifest, read_index
 from trainingkit.recovery.reading import Placer, SameShards, open_tensors, unsharded_template
 from trainingkit.recovery.staging import EarlierFiles, FrozenTensors, link_or_copy
+from trainingkit.recovery.store import SUFFIX
 from trainingkit.recovery.writing import SnapshotTarget, begin_partial, explained_write_errors, seal
 
 _LOCATING = "choosing a snapshot"
@@ -73,6 +74,13 @@ class LocatedSnapshot:
     def is_local(self) -> bool:
         """Whether this rank's disk has any part of the snapshot."""
         return self._target.disks.leader in self._copies
+
+    @property
+    def has_rank_tensors(self) -> bool:
+        """Whether any rank has saved tensors of its own."""
+        return any(
+            name.startswith(PER_RANK) and name.endswith(SUFFIX) for name in (*self._available, *self._index.holders)
+        )
 
     def missing_shards(self) -> str:
         """Name the hosts that hold required files which are missing from this job's disks, or return ""."""
@@ -128,7 +136,11 @@ class LocatedSnapshot:
 
     def open(self, rank: int, place: Placer = unsharded_template, same: SameShards | None = None) -> dict[str, Tensor]:
         """Open the fetched tensors lazily, as `reading.open_tensors` does. All ranks must call this."""
-        read = functools.partial(open_tensors, lambda: self.path, rank=rank, place=place, same=same)
+
+        def read() -> dict[str, Tensor]:
+            files = self._copies[self._target.disks.leader].manifest.files
+            return open_tensors(lambda: self.path, rank=rank, place=place, same=same, files=files)
+
         return run_together(self._target.group, read, doing="reading a snapshot")
 
     def _find_file_source(self, name: str) -> tuple[int, FileRecord]:
@@ -191,6 +203,15 @@ def locate(
     return None, skipped
 
 
+def find_together(target: SnapshotTarget) -> list[SnapshotStatus]:
+    """Do what `layout.find` does on each disk, with the checksums divided among its ranks. All ranks must call this."""
+    listings = on_all_ranks(target.group, lambda: _list_folders(target), doing=_LOCATING)
+    own = [SnapshotFolder(step, kind, target.folder / name) for step, kind, name in listings[target.disks.leader]]
+    padding = [None] * (max(map(len, listings)) - len(own))
+    statuses = [_verify_together(target, entry)[0] for entry in (*own, *padding)]
+    return [status for status in statuses if status is not None]
+
+
 def newest_intact_step(target: SnapshotTarget) -> int:
     """Return the step of the newest intact snapshot on this rank's disk, or 0. All ranks must call this."""
     listings = on_all_ranks(target.group, lambda: _list_folders(target), doing=_LOCATING)
@@ -237,11 +258,7 @@ def _verify_copies(
     intact: dict[int, str] = {}
     rejected: dict[int, list[SnapshotStatus]] = {leader: [] for leader in untried}
     while entries := {leader: rest.pop(0) for leader, rest in untried.items() if rest and leader not in intact}:
-        verify = functools.partial(_verify_share, target, entries.get(disks.leader))
-        failed: dict[int, SnapshotStatus] = {}
-        for leader, status in zip(disks.leader_of, on_all_ranks(target.group, verify, doing=_LOCATING), strict=True):
-            if status is not None:
-                failed.setdefault(leader, status)
+        _, failed = _verify_together(target, entries.get(disks.leader))
         intact |= {leader: entry.path.name for leader, entry in entries.items() if leader not in failed}
         for leader, status in failed.items():
             if leader == disks.leader and not status.unfinished:
@@ -251,12 +268,24 @@ def _verify_copies(
     return dict(sorted(intact.items())), [status for each in rejected.values() for status in each]
 
 
-def _verify_share(target: SnapshotTarget, entry: SnapshotFolder | None) -> SnapshotStatus | None:
-    """Verify this rank's share of a folder, and return the status only if it has a problem."""
-    if entry is None:
-        return None
-    status = verify_snapshot(entry, rank=target.rank, ranks=target.disks.local_ranks, world_size=target.world_size)
-    return None if status.problem is None else status
+def _verify_together(
+    target: SnapshotTarget, entry: SnapshotFolder | None
+) -> tuple[SnapshotStatus | None, dict[int, SnapshotStatus]]:
+    """Verify at most one folder per disk. Return the status of this disk's, and those with problems by disk leader."""
+    disks = target.disks
+    own: SnapshotStatus | None = None
+
+    def verify_share() -> SnapshotStatus | None:
+        nonlocal own
+        if entry is not None:
+            own = verify_snapshot(entry, rank=target.rank, ranks=disks.local_ranks, world_size=target.world_size)
+        return own if own is not None and own.problem is not None else None
+
+    failed: dict[int, SnapshotStatus] = {}
+    for leader, status in zip(disks.leader_of, on_all_ranks(target.group, verify_share, doing=_LOCATING), strict=True):
+        if status is not None:
+            failed.setdefault(leader, status)
+    return failed.get(disks.leader, own), failed
 
 
 def _describe_copies(target: SnapshotTarget, intact: Mapping[int, str]) -> dict[int, _DiskCopy]:

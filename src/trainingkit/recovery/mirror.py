@@ -34,6 +34,7 @@ from trainingkit.core.received_files import extend_record
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import layout, manifest
 from trainingkit.recovery.all_ranks import on_all_ranks, peer_lost
+from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.recovery.in_memory import has_memory_id
 from trainingkit.recovery.journal.rollback import History, read_history, repeat_rollback, write_history
 from trainingkit.recovery.writing import explained_write_errors
@@ -215,6 +216,7 @@ def _count_recorded_ranks(run: RunFolder) -> int:
 
 def _file_state(path: Path, gate: Gate, size: int | None = None) -> _FileState:
     """Describe a file, or its first `size` bytes. An unreadable file counts as empty."""
+    keep_alive()
     with contextlib.suppress(OSError), open(path, "rb") as handle:
         size = path.stat().st_size if size is None else size
         handle.seek(max(0, size - TAIL_BYTES))

@@ -147,9 +147,10 @@ def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
     return next(((status, loss) for status, loss in ranked if status.problem is None), None)
 
 
-def _open_reader(path: Path, rank: int) -> Reader:
+def _open_reader(path: Path, rank: int, files: Iterable[str] | None = None) -> Reader:
     """Open all files of a verified snapshot, except those with the tensors of other ranks."""
-    return Reader(path, (file.name for file in path.iterdir() if owner_of_file(file.name) in (None, rank)))
+    names = (file.name for file in path.iterdir()) if files is None else files
+    return Reader(path, (name for name in names if owner_of_file(name) in (None, rank)))
 
 
 def _stored_specs(reader: Reader, rank: int, only: str = "") -> dict[str, TensorSpec]:
@@ -288,7 +289,12 @@ class SameShards(NamedTuple):
 
 
 def open_tensors(
-    folder: Callable[[], Path], *, rank: int = 0, place: Placer = unsharded_template, same: SameShards | None = None
+    folder: Callable[[], Path],
+    *,
+    rank: int = 0,
+    place: Placer = unsharded_template,
+    same: SameShards | None = None,
+    files: Iterable[str] | None = None,
 ) -> dict[str, Tensor]:
     """Return the common tensors of a verified snapshot and those of `rank`, as `StoredTensor`s or DTensors of them.
 
@@ -296,6 +302,7 @@ def open_tensors(
         folder: Returns the snapshot's folder, which can be renamed when files arrive from a peer.
         place: Returns a meta tensor or DTensor that describes the wanted shard, or None to skip the tensor.
         same: Open only the files that this rank held, unless they turn out to lack something.
+        files: The names in the manifest, which spare thousands of ranks a listing of the folder.
 
     Raises:
         CheckpointError: If a shard is missing.
@@ -307,7 +314,7 @@ def open_tensors(
             reader = Reader(path, held)
             if reader.specs.keys() >= set(same.names):
                 return _open_lazily(reader, folder, rank, place)
-    return _open_lazily(_open_reader(path, rank), folder, rank, place)
+    return _open_lazily(_open_reader(path, rank, files), folder, rank, place)
 
 
 def _open_lazily(reader: Reader, folder: Callable[[], Path], rank: int, place: Placer) -> dict[str, Tensor]:

@@ -9,6 +9,7 @@ The steps since a snapshot therefore stay recoverable however often the run fail
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -93,6 +94,13 @@ def _group_by_attempt(base: Base, scans: Sequence[Scan]) -> dict[int, list[Scan]
     return attempts
 
 
+def _group_by_rank(scans: Sequence[Scan]) -> defaultdict[int, list[Scan]]:
+    by_rank: defaultdict[int, list[Scan]] = defaultdict(list)
+    for scan in scans:
+        by_rank[scan.slot.rank].append(scan)
+    return by_rank
+
+
 @dataclass(frozen=True)
 class _AttemptSpan:
     """The steps of one attempt after `begin` and up to `end`, or up to its last step if `end` is None."""
@@ -131,9 +139,8 @@ def _replayable_in_chain(base: Base, spans: Sequence[_AttemptSpan], attempts: Ma
 
 def _replayable_in_span(snapshot: Base, span: _AttemptSpan, scans: Sequence[Scan]) -> Coverage:
     base = replace(snapshot, step=span.begin)
-    records_by_rank = {
-        rank: rank_records(base.step, [s for s in scans if s.slot.rank == rank]) for rank in range(base.world_size)
-    }
+    by_rank = _group_by_rank(scans)
+    records_by_rank = {rank: rank_records(base.step, by_rank[rank]) for rank in range(base.world_size)}
     last = _last_common_step(base, scans) if span.end is None else span.end
     problems = [f"rank {s.slot.rank}'s {s.slot.path.name} is damaged {s.problem}" for s in scans if s.problem]
     steps: list[Step] = []
@@ -178,14 +185,15 @@ def _last_common_step(base: Base, scans: Sequence[Scan]) -> int:
         last = scan.entries[-1].step if scan.entries else scan.slot.first_step - 1
         ends[scan.slot.rank] = max(ends[scan.slot.rank], last)
     newest = max(ends.values())
-    lost = {rank for rank in ends if newest_start is not None and _has_lost_records(rank, newest_start, readable)}
+    by_rank = _group_by_rank(readable)
+    lost = {rank for rank in ends if newest_start is not None and _has_lost_records(newest_start, by_rank[rank])}
     intact_ends = [end for rank, end in ends.items() if end >= newest - LAG_STEPS and rank not in lost]
     return min(intact_ends, default=newest)
 
 
-def _has_lost_records(rank: int, newest_start: int, readable: Sequence[Scan]) -> bool:
+def _has_lost_records(newest_start: int, readable: Sequence[Scan]) -> bool:
     """Return whether a rank's newest segment is missing, or damaged in a way that a crash cannot explain."""
-    own = [scan for scan in readable if (scan.slot.rank, scan.slot.first_step) == (rank, newest_start)]
+    own = [scan for scan in readable if scan.slot.first_step == newest_start]
     return not own or any(scan.problem is not None and not scan.cut for scan in own)
 
 

@@ -15,7 +15,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -88,16 +88,23 @@ class Rollback:
     moved: tuple[str, ...]
 
 
-def roll_back(run: RunFolder, step: int, *, ready: Callable[[], object] = lambda: None) -> Rollback:
+def roll_back(
+    run: RunFolder,
+    step: int,
+    *,
+    ready: Callable[[], object] = lambda: None,
+    snapshots: Sequence[layout.SnapshotStatus] | None = None,
+) -> Rollback:
     """Make the run resume from `step`. The caller must hold the run's lock.
 
     Args:
         ready: Called after the step has proved recoverable and the copies have been made, before anything is moved.
+        snapshots: The result of `layout.find`, if the caller has verified them already.
 
     Raises:
         CheckpointError: If no intact snapshot and journal reach that step, or a disk operation fails.
     """
-    contents = survey(run)
+    contents = survey(run, snapshots)
     start = _snapshot_reaching(contents, step)
     target_step = next((each for each in start.covered.steps if each.step == step), None)
     attempt = target_step.attempt if target_step else start.base.attempt if start.base is not None else 0

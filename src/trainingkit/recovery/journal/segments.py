@@ -30,6 +30,7 @@ from typing import Any, BinaryIO
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import list_ranks
 from trainingkit.recovery import jsonstate
+from trainingkit.recovery.heartbeat import keep_alive
 
 RECORD_MAGIC = b"TKJR"
 _FRONT = struct.Struct("<4sI")
@@ -184,6 +185,7 @@ def slots(journal: Path) -> list[Slot]:
 
 def rank_slots(journal: Path, rank: int) -> list[Slot]:
     """List one rank's segments by attempt and first step."""
+    keep_alive()
     folder = rank_folder(journal, rank)
     segments: list[Slot] = []
     for path in folder.iterdir() if folder.is_dir() else ():
@@ -261,6 +263,7 @@ def scan(slot: Slot) -> Scan:
         with open(slot.path, "rb") as handle:
             origin, offset = _read_header(handle, size, slot)
             while offset < size:
+                keep_alive()
                 record = read_record(handle, size - offset)
                 expected = origin.base_step + 1 + len(entries)
                 if record.step != expected:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from trainingkit.recovery.journal.segments import Entry, Scan
@@ -76,10 +77,12 @@ class Step:
 
     def blob(self, name: str) -> bytes | None:
         """Read a blob from the first rank that has it, or return None."""
-        for entry in self.entries.values():
-            if name in entry.blobs:
-                return entry.blob(name)
-        return None
+        entry = self._first_entries.get(name)
+        return None if entry is None else entry.blob(name)
+
+    @cached_property
+    def _first_entries(self) -> dict[str, Entry]:
+        return {name: entry for entry in reversed(list(self.entries.values())) for name in entry.blobs}
 
 
 def row_name(bucket: int, row: int) -> str:

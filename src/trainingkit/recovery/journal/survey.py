@@ -16,13 +16,13 @@ from torch.distributed import ProcessGroup
 
 from trainingkit.cluster.disks import Disks
 from trainingkit.core.errors import CheckpointError
-from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.runfolder import RunFolder, list_ranks
 from trainingkit.recovery import jsonstate
-from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.all_ranks import any_rank, on_all_ranks, run_together
 from trainingkit.recovery.file_copies import copy_from_peers
 from trainingkit.recovery.in_memory import steps_in_memory
 from trainingkit.recovery.journal.coverage import NO_COVERAGE, Base, Coverage, cover, until
-from trainingkit.recovery.journal.segments import Entry, Scan, rank_folder, scan, slots
+from trainingkit.recovery.journal.segments import Entry, Scan, rank_folder, rank_slots, scan, slots
 from trainingkit.recovery.layout import SnapshotStatus, find
 from trainingkit.recovery.writing import rank_file
 
@@ -86,10 +86,15 @@ class Survey:
         return ranges
 
 
-def survey(run: RunFolder) -> Survey:
-    """Verify every snapshot and journal segment of a run, without modifying anything."""
+def survey(run: RunFolder, snapshots: Sequence[SnapshotStatus] | None = None) -> Survey:
+    """Verify every snapshot and journal segment of a run, without modifying anything.
+
+    Args:
+        snapshots: The result of `find`, if the caller has verified them already.
+    """
+    snapshots = find(run.snapshots) if snapshots is None else snapshots
     scans = tuple(scan(slot) for slot in slots(run.journal))
-    points = tuple(_find_recovery_point(status, scans) for status in find(run.snapshots))
+    points = tuple(_find_recovery_point(status, scans) for status in snapshots)
     return Survey(points, scans, tuple(steps_in_memory(run.snapshots)))
 
 
@@ -119,25 +124,38 @@ def _replay_base(snapshot: Path, step: int, world_size: int | None) -> Base | No
     return journal_base(step, state, world_size or 1)
 
 
+def _is_newer_or_damaged(segment: Scan, step: int) -> bool:
+    last_step = segment.slot.first_step - 1 + len(segment.entries)
+    return last_step > step or (segment.problem is not None and not segment.cut)
+
+
 class JournalScan:
-    """The segments of `first_attempt` and later attempts on all disks. All ranks must construct it together.
+    """The segments of the attempt of `base` and of later ones on all disks. All ranks must construct it together.
 
     Attributes:
-        scans: The longest copy of each segment, with the path that it has or would have on this rank's disk.
+        scans: The longest copy of each segment, with the path that it has or would have on this rank's disk. It is
+            empty if all segments are intact and end at the snapshot, as after a stop.
+        has_segments: Whether any segment belongs to the run of `base`.
     """
 
-    def __init__(self, journal: Path, disks: Disks, group: ProcessGroup | None, first_attempt: int) -> None:
+    def __init__(self, journal: Path, disks: Disks, group: ProcessGroup | None, base: Base) -> None:
         self._journal = journal
         self._disks = disks
         self._group = group
         local = disks.local_ranks
 
         def scan_share() -> list[Scan]:
-            wanted = [slot for slot in slots(journal) if slot.attempt >= first_attempt]
-            return [scan(slot) for slot in wanted[local.index(disks.rank) :: len(local)]]
+            ranks = list_ranks(journal, "")[local.index(disks.rank) :: len(local)]
+            return [scan(slot) for rank in ranks for slot in rank_slots(journal, rank) if slot.attempt >= base.attempt]
 
+        own = run_together(group, scan_share, doing=_SCANNING)
+        has_segments = any(each.origin is not None and each.origin.run == base.run for each in own)
+        self.has_segments = any_rank(group, has_segments, doing=_SCANNING)
+        # The headers of all ranks' records are needed only to replay steps or to report damage.
+        is_needed = any_rank(group, any(_is_newer_or_damaged(each, base.step) for each in own), doing=_SCANNING)
+        shares = on_all_ranks(group, lambda: own, doing=_SCANNING) if is_needed else []
         copies: dict[Path, dict[int, Scan]] = {}
-        for rank, share in enumerate(on_all_ranks(group, scan_share, doing=_SCANNING)):
+        for rank, share in enumerate(shares):
             for scanned in map(self._with_local_path, share):
                 copies.setdefault(scanned.slot.path, {})[disks.leader_of[rank]] = scanned
         longest = {path: max(each.values(), key=lambda scanned: len(scanned.entries)) for path, each in copies.items()}

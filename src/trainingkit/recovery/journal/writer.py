@@ -256,16 +256,14 @@ def find_unneeded_segments(journal: Path, origin: Origin, *, oldest_step: int, l
         oldest_step: The step of the oldest kept snapshot.
         leader: The leader of this disk.
     """
-    existing = slots(journal)
+    existing = slots(journal) if origin.rank == leader else segments.rank_slots(journal, origin.rank)
     followed = {
         slot
         for slot, after in pairwise(existing)
         if (slot.rank, slot.attempt) == (after.rank, after.attempt) and after.first_step - 1 <= oldest_step
     }
     newest = max((slot.attempt for slot in existing if slot.first_step - 1 < oldest_step), default=0)
-    return [
-        slot for slot in existing if origin.rank in (leader, slot.rank) and (slot in followed or slot.attempt < newest)
-    ]
+    return [slot for slot in existing if slot in followed or slot.attempt < newest]
 
 
 def _check_free_space(handle: FileIO, size: int) -> None:

@@ -36,6 +36,7 @@ from trainingkit.device import is_gpu
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.recovery import (
     Snapshots,
+    SnapshotStatus,
     attach_tensors,
     detach_tensors,
     read_shared,
@@ -46,14 +47,14 @@ from trainingkit.recovery.all_ranks import any_rank, on_all_ranks, run_together
 from trainingkit.recovery.diskspace import DiskFull, NotWritten, PartlyWritten
 from trainingkit.recovery.in_memory import has_memory_id, memory_folder, restore_from_memory, retired_memory_folders
 from trainingkit.recovery.layout import published_path
-from trainingkit.recovery.locate import LocatedSnapshot, locate
+from trainingkit.recovery.locate import LocatedSnapshot, find_together, locate
 from trainingkit.recovery.mirror import mirror_records, reconcile_folders
 from trainingkit.recovery.pretrained import PRETRAINED, agreed_digests, check_pretrained, pretrained_digests
 from trainingkit.recovery.reading import IMPROVEMENTS, VALIDATION, materialize
 from trainingkit.recovery.snapshots import between_failures_s
 from trainingkit.recovery.training_state import model_tensors, unwrap_model
 from trainingkit.recovery.writing import explained_write_errors
-from trainingkit.sync.contract import PERIOD, Sync, is_local_steps
+from trainingkit.sync.contract import ACCUMULATED, PERIOD, Sync, is_local_steps
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY, is_settled
 from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint import rank_state
@@ -380,7 +381,8 @@ class Checkpointer:
         self._replicas = ReplicaCheck(session, dict(unwrap_model(self._model).named_parameters()))
         if self._rate is not None and state["rate"] is not None:
             self._rate.load_state_dict(state["rate"])
-        self._sync.load_state_dict(_with_gradient_state_loaded(restored.sync))
+        load_sync = partial(_with_gradient_state_loaded, restored.sync)
+        self._sync.load_state_dict(run_together(session.snapshot_group, load_sync, doing="reading a snapshot"))
         if isinstance(self._sync, MeshSync):
             self._sync.restore_reference_weight(state[REFERENCE_WEIGHT])
         if session.rank < old:
@@ -393,6 +395,10 @@ class Checkpointer:
             for step in sorted({snapshot.step, *(best for best, _ in self._improvements[:1])}):
                 self._collector.share_adapters(step)
         return snapshot.step, {**state, TENSORS: kept}
+
+    def verify_snapshots(self) -> list[SnapshotStatus]:
+        """Verify the snapshots on this rank's disk, newest first. All ranks must call this while none is saving."""
+        return find_together(self._snapshots.target)
 
     def _find_newest(self) -> LocatedSnapshot | None:
         """Find the newest usable snapshot in the hosts' memory or on their disks, and report those that are skipped."""
@@ -511,7 +517,11 @@ class Checkpointer:
                 partial(read_rank, snapshot), old_world_size, (rank, ranks), self._sync
             )
         elif old_world_size != ranks:
-            sync = rank_state.resize_sync_state(partial(read_rank, snapshot), old_world_size)
+            # Plain DDP keeps nothing per rank, so one old rank stands for all.
+            has_state = bool(detach_tensors(restored.sync, "sync")[0] or restored.sync.get(ACCUMULATED))
+            has_state = any_rank(self._session.snapshot_group, has_state, doing="reading a snapshot")
+            is_stateless = not (has_state or snapshot.has_rank_tensors)
+            sync = rank_state.resize_sync_state(partial(read_rank, snapshot), 1 if is_stateless else old_world_size)
             is_global = self._config.batch.global_size is not None
             text = rank_state.describe_resize(old_world_size, ranks, scales_batch=not is_global)
             restored = replace(restored, sync=sync)
@@ -619,7 +629,8 @@ class ReplicaCheck:
             return
         first = shards.index(shard)
         changes = {name: values.float() - self._initial.get(name, 0.0) for name, values in sample.items()}
-        published = {name: change.tolist() for name, change in changes.items() if session.rank == first}
+        is_disputed = any(each[0] == shard and each != summary for each in summaries)
+        published = {name: change.tolist() for name, change in changes.items() if is_disputed and session.rank == first}
         # As text, so that a rank parses only the elements of its own shard.
         text = json.dumps(published)
         reference = json.loads(on_all_ranks(group, lambda: text, doing=_COMPARING)[first])

@@ -15,13 +15,14 @@ import time
 import warnings
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery.all_ranks import on_all_ranks, run_together
 from trainingkit.recovery.journal import Base, Coverage, Entry, Scan, Step, cover, row_name, until
 from trainingkit.recovery.journal.survey import JournalScan, journal_base
 from trainingkit.recovery.training_state import unwrap_model
@@ -97,7 +98,7 @@ def replay(
     base = journal_base(step, state, session.world_size)
     if base is None:
         return None
-    journal = JournalScan(session.run.journal, session.disks, session.snapshot_group, base.attempt)
+    journal = JournalScan(session.run.journal, session.disks, session.snapshot_group, base)
     scans = journal.scans
     for segment in scans:
         if segment.problem is not None and not segment.cut:
@@ -107,7 +108,7 @@ def replay(
             )
     covered = cover(base, scans)
     _report_other_attempts(scans, base, notify)
-    if not any(segment.origin is not None and segment.origin.run == base.run for segment in scans):
+    if not journal.has_segments:
         notify("journal", f"The journal has no steps after this snapshot: training continues after step {step}.")
     if covered.why is not None:
         notify("journal", f"The journal ends at step {covered.end or step}: {covered.why}.")
@@ -380,14 +381,9 @@ def _restore_final_state(
     Returns:
         This rank's loop state after that step.
     """
-    restored: list[tuple[dict[str, Any], dict[str, Any]]] = []
-
-    def restore() -> None:
-        restored.append(_restore_local_state(session, target, covered, state, common))
-
-    on_all_ranks(session.snapshot_group, restore, doing="replaying the journal")
+    restore = partial(_restore_local_state, session, target, covered, state, common)
+    final_state, changed_rng_states = run_together(session.snapshot_group, restore, doing="replaying the journal")
     target.sync.begin()
-    final_state, changed_rng_states = restored[0]
     set_random_state({**random_state(), **changed_rng_states})
     return final_state
 

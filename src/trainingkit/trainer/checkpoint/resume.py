@@ -14,6 +14,7 @@ import contextlib
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from trainingkit.config.changed_settings import SettingChange, record_setting_changes, script_setting_changes
@@ -22,7 +23,8 @@ from trainingkit.core import decisions
 from trainingkit.core.datainfo import OUTDATED_ROWS
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
-from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.recovery import SnapshotStatus
+from trainingkit.recovery.all_ranks import on_all_ranks, run_together
 from trainingkit.recovery.journal import roll_back, survey
 from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.control import detect_lost_peers
@@ -124,7 +126,7 @@ def _report_changes(session: Session, config: KitConfig, step: int, notify: Noti
             if session.disks.is_leader and by_rank[session.rank] != []:
                 save_recipe(session.run, config)
 
-    on_all_ranks(session.snapshot_group, record, doing="recording changed settings")
+    run_together(session.snapshot_group, record, doing="recording changed settings")
 
 
 class RollbackPlanner:
@@ -149,7 +151,8 @@ class RollbackPlanner:
         state, why_not = self._state, ""
         if state.can_restart and self._max_rollbacks and state.steps_left != 1 and not is_local_step:
             self._checkpointer.wait()
-            choose = self._choose_step if self._session.rank == 0 else lambda: (None, "")
+            snapshots = self._checkpointer.verify_snapshots()
+            choose = partial(self._choose_step, snapshots) if self._session.rank == 0 else lambda: (None, "")
             state.rollback_step, why_not = on_all_ranks(
                 self._session.snapshot_group, choose, doing="choosing a step to roll back to"
             )[0]
@@ -170,10 +173,13 @@ class RollbackPlanner:
         If the disk cannot be written, the run resumes from its last saved step instead.
         """
         group = self._session.snapshot_group
-        on_all_ranks(group, lambda: None, doing="rolling back")  # wait until all ranks have stopped writing
-        on_all_ranks(group, self._roll_back if self._session.rank == 0 else lambda: None, doing="rolling back")
+        run_together(group, lambda: None, doing="rolling back")  # wait until all ranks have stopped writing
+        snapshots = self._checkpointer.verify_snapshots()
+        run_together(
+            group, lambda: self._roll_back(snapshots) if self._session.rank == 0 else None, doing="rolling back"
+        )
 
-    def _choose_step(self) -> tuple[int | None, str]:
+    def _choose_step(self, snapshots: Sequence[SnapshotStatus]) -> tuple[int | None, str]:
         """Return the step to roll back to, or None and the reason. Runs on rank 0."""
         run = self._session.run
         rollbacks = sum(row.get("choice") == ROLLBACK_CHOICE for row in decisions.read(run.decisions))
@@ -182,10 +188,10 @@ class RollbackPlanner:
                 None,
                 f"No automatic rollback is possible: step.rollbacks = {self._max_rollbacks} is used up. ",
             )
-        step = step_before(survey(run).reach(), self._state.step + 1 - MAX_CONSECUTIVE_SPIKES)
+        step = step_before(survey(run, snapshots).reach(), self._state.step + 1 - MAX_CONSECUTIVE_SPIKES)
         return step, "" if step is not None else "No snapshot is old enough to roll back to. "
 
-    def _roll_back(self) -> None:
+    def _roll_back(self, snapshots: Sequence[SnapshotStatus]) -> None:
         run, step, now = self._session.run, self._state.rollback_step, self._state.step
         assert step is not None
         skipped = f"the batches of steps {step + 1} to {now} are skipped"
@@ -193,7 +199,8 @@ class RollbackPlanner:
         before = read_skips(run)
         try:
             decisions.record(run.decisions, step=now, choice=ROLLBACK_CHOICE, value=step, reason=reason, required=True)
-            roll_back(run, step, ready=lambda: write_skips(run, spans_after_rollback(before, step, now)))
+            spans = spans_after_rollback(before, step, now)
+            roll_back(run, step, ready=lambda: write_skips(run, spans), snapshots=snapshots)
         except (CheckpointError, OSError) as error:
             LOG.warning("the rollback failed, so the run resumes from its last saved step: %s", error)
             with contextlib.suppress(OSError):
