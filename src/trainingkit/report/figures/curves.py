@@ -54,7 +54,12 @@ def loss_against_step(run: RunData, table: StepTable) -> Figure:
     """Plot the loss against the step number, above a lane for each host."""
     figure = _loss_figure(run, table, "loss-step", "Loss and hosts", "step", against_time=False)
     lanes = host_lanes(run, int(table.step[-1])) if len(table) else []
-    return _with_lanes(figure, lanes) if figure.data and lanes else figure
+    if not (figure.data and lanes):
+        return figure
+    figure = _with_lanes(figure, lanes)
+    if len(run.sampled_ranks) < len(run.ranks):
+        return replace(figure, caption=f"{figure.caption} Only the hosts of the sampled ranks are drawn.")
+    return figure
 
 
 def loss_against_time(run: RunData, table: StepTable) -> Figure:
