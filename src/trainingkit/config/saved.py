@@ -129,6 +129,18 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherited: Co
     return recipe.model_copy(update=update)
 
 
+def with_stored_init(recipe: Recipe, run: RunFolder) -> Recipe:
+    """Return `recipe` with the `model.init` of a stored run that has no snapshot yet, so that it gets its weights."""
+    try:
+        stored = toml.load(run.recipe) if os.access(run.recipe, os.R_OK) else {}
+    except ConfigError:  # The new start replaces a damaged recipe.
+        return recipe
+    init = _versioned_settings(stored).get("model", {}).get("init")
+    if init is None or stored["model"]["kind"] != recipe.model["kind"]:
+        return recipe
+    return recipe.model_copy(update={"model": {"init": init, **recipe.model}})
+
+
 def stored_kernel_settings(run: RunFolder) -> toml.Table:
     """Return the settings that preserve the rounding of a script's stored run.
 

@@ -29,7 +29,7 @@ from trainingkit.config.recipe import (
     resolved_text,
     save_recipe,
 )
-from trainingkit.config.saved import with_stored_defaults
+from trainingkit.config.saved import with_stored_defaults, with_stored_init
 from trainingkit.core import exitcodes, outcome, toml
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.files import write_atomic
@@ -140,7 +140,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
             ignored.append("workers")
         _note_kept_settings(given, run, ignore=ignored)
         return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
-    recipe = load_for_host(name, overrides, hosts)
+    recipe = with_stored_init(load_for_host(name, overrides, hosts), run)
     return _check_and_run(recipe, run, hosts, conclude, resuming=True)  # another host may have a snapshot
 
 

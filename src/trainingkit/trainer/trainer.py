@@ -49,7 +49,7 @@ from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.build import make_sync
 from trainingkit.trainer.loss import call_model
 from trainingkit.trainer.memory.budget import before_large_gradients, begin_loading
-from trainingkit.trainer.session.agreement import check_ranks_agree, inputs_fingerprint
+from trainingkit.trainer.session.agreement import agree_on_init, check_ranks_agree, inputs_fingerprint
 from trainingkit.trainer.session.session import Session, make_tuner, open_session, summarize_tuning
 from trainingkit.trainer.setup.auto_parallel import choose_layout
 from trainingkit.trainer.setup.epochs import with_total_steps
@@ -212,6 +212,7 @@ class Trainer:
         corpus = with_saved_tokens(open_data(recipe), session.run)
         if session.world_size > 1:
             check_ranks_agree(inputs_fingerprint(recipe, corpus.info), session.control_group)
+            recipe = agree_on_init(recipe, session.control_group)
         recipe = with_total_steps(recipe, corpus.info, session)
         with building_stage(recipe, session):
             model = _build_model(recipe, corpus, session.run)
