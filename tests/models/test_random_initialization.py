@@ -31,11 +31,15 @@ FAMILIES = {
 
 class CountDraws(TorchDispatchMode):
     count = 0
+    zeros = 0
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         if func in (torch.ops.aten.normal_.default, torch.ops.aten.uniform_.default) and type(args[0]) is torch.Tensor:
             self.count += 0 if args[0].is_meta else args[0].numel()
-        return func(*args, **(kwargs or {}))
+        result = func(*args, **(kwargs or {}))
+        if func is torch.ops.aten.zeros.default and not result.is_meta:
+            self.zeros += result.numel()
+        return result
 
 
 def seeded(build, seed=0):
@@ -132,6 +136,21 @@ def test_a_shard_of_a_huge_model_draws_little_more_than_itself() -> None:
         weight = model.get_parameter("model.layers.0.mlp.down_proj.weight").detach()
         shard = values_of(weight.bfloat16().chunk(8, 1)[3].contiguous()[4000:4064])
     assert shard.numel() <= draws.count <= 1.5 * shard.numel()
+
+
+def test_a_matrix_that_starts_as_zeros_is_not_written() -> None:
+    def build():
+        module = nn.Module()
+        module.experts = nn.Parameter(torch.zeros(16, 4096, 4096))
+        module.mask = nn.Buffer(torch.zeros(1025, 1024, dtype=torch.bfloat16))
+        nn.init.normal_(module.experts)
+        return module
+
+    with CountDraws() as draws:
+        model = build_random(build, "deferred")
+    assert draws.zeros == 0
+    assert has_regions(model)
+    torch.testing.assert_close(model.mask, torch.zeros(1025, 1024, dtype=torch.bfloat16))
 
 
 UNKNOWN = {

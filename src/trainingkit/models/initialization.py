@@ -18,9 +18,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NoReturn
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.overrides import TorchFunctionMode
 
 from trainingkit.compat.tensors import NO_TORCH_FUNCTION, intercept_trunc_normal, tensor_without_storage, tree_leaves
 from trainingkit.core.logging import LOG
@@ -92,6 +94,7 @@ def _build_deferred(build: Callable[[], nn.Module]) -> nn.Module:
     with (
         register_module_parameter_registration_hook(start_recording),
         intercept_trunc_normal(_RecordingTensor, _RecordingTensor.record_draw),
+        _UntouchedZeros(),
     ):
         model = build()
     _finish_recording(model)
@@ -121,6 +124,18 @@ def _swap(parameter: Tensor, values: Tensor) -> None:
     attributes = {key: value for key, value in vars(parameter).items() if key != "window"}
     replace_data(parameter, values)
     vars(parameter).update(attributes)
+
+
+class _UntouchedZeros(TorchFunctionMode):
+    """Takes large `torch.zeros` from `calloc`. Llama 4 would otherwise write gigabytes before it registers them."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is torch.zeros and kwargs.keys() <= {"dtype"}:
+            like = func(*args, **kwargs, device="meta")
+            if like.numel() > MAX_KEPT_ELEMENTS:
+                return torch.from_numpy(np.zeros(like.nbytes, np.uint8)).view(like.dtype).view(like.shape)
+        return func(*args, **kwargs)
 
 
 class _SeedCounter:
