@@ -9,10 +9,10 @@
 
 Ranks compare, copy and gather each other's weights, so step 1 must choose the same dtypes on all of them.
 
-Pretrained weights arrive deferred (`models.deferred`). They are read after step 2, so that a rank reads only its own
-part, and under FSDP one block at a time in step 5. `model.quantization` is applied as they are read. Without a mesh,
-frozen weights that do not fit go to the worker's other GPUs (`split_base`), or are streamed (`models.streaming`).
-Without FSDP, int8 layers are then calibrated (`int8_base`).
+Pretrained weights and the random ones of a large model arrive deferred (`models.deferred`, `models.initialization`).
+They are loaded after step 2, or under FSDP in step 5, so that a rank keeps only its own part. `model.quantization` is
+applied as they are read. Without a mesh, frozen weights that do not fit go to the worker's other GPUs (`split_base`),
+or are streamed (`models.streaming`). Without FSDP, int8 layers are then calibrated (`int8_base`).
 
 Per-layer formats and `memory.budget` are decided during training. Their wrappers take the positions of steps 1 and 3
 whenever they are installed; see `models.forward_wrappers`.
@@ -113,7 +113,7 @@ class PreparedModel:
 def build_initial_model(recipe: Recipe, info: DataInfo) -> nn.Module:
     """Build the model as it is before step 1, and mark the frozen pretrained weights, which snapshots omit.
 
-    Pretrained matrices are deferred until the model is prepared.
+    Pretrained matrices, and the random ones that `model.init` selects, are deferred until the model is prepared.
     """
     seed_all(recipe.run.seed)
     model: Any = recipe.build_model(info, deferred=True)
