@@ -175,9 +175,10 @@ def _check_inputs(recipe: Recipe, run: RunFolder, *, hosts: int, may_split: bool
     if shows_data:
         info = with_pretraining_plan(recipe, info, parameters)
     overview = list(info.overview)
-    notes = ()
-    if find_place().alone:
-        notes = check_memory(recipe, info, parameters, hosts=hosts, show=overview.append, may_split=may_split)
+    # Under a launcher every rank checks, so that none is left waiting for a rank that has refused.
+    notes = check_memory(
+        recipe, info, parameters, hosts=hosts, show=overview.append, may_split=may_split, place=find_place()
+    )
     overview += _check_download(recipe, hosts=hosts)
     warnings = (*info.warnings, *model.training_warnings(info), *notes)
     return dataclasses.replace(info, overview=tuple(overview), warnings=warnings)

@@ -31,7 +31,8 @@ from trainingkit.core.errors import ModelError
 from trainingkit.core.hub import HubFile
 
 _CHUNK_ELEMENTS = 1 << 18
-_REGION_CHUNK_ELEMENTS = 1 << 24
+REGION_CHUNK_ELEMENTS = 1 << 24
+"""A `Region` is loaded in blocks of rows with about this many values."""
 _HEAD_COLUMNS, _HEAD_SLICES = 1 << 15, 16
 """A weight with this many outputs, which only a vocabulary has, is upcast for a matmul in this many slices."""
 _aten: Any = torch.ops.aten
@@ -263,7 +264,7 @@ def load_copy(tensor: DeferredTensor, device: torch.device | None) -> Tensor:
     values = torch.empty(tensor.shape, dtype=tensor.dtype, device=device or tensor.device)
     if values.numel() and not values.is_meta:
         # Blocks of rows spare the host a second copy of a large matrix.
-        rows = max(1, _REGION_CHUNK_ELEMENTS * len(values) // values.numel())
+        rows = max(1, REGION_CHUNK_ELEMENTS * len(values) // values.numel())
         for start in range(0, len(values), rows):
             values[start : start + rows].copy_(region.slice(0, start, start + rows)())
     return values

@@ -61,6 +61,12 @@ class ModelSection(Section):
         """Return whether the weights are random, and a rank draws only its part; see `models.initialization`."""
         return False
 
+    def eager_bytes(self, info: DataInfo, parameters: int) -> int:
+        """Return the host memory in which every rank builds the whole model, or 0 if its weights load in parts."""
+        # Finding out takes a build, which is not worth the little memory of a small model.
+        is_deferred = parameters >= MIN_DEFERRED_PARAMETERS and self.defers_random_weights(info)
+        return 0 if is_deferred or self.is_pretrained() else 4 * parameters
+
     def parameter_count(self, info: DataInfo) -> int | None:
         """Return the number of parameters without allocating them, or None if that is not possible."""
         raise NotImplementedError(type(self).__name__)

@@ -40,6 +40,8 @@ MIN_SPEEDUP = 1.05
 """A setting that changes the training is offered only if it gains this much over the alternatives before it."""
 MANY_DEVICES = 64
 """Larger alternatives keep the best plan's tensor-parallel degree, which shortens their search."""
+LARGE_EAGER_BYTES = 4e9
+"""The planner does not know a GPU host's RAM, so it mentions a rank's need from this size."""
 FASTEST_ALONE, WITHOUT_SLOWEST = "fastest host alone", "without the slowest host"
 
 
@@ -80,6 +82,12 @@ def _cautions(result: SearchResult) -> Iterator[str]:
         yield f'With balance = "auto", the ranks take about {", ".join(map(str, shares))} samples per micro-batch.'
     elif rates and max(rates) > 1.1 * min(rates):
         yield "The hosts differ in speed, and this prediction assumes the pace of the slowest."
+    eager_bytes = plan.job.trainer.eager_bytes if plan.job.trainer else 0
+    if plan.cluster.workers is None and eager_bytes >= LARGE_EAGER_BYTES:
+        yield (
+            f"Every rank first builds the whole model (see model.init), so a host also needs "
+            f"{format_bytes(plan.cluster.per_node * eager_bytes)} of RAM."
+        )
     if plan.verdict == "tight":
         yield "No plan is certain to fit in memory, so the tight ones are shown. Try a few steps first."
     if tight := result.faster_tight:

@@ -202,6 +202,7 @@ class TrainerSettings:
         fill: The mean padded length of a batch, as a fraction of the longest sample.
         frozen_bytes: Mean bytes per frozen weight on the device, if a 16-bit, 4-bit or streamed base changes that.
         auto_boundary: Whether a pipeline sends int8 over a slow link, overriding `boundary_bytes`.
+        eager_bytes: The host memory in which every rank first builds the whole model, if it does.
     """
 
     balanced: bool = True
@@ -213,6 +214,7 @@ class TrainerSettings:
     fill: float = 1.0
     frozen_bytes: float | None = None
     auto_boundary: bool = False
+    eager_bytes: int = 0
 
 
 @dataclass(frozen=True)

@@ -120,13 +120,16 @@ def stage_memory(job: TrainingJob, cluster: Cluster, layout: Layout, stage: int)
     temporary = saved + working + logits
     exchange = trained * resident * _exchange_bytes(cluster, layout)
     buffers = gathered + exchange + min(buckets, 2 * resident)
+    buffers += temporary_overhead * temporary + persistent_overhead * persistent
+    if job.trainer and cluster.workers is not None:  # A CPU worker's peak may be the whole model that it builds first.
+        buffers = max(buffers, job.trainer.eager_bytes - persistent - temporary)
     return Memory(
         weights=weights,
         gradients=grads,
         states=states,
         activations=saved + working,
         logits=logits,
-        buffers=buffers + temporary_overhead * temporary + persistent_overhead * persistent,
+        buffers=buffers,
         outside=CONTEXT_BYTES + groups * GROUP_BYTES if cluster.workers is None else PROCESS_BYTES,
         bar=error_bar("memory", run_kind(job, layout)),
         measured=0.0 if cluster.workers is None else PROCESS_BYTES,
@@ -159,7 +162,9 @@ def _stage_params(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, 
     dense_layer = model.dense_layer_params / layout.tp
     total = (layers - dense) * layer + dense * dense_layer
     if stage == 0:
-        total += (model.embedding_params + model.other_params) / layout.tp
+        # transformers' tensor-parallel plans split an embedding only if it is tied to the head.
+        embedding_shards = 1 if job.trainer and not model.tied else layout.tp
+        total += model.embedding_params / embedding_shards + model.other_params / layout.tp
     if stage == last_stage(layout):
         is_tied = model.tied and model.classes is None and last_stage(layout) > 0
         tied_copy = model.vocab * model.hidden if is_tied else 0

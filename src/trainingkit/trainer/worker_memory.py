@@ -23,12 +23,14 @@ class HostMemory(NamedTuple):
     Attributes:
         ram: The free host memory.
         gpus: The size of each worker's GPU. It is empty if the workers train on the CPU.
+        is_launched: Whether srun, torchrun or MPI has started the workers, so that our options cannot change them.
     """
 
     ram: int
     gpus: tuple[int, ...]
     workers: int = 1
     hosts: int = 1
+    is_launched: bool = False
 
     @property
     def device_bytes(self) -> int:

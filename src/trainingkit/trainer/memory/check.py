@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trainingkit.cluster.machine import available_memory
+from trainingkit.cluster.rank import ALONE, Place
 from trainingkit.config.sections import BUDGET
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import cache_folder
@@ -54,6 +55,18 @@ def host_memory(recipe: Recipe, *, hosts: int = 1) -> HostMemory:
     return HostMemory(available_memory(), gpus, recipe.workers, hosts)
 
 
+def launched_host_memory(recipe: Recipe, place: Place) -> HostMemory:
+    """Return this host's memory as a rank of srun, torchrun or MPI sees it. Other hosts are assumed to equal it."""
+    workers = place.local_world_size
+    visible = 0 if recipe.run.device == "cpu" else find_cuda().count
+    gpus: tuple[int, ...] = ()
+    if visible:  # With --gpus-per-task, a rank sees only its own GPU.
+        with contextlib.suppress(RuntimeError, AssertionError):
+            gpus = tuple(gpu_memory(index % visible) for index in range(workers))
+    ram = available_memory() + workers * PROCESS_BYTES  # The processes already exist, and must not count twice.
+    return HostMemory(ram, gpus, workers, math.ceil(place.world_size / workers), is_launched=True)
+
+
 def minimum_memory(recipe: Recipe, info: DataInfo, *, hosts: int = 1) -> list[MinimumMemory]:
     """Return lower bounds on a worker's memory, one per pipeline position."""
     from trainingkit.trainer.memory.launch_estimate import LaunchEstimator
@@ -69,6 +82,7 @@ def check_memory(
     hosts: int = 1,
     show: Callable[[str], None] = lambda _line: None,
     may_split: bool = False,
+    place: Place = ALONE,
 ) -> tuple[str, ...]:
     """Raise ConfigError, with settings that would fit, if the workers cannot fit on this host. Return warnings.
 
@@ -76,16 +90,21 @@ def check_memory(
         parameters: The size of the model, or None if only running the user's code would tell.
         show: Receives a line that says how a pretrained model will fit.
         may_split: Raise `LayoutNeeded` for a model that does not fit whole, unless the recipe names a layout.
+        place: The rank that a launcher has given this process. Its counts replace `recipe.workers` and `hosts`.
     """
-    host, is_pretrained = host_memory(recipe, hosts=hosts), recipe.model_section().is_pretrained()
-    may_split = may_split and _can_split(recipe, info) and not recipe.splits_over_gpus
-    if recipe.splits_over_gpus and _check_gpu_split(recipe, info):
+    host = host_memory(recipe, hosts=hosts) if place.alone else launched_host_memory(recipe, place)
+    recipe = recipe.model_copy(update={"workers": host.workers})
+    is_pretrained = recipe.model_section().is_pretrained()
+    may_split = may_split and place.alone and _can_split(recipe, info) and not recipe.splits_over_gpus
+    if place.alone and recipe.splits_over_gpus and _check_gpu_split(recipe, info):
         check_workers_fit(recipe.workers, minimum_memory(recipe, info, hosts=hosts)[0].host, available_bytes=host.ram)
         show(f"Estimated memory: the model stays resident on the {recipe.gpus_per_worker} GPUs of a worker.")
         return ()
     depends_on_others = (recipe.parallel.auto and not may_split) or recipe.parallel.pipeline > host.workers
-    if not parameters or (hosts > 1 and depends_on_others):
-        check_workers_fit(recipe.workers, PROCESS_BYTES, available_bytes=host.ram)
+    if not parameters or (host.hosts > 1 and depends_on_others):
+        eager_bytes = recipe.model_section().eager_bytes(info, parameters) if parameters else 0
+        _check_eager_build(recipe, eager_bytes, host)
+        check_workers_fit(recipe.workers, PROCESS_BYTES + eager_bytes, available_bytes=host.ram)
         return ()
     if _is_ample(recipe, info, parameters, host):
         if is_pretrained:
@@ -105,6 +124,8 @@ def check_memory(
             expected=f"at most the GPU's {format_bytes(exceeded[0])}",
             next_step=_advise(estimator, estimate, info),
         )
+    if not estimate.is_replica and host.workers * estimate.bound.host > host.ram:
+        _check_eager_build(recipe, recipe.model_section().eager_bytes(info, parameters), host)
     if estimate.bound.host > host.ram:
         raise ConfigError(
             "The workers do not fit in this machine's memory.",
@@ -113,7 +134,7 @@ def check_memory(
             expected=f"at most {format_bytes(host.ram)}, which is free now",
             next_step=_advise(estimator, estimate, info),
         )
-    check_workers_fit(recipe.workers, estimate.bound.host, available_bytes=host.ram)
+    check_workers_fit(recipe.workers, estimate.bound.host, available_bytes=host.ram, is_launched=host.is_launched)
     if recipe.quantization and estimate.streamed_from_disk:
         _check_spill_space(recipe.workers * estimate.streamed_from_disk)
     if is_pretrained and estimate.is_replica:
@@ -162,6 +183,22 @@ def _is_ample(recipe: Recipe, info: DataInfo, parameters: int, host: HostMemory)
     return fits_gpus and PROCESS_BYTES + state <= min(host.ram // host.workers, budget)
 
 
+def _check_eager_build(recipe: Recipe, eager_bytes: int, host: HostMemory) -> None:
+    """Raise ConfigError if the workers cannot all build the whole model, which no parallel layout would change."""
+    if host.workers * PROCESS_BYTES > host.ram or host.workers * (PROCESS_BYTES + eager_bytes) <= host.ram:
+        return
+    is_chosen = recipe.model.get("init") == "eager"
+    raise ConfigError(
+        "The workers do not fit in this machine's memory, because each one builds the whole model.",
+        field="model.init" if is_chosen else "model",
+        found=f"{host.workers} workers x at least {format_bytes(PROCESS_BYTES + eager_bytes)}",
+        expected=f"at most {format_bytes(host.ram)}, which is free now",
+        next_step="Set model.init = 'auto', so that a worker draws only its part of the weights."
+        if is_chosen
+        else "Run fewer workers per host, or save the initial weights with save_pretrained and start from that folder.",
+    )
+
+
 def _check_spill_space(size: int) -> None:
     """Raise ConfigError unless the cache's disk has room for a temporary file of offloaded 4-bit weights."""
     folder = cache_folder("streamed").absolute()
@@ -193,6 +230,9 @@ def _advise_pooling(estimate: LaunchEstimate, info: DataInfo) -> list[str]:
     recipe, host = estimate.recipe, estimate.host
     if not _can_split(recipe, info):
         return []
+    if host.is_launched:
+        has_peers = host.workers * host.hosts > 1
+        return ["Or split the model over the job's ranks: add --set parallel=auto."] if has_peers else []
     comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=bool(host.gpus))
     devices = host_devices(recipe, host)
     if host.hosts > 1 and len(host.gpus) > 1 and comparison.rank([devices], SlowestLink()):
@@ -232,17 +272,18 @@ def _warnings(estimate: LaunchEstimate, info: DataInfo) -> tuple[str, ...]:
     )
 
 
-def check_workers_fit(workers: int, each: int, *, available_bytes: int) -> None:
+def check_workers_fit(workers: int, each: int, *, available_bytes: int, is_launched: bool = False) -> None:
     """Raise `ConfigError`, with the number of workers that would fit, unless each can have `each` bytes."""
     if workers * each <= available_bytes:
         return
     max_workers = available_bytes // each
+    fewer = f"Start at most {max_workers} ranks per host." if is_launched else f"Use --workers {max_workers}."
     raise ConfigError(
         "The workers do not fit in this machine's memory.",
         field="workers",
         found=f"{workers} workers x at least {format_bytes(each)} = {format_bytes(workers * each)}",
         expected=f"at most {format_bytes(available_bytes)}, which is free now: {max_workers} workers",
-        next_step=f"Use --workers {max_workers}."
+        next_step=fewer
         if max_workers
         else "Choose a smaller model, or run `trainingkit memory` for settings that reduce memory.",
     )

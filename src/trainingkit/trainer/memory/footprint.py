@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -16,9 +17,10 @@ from torch import nn
 from trainingkit.cluster.machine import staging_limit
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.models.deferred import REGION_CHUNK_ELEMENTS
 from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.parallel import Degrees
-from trainingkit.parallel.blocks import model_blocks, outline_model
+from trainingkit.parallel.blocks import count_parameters, model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.planner.schedule import trained_schedules
@@ -35,6 +37,8 @@ UPPER_BOUNDS = (READING, STAGING, IN_FLIGHT, GATHERED)
 """Categories whose size is an upper bound. A run may need less, depending on its files, free memory and links."""
 Phases = Mapping[str, Counter[str]]
 """Bytes by phase and category."""
+_EAGER_BYTES: WeakKeyDictionary[nn.Module, int] = WeakKeyDictionary()
+"""`ModelSection.eager_bytes` of each counted model, because advice counts one model under many settings."""
 
 
 @dataclass(frozen=True)
@@ -134,7 +138,10 @@ def footprints(
     """
     cast_for_prediction(model, recipe, on_gpu=on_gpu)
     shares = rank_shares(model, recipe, degrees, info.seq_len or 0)
-    return [_FootprintCounter(model, recipe, share, on_gpu=on_gpu, hosts=hosts).footprint() for share in shares]
+    if model not in _EAGER_BYTES:
+        _EAGER_BYTES[model] = recipe.model_section().eager_bytes(info, count_parameters(model))
+    counters = (_FootprintCounter(model, recipe, share, on_gpu=on_gpu, hosts=hosts) for share in shares)
+    return [counter.footprint(_EAGER_BYTES[model]) for counter in counters]
 
 
 def _has_fused_trial_step(recipe: Recipe) -> bool:
@@ -152,8 +159,8 @@ class _FootprintCounter:
         self._device = {phase: Counter[str]() for phase in PHASES}
         self._host = {phase: Counter[str]() for phase in PHASES} if on_gpu else self._device
 
-    def footprint(self) -> Footprint:
-        """Count all categories."""
+    def footprint(self, eager_bytes: int) -> Footprint:
+        """Count all categories, given the result of `ModelSection.eager_bytes`."""
         recipe, degrees, device, host = self._recipe, self._share.degrees, self._device, self._host
         sizes, on_gpu = self._sizes, self._on_gpu
         weights = sizes.weights(self._parameters.values()) + sum(buffer.nbytes for buffer in self._model.buffers())
@@ -176,19 +183,21 @@ class _FootprintCounter:
                 place[STEP][IN_FLIGHT] += size
         if sync.beside_model and not _has_fused_trial_step(recipe):  # the trial step copies the optimizer's state
             after_backward += sum(states.values())
-        self._add_loading_memory(weights)
+        self._add_loading_memory(weights, eager_bytes)
         saved = (gradients if recipe.model_section().is_pretrained() else weights) + sum(states.values())
         self._add_staging_memory(saved // max(1, degrees.replicate // self._hosts) + sync.saved)
         gathers_cast = degrees.shard > 1 and self._add_gathered().blocks is not None
         return Footprint(self._share, device, host, states, after_backward, gathers_cast)
 
-    def _add_loading_memory(self, weight_bytes: int) -> None:
-        sizes = [parameter.numel() for parameter in self._model.parameters()]
+    def _add_loading_memory(self, weight_bytes: int, eager_bytes: int) -> None:
+        largest = max((parameter.numel() for parameter in self._model.parameters()), default=0)
         self._device[LOADING][PARAMETERS] = weight_bytes
-        if self._recipe.model_section().is_pretrained():
-            self._host[LOADING][READING] = 6 * max(sizes, default=0)
-        else:  # on a CPU, the rank's parameters replace the full model piece by piece
-            self._host[LOADING][FULL_MODEL] = max(0, 4 * sum(sizes) - (0 if self._on_gpu else weight_bytes))
+        if eager_bytes:  # on a CPU, the rank's parameters replace the full model piece by piece
+            self._host[LOADING][FULL_MODEL] = max(0, eager_bytes - (0 if self._on_gpu else weight_bytes))
+        elif self._recipe.model_section().is_pretrained():
+            self._host[LOADING][READING] = 6 * largest
+        else:
+            self._host[LOADING][READING] = 6 * min(largest, REGION_CHUNK_ELEMENTS)
 
     def _add_staging_memory(self, saved_bytes: int) -> None:
         section, budgeted = self._recipe.snapshot, self._recipe.memory.budget is not None

@@ -26,6 +26,7 @@ from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
+from trainingkit.parallel.blocks import count_parameters
 from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedStep
 from trainingkit.planner.cluster import Cluster
@@ -80,6 +81,7 @@ def plan_recipe(
     compute = recipe.precision.compute
     accepts, fill = _layout_filter(recipe, model), 1.0 if seq else _mean_length_fraction(recipe, corpus)
     frozen_bytes = _frozen_bytes(model, recipe, on_gpu=where.workers is None, streamed=streamed)
+    eager_bytes = recipe.model_section().eager_bytes(corpus.info, count_parameters(model))
     return plan(
         model,
         where,
@@ -90,7 +92,9 @@ def plan_recipe(
             trainer_space(space), accepts=lambda layout: accepts(layout) and (layout.is_plain or not streamed)
         ),
         stack=trainer_stack(recipe, stack),
-        adapt=lambda job: _apply_recipe(job, recipe, model, fill, keeps_sync, frozen_bytes),
+        adapt=lambda job: _apply_recipe(
+            job, recipe, model, fill, keeps_sync, frozen_bytes=frozen_bytes, eager_bytes=eager_bytes
+        ),
         **more,
     )
 
@@ -154,7 +158,14 @@ def _frozen_bytes(model: nn.Module, recipe: Recipe, *, on_gpu: bool, streamed: b
 
 
 def _apply_recipe(
-    job: TrainingJob, recipe: Recipe, model: nn.Module, fill: float, keeps_sync: bool, frozen_bytes: float | None = None
+    job: TrainingJob,
+    recipe: Recipe,
+    model: nn.Module,
+    fill: float,
+    keeps_sync: bool,
+    *,
+    frozen_bytes: float | None = None,
+    eager_bytes: int = 0,
 ) -> TrainingJob:
     sizes = {name: each.numel() for name, each in model.named_parameters() if each.requires_grad}
     inner, matrices = (
@@ -178,6 +189,7 @@ def _apply_recipe(
             fill=fill,
             frozen_bytes=frozen_bytes,
             auto_boundary=recipe.parallel.boundary == "auto",
+            eager_bytes=eager_bytes,
         ),
     )
 
