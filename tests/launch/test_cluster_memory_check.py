@@ -52,6 +52,7 @@ def start(monkeypatch, settings, variables):
         for name, value in {**variables, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 29500}.items():
             patch.setenv(name, str(value))
         recipe = load_recipe("datacentre", [*settings, "workers=256"])
+        assert recipe.run.folder is not None
         return check_start(recipe, RunFolder(recipe.run.folder))
 
 
@@ -62,7 +63,7 @@ def test_a_sharded_model_passes_under_srun_unless_every_rank_builds_it(settings,
     with pytest.raises(ConfigError, match="each one builds the whole model") as caught:
         start(monkeypatch, [*settings, "parallel.shard=256", "model.init=eager"], srun(32))
     assert "8 workers x at least 274" in str(caught.value)
-    assert "model.init = 'auto'" in caught.value.next_step
+    assert "model.init = 'auto'" in str(caught.value)
 
 
 @pytest.mark.long

@@ -79,7 +79,7 @@ class Custom(nn.Module):
     def __init__(self, initialize, shape=(40, 2100)) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.ones(shape))
-        self.weight.no_decay = True
+        vars(self.weight)["no_decay"] = True
         with torch.no_grad():
             initialize(self.weight)
 
@@ -94,8 +94,8 @@ def draw_and_edit(weight) -> None:
 
 @pytest.fixture(scope="module")
 def edited():
-    weight = seeded(lambda: build_random(partial(Custom, draw_and_edit), "deferred")).weight
-    return weight.detach(), values_of(weight), weight.no_decay
+    weight = seeded(lambda: build_random(partial(Custom, draw_and_edit), "deferred")).get_parameter("weight")
+    return weight.detach(), values_of(weight), vars(weight)["no_decay"]
 
 
 def test_writes_to_parts_of_a_matrix_are_replayed_in_order(edited) -> None:

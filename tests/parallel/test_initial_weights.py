@@ -145,7 +145,7 @@ def test_a_repeated_command_keeps_the_initialization_of_a_run_without_snapshots(
 def agreed_init(context: Context, path: str) -> str:
     recipe = load_recipe(path, ["model.init=eager"] if context.rank else [])
     check_ranks_agree(settings_fingerprint(recipe), torch.distributed.group.WORLD)
-    return agree_on_init(recipe, torch.distributed.group.WORLD).model_section().init
+    return agree_on_init(recipe, torch.distributed.group.WORLD).model_section().model_dump()["init"]
 
 
 def test_a_host_with_an_empty_folder_adopts_the_initialization_of_an_earlier_run(pool: Pool, tmp_path: Path) -> None:

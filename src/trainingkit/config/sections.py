@@ -41,7 +41,9 @@ class RunSection(Section):
 
     OLDER_DEFAULTS: ClassVar = {"fused_kernels": "off", "fused_version": 1}
 
-    folder: Path | None = Field(default=None, strict=False, description="run folder, not a URL; default: a new one below runs/")
+    folder: Path | None = Field(
+        default=None, strict=False, description="run folder, not a URL; default: a new one below runs/"
+    )
     steps: int | None = Field(default=None, ge=1, description="optimizer steps; default in `attach`: one epoch")
     epochs: float | None = Field(
         default=None, gt=0, le=1e9, description="passes over the training data; an alternative to `steps`"

@@ -108,7 +108,7 @@ def _shard_and_load(module: nn.Module, mesh: DeviceMesh, **options: Any) -> FSDP
     for name, source in sources.items():
         parameter = module.get_parameter(name)
         start = mesh.get_local_rank() * math.ceil(len(source) / mesh.size())  # FSDP divides rows as `chunk` does.
-        rows = source[start : start + len(local_tensor(parameter))]
+        rows: Any = source[start : start + len(local_tensor(parameter))]
         _replace_local_tensor(parameter, load_copy(rows, torch.device(mesh.device_type)).contiguous())
     if sources:
         adopt_replaced_shards(module)

@@ -40,6 +40,9 @@ from trainingkit.precision.policies import hidden_linear_layers
 
 CHECK_TOKENS = 64
 """The length of the excerpt on which the cuts of a language model with deferred weights are checked."""
+HUGE_PARAMETERS = 10_000_000_000
+HUGE_CHECK_TOKENS = 16
+"""A model of that size gets a shorter excerpt, because each of its tokens takes a CPU up to 0.1 seconds per pass."""
 
 
 class Chunk(NamedTuple):
@@ -145,7 +148,7 @@ def split_model(
     own_starts = [stages.ranges[number].start for number in stage_indices if number]
     has_side_paths = _check_cuts_together(partial(check_cuts, model, outline, starts, sample, loss), own_starts, mesh)
     # A long sample would take a large model minutes. The counts affect rounding, so other models keep the whole sample.
-    counted = _excerpt(sample) if has_regions(model) else sample
+    counted = _excerpt(sample, model) if has_regions(model) else sample
     with stand_in_weights(model):
         traced = trace_loss(model, outline, lambda: loss(model(**_without_router_loss(model, outline, counted))))
     counts = [weigh(counted), denominator(traced, counted) if denominator else 0.0]
@@ -197,7 +200,7 @@ def check_cuts(
         ConfigError: If the model cannot be cut there.
     """
     is_deferred = any(isinstance(each, DeferredTensor) for each in model.parameters())
-    inputs = _without_router_loss(model, outline, _excerpt(sample) if is_deferred else sample)
+    inputs = _without_router_loss(model, outline, _excerpt(sample, model) if is_deferred else sample)
     with stand_in_weights(model):
         check_pipeline_cuts(model, outline, starts if tried is None else tried, lambda: loss(model(**inputs)))
         return check_side_paths(model, outline, starts, lambda: loss(model(**inputs)))
@@ -219,10 +222,11 @@ def _without_router_loss(model: nn.Module, outline: ModelOutline, sample: Mappin
     return {**sample, "output_router_logits": False} if has_router_loss(model, outline) else sample
 
 
-def _excerpt(sample: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Crop a sample to `CHECK_TOKENS` tokens that include its last label, if all its tensors are per-token."""
+def _excerpt(sample: Mapping[str, Any], model: nn.Module) -> Mapping[str, Any]:
+    """Crop a sample to a few tokens that include its last label, if all its tensors are per-token."""
     shapes = {getattr(each, "shape", None) for each in sample.values()}
     if len(shapes) > 1 or not {"input_ids", "labels"} <= sample.keys():
         return sample
-    last = max([CHECK_TOKENS - 1, *(sample["labels"] >= 0).nonzero()[:, -1].tolist()])
-    return {name: each[..., last + 1 - CHECK_TOKENS : last + 1].contiguous() for name, each in sample.items()}
+    tokens = HUGE_CHECK_TOKENS if count_parameters(model) >= HUGE_PARAMETERS else CHECK_TOKENS
+    last = max([tokens - 1, *(sample["labels"] >= 0).nonzero()[:, -1].tolist()])
+    return {name: each[..., last + 1 - tokens : last + 1].contiguous() for name, each in sample.items()}
