@@ -17,6 +17,7 @@ from ranks import until
 from ranks.cli import start_cli
 from support.elastic_runs import DEADLINE_S, Hosts
 from support.open_runs import INVITATION
+from trainingkit.core.records import StepRecord, read_records
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.store import Reader
 from trainingkit.report.status import read_status
@@ -115,6 +116,10 @@ def test_one_worker_matches_the_plain_run(tmp_path, name, settings):
 
     assert_same_result(tmp_path, run_plain(tmp_path / "plain", name, settings))
     assert output.count("A second, equal host would") == (name == "sampled-grpo")
+    if name in ("sft", "dpo"):  # DPO also runs a reference model, so its FLOPs are unknown.
+        (metrics,) = tmp_path.glob("runs/*/metrics/rank-0.jsonl")
+        steps = [each for each in read_records(metrics)[0] if isinstance(each, StepRecord)]
+        assert {bool(step.flops) for step in steps} == {name == "sft"}
 
 
 @pytest.mark.parametrize(("name", "settings"), [case("dpo", mark=long), case("sft"), case("grpo", max_steps=4)])

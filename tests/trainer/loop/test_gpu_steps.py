@@ -19,6 +19,7 @@ from support.pretrained import tiny_chat_model, write_chats
 from support.small_runs import FEATURES, batches, digest, loss_fn
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.report import read_run
 from trainingkit.trainer.trained.load import evaluate_run
 from trainingkit.trainer.trainer import Trainer
 
@@ -141,6 +142,7 @@ def test_training_on_padded_chats_has_one_cuda_sync_per_step_and_eval_uses_the_g
     (first, metrics), (second, _) = pool.run(finetune, 2, settings)
     assert len({tokens for _, tokens, _ in first.results}) > 1
     assert_one_wait_per_step([first, second])
+    assert all(step.flops for rank in read_run(RunFolder(folder)).ranks for step in rank.steps)
     for device in ("auto", "cpu"):
         with simulated_cuda.trace() as traced:
             assert evaluate_run(folder, device=device)["metrics"] == pytest.approx(metrics, rel=1e-5)

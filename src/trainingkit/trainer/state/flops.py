@@ -87,4 +87,4 @@ def _sequence_lengths(batch: Mapping[str, Any]) -> list[list[int]] | None:
     if name == "attention_mask":
         return [[length] for length in np.count_nonzero(values.numpy(), axis=1).tolist()]
     # The positions of a packed row restart with each sequence.
-    return [np.diff([0, *np.flatnonzero(row[1:] == 0) + 1, len(row)]).tolist() for row in values.numpy()]
+    return [np.diff(np.flatnonzero(row[1:] == 0) + 1, prepend=0, append=len(row)).tolist() for row in values.numpy()]
