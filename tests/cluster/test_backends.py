@@ -23,6 +23,7 @@ A, B = HostSoftware("alpha 1", "2.13", "NCCL 2.29.3"), HostSoftware("beta 2", "2
 NEWER = HostSoftware("beta 2", "2.14", "NCCL 2.30.7")
 OTHER_NCCL = dataclasses.replace(B, nccl="NCCL 2.28.9")
 RDMA = [dataclasses.replace(host, has_rdma=True) for host in (A, B)]
+MANY = [dataclasses.replace(A, key=f"host {number}") for number in range(17)]
 ON_CPUS = [dataclasses.replace(host, nccl="") for host in (A, NEWER)]
 FAST, ETHERNET, DISTANT = LinkSpeed(1e-4, 1e10), LinkSpeed(1e-4, 9e8), LinkSpeed(0.04, 1e10)
 INT4 = "all|int4(block=64)"
@@ -41,7 +42,11 @@ def choose(hosts: list[HostSoftware], codec: str, link: LinkSpeed | None = None,
         ([A, B], "none", None, False, WITH_NCCL),
         ([A, NEWER], "none", None, True, GLOO),
         ([A, NEWER], INT4, None, False, GLOO),
-        ([A, B], "every(8)", None, False, GLOO),
+        ([A, B], "every(8)", ETHERNET, False, GLOO),
+        ([A, B], INT4, FAST, False, WITH_NCCL),
+        (RDMA, INT4, ETHERNET, False, WITH_NCCL),
+        (MANY, INT4, ETHERNET, False, GLOO),
+        (MANY, "auto", None, False, WITH_NCCL),
         ([A, B], "auto", FAST, False, WITH_NCCL),
         ([A, B], "auto", ETHERNET, False, GLOO),
         ([A, OTHER_NCCL], "auto", None, False, GLOO),
@@ -60,6 +65,10 @@ def test_backend_is_chosen_from_the_hosts_and_settings(
     assert bool(chosen.note) == (expected == GLOO and hosts is not ON_CPUS)
 
 
+def test_elastic_run_with_a_named_codec_keeps_gloo() -> None:
+    assert choose_backends(RDMA, INT4, is_invited=False, links=(), is_elastic=True).default == GLOO
+
+
 @pytest.mark.parametrize("other", [NEWER, OTHER_NCCL])
 def test_nccl_version_mismatch_error_names_the_host(other: HostSoftware) -> None:
     with pytest.raises(ConfigError, match="on beta and alpha") as caught:
@@ -70,7 +79,7 @@ def test_nccl_version_mismatch_error_names_the_host(other: HostSoftware) -> None
 def test_backend_is_chosen_per_mesh_axis() -> None:
     inside, across = {"replicate": 2, "shard": 2}, {"replicate": 1, "shard": 4}
     assert choose([A, A, B, B], "none").of_mesh(across) is None
-    assert choose([A, A, B, B], INT4).of_mesh(across) == {"replicate": WITH_NCCL, "shard": WITH_NCCL}
+    assert choose([A, A, B, B], INT4, ETHERNET).of_mesh(across) == {"replicate": WITH_NCCL, "shard": WITH_NCCL}
     invited = choose([A, A, OTHER_NCCL, OTHER_NCCL], "none", invited=True)
     assert invited.of_mesh(inside) == {"replicate": GLOO, "shard": WITH_NCCL}
     assert invited.of_mesh({"pipeline": 2, "shard": 2}) == {"pipeline": GLOO, "shard": WITH_NCCL}
@@ -91,6 +100,18 @@ def islands_without_a_measurement(context: Context, hosts: str) -> str:
 @pytest.mark.parametrize(("hosts", "islands"), [("abab", "0,2 + 1,3"), ("abcd", "0,1,2,3"), ("aaab", "0,1,2,3")])
 def test_ranks_are_grouped_by_host_if_link_measurement_times_out(pool: Pool, hosts: str, islands: str) -> None:
     assert pool.run(islands_without_a_measurement, 4, hosts) == [islands] * 4
+
+
+def islands_of_a_large_job(context: Context) -> tuple[str, str]:
+    limits = {"MAX_MEASURED_RANKS": 3, "measure_quickly": None}
+    with mock.patch.multiple(collectives, host_key=lambda: "aabb"[context.rank], **limits):
+        detected = collectives.probe_islands(context.group)
+    return str(detected.islands), detected.reason
+
+
+def test_hosts_of_a_large_job_are_its_islands_without_a_measurement(pool: Pool) -> None:
+    reason = "each host is an island, because 4 ranks are too many to measure every pair"
+    assert pool.run(islands_of_a_large_job, 4) == [("0,1 + 2,3", reason)] * 4
 
 
 class Observer(trainingkit.Callback):

@@ -5,8 +5,8 @@ tunnel. It gains nothing on a slow link. Gloo accepts GPU tensors and stages the
 NCCL is always used. Between hosts:
 
     with an invitation    Gloo.
-    with a named codec    Gloo, which carries compressed messages anyway.
     with "auto"           NCCL if the hosts have the same versions and a fast local network, otherwise Gloo.
+    with a named codec    The same, but always Gloo in an elastic run, whose compressed messages need it anyway.
     with "none"           NCCL. Hosts with different versions are refused.
 
 A replica that is split across hosts uses NCCL between them. Invited hosts can split it only into pipeline stages,
@@ -15,6 +15,7 @@ because Gloo lacks some of the GPU collectives of sharding and tensor parallelis
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import threading
@@ -29,7 +30,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.groups import abort_collectives
+from trainingkit.cluster.groups import GROUP_SOCKETS, abort_collectives
 from trainingkit.cluster.interface import NCCL_VARIABLE, select_nccl_interface
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.store_gather import gather_in_store
@@ -49,7 +50,7 @@ PROBE_TRIALS = 3
 SLOW_PROBE_S = 0.01
 """If the small transfer takes longer than this, the large one is skipped."""
 MAX_PROBED_HOSTS = 16
-"""A larger job is assumed to run on a cluster with a fast network."""
+"""A larger job is assumed to have a fast network, unless it names a codec and lacks RDMA. Only these are then tried."""
 RDMA_DEVICES = Path("/sys/class/infiniband")
 NCCL_CHECK_S, NCCL_CHECK_SHARE = 60.0, 0.2
 """The time allowed for NCCL's first collective, or this share of `sync.timeout_s` if that is longer."""
@@ -193,7 +194,8 @@ def agree_backends(store: Store, rank: int, ranks: int, device: torch.device, co
                 store.set(f"link/{first}", json.dumps(_measure_link(store)))
             yield hosts[first], LinkSpeed(*json.loads(store.get(f"link/{first}")))
 
-    backends = choose_backends(hosts, codec, is_invited=active_agent() is not None, links=links())
+    is_invited = active_agent() is not None
+    backends = choose_backends(hosts, codec, is_invited=is_invited, links=links(), is_elastic=GROUP_SOCKETS.enabled)
     if is_gpu(device) and backends.is_invited:
         os.environ[NCCL_VARIABLE] = "=lo"  # NCCL's listeners are not authenticated.
     elif is_gpu(device):
@@ -202,24 +204,31 @@ def agree_backends(store: Store, rank: int, ranks: int, device: torch.device, co
 
 
 def choose_backends(
-    hosts: Sequence[HostSoftware], codec: str, *, is_invited: bool, links: Iterable[tuple[HostSoftware, LinkSpeed]]
+    hosts: Sequence[HostSoftware],
+    codec: str,
+    *,
+    is_invited: bool,
+    links: Iterable[tuple[HostSoftware, LinkSpeed]],
+    is_elastic: bool = False,
 ) -> Backends:
     """Choose NCCL or Gloo between hosts (see the module docstring). Reads `links` lazily. May raise ConfigError."""
     count, reason = len({host.key for host in hosts}), ""
     if count == 1 or not hosts[0].nccl:
         return Backends(tuple(hosts), is_invited=is_invited)
+    has_rdma = all(host.has_rdma for host in hosts)
     if is_invited:
         reason = "NCCL cannot use the invitation's tunnel"
     elif codec == "none":
         remedy = ' Or set sync.codec = "auto", with which Gloo connects such hosts.'
         _require_equal(hosts, lambda host: host.versions, "NCCL between hosts", remedy)
-    elif codec != "auto":
-        reason = "their traffic is compressed"
+    elif codec != "auto" and is_elastic:
+        reason = "their traffic is compressed, and hosts may join or leave"
     elif other := next((host for host in hosts if host.versions != hosts[0].versions), None):
         reason = f"{other.name} has {other.versions}, and {hosts[0].name} has {hosts[0].versions}"
-    elif count <= MAX_PROBED_HOSTS:
-        min_bps = 0.0 if all(host.has_rdma for host in hosts) else FAST_BPS
-        slow = (host for host, link in links if link.round_trip_s > LOCAL_ROUND_TRIP_S or link.rate_bps < min_bps)
+    elif count <= MAX_PROBED_HOSTS or not (has_rdma or codec == "auto"):
+        min_bps = 0.0 if has_rdma else FAST_BPS
+        probed = itertools.islice(links, MAX_PROBED_HOSTS)
+        slow = (host for host, link in probed if link.round_trip_s > LOCAL_ROUND_TRIP_S or link.rate_bps < min_bps)
         if other := next(slow, None):
             reason = f"the link to {other.name} is not a fast local one"
     return Backends(tuple(hosts), reason, is_invited)

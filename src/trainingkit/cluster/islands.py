@@ -6,7 +6,7 @@ by a factor of at least `MIN_COST_RATIO`. Costs within an island may vary freely
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 
 from trainingkit.core.errors import ConfigError
@@ -43,6 +43,14 @@ class Islands:
                 next_step="Name each rank once.",
             )
         return Islands(ordered)
+
+    @staticmethod
+    def from_keys(keys: Iterable[Hashable]) -> Islands:
+        """Group the ranks that have equal keys, such as those of their hosts."""
+        groups: dict[Hashable, list[int]] = {}
+        for rank, key in enumerate(keys):
+            groups.setdefault(key, []).append(rank)
+        return Islands.from_groups(groups.values())
 
     @staticmethod
     def flat(ranks: int) -> Islands:

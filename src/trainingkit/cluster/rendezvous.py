@@ -359,7 +359,7 @@ def _call_roll(store: Store, token: str, world_size: int, polls: Iterator[None])
     return None
 
 
-def _publish_roll(store: Store, name: str, tokens: list[str]) -> None:
+def _publish_roll(store: Any, name: str, tokens: list[str]) -> None:
     """Start a roll call. Every rank polls it, so in a large job each token has a key of its own."""
     if len(tokens) <= network.MAX_SMALL_GROUP:
         store.set("roll", json.dumps({"name": name, "tokens": tokens}))

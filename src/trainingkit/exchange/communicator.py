@@ -6,6 +6,8 @@ A communicator also counts the bytes that this rank sends.
 If a tunnel's hub forwards between the ranks, an all-gather uploads each message once and the hub copies it. It is still
 counted as N-1 messages, because that many are downloaded, and the predictions of step time rely on this count.
 
+On a cluster's fabric, the messages of a synchronous step go through NCCL instead of Gloo (`exchange.fabric`).
+
 Two ranks send point to point, so that all buckets are in flight at once (`cluster.point_to_point`).
 
 If only some ranks own shards, messages also go point to point. Gloo's all-to-all would contact every peer, even with
@@ -18,6 +20,8 @@ import functools
 import secrets
 import time
 import weakref
+from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any, Protocol
 
 import torch
@@ -32,6 +36,7 @@ from trainingkit.cluster.tunnel.local import REQUEST_S, active_agent
 from trainingkit.compat.distributed import group_timeout_s
 from trainingkit.core.exchange_plan import MIN_RANKS_FOR_FAN_OUT
 from trainingkit.device import Event, SideStream
+from trainingkit.exchange.fabric import Request, current_requests
 from trainingkit.exchange.timing import WireMeter
 
 
@@ -64,6 +69,7 @@ class Communicator:
         meter: Times every collective.
         owners: The ranks that were chosen to own shards, in order. By default every rank owns one.
         gathers: Whether `all_gather` will be used, for which the hub may need a connection.
+        fabric: A group of the same ranks with NCCL, for rounds that are queued with `put_on_fabric`.
 
     Attributes:
         replica_ranks: The number of ranks for which one message stands (`exchange.host_communicator`).
@@ -71,6 +77,7 @@ class Communicator:
     """
 
     owners: tuple[int, ...] | None = None
+    fabric: dist.ProcessGroup | None = None
     replica_ranks = 1
     uses_link = True
 
@@ -81,8 +88,10 @@ class Communicator:
         *,
         owners: tuple[int, ...] | None = None,
         gathers: bool = True,
+        fabric: dist.ProcessGroup | None = None,
     ) -> None:
         self.group = group
+        self.fabric = fabric
         self.owners = owners
         self._meter = meter
         self.rank = dist.get_rank(group)
@@ -97,11 +106,14 @@ class Communicator:
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Send row r of `sent` to rank r, and receive its row r into `received`. Both are [world_size, bytes] uint8."""
+        sent_bytes = sent.numel() // self.world_size * (self.world_size - 1)
+        if request := self._request(dist.all_to_all_single, received, sent, sent_bytes):
+            return request
         if self.world_size == 2 and sent.is_cpu:
             return self._swap(received, own=sent[self.rank], sent=sent[1 - self.rank])
         work = dist.all_to_all_single(received.view(-1), sent.view(-1), group=self.group, async_op=True)
         self._track(work, sent)
-        return self._record_transfer(work, sent.numel() // self.world_size * (self.world_size - 1))
+        return self._record_transfer(work, sent_bytes)
 
     def all_to_all_on_gpu(self, received: torch.Tensor, sent: torch.Tensor) -> Event:
         """Launch `all_to_all` for GPU tensors and return its completion event. The current stream does not wait."""
@@ -112,6 +124,8 @@ class Communicator:
 
     def all_gather(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Gather each rank's uint8 `sent` [bytes] into the rows of `received` [world_size, bytes]."""
+        if request := self._request(_all_gather_rows, received, sent, sent.numel() * (self.world_size - 1)):
+            return request
         if self.world_size == 2 and sent.is_cpu:
             return self._swap(received, own=sent, sent=sent)
         work: Any
@@ -141,6 +155,25 @@ class Communicator:
     def share_result(self, rows: torch.Tensor) -> None:
         """Give a round's uint8 result to the other ranks of this replica. By default there are none."""
 
+    def _request(
+        self, collective: Callable[..., Any], received: torch.Tensor, sent: torch.Tensor, sent_bytes: int
+    ) -> Request | None:
+        """Request a collective on the fabric, or return None if this stage is to use Gloo."""
+        requests = current_requests()
+        if requests is None or self.fabric is None:
+            return None
+        finished: Future[None] = Future()
+
+        def run(output: torch.Tensor, values: torch.Tensor) -> None:
+            if self._meter is not None:
+                timed: Any = ThreadWork(finished, 0.0)
+                self._meter.watch(timed, sent_bytes)
+            collective(output, values, group=self.fabric, async_op=True).wait()
+
+        self.sent_bytes += sent_bytes
+        requests.append(Request(run, received, sent, finished))
+        return requests[-1]
+
     def _swap(self, received: torch.Tensor, *, own: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Send `sent` to the only peer, and fill the rows of `received` with its message and with `own`."""
         peer = 1 - self.rank
@@ -163,6 +196,12 @@ class Communicator:
         if self._meter is not None:
             self._meter.watch(work, sent_bytes)
         return work
+
+
+def _all_gather_rows(rows: torch.Tensor, row: torch.Tensor, **options: Any) -> Any:
+    """Gather into one tensor, because NCCL would copy each entry of a list separately."""
+    gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before PyTorch 2.13
+    return gather(rows.view(-1), row, **options)
 
 
 def _connect_fan_out(group: dist.ProcessGroup) -> FanOut | None:

@@ -27,6 +27,7 @@ class HostCommunicator(Communicator):
         self.owners = owners
         self.replica_ranks = neighbors.world_size
         self.uses_link = link is not None
+        self.fabric = None if link is None else link.fabric
         self._link = link
         self._neighbors = neighbors
 

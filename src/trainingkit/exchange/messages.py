@@ -34,15 +34,21 @@ BATCH_ELEMENTS = 1 << 23
 
 
 def write_header(message: torch.Tensor, *, finite: bool, weight: float) -> None:
-    """Fill the first HEADER_BYTES of a [bytes] uint8 message."""
+    """Fill the first HEADER_BYTES of a [bytes] uint8 message, or of each row of [messages, bytes]."""
     packed = struct.pack(_HEADER_LAYOUT, 0 if finite else 1, weight)
-    message[:HEADER_BYTES] = torch.frombuffer(bytearray(packed), dtype=torch.uint8)
+    message[..., :HEADER_BYTES] = torch.frombuffer(bytearray(packed), dtype=torch.uint8)
 
 
 def read_header(message: torch.Tensor) -> tuple[bool, float]:
     """Return a message's finite flag and weight."""
     flags, weight = struct.unpack(_HEADER_LAYOUT, bytes(message[:HEADER_BYTES].tolist()))
     return not flags & 1, weight
+
+
+def _read_each_header(messages: torch.Tensor) -> list[tuple[bool, float]]:
+    """Return `read_header` of each row. A large job has too many for a tensor operation per row."""
+    packed = messages[:, :HEADER_BYTES].contiguous().cpu().numpy().tobytes()
+    return [(not flags & 1, weight) for flags, weight in struct.iter_unpack(_HEADER_LAYOUT, packed)]
 
 
 def total_bytes(parts: Sequence[Part]) -> int:
@@ -75,7 +81,7 @@ def read_headers(received: torch.Tensor) -> tuple[bool, list[float]]:
         Whether all values were finite, and each rank's weight divided by the mean weight. A rank with weight zero is
         excluded from the mean, so its NaN and Inf values are ignored.
     """
-    headers = [read_header(message) for message in received.unbind()]
+    headers = _read_each_header(received)
     factors = mean_factors([weight for _, weight in headers])
     return all(finite or not factor for (finite, _), factor in zip(headers, factors, strict=True)), factors
 
@@ -152,7 +158,7 @@ def decode(parts: Sequence[Part], replies: torch.Tensor) -> bool:
     with _damage_check(parts) as damaged:
         for part, code in _split_by_part(parts, to_device(replies, device_of(parts))):
             part.decode(code.contiguous().view(-1), damaged[part])
-    return all(read_header(reply)[0] for reply in replies.unbind())
+    return all(finite for finite, _ in _read_each_header(replies))
 
 
 @contextlib.contextmanager
@@ -166,8 +172,7 @@ def _device_buffer(
     packed[0, :1].copy_(non_finite)  # placing the flag in the header saves a separate copy to the host
     HostCopy(packed, messages).wait()
     finite = finite and read_header(messages[0])[0]
-    for message in messages.unbind():
-        write_header(message, finite=finite, weight=weight)
+    write_header(messages, finite=finite, weight=weight)
 
 
 @contextlib.contextmanager

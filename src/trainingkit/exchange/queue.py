@@ -10,6 +10,7 @@ has not filled yet never holds up the kernels of earlier buckets.
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import threading
 from collections.abc import Callable, Sequence
@@ -20,6 +21,7 @@ import torch
 from trainingkit.core.errors import StepError
 from trainingkit.core.logging import LOG
 from trainingkit.device import Event, SideStream
+from trainingkit.exchange.fabric import LaunchSchedule, RoundRequests
 from trainingkit.exchange.parts import HOST
 from trainingkit.exchange.registry import Round
 
@@ -33,6 +35,7 @@ Done = Callable[[BaseException | None], None]
 class _QueuedRound:
     stages: Sequence[Stage]
     done: Done
+    requests: RoundRequests | None = None
 
 
 class OrderedQueue:
@@ -49,6 +52,8 @@ class OrderedQueue:
         self._inboxes: list[queue.SimpleQueue[_QueuedRound | None]] = [queue.SimpleQueue() for _ in range(stages)]
         self._error: BaseException | None = None
         self._closed = False
+        self._device = device
+        self._schedule: LaunchSchedule | None = None
         self._threads = [
             threading.Thread(target=self._run_stage_thread, args=(stage,), name=f"{name}-{stage}", daemon=True)
             for stage in range(stages)
@@ -62,7 +67,21 @@ class OrderedQueue:
         Raises:
             StepError: If the queue is closed.
         """
-        assert len(stages) <= len(self._inboxes)
+        self._put(_QueuedRound(stages, done))
+
+    def put_on_fabric(self, stages: Sequence[Stage], done: Done, *, is_last: bool) -> None:
+        """Do what `put` does, and launch the NCCL collectives that are due (`exchange.fabric`).
+
+        All ranks must call this alike, on the thread that runs the model. No round is certain to finish until a call
+        has set `is_last`.
+        """
+        self._schedule = self._schedule or LaunchSchedule(self._device)
+        requests = RoundRequests(len(stages))
+        self._put(_QueuedRound(stages, done, requests))
+        self._schedule.advance(requests, is_last=is_last)
+
+    def _put(self, item: _QueuedRound) -> None:
+        assert len(item.stages) <= len(self._inboxes)
         if self._closed:
             raise StepError(
                 "The gradient exchange of this model is closed.",
@@ -70,11 +89,13 @@ class OrderedQueue:
                 expected="no further training with this wrapper",
                 next_step="Call `detach` instead of `close` to continue with plain DDP, or wrap the model again.",
             )
-        self._inboxes[0].put(_QueuedRound(stages, done))
+        self._inboxes[0].put(item)
 
     def close(self) -> None:
         """Finish the queued exchange rounds and stop the threads. Safe to call twice."""
         self._closed = True
+        if self._schedule is not None:
+            self._schedule.cancel()
         self._inboxes[0].put(None)
         for thread in self._threads:
             thread.join()
@@ -83,11 +104,12 @@ class OrderedQueue:
         following = self._inboxes[stage + 1] if stage + 1 < len(self._inboxes) else None
         with self._stream.use():
             while (item := self._inboxes[stage].get()) is not None:
-                try:
-                    if self._error is None and stage < len(item.stages):
-                        item.stages[stage]()
-                except BaseException as error:
-                    self._error = error
+                with contextlib.nullcontext() if item.requests is None else item.requests.stage(stage):
+                    try:
+                        if self._error is None and stage < len(item.stages):
+                            item.stages[stage]()
+                    except BaseException as error:
+                        self._error = error
                 if following is not None:
                     following.put(item)
                 else:

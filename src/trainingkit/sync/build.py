@@ -81,6 +81,7 @@ from trainingkit.sync.transport import (
     AUTOMATIC_PLACES,
     EXEMPT_CODEC,
     ExchangeSetup,
+    can_use_fabric,
     codec_device,
     compile_on_one_rank,
     model_device,
@@ -365,6 +366,7 @@ class _CompressionBuilder:
             choose_owners=options.choose_owners,
             host_replicas=options.host_replicas,
             device=model_device(self.ddp),
+            on_fabric=not self.always_hides and can_use_fabric(self.ddp, ddp_process_group(self.ddp)),
         )
 
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:

@@ -21,11 +21,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.cluster.backends import GLOO, WITH_NCCL, backends_in_use, check_nccl
-from trainingkit.cluster.groups import is_reconnecting, new_group
+from trainingkit.cluster.backends import GLOO, WITH_NCCL, HostSoftware, backends_in_use, check_nccl
+from trainingkit.cluster.groups import GROUP_SOCKETS, is_reconnecting, new_group
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands
 from trainingkit.cluster.machine import available_memory, host_key
 from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.network import connects_lazily
+from trainingkit.cluster.open_files import reserve_open_files
 from trainingkit.cluster.probe.collectives import probe_islands
 from trainingkit.cluster.store_gather import gather_in_store
 from trainingkit.cluster.tunnel.local import active_agent
@@ -33,7 +35,7 @@ from trainingkit.codec import Codec
 from trainingkit.codec.loading import load_kernels
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.exchange_plan import HIERARCHICAL, ExchangePlan, plan_exchange
+from trainingkit.core.exchange_plan import GATHER, HIERARCHICAL, ExchangePlan, plan_exchange
 from trainingkit.core.logging import LOG
 from trainingkit.core.topology import Host, Topology
 from trainingkit.core.units import format_bytes
@@ -43,7 +45,7 @@ from trainingkit.exchange.host_communicator import HostCommunicator
 from trainingkit.exchange.messages import BATCH_ELEMENTS
 from trainingkit.exchange.parts import HOST
 from trainingkit.exchange.queue import OrderedQueue
-from trainingkit.exchange.registry import EXCHANGES
+from trainingkit.exchange.registry import EXCHANGES, Grouping
 from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.sync.codec_setting import CodecSetting
 from trainingkit.sync.control import max_over_ranks, next_group_key
@@ -163,6 +165,7 @@ def set_up_exchange(
     choose_owners: bool = True,
     host_replicas: bool = False,
     device: torch.device = HOST,
+    on_fabric: bool = False,
 ) -> ExchangeSetup:
     """Find the islands, choose the exchange and create its communicators. All ranks must call this.
 
@@ -175,11 +178,13 @@ def set_up_exchange(
         topology: The invited hosts of the group's ranks.
         host_replicas: Whether "auto" makes each host one replica (`sync.host_replica`), if the hosts are the islands.
         device: Where the ranks of such a host average their gradients.
+        on_fabric: The result of `can_use_fabric`, if synchronous steps will use the communicators.
 
     Raises:
         ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
     choose_owners = choose_owners and topology is not None and topology.slowest_upload is not None
+    on_fabric = on_fabric and not choose_owners  # Chosen owners need point-to-point messages.
     skips_probe = choice == HOST_ISLANDS or topology is not None or active_agent() is not None
     if choice == HOST_ISLANDS:
         choice = AUTO_ISLANDS if host_replicas else NO_ISLANDS
@@ -200,7 +205,7 @@ def set_up_exchange(
             shard_two_ranks=shard_two_ranks,
             choose_owners=choose_owners,
         )
-        return _connect_hosts(group, hosts, plan, device, timeout_s=timeout_s, meter=meter)
+        return _connect_hosts(group, hosts, plan, device, timeout_s=timeout_s, meter=meter, on_fabric=on_fabric)
     plan = plan_exchange(
         topology or Topology.flat(detected.islands.ranks),
         low_rank=low_rank,
@@ -220,17 +225,48 @@ def set_up_exchange(
         LOG.info("the exchange has one level: %s", detected.reason)
     groups = EXCHANGES.get(exchange).groups(detected.islands)
     across = range(1, len(groups) - 1) if exchange == HIERARCHICAL else range(len(groups))
-    on_device = 0 if exchange == HIERARCHICAL else None
-    communicators = [
-        Communicator(
-            _new_subgroup(group, grouping, timeout_s, on_device=number == on_device),
+    fabrics: dict[Grouping, dist.ProcessGroup] = {}  # One thread launches all NCCL calls, so they can share groups.
+    communicators = []
+    for number, grouping in enumerate(groups):
+        is_island_sum = exchange == HIERARCHICAL and number == 0
+        has_nccl = is_island_sum or (on_fabric and grouping not in fabrics)
+        subgroup = _new_subgroup(group, grouping, timeout_s, on_device=has_nccl)
+        fabrics.setdefault(grouping, subgroup)
+        communicator = Communicator(
+            subgroup,
             meter if number in across else None,
             owners=plan.owners if choose_owners and exchange != HIERARCHICAL else None,
             gathers=number == 0 or not plan.has_few_owners,  # "auto" gathers low-rank factors on the first
+            fabric=fabrics[grouping] if on_fabric and not is_island_sum else None,
         )
-        for number, grouping in enumerate(groups)
-    ]
+        communicators.append(communicator)
+    if exchange != GATHER and not on_fabric:
+        # Gloo's all-to-all connects all pairs, even in a lazy group.
+        peers = communicators[across[0]].world_size
+        reserve_open_files(peers if connects_lazily(peers) else 0, f"an exchange between {peers:,} ranks")
     return ExchangeSetup(exchange, communicators, detected.islands, detected.reason, plan)
+
+
+def can_use_fabric(ddp: nn.Module, group: dist.ProcessGroup) -> bool:
+    """Return whether compressed messages should use NCCL, as the model's own do. All ranks must call this.
+
+    An elastic run must be able to interrupt them, and on one host there is no network to gain. A kit has chosen NCCL
+    only for a fast network (`cluster.backends`), but a script's own group may be on any, so its hosts must have RDMA.
+    """
+    device = model_device(ddp)
+    if not is_gpu(device) or "nccl" not in dist.get_backend_config(group):
+        return False
+    if GROUP_SOCKETS.enabled or active_agent() is not None:
+        return False
+    # Ranks that use different parameters could reach a bucket on different sides of SyncBatchNorm's collectives.
+    has_sync_norm = any(isinstance(module, nn.SyncBatchNorm) for module in ddp.modules())
+    if has_sync_norm or getattr(ddp, "skip_all_reduce_unused_params", False):  # The latter may omit the last bucket.
+        return False
+    if (job := backends_in_use()) is not None:
+        return job.spans_hosts(dist.get_process_group_ranks(group))
+    own = HostSoftware.of_this_host(device)
+    keys, has_rdma = zip(*all_gather_json([own.key, own.has_rdma], group), strict=True)
+    return len(set(keys)) > 1 and all(has_rdma)
 
 
 def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float) -> DetectedIslands:
@@ -279,7 +315,7 @@ def _group_by_host(group: dist.ProcessGroup, topology: Topology | None) -> Islan
         keys = all_gather_json(host_key() if agent is None else agent.ip, group)
     else:
         keys = [topology.host_of(rank) for rank in range(topology.ranks)]
-    hosts = Islands.from_groups([rank for rank, own in enumerate(keys) if own == key] for key in set(keys))
+    hosts = Islands.from_keys(keys)
     return hosts if 1 < len(hosts.groups) < hosts.ranks else None
 
 
@@ -291,6 +327,7 @@ def _connect_hosts(
     *,
     timeout_s: float,
     meter: WireMeter | None,
+    on_fabric: bool,
 ) -> ExchangeSetup:
     """Create a flat exchange in which each host is one replica."""
     kind = EXCHANGES.get(plan.algorithm)
@@ -299,11 +336,14 @@ def _connect_hosts(
     owners = tuple(map(senders.index, plan.owners))
     communicators: list[Communicator] = []
     between = None
+    fabric = None
     for number in range(len(kind.groups(Islands.flat(len(senders))))):
         link = None
         if local_rank == 0:
-            between = _new_subgroup(group, [senders], timeout_s, on_device=False)
-            link = Communicator(between, meter, gathers=number == 0 or not plan.has_few_owners)
+            between = _new_subgroup(group, [senders], timeout_s, on_device=on_fabric and number == 0)
+            if on_fabric and number == 0:
+                fabric = between
+            link = Communicator(between, meter, gathers=number == 0 or not plan.has_few_owners, fabric=fabric)
         neighbors = Communicator(_new_subgroup(group, hosts.groups, timeout_s, on_device=False), gathers=False)
         communicators.append(HostCommunicator(link, neighbors, host=host, hosts=len(senders), owners=owners))
     inside = _new_subgroup(group, hosts.groups, timeout_s, on_device=len(hosts.groups[host]) > 1)

@@ -44,7 +44,7 @@ def next_indices(loader: GlobalLoader) -> list[int]:
     return [int(sample["input_ids"][0]) for sample in next(loader).samples]
 
 
-def test_deals_of_few_ranks_equal_those_of_version_0_6() -> None:
+def test_deals_of_few_ranks_equal_those_of_version_0_7() -> None:
     deals = []
     for ranks in (2, 3, 8, 32):
         lengths = [8 + 7919 * number * number % 1009 for number in range(5 * ranks)]

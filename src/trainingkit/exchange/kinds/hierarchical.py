@@ -30,6 +30,7 @@ import torch
 from trainingkit.cluster.islands import Islands
 from trainingkit.device import Event, is_gpu
 from trainingkit.exchange.communicator import Communicator, PendingWork
+from trainingkit.exchange.fabric import collecting_requests
 from trainingkit.exchange.messages import HEADER_BYTES, mean_factors, new_messages, read_header, write_header
 from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values, device_of
 from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Grouping, Replayable, Role, Round, pick_exchange
@@ -163,7 +164,8 @@ class HierarchicalRound(Round):
         self._cross_island.release()
         self.counted = self._cross_island.counted
         write_header(_as_bytes(shard), finite=self._cross_island.finite, weight=0.0)
-        self._pending = PendingWork(island.all_gather(_as_bytes(self._received), _as_bytes(shard)))
+        with collecting_requests(None):  # The codec may be on the CPU because the GPU has no room for fp32 values.
+            self._pending = PendingWork(island.all_gather(_as_bytes(self._received), _as_bytes(shard)))
 
     def _receive_means(self) -> None:
         rows = self._receive()

@@ -9,7 +9,8 @@
 
 Afterwards `SynchronousMode.end_step`, on the training thread, keeps the compression error as a residual.
 Two ranks skip stage 3, and a hierarchical exchange has more stages (`exchange.kinds`). On a GPU the queue's threads run
-the codec in a side stream, and only they wait for it (`exchange.queue`).
+the codec in a side stream, and only they wait for it (`exchange.queue`). On a cluster's fabric, step 1 also launches
+the NCCL collectives that stages 2 and 3 have requested for earlier buckets (`exchange.fabric`).
 
 `SynchronousMode` sends a bucket to `PlainBuckets` instead during the first steps, at the level "none", and after
 `detach`. DDP cannot remove a hook, so the hook reproduces DDP's result bitwise: it multiplies by 1/N and all-reduces.
@@ -113,13 +114,21 @@ class CompressedBuckets:
             self._buckets.use(level)
 
     def send(
-        self, buffer: torch.Tensor, shape: BucketShape, *, scale: Callable[[], float], may_resend: bool = False
+        self,
+        buffer: torch.Tensor,
+        shape: BucketShape,
+        *,
+        scale: Callable[[], float],
+        may_resend: bool = False,
+        on_fabric: bool = False,
+        is_last: bool = True,
     ) -> Future[torch.Tensor]:
         """Start averaging a bucket in place.
 
         Args:
             scale: Returns the loss scale of its gradients, and may block.
             may_resend: See `HostReplica.start_mean`.
+            on_fabric, is_last: See `OrderedQueue.put_on_fabric`.
         """
         bucket = self._buckets.get_or_create(shape)
         codec = self._formats.codec(bucket.id, self._level)
@@ -129,7 +138,11 @@ class CompressedBuckets:
         self.open.append(bucket)
         self._wait_for_other_gpu(buffer)
         first = first_stage(round_, partial(self._read_bucket, sent), partial(self._after_encode, sent), buffer.device)
-        self._queue.put((first, *round_.stages[1:-1], partial(self._decode, sent)), partial(self._finish, sent))
+        stages = (first, *round_.stages[1:-1], partial(self._decode, sent))
+        if on_fabric:
+            self._queue.put_on_fabric(stages, partial(self._finish, sent), is_last=is_last)
+        else:
+            self._queue.put(stages, partial(self._finish, sent))
         # DDP would try to cast an exception from `set_exception` to a tensor. One raised in a callback fails properly.
         return sent.future.then(_unwrap_result)
 

@@ -506,16 +506,19 @@ class SynchronousMode(Mode):
         shape = BucketShape.from_ddp_bucket(bucket, self.names)
         if self._resumed is not None and self._resumed.must_regroup(bucket, shape):
             return self._resumed.regroup(bucket, shape, self._send_bucket)
-        return self._send_bucket(bucket.buffer(), shape)
+        return self._send_bucket(bucket.buffer(), shape, is_last=bucket.is_last())
 
-    def _send_bucket(self, buffer: torch.Tensor, shape: BucketShape) -> Future[torch.Tensor]:
+    def _send_bucket(self, buffer: torch.Tensor, shape: BucketShape, *, is_last: bool = True) -> Future[torch.Tensor]:
         self._policy_feed.shapes.append(shape)
         self.timer.bucket_ready()
         if self._is_plain:
             return self._plain.send(
                 buffer, shape, scale=self._exchange.scale, add_residuals=self._exchange.adds_residuals
             )
-        return self._compressed_buckets.send(buffer, shape, scale=self._exchange.scale)
+        on_fabric = any(each.fabric is not None for each in self._communicators)
+        return self._compressed_buckets.send(
+            buffer, shape, scale=self._exchange.scale, on_fabric=on_fabric, is_last=is_last
+        )
 
     def _follow_embeddings(self) -> None:
         """Apply the policy's choice of whether to compress embeddings, which loading a checkpoint can change."""

@@ -118,7 +118,8 @@ class SpeedTracker:
 
     def __init__(self, ranks: int, may_idle: Collection[int] = (), rank: int = 0) -> None:
         self.fits_all = ranks <= MAX_GROUP_RANKS
-        self.estimates = [SpeedEstimate() if self.fits_all else ReportedEstimate() for _ in range(ranks)]
+        kind = SpeedEstimate if self.fits_all else ReportedEstimate
+        self.estimates: list[SpeedEstimate | ReportedEstimate] = [kind() for _ in range(ranks)]
         self._rank = rank
         self._own = SpeedEstimate()
         self._own_steps = 0
