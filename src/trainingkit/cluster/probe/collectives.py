@@ -5,11 +5,14 @@ excludes the effect of buffers and token-bucket bursts.
 
 `measure_links` measures one pair at a time, thoroughly. `probe_islands` spends a few milliseconds on each pair and
 measures disjoint pairs concurrently, so that pairs that share a link compete for it, as they do in training.
+`measure_neighbors` measures only the links between consecutive hosts, with the backend that the model will use.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
+import itertools
 import statistics
 import time
 from collections.abc import Callable, Sequence
@@ -18,10 +21,14 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.backends import WITH_NCCL
+from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands, find_islands, transfer_seconds
 from trainingkit.cluster.machine import host_key
-from trainingkit.cluster.messages import max_over_ranks
-from trainingkit.device import synchronize
+from trainingkit.cluster.messages import all_gather_json, max_over_ranks
+from trainingkit.cluster.network import MAX_SMALL_GROUP
+from trainingkit.compat.distributed import group_timeout_s
+from trainingkit.device import is_gpu, synchronize
 
 BLOCKS = 8
 COLLECTIVE_BYTES = (64 << 10, 1 << 20, 4 << 20, 16 << 20)
@@ -44,6 +51,8 @@ MAX_GROWTH = 8.0
 ISLAND_SWEEPS = 3
 ISLAND_BUDGET_S = 15.0
 """The time limit of `probe_islands`. If it is exceeded, all ranks are treated as one island."""
+MAX_MEASURED_RANKS = MAX_SMALL_GROUP
+"""With more ranks, `probe_islands` does not try all pairs, and takes the hosts as the islands."""
 
 
 @dataclass(frozen=True)
@@ -97,17 +106,64 @@ def measure_links(group: dist.ProcessGroup, *, budget_s: float) -> tuple[list[Pa
         The measurements, which are equal on all ranks, and the pairs that were skipped.
     """
     rank, ranks = dist.get_rank(group), dist.get_world_size(group)
-    pairs = [(a, b) for a in range(ranks) for b in range(a + 1, ranks)]
+    pairs = itertools.combinations(range(ranks), 2)
     own: list[PairLink] = []
-    skipped: list[tuple[int, int]] = []
     began_s = time.monotonic()
     for one, other in pairs:
         if max_over_ranks(group, time.monotonic() - began_s)[0] > budget_s:
-            skipped.append((one, other))
-            continue
+            return gather_links(group, own), [(one, other), *pairs]
         if rank in (one, other):
             own += measure_pair(group, one, other, THOROUGH)
-    return gather_links(group, own), skipped
+    return gather_links(group, own), []
+
+
+def measure_neighbors(
+    group: dist.ProcessGroup, host_of_rank: Sequence[str], device: torch.device, effort: ProbeEffort
+) -> list[PairLink]:
+    """Measure the links between consecutive hosts, each named by its last rank. All ranks must call this.
+
+    It takes two rounds of disjoint pairs, however many hosts there are.
+    """
+    rank = dist.get_rank(group)
+    uses_nccl = is_gpu(device) and "nccl" in dist.get_backend_config(group)
+    pairs = list(itertools.pairwise(Islands.from_keys(host_of_rank).groups))
+    own: list[PairLink] = []
+    for one, other in (*pairs[::2], *pairs[1::2]):
+        if uses_nccl and (rank in one or rank in other):
+            own += _measure_fabric(group, one, other, device, effort)
+        elif rank in (one[-1], other[-1]):
+            own += measure_pair(group, one[-1], other[-1], effort)
+    return gather_links(group, own)
+
+
+def _measure_fabric(
+    group: dist.ProcessGroup, one: Sequence[int], other: Sequence[int], device: torch.device, effort: ProbeEffort
+) -> list[PairLink]:
+    """Time all-to-alls between the GPUs of two hosts, which use all their network adapters at once.
+
+    The ranks of both hosts must call this. The last rank of each gets the incoming direction.
+    """
+    members = dist.get_process_group_ranks(group)
+    both = new_group(sorted(members[rank] for rank in (*one, *other)), group_timeout_s(group), backend=WITH_NCCL)
+
+    def time_s(pair_bytes: int, tries: int) -> float:
+        sent = torch.zeros(both.size() * pair_bytes, dtype=torch.uint8, device=device)
+        received = torch.empty_like(sent)
+        seconds = [_time(lambda: dist.all_to_all_single(received, sent, group=both), device) for _ in range(tries)]
+        return min(max_over_ranks(both, *seconds))
+
+    round_trip_s = time_s(1, effort.pings)  # The first one also connects the ranks.
+    crossing = len(one) * len(other)
+    pair_bytes = max(1, effort.first_bytes // crossing)
+    while (seconds := time_s(pair_bytes, effort.transfers)) < effort.enough_s:
+        if both.size() * pair_bytes >= effort.max_bytes:
+            break
+        pair_bytes *= 2
+    dist.destroy_process_group(both)
+    rate_bps = 8 * crossing * pair_bytes / max(seconds - round_trip_s, seconds / 2)
+    ends = itertools.permutations((one[-1], other[-1]))
+    links = [PairLink(source, target, round_trip_s / 2, rate_bps) for source, target in ends]
+    return [link for link in links if link.target == dist.get_rank(group)]
 
 
 def measure_collectives(group: dist.ProcessGroup) -> list[AllReduceTiming]:
@@ -172,19 +228,9 @@ def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEf
 
 
 def gather_links(group: dist.ProcessGroup, own: list[PairLink]) -> list[PairLink]:
-    """Gather all links on every rank through a [ranks, ranks, 2] table, in which each receiver fills its entries."""
-    ranks = dist.get_world_size(group)
-    table = torch.zeros(ranks, ranks, 2, dtype=torch.float64)
-    for link in own:
-        table[link.source, link.target] = torch.tensor([link.latency_s, link.bandwidth_bps], dtype=torch.float64)
-    dist.all_reduce(table, group=group)
-    links = []
-    for source in range(ranks):
-        for target in range(ranks):
-            latency_s, bandwidth_bps = table[source, target].tolist()
-            if bandwidth_bps > 0:
-                links.append(PairLink(source, target, latency_s, bandwidth_bps))
-    return links
+    """Return the links that all ranks have measured, sorted by source and target."""
+    rows = all_gather_json([dataclasses.astuple(link) for link in own], group)
+    return [PairLink(*values) for values in sorted(itertools.chain.from_iterable(rows))]
 
 
 def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
@@ -203,11 +249,13 @@ def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
     dist.all_gather(hosts, own_host, group=group)
     if len({int(host) for host in hosts}) == 1:
         return DetectedIslands(Islands.flat(ranks), "all ranks run on one host")
-    links = measure_quickly(group, budget_s=ISLAND_BUDGET_S)
-    if links is None:
-        keys = [int(host) for host in hosts]
-        by_host = Islands.from_groups([rank for rank in range(ranks) if keys[rank] == key] for key in set(keys))
+    links = None
+    reason = f"{ranks:,} ranks are too many to measure every pair"
+    if ranks <= MAX_MEASURED_RANKS:
+        links = measure_quickly(group, budget_s=ISLAND_BUDGET_S)
         reason = f"the links are too slow to be measured within {ISLAND_BUDGET_S:g} s"
+    if links is None:
+        by_host = Islands.from_keys(map(int, hosts))
         if by_host.size in (None, 1):
             return DetectedIslands(Islands.flat(ranks), reason)
         return DetectedIslands(by_host, f"each host is an island, because {reason}")
@@ -264,10 +312,14 @@ def tournament(ranks: int) -> list[list[tuple[int, int]]]:
 
 
 def _time_all_reduce(group: dist.ProcessGroup, values: torch.Tensor) -> float:
-    synchronize(values.device)
+    return _time(lambda: dist.all_reduce(values, group=group), values.device)
+
+
+def _time(collective: Callable[[], object], device: torch.device) -> float:
+    synchronize(device)
     begin = time.perf_counter()
-    dist.all_reduce(values, group=group)
-    synchronize(values.device)
+    collective()
+    synchronize(device)
     return time.perf_counter() - begin
 
 

@@ -93,20 +93,20 @@ def probe(place: Place, *, budget_s: float) -> ProbeResult:
 
 
 def probe_cluster(
-    rank: int, group: dist.ProcessGroup | None, *, budget_s: float, try_s: float = TRAINING_TRIAL_S
+    rank: int, group: dist.ProcessGroup | None, *, budget_s: float | None, try_s: float = TRAINING_TRIAL_S
 ) -> ProbeResult:
     """Measure hosts and links with torch's current thread count. All ranks of the group must call this.
 
     Args:
         group: None for a single process.
-        budget_s: No new pair is started after this many seconds.
+        budget_s: No new pair is started after this many seconds. With None, pairs are neither measured nor listed.
         try_s: Seconds per training measurement.
     """
     host = measure_host(rank)
     if group is None:
         return ProbeResult((host,), training=(measure_training(0, None, try_s=try_s),))
     dist.barrier(group=group)
-    links, skipped = measure_links(group, budget_s=budget_s)
+    links, skipped = ([], []) if budget_s is None else measure_links(group, budget_s=budget_s)
     collectives = measure_collectives(group)
     hosts = _gather_rates(group, host)
     # The planner uses the measured costs of messages only within one host.

@@ -3,17 +3,20 @@
 The layout is saved in the run's recipe, so a resumed run keeps it. If the model does not fit whole and the links are
 slow, TrainingKit's own launchers have chosen already (`launch/hosts/layout.py`).
 
-The links between consecutive hosts are measured over TCP, which underestimates InfiniBand. They show the slowest link,
-and islands of hosts. With GPUs, each host is described by its slowest GPU and its smallest memory, and links within a
-host come from the planner's catalog.
+The links between consecutive hosts are measured with the model's own backend. They show the slowest link, and islands
+of hosts. With GPUs, each host is described by its slowest GPU and its smallest memory, and links within a host come
+from the planner's catalog.
 """
 
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import dataclasses
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent import futures
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import torch
@@ -21,7 +24,7 @@ import torch.distributed as dist
 
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
-from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort, gather_links, measure_pair
+from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort, measure_neighbors
 from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import Recipe, load_run_recipe, save_recipe
@@ -37,6 +40,8 @@ from trainingkit.planner.cluster.spec import TCP_SHARE, HostSpec, with_hosts, wi
 from trainingkit.planner.launch import recipe_settings
 from trainingkit.planner.output import plan_table
 from trainingkit.planner.search import Plan
+from trainingkit.recovery.all_ranks import run_together
+from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.trainer.balance.stages import UNEQUAL_SPEED_RATIO, record_speeds
 from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel, streams_weights
 from trainingkit.trainer.session.session import Session, build_mesh
@@ -47,6 +52,7 @@ from trainingkit.trainer.worker_memory import PROCESS_BYTES, SHARDING_RATE
 
 LINK_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
 PROBE_TRIAL_S = 0.2
+HEARTBEAT_POLL_S = 0.2
 MIN_REPORTED_SPEEDUP = 1.5
 """The speedup from which an alternative, such as using fewer hosts, is named."""
 STREAMING_SLOWDOWN = 1.7
@@ -57,14 +63,12 @@ def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
     """Return the recipe with the chosen layout, and the session with its mesh. Every rank must call this."""
     choice: list[Any] = [{}, "there is only one process"]
     if session.group is not None and session.control_group is not None:
-        choice = _broadcast_layout(session, _previous_layout(session) if session.rank == 0 else None)
+        choice = _choose_on_rank_zero(session, lambda: _previous_layout(session))
         if choice[0] is None:
-            cluster, memory, speeds = _measure_cluster(session.rank, session.group, session.device)
+            describe, speeds = _measure_cluster(session.rank, session.group, session.device)
             if session.rank == 0 and speeds and max(speeds) > UNEQUAL_SPEED_RATIO * min(speeds):
                 record_speeds(session.run, speeds, step=0, reason="measured at the start, with blocks of a transformer")
-            choice = _broadcast_layout(
-                session, _plan_layout(recipe, cluster, memory, session.world_size) if session.rank == 0 else None
-            )
+            choice = _choose_on_rank_zero(session, lambda: _plan_layout(recipe, *describe(), session.world_size))
     settings, reason = choice
     # The user's own choices stay, unless the plan fits only with full checkpointing.
     layout = recipe.parallel.model_dump(include={"boundary", "tied_rows", "fast_step"}) | settings.get("parallel", {})
@@ -89,9 +93,27 @@ def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
     return chosen, dataclasses.replace(session, mesh=build_mesh(chosen, session.place, session.device), notes=notes)
 
 
-def _broadcast_layout(session: Session, local_choice: list[Any] | None) -> list[Any]:
-    """Return rank 0's parallel layout settings, and the reason for choosing them, on all ranks."""
-    return broadcast_json(local_choice or [None, None], session.control_group)
+def _choose_on_rank_zero(session: Session, choose: Callable[[], list[Any] | None]) -> list[Any]:
+    """Return rank 0's layout settings and its reason on all ranks. They wait without a timeout while it works."""
+    choice: Future[list[Any] | None] = Future()
+
+    def send_heartbeats() -> None:
+        while futures.wait([choice], HEARTBEAT_POLL_S).not_done:
+            keep_alive()
+
+    def run() -> None:
+        # The planner and the tokenizer report no progress, so another thread uses the group meanwhile.
+        with ThreadPoolExecutor(1, thread_name_prefix="layout-heartbeats") as thread:
+            thread.submit(contextvars.copy_context().run, send_heartbeats)
+            try:
+                choice.set_result(choose())
+            except BaseException as error:  # `run_together` would report it as the failure of a snapshot.
+                choice.set_exception(error)
+
+    if session.rank != 0:
+        choice.set_result(None)
+    run_together(session.control_group, run if session.rank == 0 else lambda: None, doing="choosing the layout")
+    return broadcast_json(choice.result() or [None, None], session.control_group)
 
 
 def _previous_layout(session: Session) -> list[Any] | None:
@@ -112,16 +134,24 @@ def _previous_layout(session: Session) -> list[Any] | None:
 
 def _measure_cluster(
     rank: int, group: dist.ProcessGroup, device: torch.device
-) -> tuple[Cluster | None, float, list[float] | None]:
-    """Return the planner's cluster (None for an unknown GPU), the smallest memory, and each CPU rank's FLOP/s."""
-    if device.type == "cpu":
-        inventory = probe_cluster(rank, group, budget_s=0.0, try_s=PROBE_TRIAL_S)
-        links = _measure_neighbors(group, [host.name for host in inventory.hosts])
-        table = dataclasses.replace(inventory, links=tuple(links)).table()
-        cluster = probed_cluster(table)
-        return cluster, cluster.gpu.memory_bytes, [each["flops"][-1] for each in table.get("training", [])]
-    gpus, links = measure_gpus(group, device)
-    return describe_cluster(gpus, links), min(gpu.memory_bytes for gpu in gpus), None
+) -> tuple[Callable[[], tuple[Cluster | None, float]], list[float] | None]:
+    """Measure the hosts and their links. All ranks must call this.
+
+    Returns:
+        A function for rank 0 that returns the planner's cluster (None for an unknown GPU) and the smallest memory,
+        and each CPU rank's FLOP/s.
+    """
+    if device.type != "cpu":
+        gpus, links = measure_gpus(group, device)
+        return lambda: (describe_cluster(gpus, links), min(gpu.memory_bytes for gpu in gpus)), None
+    inventory = probe_cluster(rank, group, budget_s=None, try_s=PROBE_TRIAL_S)
+    links = measure_neighbors(group, [host.name for host in inventory.hosts], device, LINK_PROBE_EFFORT)
+
+    def describe() -> tuple[Cluster, float]:
+        cluster = probed_cluster(dataclasses.replace(inventory, links=tuple(links)).table())
+        return cluster, cluster.gpu.memory_bytes
+
+    return describe, [each.flops[-1] for each in inventory.training]
 
 
 def _plan_layout(recipe: Recipe, cluster: Cluster | None, memory_bytes: float, ranks: int) -> list[Any]:
@@ -207,18 +237,7 @@ class RankGpu(NamedTuple):
 def measure_gpus(group: dist.ProcessGroup, device: torch.device) -> tuple[list[RankGpu], list[PairLink]]:
     """Return each rank's GPU, and the links between consecutive hosts. All ranks must call this."""
     gpus = [RankGpu(*each) for each in all_gather_json([host_key(), gpu_name(device), total_bytes(device)], group)]
-    return gpus, _measure_neighbors(group, [gpu.host for gpu in gpus])
-
-
-def _measure_neighbors(group: dist.ProcessGroup, host_of_rank: Sequence[str]) -> list[PairLink]:
-    """Measure the links between consecutive hosts. All ranks must call this."""
-    one_per_host = {host: rank for rank, host in enumerate(host_of_rank)}
-    pairs = list(itertools.pairwise(one_per_host.values()))
-    own: list[PairLink] = []
-    for pair in (*pairs[::2], *pairs[1::2]):  # two rounds of disjoint pairs, however many hosts there are
-        if dist.get_rank(group) in pair:
-            own += measure_pair(group, *pair, LINK_PROBE_EFFORT)
-    return gather_links(group, own)
+    return gpus, measure_neighbors(group, [gpu.host for gpu in gpus], device, LINK_PROBE_EFFORT)
 
 
 def describe_cluster(gpus: Sequence[RankGpu], links: Sequence[PairLink]) -> Cluster | None:
