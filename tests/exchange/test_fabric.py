@@ -19,6 +19,7 @@ import trainingkit
 from ranks import Context, Pool
 from trainingkit.cluster import backends
 from trainingkit.cluster.groups import new_group
+from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.fabric import Request, current_requests
 from trainingkit.exchange.queue import OrderedQueue
 from trainingkit.sync import build, transport
@@ -96,19 +97,18 @@ def recording_messages() -> Iterator[set[tuple[str, bool]]]:
     """Record the device of each compressed message, and whether an exchange thread has sent it."""
     seen: set[tuple[str, bool]] = set()
 
-    def recorded(name: str) -> Any:
+    def recording(owner: Any, name: str) -> Any:
+        original = getattr(owner, name)
+
         def call(*arguments: Any, **options: Any) -> Any:
-            is_exchange_thread = threading.current_thread().name.startswith("exchange")
-            tensor = arguments[1]
-            if tensor.is_cuda or is_exchange_thread:
-                seen.add((tensor.device.type, is_exchange_thread))
+            if (message := arguments[1]).dtype == torch.uint8:
+                seen.add((message.device.type, threading.current_thread().name.startswith("exchange")))
             return original(*arguments, **options)
 
-        original = getattr(dist, name)
-        return call
+        return mock.patch.object(owner, name, call)
 
-    names = [name for name in ("all_to_all_single", "all_gather_single") if hasattr(dist, name)]
-    with mock.patch.multiple(dist, **{name: recorded(name) for name in names}):
+    gather = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
+    with recording(dist, "all_to_all_single"), recording(dist, gather), recording(Communicator, "_swap"):
         yield seen
 
 
@@ -153,7 +153,8 @@ def train(context: Context, hosts: str, settings: list[str], on_fabric: bool) ->
 def test_fabric_gives_the_weights_of_gloo(pool: Pool, hosts: str, settings: list[str]) -> None:
     fabric, gloo = (pool.run(train, len(hosts), hosts, settings, each, deadline_s=200) for each in (True, False))
     assert fabric[0][0] and [weights for weights, _ in fabric] == [weights for weights, _ in gloo]
-    assert fabric[0][1] == {("cuda", False)}
+    assert ("cuda", False) in fabric[0][1] and not any(from_exchange_thread for _, from_exchange_thread in fabric[0][1])
+    assert ("cpu", True) in gloo[0][1]
 
 
 def compress_script(context: Context, has_rdma: bool) -> tuple[list[float], set[tuple[str, bool]]]:
@@ -178,4 +179,4 @@ def compress_script(context: Context, has_rdma: bool) -> tuple[list[float], set[
 def test_script_uses_its_nccl_group_only_between_hosts_with_rdma(pool: Pool) -> None:
     (fabric, on_gpu), _ = pool.run(compress_script, 2, True, deadline_s=200)
     (gloo, on_host), _ = pool.run(compress_script, 2, False, deadline_s=200)
-    assert fabric == gloo and on_gpu == {("cuda", False)} and not on_host
+    assert fabric == gloo and on_gpu == {("cuda", False)} and on_host == {("cpu", True)}

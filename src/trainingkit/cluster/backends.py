@@ -157,7 +157,9 @@ class Backends:
         compared = (lambda host: host.versions) if needs_nccl else (lambda host: host.torch)
         _require_equal(self.hosts, compared, "Model parallelism", "")
         if not self.gloo_reason:
-            return None
+            # The axes inherit the backend of the default group, which a script may have created with Gloo alone.
+            lacks_nccl = dist.is_initialized() and "nccl" not in dist.get_backend_config()
+            return dict.fromkeys(sizes, WITH_NCCL) if spanning and self.hosts[0].nccl and lacks_nccl else None
         return {axis: GLOO if axis in gloo_axes and axis in spanning else WITH_NCCL for axis in sizes}
 
     def use(self) -> None:
