@@ -64,6 +64,8 @@ LOADERS_DIFFER = (
     "Batches are split equally because the ranks' loaders differ. To balance by speed, give every rank the "
     "same num_workers and prefetch_factor."
 )
+VALUES_PER_RANK = 3 + len(SCALING_PHASES)
+"""Values per rank: batch size, seconds of each batch-dependent phase, fixed seconds, and the batch size limit."""
 STORED_AFTER = (MIN_WINDOW, MAX_WINDOW, HISTORY_STEPS)
 """The numbers of steps with the same split after which the speeds are stored for later runs."""
 EARLIER_RUNS = "as in earlier runs on these machines"
@@ -107,7 +109,7 @@ class Balancer:
         known: Speeds that are known before the first step. Those of rank 0 apply.
         speed_cache: The cache in which this rank stores speeds for later runs.
         history: The ranks' speeds in earlier runs with any model. It takes effect with `set_workload`.
-        extra_values: How many values of a subclass accompany each timing.
+        values_per_rank: The length of a timing with the extra values of a subclass, which follow the fixed seconds.
         name: Formats a rank for messages.
         notify: Called with (event, text) to show a message.
 
@@ -128,7 +130,7 @@ class Balancer:
         known: KnownSpeeds | None = None,
         speed_cache: SpeedCache | None = None,
         history: SpeedHistory | None = None,
-        extra_values: int = 0,
+        values_per_rank: int = VALUES_PER_RANK,
         name: Callable[[int], str] = "rank {}".format,
         notify: Callable[[str, str], None] = lambda event, text: None,
     ) -> None:
@@ -145,15 +147,15 @@ class Balancer:
         self._workload: Workload | None = None
         self._is_resumed = self._warned = False
         self._store_after = STORED_AFTER
-        # A row has the batch size, the seconds of each phase that grows with it, the fixed seconds, and the extras.
-        self._fit_start = 2 + len(SCALING_PHASES) + extra_values
+        self._fit_start = values_per_rank
         fit_values = 0 if tracker is None or tracker.fits_all else len(SpeedFit().to_row())
         self._slots = TimingSlots(rank, ranks, self._fit_start + fit_values)
+        self._lowered_limits: list[float] = []
 
     @property
     def width(self) -> int:
         """The number of slots that load balancing needs in each step's control all-reduce."""
-        return 0 if self._tracker is None else self._slots.width
+        return 0 if self._tracker is None else self._slots.width + len(self._lowered_limits)
 
     @property
     def adapts(self) -> bool:
@@ -179,7 +181,7 @@ class Balancer:
 
     def control_values(self) -> list[float]:
         """Return this rank's timings of the previous step, with zeros in the other ranks' slots."""
-        return [] if self._tracker is None else self._slots.control_values()
+        return [] if self._tracker is None else self._slots.control_values() + self._lowered_limits
 
     def work_by_rank(self, agreed: Sequence[float]) -> list[tuple[float, float, float]]:
         """Return each rank's batch size, its seconds, and the fixed seconds, from the summed `control_values`.
@@ -276,28 +278,14 @@ class LoadBalancer(Balancer):
     ) -> None:
         adapts = is_adaptive_split(setting) and ranks > 1
         self._policy = BatchSplitPolicy(ranks, name=name, may_idle=may_idle, rank=rank) if adapts else None
-        super().__init__(setting, self._policy, rank=rank, ranks=ranks, extra_values=1, name=name, **options)
+        super().__init__(setting, self._policy, rank=rank, ranks=ranks, name=name, **options)
         self.accumulate, self._memory = accumulate, memory
         self._own_limit, self._limits = math.inf, [math.inf] * ranks
         self._loader: SplittableLoader | None = None
         self._counts: tuple[int, ...] | None = None
-
-    @property
-    def width(self) -> int:
-        """The number of values in the control all-reduce: the timings, and any slots for lowered limits."""
-        return super().width + self._ranks * self._sends_limits
-
-    def control_values(self) -> list[float]:
-        """Return this rank's timings and, in a large job, its limit plus 1 if that is below its batch size."""
-        lowered = [0.0] * (self._ranks * self._sends_limits)
-        if lowered and self._loader is not None and self._own_limit < self._loader.counts[self._rank]:
-            lowered[self._rank] = self._own_limit + 1.0
-        return [*super().control_values(), *lowered]
-
-    @property
-    def _sends_limits(self) -> bool:
-        """Whether each rank has a slot in every step, because one that runs out of memory cannot wait for its turn."""
-        return self._policy is not None and self._slots.takes_turns
+        if self._slots.takes_turns:
+            # A rank that runs out of memory cannot wait for its turn. Its slot holds its limit plus 1 from then on.
+            self._lowered_limits = [0.0] * ranks
 
     @property
     def is_idle(self) -> bool:
@@ -410,10 +398,12 @@ class LoadBalancer(Balancer):
         count = self._loader.counts[self._rank]
         if ran_out:
             self._own_limit = count // 2
+            if self._lowered_limits:
+                self._lowered_limits[self._rank] = self._own_limit + 1.0
         max_batch = self._memory.max_batch_size(count) if self._memory is not None else math.inf
         limit = min(max_batch, self._own_limit, float(self._loader.global_batch))
         timings, extras = self._exchange_timings(agreed, step, count, phases, limit)
-        if self._sends_limits and (change := self._apply_lowered_limits(agreed[-self._ranks :])):
+        if self._lowered_limits and (change := self._apply_lowered_limits(agreed[-self._ranks :])):
             return change
         counts = [timing.samples for timing in timings]
         if sum(counts) != self._loader.global_batch:

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.control import max_over_ranks
-from trainingkit.trainer.balance.balancer import EARLIER_RUNS, STORED_AFTER, Balancer
+from trainingkit.trainer.balance.balancer import EARLIER_RUNS, STORED_AFTER, VALUES_PER_RANK, Balancer
 from trainingkit.trainer.balance.batch_split import (
     MIN_STEPS,
     TIMING_NOISE,
@@ -84,7 +84,7 @@ class Dealer(Balancer):
     ) -> None:
         tracker = SpeedTracker(ranks, may_idle, rank) if is_adaptive_split(setting) else None
         # The extra values are the work for labels and for attention, and the seconds of a hidden exchange.
-        super().__init__(setting, tracker, rank=rank, ranks=ranks, extra_values=3, **options)
+        super().__init__(setting, tracker, rank=rank, ranks=ranks, values_per_rank=VALUES_PER_RANK + 2, **options)
         self.speeds = (Speed(1.0),) * ranks
         self.longest: Sequence[float] = (math.inf,) * ranks
         self._own_longest = math.inf
