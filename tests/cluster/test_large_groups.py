@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import resource
 import signal
@@ -18,7 +19,7 @@ from torch._C._distributed_c10d import HashStore
 from ranks import Context, Pool, RankFailed
 from trainingkit.cluster import network
 from trainingkit.cluster.groups import new_group
-from trainingkit.cluster.messages import all_gather_json, broadcast_json, start_all_reduce
+from trainingkit.cluster.messages import all_gather_json, all_gather_rows, broadcast_json, start_all_reduce
 from trainingkit.cluster.open_files import reserve_open_files
 from trainingkit.cluster.rendezvous import join_round
 from trainingkit.cluster.store_gather import gather_in_store
@@ -56,6 +57,9 @@ def use_large_group(context: Context) -> tuple[int, list[Any]]:
         for work in reversed(works):
             work.wait()
         results = [sums.tolist(), maxima.tolist(), float(ring[-1]), all_gather_json(rank, group)]
+        rows = all_gather_rows(torch.tensor([-0.0, math.nan, rank]), group)
+        assert str(rows.tolist()) == str([[-0.0, math.nan, float(each)] for each in range(ranks)])
+        dist.all_gather(list(torch.empty(ranks, 1)), torch.ones(1), group=group)
         results.append([broadcast_json(rank, group, src=source) for source in range(ranks)])
         connections = count_connections(network.open_sockets() - before)
         dist.barrier(context.group)  # No peer may begin to connect before the count.

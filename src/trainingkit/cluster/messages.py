@@ -72,11 +72,16 @@ def all_gather_rows(row: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor
 def start_all_gather(rows: torch.Tensor, row: torch.Tensor, group: dist.ProcessGroup) -> dist.Work | StarWork:
     """Start gathering each rank's `row` [n] into `rows` [ranks, n]. Wait for the returned work before reading them.
 
-    Gloo's ring passes a row through ranks - 1 links in turn. Small rows are therefore sent to all ranks directly.
+    Gloo's ring passes a row through ranks - 1 links in turn. Small rows are therefore sent to all ranks directly, or
+    along a tree in a large group.
     """
     ranks = group.size()
     if uses_root(row, group):
         return StarWork(row, rows, torch.clone, group)
+    if uses_tree(rows, group):
+        # Adding bytes to zeros keeps every bit, also of NaN.
+        rows.zero_()[group.rank()] = row
+        return TreeWork(rows.view(torch.uint8), functools.partial(functools.reduce, torch.add), group)
     if 2 < ranks <= MAX_DIRECT_RANKS and row.is_cpu and row.nbytes <= MAX_DIRECT_BYTES:
         work = dist.all_to_all_single(rows, row.repeat(ranks, 1), group=group, async_op=True)
     else:
