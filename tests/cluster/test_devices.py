@@ -143,6 +143,7 @@ def test_all_gpus_are_used_unless_the_user_chose_otherwise(
     [
         ("ab", "sync.codec=none", 12, True),
         ("ab", "sync.codec=none", 8, False),
+        ("ab", "model.init=auto", 8, True),
         ("ab", "run.device=cpu", 30, False),
         ("ab", "sync.codec=every(4)", 16, True),
         ("ab", "sync.codec=every(4) sync.residuals=host", 16, False),
@@ -155,8 +156,8 @@ def test_all_gpus_are_used_unless_the_user_chose_otherwise(
 def test_host_memory_check_counts_only_tensors_on_the_host(
     monkeypatch: pytest.MonkeyPatch, cards: str, setting: str, free_gb: int, fits: bool
 ) -> None:
-    """Two workers train 1.1 billion parameters from scratch, so each first builds 4.4 GB on the host."""
-    sizes = ["model.layers=1", "model.hidden=8192", "model.feed_forward=33600"]
+    """Two workers train 1.1 billion parameters from scratch, and each first builds 4.4 GB on the host if eager."""
+    sizes = ["model.layers=1", "model.hidden=8192", "model.feed_forward=33600", "model.init=eager"]
     recipe = load_recipe("default", [*sizes, "sync.codec=none", *setting.split()])
     info: Any = SimpleNamespace(task="language", vocab_size=256, seq_len=64, variable_length=False)
     monkeypatch.setattr(check, "available_memory", lambda: free_gb * 10**9)
