@@ -16,6 +16,7 @@ from trainingkit.models.deferred import DeferredTensor, has_regions, materialize
 from trainingkit.models.initialization import TILE_ELEMENTS, build_random, defers_random
 from trainingkit.models.kinds.hf import HfSection
 from trainingkit.models.kinds.llama import LlamaSection
+from trainingkit.models.proxy_weights import stand_in_weights
 
 INFO = DataInfo("test", "language", "", "", 8, 8, vocab_size=200, seq_len=8)
 SIZES = {"vocab_size": 200, "hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -136,6 +137,14 @@ def test_a_shard_of_a_huge_model_draws_little_more_than_itself() -> None:
         weight = model.get_parameter("model.layers.0.mlp.down_proj.weight").detach()
         shard = values_of(weight.bfloat16().chunk(8, 1)[3].contiguous()[4000:4064])
     assert shard.numel() <= draws.count <= 1.5 * shard.numel()
+
+
+def test_dense_stand_ins_take_the_memory_of_one_matrix() -> None:
+    model = LlamaSection(layers=2, hidden=16, feed_forward=300, init="deferred").build_deferred(INFO, weights=True)
+    with stand_in_weights(model, dense=True):
+        matrices = [each for each in model.parameters() if each.dim() > 1]
+        storages = {each.untyped_storage().data_ptr(): each.untyped_storage().nbytes() for each in matrices}
+    assert sum(storages.values()) == 4 * 16 * 300
 
 
 def test_a_matrix_that_starts_as_zeros_is_not_written() -> None:

@@ -28,12 +28,11 @@ def stand_in_weights(model: nn.Module, *, dense: bool = False) -> Iterator[None]
     """Temporarily replace deferred parameters with random placeholders. Tied weights stay tied.
 
     Args:
-        dense: Use plain random tensors. Those of equal shape share memory, so all blocks take as much as one.
+        dense: Use plain random tensors. They share memory, so all blocks take about as much as their largest matrix.
     """
-    random, stand_ins = cache(_random_values), {}
-    for each in (each for each in model.parameters() if type(each) is DeferredTensor):
-        values = random(each.shape, each.stride(), each.dtype, each.device) if dense else _stand_in(each, each.device)
-        stand_ins[each] = nn.Parameter(values, each.requires_grad)
+    deferred = [each for each in model.parameters() if type(each) is DeferredTensor]
+    values = _dense_stand_ins(deferred) if dense else {each: _stand_in(each, each.device) for each in deferred}
+    stand_ins = {each: nn.Parameter(values[each], each.requires_grad) for each in deferred}
     with contextlib.ExitStack() as undo:
         for table in map(parameter_table, model.modules()):
             replaced = {name: each for name, each in table.items() if each is not None and each in stand_ins}
@@ -79,6 +78,18 @@ class _StandIn(DeferredTensor):
 
 def _stand_in(like: Tensor, device: Any) -> Tensor:
     return _StandIn(partial(_random_values, like.shape, like.stride(), like.dtype, device), like, device=device)
+
+
+def _dense_stand_ins(parameters: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+    """Return a random tensor for each parameter. Those with the same scale are views of the largest of them."""
+    largest: dict[Any, Tensor] = {}
+    values = {}
+    for each in sorted(parameters, key=Tensor.numel, reverse=True):
+        scale = (min(each.shape[-2:], default=1), each.dtype, each.device)
+        if scale not in largest:
+            largest[scale] = _random_values(each.shape, each.stride(), each.dtype, each.device)
+        values[each] = largest[scale].as_strided(each.shape, torch.empty_like(each.to("meta")).stride())
+    return values
 
 
 def _random_values(shape: Sequence[int], strides: Sequence[int], dtype: torch.dtype, device: Any) -> Tensor:
