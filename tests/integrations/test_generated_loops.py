@@ -124,6 +124,10 @@ def test_loop_streams_and_matches_ddp(pool, name):
     assert check_loop(pool, LAUNCH, KNOWN_FAULTS[name])
 
 
+def test_ranks_agree_when_a_perturbation_ends_streaming_with_two_optimizers(pool):
+    assert not check_loop(pool, LAUNCH, Traits(optimizers="separate", habits={"perturb": 1}))
+
+
 @pytest.mark.parametrize("ending", ["restore_best", "copy_best", "fit_head"])
 @pytest.mark.long_variants
 def test_compressed_loop_saves_what_it_has_restored_or_evaluated(pool, ending):

@@ -324,7 +324,7 @@ class Loop:
         self.model.train(self.traits.evaluation == "training_mode")
         loss = self.evaluate()
         # Writes are aligned at the next training pass, or one step later if only some ranks notice them.
-        if not (self.begins("broadcast", delay=1) or self.begins("perturb") or self.begins("perturb", delay=1)):
+        if not self.begins("broadcast", delay=1):
             self.decisions.append(loss)
         with torch.no_grad():
             if self.does("evaluate_average"):
@@ -402,7 +402,9 @@ class Loop:
             for wrapper in self.wrappers:
                 if hasattr(wrapper, "launched_replica"):
                     stack.enter_context(wrapper.launched_replica.target.sync.guard.merging())
-            return self.validate(copy.deepcopy(self.model))
+            twin = copy.deepcopy(self.model)  # After an evaluation under `compress`, it gets the shared weights.
+            twin.load_state_dict(dict(self.model.named_parameters()))
+            return self.validate(twin)
 
     def settle(self):
         """Do what the way in asks of a script after its last step."""
@@ -427,7 +429,9 @@ class Loop:
         final_weights = flatten(self.reload().parameters())
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         settings = [(group["lr"], group["weight_decay"]) for group in groups]
+        own_loss = None
         if self.traits.ending in ("restore_best", "copy_best"):
+            own_loss = self.validate_own_weights()  # The saved weights are about to replace them.
             self.settle()
             self.diverge_and_restore()
         self.label_bias.zero_()  # A rank that trains alone on biased labels gets worse the faster it learns.
@@ -439,7 +443,7 @@ class Loop:
         if self.traits.ending == "fit_head":
             self.fit_head()
         self.check_checkpoint()
-        own_loss = self.validate_own_weights()
+        own_loss = own_loss or self.validate_own_weights()
         self.settle()
         dist.barrier()
         return {

@@ -482,7 +482,8 @@ class LoopDriver(StepListener):
             self._align_written()
         if find_obstacle(self._traits, Steps.LOCAL):
             self._refuse()
-            self._agreed.may_restore_own_weights = self._traits - {Trait.SEVERAL_EXCHANGES} == {Trait.WRITES_WEIGHTS}
+            obstacles = {trait for trait in self._traits if Steps.LOCAL in trait.rules_out}
+            self._agreed.may_restore_own_weights = obstacles == {Trait.WRITES_WEIGHTS}
         elif self._sync.gradients.unfreeze_watcher.find_unfrozen():
             self._end_mode()
         elif self._policy is not None:
