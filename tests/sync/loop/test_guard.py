@@ -258,6 +258,25 @@ class MasterAdam(torch.optim.Adam):
             self.state[weight]["master"] = weight.clone()
 
 
+def end_local_steps_after_an_evaluation(context):
+    script = Script()
+    with compressed(context, script) as (sync, _):
+        modes = []
+        for _ in range(20):
+            with script.model.train().no_sync():
+                script.backward()
+            script.model(script.test_rows).square().mean().backward()
+            script.optimizer.step()
+            modes.append(sync.local_steps)
+            script.evaluate()  # In every step, this rules out local steps.
+        return any(modes), modes[-1], script.weights.tolist()
+
+
+def test_no_sync_around_the_end_of_local_steps_does_not_stop_the_exchange(pool):
+    first, second = pool.run(end_local_steps_after_an_evaluation, 2)
+    assert first == second and first[:2] == (True, False)
+
+
 def train_unequal_epochs(context, cause):
     """Take two epochs, in each of which rank 1 has more batches."""
     algorithm = MasterAdam if cause == "own copy" else torch.optim.AdamW

@@ -23,6 +23,7 @@ from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.driver.checkpoints import SharedStateDict
 from trainingkit.sync.every import Stream
+from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.loop.agreement import (
     STATUS_BYTES,
@@ -74,6 +75,7 @@ class LocalHooks(Mode):
         self._weight = weight
         self._can_end = can_end
         self._has_warned = False
+        self._is_ending = False
         self._statuses = None if group is None else RoundStatuses(guard, self._mode, group)
         self._rounds.observer = self._statuses
         self._state_dict = SharedStateDict(guard, self._rounds)
@@ -243,8 +245,14 @@ class LocalHooks(Mode):
             self._count_step(taken=taken, weight=self._model.replica_weight(self._weight()))
         self._after_merge()
         if self._must_end and isinstance(self._mode.module, DistributedDataParallel):
-            # The next forward pass may end local steps inside `no_sync`, which afterwards restores this value.
-            self._mode.module.require_backward_grad_sync = True
+            self._prepare_end(self._mode.module)
+
+    def _prepare_end(self, ddp: DistributedDataParallel) -> None:
+        """Keep DDP's flag set between passes. Local steps may end inside `no_sync`, which afterwards restores it."""
+        _set_sync_flag(ddp)
+        if not self._is_ending:  # An evaluation through the wrapper clears the flag too.
+            self._is_ending = True
+            self._handles.append(ddp.register_forward_hook(ModuleHook(_set_sync_flag)))
 
     def _count_step(self, *, taken: bool, weight: float = 0.0) -> None:
         if self._merges_every_step:
@@ -269,6 +277,10 @@ class LocalHooks(Mode):
     @property
     def _is_first_replica(self) -> bool:
         return self._statuses is not None and self._statuses.group.rank() == 0
+
+
+def _set_sync_flag(ddp: DistributedDataParallel, *_: object) -> None:
+    ddp.require_backward_grad_sync = True
 
 
 class RoundStatuses:
