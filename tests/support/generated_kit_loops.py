@@ -62,8 +62,8 @@ class Traits:
     def steps(self):
         if self.split == "classes":  # Such ranks need longer to pull apart.
             return 160
-        # A write to the shared weights discards the steps that they lack. With this codec, those are about ten.
-        if self.codec == SPARSE and self.habits.keys() & {"rollback", "decay"}:
+        # A rollback to the shared weights also discards the steps that they lack, about ten with this codec.
+        if self.codec == SPARSE and "rollback" in self.habits:
             return 64
         return 48
 

@@ -42,6 +42,8 @@ FP32_CODEC = "all|fp32"
 DEFAULT_CODEC = "all|int4"
 FINAL_CODEC = "all|int2(block=256)"
 """Replaces a sparse codec in the final round of streaming, which must send all progress that the ranks have kept."""
+SINGLE_STEP_CODEC = "all|int4(block=256)"
+"""Replaces it when the ranks merge after every step, because the errors of two bits would add up."""
 BOOLEANS = {"true": True, "false": False}
 AUTO_EXCHANGE = "auto"
 """Chooses the exchange algorithm from the number of ranks and their islands."""

@@ -105,7 +105,7 @@ def compare_merges_with_updates(context, folder):
 
 
 def test_merging_after_every_step_loses_no_progress(pool, tmp_path):
-    assert max(pool.run(compare_merges_with_updates, 2, tmp_path)) < 0.1
+    assert max(pool.run(compare_merges_with_updates, 2, tmp_path)) < 0.03
 
 
 def write_on_one_rank(kit, script):
@@ -131,7 +131,7 @@ def test_a_snapshot_holds_what_one_rank_has_just_written(pool, tmp_path):
     assert pool.run(save_after_write, 2, tmp_path) == [[0.5], [0.5]]
 
 
-def crash_and_resume(context, folder, habit):
+def crash_and_resume(context, folder, habit, codec):
     def body(kit, script):
         if habit is predict or kit.step_number == 7:
             habit(kit, script)
@@ -140,14 +140,16 @@ def crash_and_resume(context, folder, habit):
             raise Crash
 
     sections = {"journal": {"steps": "squeezed"}}
-    train(context, folder, STREAM, 18, body, sections=sections)
-    return train(context, folder, STREAM, 18, do_nothing, sections=sections)
+    train(context, folder, codec, 18, body, sections=sections)
+    return train(context, folder, codec, 18, do_nothing, sections=sections)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("habit", "last_step"), [(decay, 7), (predict, 12)])
-def test_a_replay_ends_at_a_write_and_restores_obstacles(pool, tmp_path, habit, last_step):
-    first, second = pool.run(crash_and_resume, 2, tmp_path, habit)
+@pytest.mark.parametrize(
+    ("habit", "last_step", "codec"), [(decay, 7, STREAM), (predict, 12, STREAM), (predict, 12, SPARSE)]
+)
+def test_a_replay_ends_at_a_write_and_restores_obstacles(pool, tmp_path, habit, last_step, codec):
+    first, second = pool.run(crash_and_resume, 2, tmp_path, habit, codec)
     _, streamed, notices = first
     assert first == second
     assert f"Continuing after step {last_step}." in notices

@@ -18,6 +18,7 @@ import math
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from functools import cached_property
 
 import torch
 
@@ -29,7 +30,7 @@ from trainingkit.exchange.parts import HOST, Part
 from trainingkit.exchange.queue import first_stage
 from trainingkit.exchange.registry import EXCHANGES, Replayable, Round
 from trainingkit.kernels import new_flag
-from trainingkit.sync.every import FINAL_CODEC, Every, Stream, is_sparse_stream
+from trainingkit.sync.every import FINAL_CODEC, SINGLE_STEP_CODEC, Every, Stream, is_sparse_stream
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
 from trainingkit.sync.local_steps.slices import (
@@ -77,6 +78,7 @@ class ModelBucket:
         self.slices = slices
         self._every = every
         self._wire = wire
+        self._weight = weight
         self.sizes = {key: piece.values.numel() for key, piece in slices.items()}
         self.spans: dict[str, slice] = {}
         elements = 0
@@ -98,7 +100,8 @@ class ModelBucket:
         self._kept_fraction = 0.0  # of the round in flight
         self._is_committed = True
         if wire is not None:
-            self._usual_round, self._final_round = self._build_exchange_rounds(wire, weight)
+            self._usual_round = self._build_usual_round(wire)
+            self._final_round = self._build_dense_round(FINAL_CODEC)
             self._round = self._usual_round
         self._recomputes = recomputes and self.is_replayable
         # The hierarchical exchange keeps inherited residuals in both buffers (`InheritedResiduals`).
@@ -154,20 +157,22 @@ class ModelBucket:
         if self.delta is not None:
             self.delta.zero_()
 
-    def launch(self, *, is_final: bool = False, keeps_residuals: bool = False) -> None:
+    def launch(self, *, is_final: bool = False, is_single_step: bool = False) -> None:
         """Start averaging the update in the background.
 
         Args:
             is_final: Whether the rank keeps no progress afterwards. Such a round drops a sparse codec's residuals.
-            keeps_residuals: Send the residuals anyway, because they are only the previous final round's rounding error.
+            is_single_step: Whether this final round follows another one, whose rounding errors it then sends too.
         """
         if self._wire is None:
             return
-        self._round = self._final_round if is_final else self._usual_round
+        self._round = self._usual_round
+        if is_final:
+            self._round = self._single_step_round if is_single_step else self._final_round
         self._kept_fraction = 0.0 if is_final else self._every.kept_fraction
         if self._wire.exchange == HIERARCHICAL:  # Its residuals are those of a whole island's sum.
             self._kept_fraction /= self._wire.communicators[0].world_size
-        if is_final and not keeps_residuals and is_sparse_stream(self._every, self._wire.matrices.spec):
+        if is_final and not is_single_step and is_sparse_stream(self._every, self._wire.matrices.spec):
             self.forget_residuals()
         self._is_committed = False
         if not self._recomputes:
@@ -428,7 +433,7 @@ class ModelBucket:
             self._mean_is_finite = all_finite([mean])  # this also waits for the side stream
 
     def _decode_mean(self, rows: torch.Tensor) -> torch.Tensor:
-        round_ = self._usual_round if rows.shape[1] == total_bytes(self._usual_round.parts) else self._final_round
+        round_ = self._find_round(message_bytes=rows.shape[1])
         assert isinstance(round_, Replayable)
         mean = torch.empty_like(self.global_weights)
         for part in self.parts:
@@ -437,6 +442,16 @@ class ModelBucket:
         for part in self.parts:
             part.put(mean, 1.0)
         return mean
+
+    def _find_round(self, message_bytes: int) -> Round:
+        for round_ in (self._usual_round, self._final_round):
+            if total_bytes(round_.parts) == message_bytes:
+                return round_
+        return self._single_step_round
+
+    @cached_property
+    def _single_step_round(self) -> Round:
+        return self._build_dense_round(SINGLE_STEP_CODEC)  # Few runs need it, so its kernels are not loaded earlier.
 
     @property
     def fold_ranks(self) -> int:
@@ -450,8 +465,7 @@ class ModelBucket:
                 self._decayed += residual.abs().sum().double() * (1.0 - self._every.decay)
                 residual.mul_(self._every.decay)
 
-    def _build_exchange_rounds(self, wire: RoundTransport, weight: Callable[[], float]) -> tuple[Round, Round]:
-        """Return the exchange of a usual round and of a final one, which differ only after sparse streaming."""
+    def _build_usual_round(self, wire: RoundTransport) -> Round:
         kind = EXCHANGES.get(wire.exchange)
         role = kind.role(wire.communicators)
         compressed = set(self.slices) if isinstance(self._every, Stream) else wire.compressed
@@ -471,12 +485,18 @@ class ModelBucket:
                 )
                 self.parts.append(part)
                 coded.append(part.with_codec(codec))
-        usual = kind(coded, wire.communicators, weight, wire.clock)
-        if final_codec is not None:
-            dense = [part.with_codec(final_codec) for part in self.parts]
-            if total_bytes(dense) > total_bytes(coded):
-                return usual, kind(dense, wire.communicators, weight, wire.clock)
-        return usual, usual
+        return kind(coded, wire.communicators, self._weight, wire.clock)
+
+    def _build_dense_round(self, codec: str) -> Round:
+        """Return an exchange with this codec after sparse streaming, unless the usual round sends as much."""
+        wire = self._wire
+        assert wire is not None
+        if not is_sparse_stream(self._every, wire.matrices.spec):
+            return self._usual_round
+        dense = [part.with_codec(Codec(codec)) for part in self.parts]
+        if total_bytes(dense) <= total_bytes(self._usual_round.parts):
+            return self._usual_round
+        return EXCHANGES.get(wire.exchange)(dense, wire.communicators, self._weight, wire.clock)
 
 
 def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:

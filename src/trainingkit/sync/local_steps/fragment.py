@@ -124,7 +124,7 @@ class Fragment:
         if self._every.kept_fraction:
             self.count(self.weight)
 
-    def launch(self, meter: PullMeter, *, is_final: bool = False, keeps_residuals: bool = False) -> bool:
+    def launch(self, meter: PullMeter, *, is_final: bool = False, is_single_step: bool = False) -> bool:
         """Start a sync round. See `ModelBucket.launch` for the options.
 
         Returns:
@@ -145,7 +145,7 @@ class Fragment:
         self._received = False
         self.loaded = False
         for bucket in self.buckets:
-            bucket.launch(is_final=is_final, keeps_residuals=keeps_residuals)
+            bucket.launch(is_final=is_final, is_single_step=is_single_step)
         meter.evaluate()
         return finite
 

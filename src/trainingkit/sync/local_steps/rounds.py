@@ -103,7 +103,7 @@ class Rounds:
     def stop_streaming(self) -> None:
         """Start no more scheduled rounds, because the caller merges after every step. No step may be unmerged.
 
-        The merges then carry their rounding errors over. After a sparse round, each would drop the residuals instead.
+        The merges then use more bits and carry their rounding errors over, instead of dropping the residuals.
         """
         self._is_streaming = False
 
@@ -221,7 +221,7 @@ class Rounds:
         if self.observer is not None:
             self.observer.before_launch(fragment)
         self.started += 1
-        if not fragment.launch(self.pull, is_final=is_final, keeps_residuals=not self._is_streaming):
+        if not fragment.launch(self.pull, is_final=is_final, is_single_step=not self._is_streaming):
             self._report_reset(fragment, since)
 
     def _wait_and_apply(self, fragment: Fragment) -> None:
