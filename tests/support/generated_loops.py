@@ -307,7 +307,7 @@ class Loop:
         if self.does("decay"):
             matrix.mul_(0.99)
         if self.begins("prune"):
-            self.mask = matrix.abs() > 0.05
+            self.mask = self.choose_mask()
         if self.does("prune"):
             matrix.mul_(self.mask)
         if self.begins("lookahead"):
@@ -338,6 +338,9 @@ class Loop:
             torch.save((self.model, self.model.state_dict(), self.optimizers[0].state_dict()), io.BytesIO())
         if self.does("save_alone") or self.does("evaluate_alone"):
             dist.barrier()
+
+    def choose_mask(self):
+        return self.model[0].first.weight.abs() > 0.05
 
     def validate(self, call, rows=slice(None)):
         inputs = self.validation[rows]
@@ -470,6 +473,10 @@ class CompressedLoop(Loop):
 
     def settle(self):
         self.sync.settle()
+
+    def choose_mask(self):
+        """Read the shared weights, as the manual advises. A rank's own ones would give each rank another mask."""
+        return self.model.state_dict()["0.first.weight"].abs() > 0.05
 
 
 def flatten(tensors):
