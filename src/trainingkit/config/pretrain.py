@@ -1,4 +1,4 @@
-"""Expand a recipe's `[pretrain]` table into ordinary settings, with the rules in `sizing`.
+"""Expand a recipe's `[pretrain]` table into ordinary settings, with the rules in `sizing` and `pretrain_images`.
 
 A run stores and shares only the expanded recipe, so neither a resume nor a joining host applies the rules again.
 """
@@ -14,6 +14,7 @@ from typing import Any
 from pydantic import Field, model_validator
 
 from trainingkit.config import sizing
+from trainingkit.config.pretrain_images import expand_for_images, holds_images
 from trainingkit.config.saved import with_stored_defaults
 from trainingkit.config.schema import Recipe
 from trainingkit.core import hub, toml
@@ -29,17 +30,24 @@ from trainingkit.data.text.documents import span_bytes
 from trainingkit.data.text.token_cache import vocabulary_digest
 from trainingkit.data.text.token_folder import read_manifest
 from trainingkit.data.text.tokenizer import (
+    KNOWN_MASKS,
     MIN_BPE_VOCAB,
+    WORDPIECE_FILE,
     find_separator,
     load_tokenizer,
     prompt_prefix,
     vocabulary_size,
 )
 from trainingkit.models import MODELS
-from trainingkit.models.model_folder import model_folder
+from trainingkit.models.model_folder import config_folder, model_folder
+from trainingkit.tasks.pretrained import Family, Pretrained
 
 EXAMPLE = "trainingkit train pretrain --data corpus/ --size 30M"
 LIMITS = {"size": (10**5, 10**11), "tokens": (10**3, 10**14)}
+MAX_CONFIG_BYTES = 1 << 22
+"""The configuration of an image classifier lists all of its classes twice."""
+VOCABULARY_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json")
+KNOWN_PADS = ("<pad>", "[PAD]")
 MIN_DEFAULT_SIZE = 10**6
 BYTES_PER_TOKEN = 4
 """The estimate for a corpus that has no tokenizer yet."""
@@ -100,15 +108,20 @@ def expand_pretrain(table: toml.Table, run: RunFolder | None = None) -> toml.Tab
     target = _read_target(table["pretrain"], given)
     model = dict(given.model)
     path, revision, changes = model.pop("path", None), model.pop("revision", None), model.pop("config", {})
+    config = None if path is None else _read_config(str(path), revision)
+    family = None if config is None else _find_family(config | changes)
+    if _trains_on_images(given, target, family):
+        return expand_for_images(own, given, config, target.size)
+
     data: CorpusData = with_stored_defaults(given, run).data_section()
-    if path is None:
+    if config is None:
         size, data = _size_and_vocabulary(target.size, data)
-        config = {}
-    else:
-        size, (config, data) = 0, _read_model(str(path), revision, data)
-    data, token_settings = _prepare_tokenizer(data)
-    if path is None:
+        data, token_settings = _prepare_tokenizer(data, is_masked=False)
         config = _derive_config(size, token_settings["vocab_size"], data, is_required=target.size is not None)
+    else:
+        is_masked = family == "encoder"
+        data = _with_model_vocabulary(data, str(path), revision, config, is_masked=is_masked)
+        data, token_settings = _prepare_tokenizer(data, is_masked=is_masked)
     config = _with_tokens(config, token_settings) | changes
     model["config"] = json.dumps(config)
 
@@ -126,7 +139,8 @@ def expand_pretrain(table: toml.Table, run: RunFolder | None = None) -> toml.Tab
 
 
 def _read_target(values: object, given: Recipe) -> PretrainSection:
-    if not isinstance(values, Mapping) or (given.model.get("kind"), given.data.get("kind")) != ("hf", "corpus"):
+    has_own_sources = given.model.get("kind") == "hf" and given.data.get("kind") in ("corpus", "images")
+    if not isinstance(values, Mapping) or not has_own_sources:
         raise ConfigError(
             "`--size`, `--tokens` and the table [pretrain] work only with the pretrain recipe and its model and data.",
             field="pretrain",
@@ -151,6 +165,27 @@ def _read_target(values: object, given: Recipe) -> PretrainSection:
     return target
 
 
+def _find_family(config: dict[str, Any]) -> Family:
+    folder = config_folder(json.dumps(config))
+    return Pretrained(folder, folder).family
+
+
+def _trains_on_images(given: Recipe, target: PretrainSection, family: Family | None) -> bool:
+    """Return whether the model or the data asks for images, and refuse the options that apply only to text."""
+    text_options = {"--tokens": target.tokens, "--tokenizer": given.data.get("tokenizer")}
+    option = next((name for name, value in text_options.items() if value), None)
+    asks_for_images = given.data["kind"] == "images" or family == "vision"
+    if not asks_for_images and (option is not None or not holds_images(given.data["path"])):
+        return False
+    if option is not None:
+        advice = "Remove it. To choose the length of the run, add for example --set run.epochs=10."
+        raise ConfigError(f"`{option}` does not apply to images.", field=option, next_step=advice)
+    if family not in (None, "vision"):
+        advice = "Pass the configuration of a model such as ResNet or ViT, or omit --model."
+        raise ConfigError("This model cannot classify images.", field="--model", next_step=advice)
+    return True
+
+
 def _size_and_vocabulary(size: int | None, data: CorpusData) -> tuple[int, CorpusData]:
     tokens = data.token_folder()
     text_bytes = (
@@ -162,13 +197,16 @@ def _size_and_vocabulary(size: int | None, data: CorpusData) -> tuple[int, Corpu
     return size, data
 
 
-def _read_model(name: str, revision: str | None, data: CorpusData) -> tuple[dict[str, Any], CorpusData]:
-    """Return the configuration that `--model` names, and the data settings with its tokenizer or vocabulary size."""
+def _is_config_file(name: str) -> bool:
     file = user_path(name)
-    is_file = file.suffix.lower() == ".json" and file.is_file()
-    file = file if is_file else model_folder(file, revision) / "config.json"
+    return file.suffix.lower() == ".json" and file.is_file()
+
+
+def _read_config(name: str, revision: str | None) -> dict[str, Any]:
+    """Return the configuration that `--model` names, without the entries that describe its weights."""
+    file = user_path(name) if _is_config_file(name) else model_folder(user_path(name), revision) / "config.json"
     try:
-        config = json.loads(read_text(file, field="--model", max_bytes=1 << 16))
+        config = json.loads(read_text(file, field="--model", max_bytes=MAX_CONFIG_BYTES))
         if not isinstance(config, dict) or "model_type" not in config:
             raise ValueError("it has no model_type")
     except (OSError, ValueError, RecursionError) as error:
@@ -178,16 +216,25 @@ def _read_model(name: str, revision: str | None, data: CorpusData) -> tuple[dict
             found=str(file),
             next_step="Pass the config.json of a transformers model, or use --size instead.",
         ) from error
-    if not ({"tokenizer", "vocab_size"} & data.model_fields_set or data.token_folder()):
-        if not is_file and hub.matching_files(file.parent, ["tokenizer.json", "tokenizer.model", "vocab.json"]):
-            data = data.model_copy(update={"tokenizer": name, "tokenizer_revision": revision})
-        elif isinstance(entries := config.get("vocab_size"), int):
-            data = data.model_copy(update={"vocab_size": min(max(entries, MIN_BPE_VOCAB), 1 << 20)})
     about_weights = ("quantization_config", "dtype", "torch_dtype", "_name_or_path", "auto_map")
-    return {key: value for key, value in config.items() if key not in about_weights}, data
+    return {key: value for key, value in config.items() if key not in about_weights}
 
 
-def _prepare_tokenizer(data: CorpusData) -> tuple[CorpusData, dict[str, Any]]:
+def _with_model_vocabulary(
+    data: CorpusData, name: str, revision: str | None, config: dict[str, Any], *, is_masked: bool
+) -> CorpusData:
+    """Return the data settings with the tokenizer or the vocabulary size of `--model`, unless they have their own."""
+    if {"tokenizer", "vocab_size"} & data.model_fields_set or data.token_folder():
+        return data
+    files = (*VOCABULARY_FILES, WORDPIECE_FILE) if is_masked else VOCABULARY_FILES
+    if not _is_config_file(name) and hub.matching_files(model_folder(user_path(name), revision), files):
+        return data.model_copy(update={"tokenizer": name, "tokenizer_revision": revision})
+    if isinstance(entries := config.get("vocab_size"), int):
+        return data.model_copy(update={"vocab_size": min(max(entries, MIN_BPE_VOCAB), 1 << 20)})
+    return data
+
+
+def _prepare_tokenizer(data: CorpusData, *, is_masked: bool) -> tuple[CorpusData, dict[str, Any]]:
     """Return the data settings with their tokenizer pinned, and the tokenizer's entries for config.json."""
     data = data.pinned()
     path = data.tokenizer_path()
@@ -201,6 +248,11 @@ def _prepare_tokenizer(data: CorpusData) -> tuple[CorpusData, dict[str, Any]]:
     prefix = prompt_prefix(tokenizer) if data.preparation >= 5 else []
     start = prefix[0] if prefix else end
     settings = {"vocab_size": entries, "bos_token_id": start, "eos_token_id": end, "pad_token_id": None}
+    if is_masked:  # The tokenizer gets the same tokens in `tasks.kinds.masked_lm.add_missing_tokens`.
+        vocabulary = tokenizer.get_vocab()
+        if vocabulary.keys().isdisjoint(KNOWN_MASKS):
+            settings["vocab_size"] = entries + 1
+        settings["pad_token_id"] = next((vocabulary[name] for name in KNOWN_PADS if name in vocabulary), end)
     return data.model_copy(update=update), settings
 
 
@@ -255,24 +307,22 @@ def _evaluation(plan: sizing.TrainingPlan) -> dict[str, int]:
 
 def with_pretraining_plan(recipe: Recipe, info: DataInfo, parameters: int | None) -> DataInfo:
     """Add the summary and the warnings of a pretraining run to `info`. For other runs, return it unchanged."""
-    if not (recipe.data.get("kind") == "corpus" and "config" in recipe.model and parameters and info.seq_len):
+    if "config" not in recipe.model or not parameters:
         return info
-    config = json.loads(recipe.model["config"])
-    labels = {"num_hidden_layers": "{} layers", "hidden_size": "width {}", "num_attention_heads": "{} heads"}
-    shape = "".join(f", {label.format(config[key])}" for key, label in labels.items() if key in config)
-    steps, batch = recipe.total_steps(info, recipe.workers), recipe.samples_per_step(recipe.workers)
-    tokens, corpus = steps * batch * info.seq_len, info.train_samples * info.seq_len
-    optimizer, schedule = recipe.optimizer_section().model_dump(), recipe.schedule_section()
-    rates = ", ".join(f"{key} {value:.3g}" for key, value in optimizer.items() if key.endswith("lr") and value)
-    decay = schedule.decay_start(steps)
+    if recipe.data.get("kind") == "images":
+        return _with_image_plan(recipe, info, parameters)
+    if recipe.data.get("kind") != "corpus" or not info.seq_len:
+        return info
+    steps = recipe.total_steps(info, recipe.workers)
+    batch = recipe.samples_per_step(recipe.workers)
+    tokens = steps * batch * info.seq_len
+    corpus = info.train_samples * info.seq_len
     lines = [
-        f"Model:      {config.get('model_type')} with {format_count(parameters)} parameters{shape}; random weights",
+        _describe_model(recipe, parameters),
         f"Budget:     {format_count(tokens)} tokens, {tokens / parameters:.3g} per parameter, "
         f"{tokens / corpus:.3g} epochs",
         f"Batch:      {format_plural(steps, 'step')} of batch.global = {batch} sequences of {info.seq_len} tokens",
-        f"Optimizer:  {recipe.optimizer['kind']}, {rates}",
-        f"Schedule:   {recipe.schedule['kind']}, warm-up until step {schedule.warmup(steps):,}"
-        + (f", decay after step {decay:,}" if decay else ""),
+        *_describe_optimization(recipe, steps),
     ]
     warnings = []
     needed = sizing.TOKENS_PER_PARAMETER * parameters / sizing.MAX_EPOCHS
@@ -287,3 +337,39 @@ def with_pretraining_plan(recipe: Recipe, info: DataInfo, parameters: int | None
     if tokens > 1.1 * sizing.MAX_EPOCHS * corpus:
         warnings.append(f"The run repeats the corpus {tokens / corpus:.3g} times, so the model may memorize it.")
     return replace(info, overview=(*info.overview, *lines), warnings=(*info.warnings, *warnings))
+
+
+def _with_image_plan(recipe: Recipe, info: DataInfo, parameters: int) -> DataInfo:
+    steps = recipe.total_steps(info, recipe.workers)
+    batch = recipe.samples_per_step(recipe.workers)
+    shape = " x ".join(map(str, info.image_shape or ()))
+    augmentation = ", ".join(recipe.data.get("augment") or ["none"])
+    if "flip" in augmentation:
+        augmentation += """; for digits or text, add --set 'data.augment=["crop"]'"""
+    lines = [
+        f"Images:     {info.train_samples:,} for training and {info.validation_samples:,} for validation, "
+        f"{shape}, in {info.classes} classes",
+        f"Augment:    {augmentation}",
+        _describe_model(recipe, parameters),
+        f"Batch:      {format_plural(steps, 'step')} of batch.global = {batch} images, "
+        f"{steps * batch / info.train_samples:.3g} epochs",
+        *_describe_optimization(recipe, steps),
+    ]
+    return replace(info, overview=(*info.overview, *lines))
+
+
+def _describe_model(recipe: Recipe, parameters: int) -> str:
+    config = json.loads(recipe.model["config"])
+    labels = {"num_hidden_layers": "{} layers", "hidden_size": "width {}", "num_attention_heads": "{} heads"}
+    shape = "".join(f", {label.format(config[key])}" for key, label in labels.items() if key in config)
+    return f"Model:      {config.get('model_type')} with {format_count(parameters)} parameters{shape}; random weights"
+
+
+def _describe_optimization(recipe: Recipe, steps: int) -> list[str]:
+    optimizer = recipe.optimizer_section().model_dump()
+    rates = ", ".join(f"{key} {value:.3g}" for key, value in optimizer.items() if key.endswith("lr") and value)
+    schedule = recipe.schedule_section()
+    phases = f"warm-up until step {schedule.warmup(steps):,}"
+    if decay := schedule.decay_start(steps):
+        phases += f", decay after step {decay:,}"
+    return [f"Optimizer:  {recipe.optimizer['kind']}, {rates}", f"Schedule:   {recipe.schedule['kind']}, {phases}"]

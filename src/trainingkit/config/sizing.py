@@ -16,6 +16,9 @@ TOKENS_PER_PARAMETER = 20
 MAX_EPOCHS = 4
 """Further repeats add little (Muennighoff et al., "Scaling Data-Constrained Language Models", 2023)."""
 
+RESERVING_CONTEXTS = frozenset(2**power + 2 for power in range(4, 16))
+"""RoBERTa and its relatives list two positions more than they accept, such as 514."""
+
 _BASE_SIZE, _BASE_WIDTH, _BASE_TOKENS, _BASE_STEPS = 1e6, 128, 1e6, 200
 """The scale at which the constants of the power laws below were tuned."""
 _BYTES_PER_VOCABULARY_ENTRY = 250
@@ -156,6 +159,8 @@ def plan_training(
     width = _first_positive(config, "hidden_size", "n_embd", "d_model") or usual_width
     if seq_len is None:
         positions = _first_positive(config, "max_position_embeddings", "n_positions", "max_seq_len")
+        if positions is not None and positions in RESERVING_CONTEXTS:
+            positions -= 2
         seq_len = min(sequence_length(parameters), positions or sequence_length(parameters))
     if global_batch is None:
         batch_tokens = max(

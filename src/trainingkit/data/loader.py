@@ -222,11 +222,12 @@ class HostLoader(Loader):
     def _start_prefetcher(self) -> Prefetcher[Batch]:
         source, order, size = self.source, self.order, self.batch_size
         first, stride = self._host_samples_consumed() + self._local_rank * size, self._local_world_size * size
-        return Prefetcher(
-            lambda number: gather(source, order.indices(first + number * stride, size)),
-            threads=self.threads,
-            depth=self.depth,
-        )
+
+        def fetch(number: int) -> Batch:
+            position = first + number * stride
+            return gather(source, order.indices(position, size), position)
+
+        return Prefetcher(fetch, threads=self.threads, depth=self.depth)
 
 
 def _require_at_least(field: str, value: int, minimum: int) -> None:

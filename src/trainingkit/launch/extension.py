@@ -24,7 +24,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.units import format_count
 from trainingkit.data.text.token_cache import store_tokenizer, stored_tokenizer
-from trainingkit.data.text.tokenizer import load_tokenizer
+from trainingkit.data.text.tokenizer import load_tokenizer, without_added_mask
 from trainingkit.launch.checks import check_resumed_data
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.recovery.journal.rollback import roll_back
@@ -40,7 +40,7 @@ def token_overrides(run: RunFolder, tokens: object) -> list[str]:
     per_step = _tokens_per_step(run)
     if not total or not per_step:
         advice = "Use --set run.steps=N instead."
-        raise ConfigError("`--tokens` applies only to a pretraining run.", field="--tokens", next_step=advice)
+        raise ConfigError("`--tokens` applies only to a pretraining run on text.", field="--tokens", next_step=advice)
     steps = max(1, total // per_step)
     done = _newest_step(run)
     if steps < done:
@@ -56,7 +56,7 @@ def token_overrides(run: RunFolder, tokens: object) -> list[str]:
 
 def repeated_overrides(table: toml.Table, run: RunFolder) -> list[str]:
     """Return the user's settings as overrides for `train pretrain --resume`, keeping the run's derived settings."""
-    kept = ("pretrain", "name", "run.folder", "workers", "model.path", "model.config")
+    kept = ("pretrain", "name", "run.folder", "workers", "model.path", "model.config", "data.kind")
     settings = {k: v for k, v in flatten(table).items() if not covered_by(k, kept) and not k.endswith("revision")}
     if batch := toml.read(run.recipe).get("batch", {}).get("global"):
         settings.setdefault("batch.global", batch)
@@ -79,7 +79,7 @@ def restore_tokenizer(run: RunFolder, recipe: Recipe) -> None:
     digest = recipe.data.get("vocab_digest")
     if digest and not recipe.data.get("tokenizer") and not stored_tokenizer(digest).is_dir():
         with contextlib.suppress(DataError):
-            store_tokenizer(load_tokenizer(run.root / PREPROCESSING_FOLDER))
+            store_tokenizer(without_added_mask(load_tokenizer(run.root / PREPROCESSING_FOLDER)))
 
 
 def rewind_if_extended(run: RunFolder, recipe: Recipe, *, has_peers: bool = False) -> None:

@@ -28,7 +28,8 @@ from trainingkit.models import ModelSection
 from trainingkit.tasks.control_tokens import describe_control_tokens
 from trainingkit.tasks.encoding import encode_tables
 from trainingkit.tasks.ignored_labels import ignored_label_warnings
-from trainingkit.tasks.kinds.masked_lm import MaskedLM, mask_corpus
+from trainingkit.tasks.kinds.image_classification import with_plain_processor
+from trainingkit.tasks.kinds.masked_lm import MaskedLM, add_missing_tokens, mask_corpus
 from trainingkit.tasks.overview import Labels, name_list, overview_line, with_sample_preview
 from trainingkit.tasks.pretrained import Pretrained
 from trainingkit.tasks.registry import COLUMN_SETTINGS, TASKS, TaskInput, choose_task
@@ -79,17 +80,20 @@ def _open_for_model(section: DataSection, model: Pretrained, *, from_scratch: bo
         advised = [key for key in COLUMN_SETTINGS[1:] if any(f"data.{key} =" in each for each in corpus.info.warnings)]
         return corpus.with_warnings(*(f"data.{key} also needs data.kind = 'auto'." for key in advised))
     corpus = _open_without_preprocessor(section)
+    if isinstance(section, ImagesData) and from_scratch and not model.has_preprocessor:
+        corpus = with_plain_processor(corpus, section)
     return corpus.with_warnings(*_model_mismatch_warnings(corpus, model, from_scratch))
 
 
 def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, pretrained: bool) -> Corpus:
     """Open a pretraining corpus and attach its tokenizer, which the run saves for `export` and `chat`."""
-    if model is not None and (model.family != "decoder" or (pretrained and section.tokenizer is None)):
+    if model is not None and (model.family not in ("decoder", "encoder") or (pretrained and section.tokenizer is None)):
         raise ConfigError(
-            "Pretraining requires a causal language model with random weights.",
+            "Pretraining on text requires a causal or masked language model with random weights.",
             field="model",
             found=f"{'pretrained ' * pretrained}{model.config.model_type} ({model.family})",
-            next_step="Use --size or the configuration of a decoder, or use the finetune recipe.",
+            next_step="Use --size, or the configuration of a model such as GPT-2 or BERT. "
+            "To keep pretrained weights, use the finetune recipe.",
         )
     corpus, path = section.open(), section.tokenizer_path()
     if path.is_dir() and (path / "tokenizer_config.json").is_file():
@@ -102,7 +106,12 @@ def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, p
         tokenizer.chat_template = None  # The new model never sees a named tokenizer's template.
     if tokenizer.eos_token is None:
         tokenizer.eos_token = find_separator(load_tokenizer(path), path, None)[0]
-    corpus = corpus.with_info(objective="causal_lm", model_class="AutoModelForCausalLM", is_chat=False)
+    if model is not None and model.family == "encoder":
+        add_missing_tokens(tokenizer)
+        corpus = mask_corpus(corpus, tokenizer)
+        corpus = corpus.with_info(objective="masked_lm", model_class=MaskedLM.model_class, vocab_size=len(tokenizer))
+    else:
+        corpus = corpus.with_info(objective="causal_lm", model_class="AutoModelForCausalLM", is_chat=False)
     return dataclasses.replace(corpus, preprocessor=tokenizer)
 
 

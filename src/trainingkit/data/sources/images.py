@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -11,8 +12,10 @@ from pydantic import Field
 from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import missing_path_error
+from trainingkit.data.images.augmentation import AugmentedImages
 from trainingkit.data.images.folders import open_folders
 from trainingkit.data.images.idx import find_idx_folder, open_idx
+from trainingkit.data.images.pixels import Normalizer
 from trainingkit.data.registry import SOURCES, FileSection
 
 EXPECTED_LAYOUT = "train-images-idx3-ubyte[.gz] and its labels, or one folder of images per class"
@@ -34,6 +37,9 @@ class ImagesData(FileSection):
     )
     image_size: int | None = Field(default=None, ge=1, description="resize image files to this height and width")
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out if there is no such split")
+    augment: list[Literal["crop", "flip"]] | None = Field(
+        default=None, description="random changes to training images: 'crop' and a horizontal 'flip'"
+    )
 
     def open(self) -> Corpus:
         """Read IDX files, or list the image files, which are decoded on access.
@@ -41,6 +47,15 @@ class ImagesData(FileSection):
         Raises:
             DataError: If the folder is missing, has neither layout, or holds damaged files.
         """
+        corpus = self._open_files()
+        if not self.augment:
+            return corpus
+        shape = corpus.info.image_shape
+        assert shape is not None
+        train = AugmentedImages(corpus.train, self.augment, shape, Normalizer(self.mean, self.std, shape[0]))
+        return replace(corpus, train=train)
+
+    def _open_files(self) -> Corpus:
         folder = Path(self.path).expanduser()
         if not folder.is_dir():
             raise missing_path_error(self.path, "data.path", EXPECTED_LAYOUT)

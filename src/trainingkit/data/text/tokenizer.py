@@ -29,6 +29,9 @@ VOCAB_FILE = "vocab.json"
 WORDPIECE_FILE = "vocab.txt"
 SENTENCEPIECE_FILE = "tokenizer.model"
 KNOWN_SEPARATORS = (SEPARATOR, "</s>", "<|end_of_text|>", "<eos>", "[SEP]")
+MASK = "<mask>"
+"""The token that pretraining adds for a masked language model, if its tokenizer has none of `KNOWN_MASKS`."""
+KNOWN_MASKS = (MASK, "[MASK]")
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
 
 MAX_SPACELESS_BYTES = 2 * 10**6
@@ -168,6 +171,13 @@ def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int, *, ke
     )
     tokenizer.train_from_iterator(texts, trainer=trainer)
     return tokenizer
+
+
+def without_added_mask(tokenizer: Any) -> Any:
+    """Return a tokenizer from `train_bpe` as it was before pretraining added `MASK`."""
+    content = json.loads(tokenizer.to_str())
+    content["added_tokens"] = [token for token in content["added_tokens"] if token["content"] != MASK]
+    return type(tokenizer).from_str(json.dumps(content))
 
 
 def find_separator(tokenizer: Any, folder: Path | None, requested: str | None) -> tuple[str, int]:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from trainingkit.data.contract import Corpus, Sample
+from trainingkit.data.images.augmentation import AugmentedImages
 from trainingkit.data.images.pixels import import_pillow
+from trainingkit.data.sources.images import ImagesData
 from trainingkit.tasks.overview import class_lines, name_list, overview_line
 from trainingkit.tasks.pretrained import json_digest
 from trainingkit.tasks.registry import EXAMPLE_ROWS, TASKS, Task, TaskInput
@@ -88,9 +90,34 @@ class ProcessedImages:
 
     def sample(self, index: int) -> Sample:
         """Return `pixel_values` ([C, H, W] float32) and `labels`."""
-        pixels, label = self.source.original(index, self.channels)
+        return self._process(*self.source.original(index, self.channels))
+
+    def sample_in_epoch(self, index: int, epoch: int) -> Sample:
+        """Return a training sample, which `data.augment` changes in each epoch."""
+        if not isinstance(self.source, AugmentedImages):
+            return self.sample(index)
+        return self._process(*self.source.augmented(index, self.channels, epoch))
+
+    def _process(self, pixels: np.ndarray, label: int) -> Sample:
         processed = self.processor(np.atleast_3d(pixels).copy(), input_data_format="channels_last")["pixel_values"][0]
         return {"pixel_values": np.asarray(processed, np.float32), "labels": np.array(self.labels[label], np.int64)}
+
+
+def with_plain_processor(corpus: Corpus, settings: ImagesData) -> Corpus:
+    """Attach an image processor that prepares images as `settings` do, so that an export of a new model has one."""
+    import transformers
+
+    if settings.channels != 3 or settings.image_size is None:
+        return corpus
+    # transformers 5 names the processors that need no torchvision differently.
+    processor_class = getattr(transformers, "ViTImageProcessorPil", None) or transformers.ViTImageProcessor
+    processor = processor_class(
+        size={"height": settings.image_size, "width": settings.image_size},
+        resample=import_pillow().Resampling.BICUBIC,
+        image_mean=np.broadcast_to(settings.mean, 3).tolist(),
+        image_std=np.broadcast_to(settings.std, 3).tolist(),
+    )
+    return replace(corpus, preprocessor=processor)
 
 
 def _image_processor(data: TaskInput, channels: int) -> Any:

@@ -10,6 +10,7 @@ import numpy as np
 
 from trainingkit.core.errors import DataError
 from trainingkit.data.contract import IGNORED, Corpus, Padding, Sample, Source
+from trainingkit.data.text.tokenizer import KNOWN_MASKS, MASK
 from trainingkit.tasks.overview import with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import pretokenized_corpus
@@ -41,6 +42,15 @@ class MaskedLM(Task):
     def example(self, folder: Path) -> Path:
         """Write an example dataset of text rows, and return its path."""
         return write_example(folder, lambda _, sentence: {"text": sentence})
+
+
+def add_missing_tokens(tokenizer: Any) -> None:
+    """Give a tokenizer for pretraining a mask token and a padding token. The vocabulary grows by at most one."""
+    if tokenizer.mask_token is None:
+        known = next((name for name in KNOWN_MASKS if name in tokenizer.get_vocab()), MASK)
+        tokenizer.add_special_tokens({"mask_token": known})
+    if tokenizer.pad_token is None:
+        tokenizer.pad_token = tokenizer.eos_token
 
 
 def mask_corpus(corpus: Corpus, tokenizer: Any) -> Corpus:

@@ -1,0 +1,162 @@
+"""Derive the settings of `train pretrain` for a folder of labeled images.
+
+Without `--model`, the model is a ResNet with two basic blocks per stage, as in ResNet-18. A given configuration is
+adapted to the images' channels and size. The rates follow DeiT (Touvron et al., "Training data-efficient image
+transformers", 2021) and "ResNet strikes back" (Wightman et al., 2021), with the square-root rule for the batch size.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from trainingkit.config.schema import Recipe
+from trainingkit.core import toml
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import user_path
+from trainingkit.core.section import check
+from trainingkit.data.files import find_files
+from trainingkit.data.images.augmentation import MAX_PADDED_SIDE
+from trainingkit.data.images.folders import IMAGE_SUFFIXES
+from trainingkit.data.images.idx import find_idx_folder
+from trainingkit.data.sources.images import ImagesData
+
+MIN_IMAGE_SHARE = 0.95
+"""A folder of documents may hold more pictures than text files, and is still a text corpus."""
+MAX_DEFAULT_SIDE = 224
+EPOCHS = 30
+PARAMETERS_PER_IMAGE = 20
+DEFAULT_SIZES = (300_000, 11_000_000)
+BATCH_SIZES = (32, 1024)
+STEPS_PER_EPOCH = 400
+"""The batch is chosen to give about this many steps, within `BATCH_SIZES`."""
+MIN_PATCHES_PER_SIDE = 4
+MAX_EVALUATIONS = 10
+MAX_EVAL_SAMPLES = 2048
+WARMUP_SHARE = 0.05
+
+
+def holds_images(path: object) -> bool:
+    """Return whether `data.path` is a local folder of IDX files, or of hardly anything but images."""
+    if not isinstance(path, str) or not (folder := user_path(path)).is_dir():
+        return False
+    if find_idx_folder(folder) is not None:
+        return True
+    files, _ = find_files(str(folder))
+    images = sum(file.path.suffix.lower() in IMAGE_SUFFIXES for file in files)
+    return images > MIN_IMAGE_SHARE * len(files)
+
+
+def expand_for_images(own: toml.Table, given: Recipe, config: dict[str, Any] | None, size: int | None) -> toml.Table:
+    """Return the recipe's own settings, together with derived ones for everything that they leave open.
+
+    Args:
+        config: The configuration that `--model` names, or None for a ResNet.
+        size: That ResNet's number of parameters, or None to derive it from the number of images.
+
+    Raises:
+        ConfigError, DataError: If a setting or the folder is invalid.
+    """
+    data, info = _prepare_data(given)
+    if config is None:
+        smallest, largest = DEFAULT_SIZES
+        size = size or min(max(PARAMETERS_PER_IMAGE * info.train_samples, smallest), largest)
+        config = resnet_config(size, info)
+    fitted = _fit_to_images(config, info) | given.model.get("config", {})
+
+    batch = given.batch.global_size or _batch_size(info)
+    steps = given.run.steps or math.ceil((given.run.epochs or EPOCHS) * info.train_samples / batch)
+    derived = {
+        "model": {"kind": "hf", "from_scratch": True},
+        "run": {} if given.run.steps else {"epochs": EPOCHS},
+        "optimizer": {"kind": "adamw", "lr": _learning_rate(fitted, batch), "weight_decay": 0.05},
+        "schedule": {
+            "kind": "wsd",
+            "warmup_steps": math.ceil(WARMUP_SHARE * steps),
+            "decay_share": 0.5,
+            "decay": "linear",
+            "final": 0.0,
+        },
+        "eval": {"every": math.ceil(steps / MAX_EVALUATIONS), "samples": MAX_EVAL_SAMPLES},
+    }
+    model = {key: value for key, value in given.model.items() if key not in ("path", "revision")}
+    model["config"] = json.dumps(fitted)
+    expanded = toml.overlay(derived, own | {"model": model, "data": data})
+    expanded.setdefault("batch", {})["global"] = batch  # `batch.size` only limits the micro-batches.
+    return expanded
+
+
+def _prepare_data(given: Recipe) -> tuple[dict[str, Any], DataInfo]:
+    """Return the [data] table and the metadata of its images."""
+    settings = {"augment": ["crop", "flip"], **given.data}
+    del settings["kind"]
+    is_idx = find_idx_folder(user_path(str(settings["path"]))) is not None
+    if not is_idx:
+        settings.setdefault("channels", 3)  # transformers' pipelines convert every image to RGB.
+    info = check(ImagesData, settings, field="data").open().info
+    if (info.classes or 0) < 2:
+        raise ConfigError(
+            "Pretraining on images needs at least two classes.",
+            field="data.path",
+            found=str(settings["path"]),
+            next_step="Put the images of each class into a folder of their own.",
+        )
+
+    assert info.image_shape is not None
+    _, height, width = info.image_shape
+    if not is_idx and "image_size" not in settings:
+        settings["image_size"] = min(height, width, MAX_DEFAULT_SIDE)
+        info = check(ImagesData, settings, field="data").open().info
+    return {"kind": "images", **settings}, info
+
+
+def resnet_config(size: int, info: DataInfo) -> dict[str, Any]:
+    """Return the config.json of a ResNet with about `size` parameters outside its classifier."""
+    assert info.image_shape is not None
+    # The stem already divides the resolution by four, so a fourth stage would see a single pixel of a small image.
+    stages = 3 if max(info.image_shape[1:]) <= MAX_PADDED_SIDE else 4
+    # A stage of width w has about 32 w^2 parameters, and the first one 36 w^2.
+    per_square_width = 4 + 32 * sum(4**stage for stage in range(stages))
+    width = max(8, 4 * round(math.sqrt(size / per_square_width) / 4))
+    return {
+        "model_type": "resnet",
+        "architectures": ["ResNetForImageClassification"],
+        "layer_type": "basic",
+        "embedding_size": width,
+        "hidden_sizes": [width * 2**stage for stage in range(stages)],
+        "depths": [2] * stages,
+    }
+
+
+def _fit_to_images(config: Mapping[str, Any], info: DataInfo) -> dict[str, Any]:
+    assert info.image_shape is not None
+    channels, height, width = info.image_shape
+    # The data's classes replace these. ImageNet's would also make the stored recipe very long.
+    fitted = {key: value for key, value in config.items() if key not in ("id2label", "label2id")}
+    fitted["num_channels"] = channels
+    patch = config.get("patch_size")
+    if not isinstance(patch, int):
+        return fitted
+
+    fitted["image_size"] = height if height == width else [height, width]
+    side = min(height, width)
+    if side // patch < MIN_PATCHES_PER_SIDE:
+        fitted["patch_size"] = max(1, side // 7)
+    return fitted
+
+
+def _batch_size(info: DataInfo) -> int:
+    smallest, largest = BATCH_SIZES
+    wanted = min(max(info.train_samples / STEPS_PER_EPOCH, smallest), largest)
+    return 2 ** round(math.log2(wanted))
+
+
+def _learning_rate(config: Mapping[str, Any], batch: int) -> float:
+    rate = 2e-3
+    width = config.get("hidden_size")
+    if "num_attention_heads" in config and isinstance(width, int):
+        rate = min(1e-3, 1e-3 * math.sqrt(96 / width))
+    return float(f"{rate * math.sqrt(batch / 128):.2g}")

@@ -1,0 +1,125 @@
+"""`train pretrain` on masked language models and on images: the derived settings, resuming, and the exports."""
+
+import json
+import random
+import shutil
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from PIL import Image
+from safetensors.torch import load_file
+
+from trainingkit.config.recipe import load_recipe
+from trainingkit.trainer.setup.open_data import open_data
+
+SHAPE = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
+COLORS = {"red": (200, 0, 0), "blue": (0, 0, 200)}
+EXACT = ("--no-tune", "--set", "run.deterministic=true", "--set", "run.fused_kernels=off")
+
+
+@pytest.fixture(autouse=True)
+def inputs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    pick = random.Random(0).randrange
+    Path("corpus.txt").write_text("".join(f"Parcel {pick(999)} is on shelf {pick(9)}.\n" for _ in range(1500)))
+    for name, color in COLORS.items():
+        Path("pictures", name).mkdir(parents=True)
+        for number in range(40):
+            noise = np.random.default_rng(number).integers(0, 50, (24, 30, 3))
+            Image.fromarray((noise + color).astype(np.uint8)).save(f"pictures/{name}/{number}.png")
+    for model_type, changes in {"bert": {}, "roberta": {"max_position_embeddings": 34}}.items():
+        Path(f"{model_type}.json").write_text(
+            json.dumps({"model_type": model_type, "vocab_size": 280} | SHAPE | changes)
+        )
+    Path("vit.json").write_text(json.dumps({"model_type": "vit", "image_size": 224, "patch_size": 16} | SHAPE))
+
+
+def pretrain(command, *words, folder="run"):
+    ended = command("train", "pretrain", *words, *EXACT, "--set", f"run.folder={folder}")
+    assert ended.code == 0, ended.stderr
+    return ended.stdout
+
+
+def export(command, folder):
+    ended = command("export", folder, f"{folder}-model")
+    assert ended.code == 0, ended.stderr
+    return f"{folder}-model"
+
+
+@pytest.mark.parametrize("model", ["bert.json", "roberta.json"])
+def test_encoder_learns_from_masked_tokens_that_fit_its_embeddings(model):
+    recipe = load_recipe("pretrain", [f"model.path={model}", "data.path=corpus.txt"])
+    corpus = open_data(recipe)
+    sample = {name: torch.tensor(values)[None] for name, values in corpus.train.sample(0).items()}
+    is_target = sample["labels"] != -100
+
+    assert 0 < is_target.float().mean() < 0.4
+    assert set(is_target[sample["input_ids"] == corpus.preprocessor.mask_token_id].tolist()) == {True}
+    built = recipe.build_model(corpus.info)
+    assert type(built).__name__.endswith("ForMaskedLM") and all(weight.requires_grad for weight in built.parameters())
+    assert built(**sample).loss.item() == pytest.approx(np.log(281), rel=0.1)
+
+
+@pytest.mark.long
+def test_masked_model_fills_masks_after_a_resume_with_an_empty_cache(command, tmp_path):
+    pretrain(command, "--model", "bert.json", "--data", "corpus.txt", "--tokens", "10k", "--set", "batch.global=8")
+    shutil.rmtree(tmp_path / "cache")
+    longer = command("resume", "run", "--tokens", "50k")
+    assert longer.code == 0 and "Training a tokenizer" not in longer.stderr, longer.stderr
+
+    fill = transformers.pipeline("fill-mask", export(command, "run"), device="cpu")
+    guesses = [guess["token_str"] for guess in fill("Parcel 12 is<mask> shelf 3.\n", top_k=12)]
+    assert " on" in guesses
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("model", [(), ("--model", "vit.json")], ids=["resnet", "vit"])
+def test_image_model_resumes_exactly_and_its_export_classifies_files(command, model):
+    words = (*model, "--data", "pictures", "--set", "run.steps=24", "--set", "snapshot.every=8", "--resume")
+    words += ("--set", "snapshot.keep=5", "--set", "batch.global=8")
+    assert "3 x 24 x 24, in 2 classes" in pretrain(command, *words)
+    whole = export(command, "run")
+    shutil.copytree("run", "again")
+    assert command("recover", "again", "--to-step", "8").code == 0
+    pretrain(command, *words, folder="again")
+
+    resumed = load_file(f"{export(command, 'again')}/model.safetensors")
+    torch.testing.assert_close(resumed, load_file(f"{whole}/model.safetensors"), rtol=0, atol=0)
+    classify = transformers.pipeline("image-classification", whole, device="cpu")
+    assert [classify(f"pictures/{name}/0.png")[0]["label"] for name in COLORS] == list(COLORS)
+
+
+def test_resnet_has_the_requested_size_and_its_advice_removes_flips(command):
+    words = ("train", "pretrain", "--data", "pictures", "--size", "2M", "--dry-run")
+    assert """--set 'data.augment=["crop"]'""" in command(*words).stdout
+    output = command(*words, "--set", 'data.augment=["crop"]').stdout
+    assert tomllib.loads(output)["data"]["augment"] == ["crop"]
+
+    config = transformers.AutoConfig.for_model(**json.loads(tomllib.loads(output)["model"]["config"]))
+    with torch.device("meta"):
+        assert transformers.ResNetModel(config).num_parameters() == pytest.approx(2e6, rel=0.1)
+
+
+def test_documents_with_many_pictures_are_still_a_text_corpus():
+    for number in range(10):
+        shutil.copy("corpus.txt", f"pictures/page-{number}.txt")
+    assert load_recipe("pretrain", ["data.path=pictures"]).data["kind"] == "corpus"
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (("--data", "pictures", "--model", "vit.json", "--tokens", "1M"), "does not apply to images"),
+        (("--data", "pictures/red"), "class"),
+        (("--data", "pictures", "--model", "bert.json"), "cannot classify images"),
+        (("--data", "corpus.txt", "--model", "vit.json"), "data.path"),
+    ],
+)
+def test_unsuitable_input_is_refused(command, words, message):
+    ended = command("train", "pretrain", *words, "--dry-run")
+    assert ended.code == 2 and message in ended.stderr, ended.stderr
