@@ -216,7 +216,7 @@ class Trainer:
         recipe = with_total_steps(recipe, corpus.info, session)
         with building_stage(recipe, session):
             model = _build_model(recipe, corpus, session.run)
-        skips_draws = _skip_draws_on_resume(model, recipe, session)
+        skips_draws = _skip_draws_on_resume(model, session)
         finetuning = _describe_finetuning(recipe, model)
         ineffective = ineffective_settings(recipe, model)
         model_notes = describe_token_rows(model, corpus.preprocessor)
@@ -307,9 +307,10 @@ def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
         return recipe.build_model(corpus.info, weights=False, deferred=True)
 
 
-def _skip_draws_on_resume(model: nn.Module, recipe: Recipe, session: Session) -> bool:
+def _skip_draws_on_resume(model: nn.Module, session: Session) -> bool:
     """Replace deferred random weights with stand-ins if a snapshot will overwrite all of them, and return whether."""
-    if recipe.freezes_weights or session.is_elastic or not session.disks.shared:
+    has_frozen = not all(parameter.requires_grad for parameter in model.parameters())
+    if has_frozen or session.is_elastic or not session.disks.shared:
         return False  # Such a rank may keep its frozen weights, or start from the state of another host.
     # One published snapshot suffices, because a run whose snapshots are all damaged does not start.
     steps = [each.step for each in list_snapshot_folders(session.run.snapshots) if each.kind == PUBLISHED]
