@@ -14,6 +14,7 @@ from ranks import Context, Pool
 from trainingkit.recovery import Snapshots, find, load_new
 from trainingkit.recovery.diskspace import NotWritten, write_error
 from trainingkit.recovery.in_memory import has_snapshot_in_memory, memory_folder, restore_from_memory
+from trainingkit.recovery.locate import locate
 
 
 def open_snapshots(context: Context, folder: str) -> tuple[Snapshots, Path]:
@@ -102,6 +103,20 @@ def test_single_process_restores_from_memory(tmp_path: Path) -> None:
         assert not (tmp_path / "disk").exists()
         assert restore_from_memory(snapshots.target, memory, frees_memory=True) == (3, 0)
     check_newest_disk_snapshot(tmp_path, 3, 1)
+
+
+def test_retention_keeps_a_snapshot_from_memory_that_replaced_a_damaged_one(tmp_path: Path) -> None:
+    with Snapshots(tmp_path / "disk", keep=2) as snapshots:
+        memory = tmp_path / "memory"
+        for where in (memory, None):
+            snapshots.save(3, make_rank_tensors(0, 3), {"rank": 0, "step": 3}, memory=where, wait=True)
+        file = tmp_path / "disk" / "step-00000003" / "rank-0.json"
+        file.write_bytes(file.read_bytes()[:-1] + b"x")
+        assert restore_from_memory(snapshots.target, memory, frees_memory=True) == (3, 0)
+        located, skipped = locate(snapshots.target, print)
+        assert located is not None and not skipped
+        snapshots.save(4, make_rank_tensors(0, 4), {}, wait=True)
+    assert [(status.step, status.problem) for status in find(tmp_path / "disk")] == [(4, None), (3, None)]
 
 
 def test_failed_in_memory_save_keeps_the_previous_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -258,7 +258,10 @@ def _verify_copies(
     intact: dict[int, str] = {}
     rejected: dict[int, list[SnapshotStatus]] = {leader: [] for leader in untried}
     while entries := {leader: rest.pop(0) for leader, rest in untried.items() if rest and leader not in intact}:
-        _, failed = _verify_together(target, entries.get(disks.leader))
+        own, failed = _verify_together(target, entries.get(disks.leader))
+        if own is not None and own.problem is None:
+            # A snapshot from memory may have replaced a damaged one at this path. Retention must not delete it.
+            target.distrusted.discard(own.path)
         intact |= {leader: entry.path.name for leader, entry in entries.items() if leader not in failed}
         for leader, status in failed.items():
             if leader == disks.leader and not status.unfinished:
