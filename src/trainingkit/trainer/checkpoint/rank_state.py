@@ -19,7 +19,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
@@ -287,13 +286,15 @@ def read_mesh_state(
         parts = LocalShards(dict(model.named_parameters()), {n: b for n, b in model.named_buffers() if n in stored})
     sharded = ShardedState(parts)
     state = read_state(snapshot.path, old_rank)
-    names = {name for group in parameter_group_names(parts, optimizer) for name in group}
-    read_settings = partial(_read_optimizer_settings, snapshot, state["training"], names)
-    rest = run_together(
-        session.snapshot_group, lambda: sharded.settings(optimizer, read_settings()), doing="reading a snapshot"
-    )
     now = str(parallel.mesh.degrees) if parallel else ""
     same = state.get(MESH, "") == now and old == session.world_size
+
+    def read_settings() -> dict[str, Any]:
+        names = {name for group in parameter_group_names(parts, optimizer) for name in group}
+        # After local steps, the old replicas' settings can differ. In a new layout, all ranks take those of the first.
+        return sharded.settings(optimizer, _read_optimizer_settings(snapshot, old_rank if same else 0, names))
+
+    rest = run_together(session.snapshot_group, read_settings, doing="reading a snapshot")
     repartitioned = (
         same
         and parallel is not None
@@ -326,10 +327,10 @@ def read_mesh_state(
     return RestoredState(own, rest, sync), state, own, text
 
 
-def _read_optimizer_settings(snapshot: LocatedSnapshot, own: Mapping[str, Any], names: set[str]) -> list[Any]:
-    """Return the training states of enough old ranks to cover the parameters `names`, starting with `own`."""
-    missing = names - _parameter_names(own)
-    states = [own]
+def _read_optimizer_settings(snapshot: LocatedSnapshot, first_rank: int, names: set[str]) -> list[Any]:
+    """Return the training states of enough old ranks to cover the parameters `names`, starting with `first_rank`."""
+    states = [read_state(snapshot.path, first_rank)["training"]]
+    missing = names - _parameter_names(states[0])
     for rank in range(snapshot.world_size):
         if not missing:
             break
