@@ -55,7 +55,7 @@ def on_all_ranks(group: ProcessGroup | None, task: Callable[[], T], *, doing: st
 
 
 def gather_outcomes(group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> list[Outcome[T]]:
-    """Do what `on_all_ranks` does, but return each rank's (result, error). Only a lost peer raises an error."""
+    """Run `task` on every rank, and return each rank's (result, error). Only a lost peer raises an error."""
     if group is None:
         return [try_task(task)]
 
@@ -73,7 +73,10 @@ def gather_outcomes(group: ProcessGroup | None, task: Callable[[], T], *, doing:
 
 
 def run_together(group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> T:
-    """Do what `on_all_ranks` does, but return only this rank's result. The cost does not grow with the ranks."""
+    """Run `task` on every rank, and return only this rank's result, which therefore need not be encodable.
+
+    Errors are raised as in `on_all_ranks`. Without an error, the cost does not grow with the ranks.
+    """
     result: Any
     result, errors = gather_errors(group, task, doing=doing)
     for error in errors.values():

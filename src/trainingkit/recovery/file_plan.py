@@ -110,7 +110,7 @@ def list_shards(streams: Mapping[str, TensorStream], digests: Mapping[str, str])
 
 
 def shard_keys(shards: Sequence[Shard]) -> np.ndarray:
-    """Return an int64 hash of each shard's identity. None is zero, which pads the rows of `gather_keys`."""
+    """Return an int64 hash of each shard's identity. No hash is zero, because `gather_keys` pads with zeros."""
     texts = (repr((shard.name, shard.offsets, shard.bytes, bool(shard.digest))) for shard in shards)
     return np.array([xxhash.xxh3_64_intdigest(text.encode()) or 1 for text in texts], np.uint64).view(np.int64)
 

@@ -146,7 +146,8 @@ def write_in_memory(target: SnapshotTarget, memory: Path, content: SnapshotConte
         return render_records(_link_or_request(partial, files, EarlierFiles(work.earlier)))
 
     def exchange() -> None:
-        outgoing, incoming = (parse_records([wanted[_ring_neighbor(target, shift)]]) for shift in (1, 0))
+        outgoing = parse_records([wanted[_ring_neighbor(target, 1)]])
+        incoming = parse_records([wanted[target.rank]])
         _exchange_files(target, partial, outgoing, incoming, work.needed_bytes)
 
     run_together(target.group, lambda: _create_partial_folder(partial, work.needed_bytes), doing=doing)
@@ -300,7 +301,8 @@ def restore_from_memory(
         for each in (memory, *former) if frees_memory else ():
             shutil.rmtree(each, ignore_errors=True)
 
-    chosen, on_disk = None, 0
+    chosen: Manifest | None = None
+    on_disk = 0
     if any_rank(target.group, bool(sources), doing=_RESTORING):
         on_disk = newest_intact_step(target)
         sender = min(sources.values(), default=None)  # A manifest lists the files of all ranks, so one rank sends it.

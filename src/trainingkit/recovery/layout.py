@@ -206,7 +206,8 @@ def verify_snapshot(
 
 def _divide_checksums(path: Path, snapshot: Manifest, ranks: Sequence[int], *, same_ranks: bool) -> dict[str, int]:
     """Choose the rank that verifies each file. A rank that held it reads it again soon, from the page cache."""
-    files, local = snapshot.files, set(ranks)
+    files = snapshot.files
+    local = set(ranks)
     holders: dict[str, list[int]] = {}
     if same_ranks:
         holders = {name: [owner] for name in files if (owner := manifest.owner_of_file(name)) is not None}

@@ -204,10 +204,11 @@ def locate(
 
 
 def find_together(target: SnapshotTarget) -> list[SnapshotStatus]:
-    """Do what `layout.find` does on each disk, with the checksums divided among its ranks. All ranks must call this."""
+    """Verify the snapshots on this rank's disk, whose ranks divide the checksums. All ranks must call this."""
     listings = on_all_ranks(target.group, lambda: _list_folders(target), doing=_LOCATING)
     own = [SnapshotFolder(step, kind, target.folder / name) for step, kind, name in listings[target.disks.leader]]
     padding = [None] * (max(map(len, listings)) - len(own))
+    # A disk with fewer folders still takes part in the collectives of the others.
     statuses = [_verify_together(target, entry)[0] for entry in (*own, *padding)]
     return [status for status in statuses if status is not None]
 
@@ -227,12 +228,17 @@ def newest_intact_step(target: SnapshotTarget) -> int:
 
 def _list_local_folders(target: SnapshotTarget, step: int | None) -> _Listing:
     """List this disk's snapshots, or only those of `step`, after completing any interrupted commit."""
-    for each, kind, name in () if target.disks.shared else _list_folders(target):
+    if not target.disks.shared:
+        _publish_sealed_folders(target, step)
+    return tuple((each, kind, name) for each, kind, name in _list_folders(target) if step in (None, each))
+
+
+def _publish_sealed_folders(target: SnapshotTarget, step: int | None) -> None:
+    """Rename the partial folders that have a manifest. Other disks may have published these snapshots already."""
+    for each, kind, name in _list_folders(target):
         if kind == "partial" and step in (None, each) and (target.folder / name / manifest.MANIFEST).exists():
-            # The job was killed just before the rename, and other disks may have published this snapshot already.
             with contextlib.suppress(OSError):
                 layout.publish(target.folder, each)
-    return tuple(entry for entry in _list_folders(target) if step in (None, entry[0]))
 
 
 def _list_folders(target: SnapshotTarget) -> _Listing:

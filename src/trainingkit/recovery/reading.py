@@ -207,11 +207,13 @@ def check_names(*, found: Iterable[str], expected: Iterable[str]) -> None:
 
 def _verify(path: Path, rank: int, world_size: int, group: ProcessGroup | None) -> Manifest:
     """Verify every file and return the manifest. The ranks of `group` share the work and must see the same folder."""
-    rank, ranks = (rank, range(world_size)) if group is not None else (0, range(1))
+    if group is None:  # No other rank verifies a share.
+        rank = 0
+        world_size = 1
     entry = SnapshotFolder(layout.step_of(path) or 0, PUBLISHED, path)
 
     def check() -> Manifest:
-        problem = verify_snapshot(entry, rank=rank, ranks=ranks, world_size=len(ranks)).problem
+        problem = verify_snapshot(entry, rank=rank, ranks=range(world_size), world_size=world_size).problem
         if problem is not None:
             raise _damaged_error(path, problem)
         return manifest.read(path)
@@ -282,7 +284,7 @@ def unsharded_template(_name: str, spec: TensorSpec) -> Tensor:
 
 
 class SameShards(NamedTuple):
-    """Says that a rank expects to hold the shards that `rank` saved, which include tensors of these `names`."""
+    """A hint that this rank holds the same shards as the old `rank` did, including the tensors in `names`."""
 
     rank: int
     names: Collection[str]

@@ -39,7 +39,7 @@ from trainingkit.recovery.manifest import FileRecord, read_holders
 CHUNK_BYTES = 4 << 20
 
 FILE_BYTES = 16 << 20
-"""Least target size of a file, the unit in which ranks divide and stage a snapshot. A larger tensor is not split."""
+"""Minimum target size of a file, the unit in which ranks divide and stage a snapshot. A larger tensor is not split."""
 
 SUFFIX = ".safetensors"
 _SHARDING_INFO = "DCP_SHARDING_INFO"
@@ -174,7 +174,7 @@ class Reader:
     """Parses the headers of a verified snapshot folder once, for any number of reads.
 
     Args:
-        files: The files to read. By default, all in the folder. Other files than tensor files are ignored.
+        files: The files to read. By default, all in the folder. Files without tensors are ignored.
 
     Attributes:
         specs: The full shape and the dtype of every tensor, by name.
@@ -259,8 +259,8 @@ class Reader:
             for read in reads:
                 target = shards[read.name][_slices(read.target_offsets, read.lengths)]
                 with open(folder / read.source.file, "rb", buffering=0) as file:
-                    shape, dtype = read.source.shape, self._dtypes[read.name]
-                    _read_box(file, read.source.start, TensorSpec(shape, dtype), read.source_offsets, target)
+                    stored = TensorSpec(read.source.shape, self._dtypes[read.name])
+                    _read_box(file, read.source.start, stored, read.source_offsets, target)
         except OSError as error:
             raise _unreadable_error(folder, f"{type(error).__name__}: {error}") from error
 

@@ -227,7 +227,8 @@ class _Stages:
 
     def write(self, content: SnapshotContent, partial: Path) -> list[str | None]:
         """Write the files of all ranks, and return each rank's `render_records`. Training resumes as soon as it may."""
-        work, written = self._work, dict[str, FileRecord]()
+        work = self._work
+        written: dict[str, FileRecord] = {}
         live = [file for file in work.files if content.live.is_pending(file.name)]
         if content.live.is_shared:
             self._run(lambda: written.update(_write_tensors(content, work, live, partial)))

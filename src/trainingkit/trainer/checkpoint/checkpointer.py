@@ -518,8 +518,9 @@ class Checkpointer:
             )
         elif old_world_size != ranks:
             # Plain DDP keeps nothing per rank, so one old rank stands for all.
-            has_state = bool(detach_tensors(restored.sync, "sync")[0] or restored.sync.get(ACCUMULATED))
-            has_state = any_rank(self._session.snapshot_group, has_state, doing="reading a snapshot")
+            sync_tensors, _ = detach_tensors(restored.sync, "sync")
+            has_own_state = bool(sync_tensors or restored.sync.get(ACCUMULATED))
+            has_state = any_rank(self._session.snapshot_group, has_own_state, doing="reading a snapshot")
             is_stateless = not (has_state or snapshot.has_rank_tensors)
             sync = rank_state.resize_sync_state(partial(read_rank, snapshot), 1 if is_stateless else old_world_size)
             is_global = self._config.batch.global_size is not None
