@@ -76,6 +76,14 @@ def test_a_dry_run_says_how_the_model_fits_without_downloading(hub, settings, ma
     assert not were_weights_requested(hub)
 
 
+def test_a_rank_with_two_gpus_is_not_checked_against_one_under_torchrun(tmp_path, settings, machine, monkeypatch):
+    machine(6, 6)
+    for name, value in {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 29500}.items():
+        monkeypatch.setenv(name, str(value))
+    assert "streamed" in repr(check_launch(tmp_path, settings))
+    assert "streamed" not in repr(check_launch(tmp_path, [*settings, "gpus_per_worker=2"]))
+
+
 @pytest.mark.parametrize(
     ("gpus", "given", "first"),
     [

@@ -92,11 +92,13 @@ def check_memory(
         may_split: Raise `LayoutNeeded` for a model that does not fit whole, unless the recipe names a layout.
         place: The rank that a launcher has given this process. Its counts replace `recipe.workers` and `hosts`.
     """
+    if recipe.splits_over_gpus and not place.alone:
+        return ()  # The estimate for a launcher's rank counts one GPU, and could refuse a model that fits on several.
     host = host_memory(recipe, hosts=hosts) if place.alone else launched_host_memory(recipe, place)
     recipe = recipe.model_copy(update={"workers": host.workers})
     is_pretrained = recipe.model_section().is_pretrained()
     may_split = may_split and place.alone and _can_split(recipe, info) and not recipe.splits_over_gpus
-    if place.alone and recipe.splits_over_gpus and _check_gpu_split(recipe, info):
+    if recipe.splits_over_gpus and _check_gpu_split(recipe, info):
         check_workers_fit(recipe.workers, minimum_memory(recipe, info, hosts=hosts)[0].host, available_bytes=host.ram)
         show(f"Estimated memory: the model stays resident on the {recipe.gpus_per_worker} GPUs of a worker.")
         return ()
