@@ -50,7 +50,7 @@ PROBE_TRIALS = 3
 SLOW_PROBE_S = 0.01
 """If the small transfer takes longer than this, the large one is skipped."""
 MAX_PROBED_HOSTS = 16
-"""A larger job is assumed to have a fast network, unless it names a codec and lacks RDMA. Only these are then tried."""
+"""A larger job is assumed to have a fast network. With a named codec and without RDMA, this many links are probed."""
 RDMA_DEVICES = Path("/sys/class/infiniband")
 NCCL_CHECK_S, NCCL_CHECK_SHARE = 60.0, 0.2
 """The time allowed for NCCL's first collective, or this share of `sync.timeout_s` if that is longer."""

@@ -341,7 +341,9 @@ def _connecting(sizes: Sequence[int], *, eager: bool) -> Iterator[list[ProcessGr
             os.environ[LAZY_VARIABLE] = "1"
             stack.callback(os.environ.pop, LAZY_VARIABLE, None)
         yield new_groups
-    for group in new_groups if is_lazy else ():
+    if not is_lazy:
+        return
+    for group in new_groups:
         if (backend := gloo_backend(group)) is not None:
             backend.barrier().wait()
 

@@ -85,8 +85,11 @@ def _shard_experts(model: nn.Module, names: Iterable[str], mesh: Mesh, policy: M
     Args:
         model: The full model, or a stage that holds only some of the named modules.
     """
-    degrees, modules = mesh.degrees, dict(model.named_modules())
-    for name in names if degrees.shard > 1 else ():
+    degrees = mesh.degrees
+    if degrees.shard == 1:
+        return
+    modules = dict(model.named_modules())
+    for name in names:
         if name in modules:
             sharded = _shard_and_load(modules[name], mesh.axis("expert_shard"), mp_policy=policy)
             sharded.set_gradient_divide_factor(float(degrees.shard))  # experts see the samples of all shard ranks

@@ -386,11 +386,11 @@ class Dealer(Balancer):
     def _gain_on_equal_samples(self, speeds: Sequence[Speed]) -> float:
         """Return the gain with whole samples in a large job, whose ranks know only the lengths in their own groups."""
         assert self._dealt is not None
-        samples, optional = self._dealt.global_batch, set(range(self._ranks)) - self._required
-        now_s, then_s = (
-            step_s(split_batch(samples, each, optional=optional), speeds) for each in (self.speeds, speeds)
-        )
-        return 1 - then_s / now_s
+        samples = self._dealt.global_batch
+        optional = set(range(self._ranks)) - self._required
+        current = split_batch(samples, self.speeds, optional=optional)
+        proposed = split_batch(samples, speeds, optional=optional)
+        return 1 - step_s(proposed, speeds) / step_s(current, speeds)
 
     def _describe_speeds(self, detail: str) -> SplitChange:
         """Describe the ranks' shares of the work in percent, and the slowest rank."""

@@ -1,4 +1,4 @@
-"""The slots in which the ranks' timings travel with each step's control all-reduce.
+"""The slots in which the ranks' timings are sent with each step's control all-reduce.
 
 A rank fills its own slots and leaves the others zero, so the sum contains every rank's row. In a large job the ranks
 take turns, so that neither the message nor the work of reading it grows with their number.
@@ -27,7 +27,7 @@ class TimingSlots:
         self._turns = math.ceil(ranks / MAX_SENDERS)
         self.takes_turns = self._turns > 1
         # A message may be read several steps late. With turns, a row therefore ends with its sender's rank plus 1.
-        self._stride = row_width + self.takes_turns
+        self._stride = row_width + 1 if self.takes_turns else row_width
         self.width = min(ranks, MAX_SENDERS) * self._stride
         self._own: list[float] = []
         self._collected: dict[int, Sequence[float]] = {}

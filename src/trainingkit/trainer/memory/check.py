@@ -279,15 +279,18 @@ def check_workers_fit(workers: int, each: int, *, available_bytes: int, is_launc
     if workers * each <= available_bytes:
         return
     max_workers = available_bytes // each
-    fewer = f"Start at most {max_workers} ranks per host." if is_launched else f"Use --workers {max_workers}."
+    if not max_workers:
+        advice = "Choose a smaller model, or run `trainingkit memory` for settings that reduce memory."
+    elif is_launched:
+        advice = f"Start at most {max_workers} ranks per host."
+    else:
+        advice = f"Use --workers {max_workers}."
     raise ConfigError(
         "The workers do not fit in this machine's memory.",
         field="workers",
         found=f"{workers} workers x at least {format_bytes(each)} = {format_bytes(workers * each)}",
         expected=f"at most {format_bytes(available_bytes)}, which is free now: {max_workers} workers",
-        next_step=fewer
-        if max_workers
-        else "Choose a smaller model, or run `trainingkit memory` for settings that reduce memory.",
+        next_step=advice,
     )
 
 
