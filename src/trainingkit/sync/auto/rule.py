@@ -37,7 +37,7 @@ MAX_EXTRA_STEPS, EXCESS_FACTOR = 0.3, 1.5
 JITTER = 0.03
 """The assumed fraction of a step that is lost to random delays of a rank, unless an overlapped exchange absorbs it."""
 HOST_RATE = 2e9
-"""The assumed limit, in bytes per second, on compressed messages, which pass through the host and Gloo."""
+"""The assumed limit, in bytes per second, on compressed messages, which pass through host memory."""
 
 _INT4_RATIO = Level(START_CODEC).ratio
 _HIDDEN_BF16, _HIDDEN_INT8 = Level("all|bf16", hidden=True), Level("all|int8(block=64)", hidden=True)
