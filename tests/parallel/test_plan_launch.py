@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from parallel.mesh_runs import write_recipe
 from ranks.cli import run_cli
+from trainingkit.cli.recipe_options import plan_overrides
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.planner.launch import obstacle, recipe_settings
@@ -49,3 +51,8 @@ def test_train_runs_a_plan_file(tmp_path: Path, layout: str) -> None:
     assert kept["workers"] == 4
     assert kept["parallel"]["pipeline"] == 2
     assert (tmp_path / "run" / "report.html").exists()
+
+
+def test_a_missing_plan_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="The plan cannot be read: No such file"):
+        plan_overrides(str(tmp_path / "plan.toml"))

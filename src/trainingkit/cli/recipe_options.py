@@ -113,7 +113,15 @@ def plan_overrides(path: str | None, hosts: int = 1) -> list[str]:
     from trainingkit.core import toml
     from trainingkit.planner import launch
 
-    table = toml.read(user_path(path), field="--plan")
+    try:
+        table = toml.read(user_path(path), field="--plan")
+    except OSError as error:
+        raise ConfigError(
+            f"The plan cannot be read: {error.strerror}.",
+            field="--plan",
+            found=path,
+            next_step="Write it with `trainingkit plan -o`, in a folder that every host sees.",
+        ) from error
     layout = table.get("layout")
     obstacle = "it has no table [layout]"
     if isinstance(layout, dict):
