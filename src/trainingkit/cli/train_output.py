@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import shlex
 import sys
 import textwrap
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING
 from trainingkit.cli.next_step import command_after_training, newest_step, next_step, resume_alone_lines, resume_command
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.machine import threads_per_worker
+from trainingkit.cluster.rank import find_place
 from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.pretrain import with_pretraining_plan
 from trainingkit.config.recipe import Recipe
@@ -45,6 +47,8 @@ if TYPE_CHECKING:
 
 MIN_FREE_BYTES = 100_000
 """A disk with less free space is reported as full."""
+MAX_RANKS_FOR_PAGE = 1024
+"""A larger job that is stopped or fails exits without its report, which could outlast the scheduler's grace period."""
 
 
 @ignore_stop_signals()
@@ -76,7 +80,9 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
             f"  logs:      {short_path(run.root)}/logs/",
         ]
         sys.stderr.write("\n".join(lines) + "\n")
-    if ScriptRecord.read(run) is None:
+    if find_place().world_size > MAX_RANKS_FOR_PAGE:
+        print_line(f"To write the HTML report: trainingkit report {shlex.quote(short_path(run.root))}")
+    elif ScriptRecord.read(run) is None:
         write_and_print_path(run)
     return verdict.exit_code
 
