@@ -200,6 +200,7 @@ bench-headline-targets: JSON = --json $(RESULTS)/headline.json
 bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
 bench-frontier: BENCH = frontier --only near-frontier --page $(RESULTS)/frontier.html
 bench-pace: BENCH = scale --parts pace --parallel 1 --minutes 75
+bench-rehearsal: BENCH = scale --parts rehearsal
 bench-balance: BENCH = balance --minutes 22
 bench-memory: BENCH = memory $(MEMORY_CASES)
 bench-time-to-loss: BENCH = time-to-loss --seeds 1 --minutes 110

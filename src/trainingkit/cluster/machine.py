@@ -86,7 +86,7 @@ def has_fast_bf16() -> bool:
 def cpu_quota(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> float | None:
     """Return this process's CPU quota in cores, or None if it is unlimited."""
     quotas = []
-    for folder in _cgroup_folders("cpu", root, own):
+    for folder in list_cgroup_folders("cpu", root, own):
         quota, _, period = _read_text(folder / "cpu.max").partition(" ")
         quota = quota or _read_text(folder / "cpu.cfs_quota_us")
         period = period or _read_text(folder / "cpu.cfs_period_us")
@@ -132,7 +132,7 @@ def thread_limit() -> int | None:
 
 def total_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:
     """Return the size of the host's memory in bytes, or the lowest cgroup limit if that is smaller."""
-    folders = _cgroup_folders("memory", root, own)
+    folders = list_cgroup_folders("memory", root, own)
     limits = [_read_text(each / "memory.max") or _read_text(each / "memory.limit_in_bytes") for each in folders]
     return min([psutil.virtual_memory().total, *(int(limit) for limit in limits if limit.isdecimal())])
 
@@ -140,7 +140,7 @@ def total_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:
 def available_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:
     """Return the bytes available to this process, given the host's free memory and all cgroup limits."""
     free = [psutil.virtual_memory().available]
-    for folder in _cgroup_folders("memory", root, own):
+    for folder in list_cgroup_folders("memory", root, own):
         limit = _read_text(folder / "memory.max") or _read_text(folder / "memory.limit_in_bytes")
         used = _read_text(folder / "memory.current") or _read_text(folder / "memory.usage_in_bytes")
         if limit.isdecimal() and used.isdecimal():
@@ -188,7 +188,7 @@ class OomKills:
 
 def memory_kills(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS, host: Path = Path("/proc/vmstat")) -> OomKills:
     """Count the OOM kills in this process's cgroup, or on the host if there is no count per cgroup."""
-    for folder in _cgroup_folders("memory", root, own):
+    for folder in list_cgroup_folders("memory", root, own):
         count = _oom_kill_count(folder / "memory.events")
         count = _oom_kill_count(folder / "memory.oom_control") if count is None else count
         if count is not None:
@@ -233,7 +233,7 @@ def _oom_kill_count(counters: Path) -> int | None:
     return next((int(row.split()[1]) for row in _read_text(counters).splitlines() if row.startswith("oom_kill ")), None)
 
 
-def _cgroup_folders(controller: str, root: Path, membership_file: Path) -> Iterator[Path]:
+def list_cgroup_folders(controller: str, root: Path, membership_file: Path) -> Iterator[Path]:
     """Yield the folder of this process's cgroup and of each ancestor. In a container there may be only one."""
     for line in _read_text(membership_file).splitlines():
         _, names, path = line.split(":", 2)

@@ -62,8 +62,8 @@ def gather_outcomes(group: ProcessGroup | None, task: Callable[[], T], *, doing:
     def answer(outcome: Outcome[T] | None) -> list[str] | None:
         message = _BUSY
         if outcome is not None:
-            packed, unsendable = try_task(lambda: _pack(outcome))
-            message = packed or _pack((None, unsendable))
+            packed, unsendable = try_task(lambda: pack_message(outcome))
+            message = packed or pack_message((None, unsendable))
         with detecting_lost_peer(doing):
             messages = all_gather_json(message, group)
         return None if _BUSY in messages else messages
@@ -193,7 +193,7 @@ def wrap_unexpected_error(error: BaseException) -> CheckpointError:
     )
 
 
-def _pack(value: Any) -> str:
+def pack_message(value: Any) -> str:
     """Encode a value as compressed JSON. Results list many similar tensor names, and the link may be slow."""
     raw = jsonstate.dumps(_to_plain(value), where="message").encode()
     if len(raw) > MAX_RESULT_BYTES:
@@ -208,7 +208,7 @@ def _unpack_all(messages: Sequence[str]) -> list[Any]:
     for message in messages:
         outcome = immutable.get(message)
         if outcome is None:
-            outcome = _unpack(message)
+            outcome = unpack_message(message)
             with contextlib.suppress(TypeError):
                 hash(outcome)
                 immutable[message] = outcome
@@ -216,7 +216,8 @@ def _unpack_all(messages: Sequence[str]) -> list[Any]:
     return outcomes
 
 
-def _unpack(message: str) -> Any:
+def unpack_message(message: str) -> Any:
+    """Decode a result of `pack_message`."""
     raw = zlib.decompressobj().decompress(base64.b64decode(message), MAX_RESULT_BYTES)
     return _from_plain(jsonstate.loads(raw, where="message"))
 

@@ -121,13 +121,13 @@ def write(path: Path, streams: Mapping[str, TensorStream]) -> FileRecord:
         file.write(_header(aligned))
         for stream in aligned.values():
             for chunk in map(Tensor.cpu, stream.chunks()):
-                file.write(_host_bytes(chunk))
+                file.write(view_host_bytes(chunk))
                 keep_alive()
         os.fsync(file.fileno())
         return FileRecord(file.tell(), file.crc32)
 
 
-def _host_bytes(chunk: Tensor) -> memoryview:
+def view_host_bytes(chunk: Tensor) -> memoryview:
     """View a CPU chunk's bytes. `Tensor.numpy` would make its storage non-resizable for the rest of the run."""
     return memoryview((ctypes.c_char * len(chunk)).from_address(chunk.data_ptr()))
 

@@ -122,7 +122,7 @@ class Assignment:
     linked: set[str]
 
 
-class _Summary(NamedTuple):
+class RankSummary(NamedTuple):
     """One rank's description of its part of a snapshot.
 
     Args:
@@ -304,11 +304,11 @@ def assign_files(target: SnapshotTarget, content: SnapshotContent, folder: Path)
 
 def _summarize(
     target: SnapshotTarget, content: SnapshotContent, common: Sequence[Shard], own: Sequence[PlannedFile]
-) -> _Summary:
+) -> RankSummary:
     if content.problem is not None:
         raise content.problem
     digest = combined_digest(map(repr, common))
-    return _Summary(
+    return RankSummary(
         step=content.step,
         time_s=time.time() if target.rank == 0 else 0.0,
         digest=digest,
@@ -321,7 +321,7 @@ def _summarize(
 
 
 def _make_plan(
-    target: SnapshotTarget, shards: Sequence[Shard], summaries: Sequence[_Summary], doing: str
+    target: SnapshotTarget, shards: Sequence[Shard], summaries: Sequence[RankSummary], doing: str
 ) -> _CachedPlan:
     keys = None
     if target.group is not None and len({each.digest for each in summaries}) > 1:
@@ -341,7 +341,7 @@ def _make_plan(
 
 
 def _leader_texts(
-    target: SnapshotTarget, plan: _CachedPlan, index: Index, summaries: Sequence[_Summary]
+    target: SnapshotTarget, plan: _CachedPlan, index: Index, summaries: Sequence[RankSummary]
 ) -> dict[str, str]:
     """Return the documents that a leader writes besides its own."""
     disks = target.disks
@@ -354,7 +354,7 @@ def _leader_texts(
     return {INDEX: index.render()} | {name: text for each in remote for name, text in each.texts}
 
 
-def _own_file_holders(summaries: Sequence[_Summary]) -> dict[str, list[int]]:
+def _own_file_holders(summaries: Sequence[RankSummary]) -> dict[str, list[int]]:
     holders: dict[str, list[int]] = {}
     for rank, summary in enumerate(summaries):
         if summary.own_sizes:

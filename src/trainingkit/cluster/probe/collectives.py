@@ -11,7 +11,6 @@ measures disjoint pairs concurrently, so that pairs that share a link compete fo
 from __future__ import annotations
 
 import dataclasses
-import hashlib
 import itertools
 import statistics
 import time
@@ -48,6 +47,7 @@ DISTANT_ENOUGH_S = 0.7
 """Above that latency, slow start or one lost packet can dominate a transfer. It then needs this size or this time."""
 MAX_GROWTH = 8.0
 
+HOST_KEY_BYTES = 128
 ISLAND_SWEEPS = 3
 ISLAND_BUDGET_S = 15.0
 """The time limit of `probe_islands`. If it is exceeded, all ranks are treated as one island."""
@@ -244,10 +244,8 @@ def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
     ranks = dist.get_world_size(group)
     if ranks < MIN_RANKS_FOR_ISLANDS:
         return DetectedIslands(Islands.flat(ranks), f"{ranks} ranks are too few for islands of several ranks each")
-    own_host = torch.frombuffer(bytearray(hashlib.sha256(host_key().encode()).digest()[:8]), dtype=torch.int64)
-    hosts = [torch.zeros_like(own_host) for _ in range(ranks)]
-    dist.all_gather(hosts, own_host, group=group)
-    if len({int(host) for host in hosts}) == 1:
+    hosts = all_gather_json(host_key(), group, inline_bytes=HOST_KEY_BYTES)
+    if len(set(hosts)) == 1:
         return DetectedIslands(Islands.flat(ranks), "all ranks run on one host")
     links = None
     reason = f"{ranks:,} ranks are too many to measure every pair"
@@ -255,7 +253,7 @@ def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
         links = measure_quickly(group, budget_s=ISLAND_BUDGET_S)
         reason = f"the links are too slow to be measured within {ISLAND_BUDGET_S:g} s"
     if links is None:
-        by_host = Islands.from_keys(map(int, hosts))
+        by_host = Islands.from_keys(hosts)
         if by_host.size in (None, 1):
             return DetectedIslands(Islands.flat(ranks), reason)
         return DetectedIslands(by_host, f"each host is an island, because {reason}")

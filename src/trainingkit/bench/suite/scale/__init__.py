@@ -1,14 +1,18 @@
-"""Measure how an invited run speeds up from 2 to 16 hosts, on a LAN and behind home routers.
+"""Measure how an invited run speeds up from 2 to 16 hosts, or rehearse a job on thousands of ranks.
 
 It runs `trainingkit train --invite` and `trainingkit join` on simulated hosts, which wait in place of a GPU's
 computation. Messages, links and time are those of an 8B LoRA fine-tune, scaled down together. It needs Linux, nftables,
 and root or user namespaces. An existing --json file keeps the parts, networks and rows that are not measured again.
+
+The part rehearsal needs only Linux. It runs the first and the last rank of a cluster job without the model's
+arithmetic, and measures their bookkeeping as they start, step, save, are preempted and resume.
 
 Examples:
   trainingkit bench scale --json scale.json
   trainingkit bench scale --parts fixed --networks home-hub --hosts 4,8
   trainingkit bench scale --parts loss
   trainingkit bench scale --parts pace --rows qlora8b-recipe-equal,rank16-trainer-varied+late
+  trainingkit bench scale --parts rehearsal --jobs 70B-1024,13B-8x64
 """
 
 from __future__ import annotations
@@ -37,10 +41,12 @@ from trainingkit.bench.suite.scale.job import (
     NETWORKS,
     PACE,
     PARTS,
+    REHEARSAL,
     WEAK_HOSTS,
     Job,
 )
 from trainingkit.bench.suite.scale.pace_jobs import GOALS, Row
+from trainingkit.bench.suite.scale.rehearsal.job import DEFAULT_JOBS, HISTORY_STEPS, ClusterJob
 from trainingkit.bench.suite.scale.summary import Measured, summarize_runs
 from trainingkit.bench.workers import TimeLimit, create_log_folder
 from trainingkit.core.status import Status
@@ -62,9 +68,14 @@ class ScaleSettings(Settings):
 
     UNRECORDED = (*Settings.UNRECORDED, "folder")
 
-    parts: tuple[Annotated[str, one_of((*PARTS, PACE))], ...] = Field(default=PARTS, min_length=1)
+    parts: tuple[Annotated[str, one_of((*PARTS, PACE, REHEARSAL))], ...] = Field(default=PARTS, min_length=1)
     """fixed: speed with hidden int4. defaults: speed with "auto". loss: the final loss of eight hosts, one of which is
-    killed. pace: whole GPU jobs at 20 Mbit/s and 60 ms, against one host."""
+    killed. pace: whole GPU jobs at 20 Mbit/s and 60 ms, against one host. rehearsal: large cluster jobs."""
+    jobs: tuple[str, ...] = Field(default=DEFAULT_JOBS, min_length=1)
+    """The jobs of the part rehearsal, as SIZE-SHARDS or SIZE-SHARDSxREPLICAS. 13B-8x64 has 13B parameters, and
+    64 replicas of 8 ranks each."""
+    history: int = Field(default=HISTORY_STEPS, ge=0, le=10_000_000)
+    """The steps that each rehearsed job has already recorded."""
     rows: tuple[str, ...] | None = Field(default=None, min_length=1)
     """The rows of the part pace, as JOB-ENTRY-SETUP. Jobs: qlora8b, rank16, rank32, lora1b, full500m, bert, sdxl,
     resnet50, nanogpt, and fullsize, which is qlora8b without scaling. Entries: recipe, trainer, launch. Setups, which +
@@ -85,7 +96,8 @@ class ScaleSettings(Settings):
     steps: int = Field(default=40, ge=20, le=ENDLESS)
     """Length of the runs that compare the final loss."""
     limit: float = Field(default=240.0, gt=0)
-    """Seconds to wait for hosts to join, for steady steps or for a final loss, before a run counts as failed."""
+    """Seconds to wait for hosts to join, for steady steps, for a final loss or for a rehearsed rank, before a run
+    counts as failed."""
     minutes: float = Field(default=45.0, gt=0)
     """Total time limit."""
     source: Path | None = None
@@ -98,6 +110,13 @@ class ScaleSettings(Settings):
     def _require_rows(cls, rows: tuple[str, ...] | None) -> tuple[str, ...] | None:
         return rows and tuple(Row(name).name for name in rows)
 
+    @field_validator("jobs")
+    @classmethod
+    def _require_jobs(cls, jobs: tuple[str, ...]) -> tuple[str, ...]:
+        for name in jobs:
+            ClusterJob.parse(name)
+        return jobs
+
     @field_validator("source")
     @classmethod
     def _require_package(cls, source: Path | None) -> Path | None:
@@ -108,38 +127,62 @@ class ScaleSettings(Settings):
 
 def measure(settings: ScaleSettings, context: Context) -> tuple[Measured, TimeLimit]:
     """Run the selected parts until Ctrl-C or the time limit, and return them together with the stored ones."""
-    from trainingkit.bench.suite.scale.runs import Machines
-    from trainingkit.sync.auto.levels import PLAIN, START_CODEC, all_levels
-
-    if PACE in settings.parts:
-        settings.refuse_unused({"source": "does not apply to the part pace"})
-    else:
+    if PACE not in settings.parts:
         settings.refuse_unused(dict.fromkeys(("rows", "job_steps", "parallel"), "needs --parts pace"))
-    if settings.parts == (PACE,):
-        unused = ("networks", "hosts", "weak", "work", "steps")
-        settings.refuse_unused(dict.fromkeys(unused, "does not apply to the part pace"))
+    if REHEARSAL not in settings.parts:
+        settings.refuse_unused(dict.fromkeys(("jobs", "history"), "needs --parts rehearsal"))
+    for part in (part for part in (PACE, REHEARSAL) if part in settings.parts):
+        settings.refuse_unused({"source": f"does not apply to the part {part}"})
+        if set(settings.parts).isdisjoint(PARTS):
+            unused = ("networks", "hosts", "weak", "work", "steps")
+            settings.refuse_unused(dict.fromkeys(unused, f"does not apply to the part {part}"))
     store = context.store
 
     def so_far() -> Measured:
         return {case: (store.work[case], stages) for case, stages in store.cases.items() if stages}
 
     store.resume(settings.json_, "scale", lambda stored: stored.facts["runs"], lambda: summarize_runs(so_far()))
+    with tempfile.TemporaryDirectory(prefix="scale-") as temporary, TimeLimit(settings.minutes) as limit:
+        folder = create_log_folder(settings.folder) if settings.folder else Path(temporary)
+        if REHEARSAL in settings.parts:
+            _rehearse(settings, context, folder)
+        if set(settings.parts) != {REHEARSAL}:
+            _measure_on_hosts(settings, context, folder)
+    return so_far(), limit
+
+
+def _rehearse(settings: ScaleSettings, context: Context, folder: Path) -> None:
+    """Rehearse each job, and store the counts of its first and its last rank."""
+    from trainingkit.bench.suite.scale.rehearsal.stage import RankFailed, open_stage
+
+    context.store.begin(REHEARSAL, {"part": REHEARSAL, "history": settings.history}, "")
+    names = list(dict.fromkeys(settings.jobs))
+    with open_stage() as rehearse:
+        for number, name in enumerate(names):
+            context.show(Status(REHEARSAL, number / len(names), text=name))
+            try:
+                ranks = rehearse(ClusterJob.parse(name, settings.history), folder / name, settings.limit)
+                stage = {str(rank): counts for rank, counts in ranks.items()}
+            except RankFailed as error:
+                stage = {"failure": str(error)}
+            context.store.add(REHEARSAL, name, stage)
+
+
+def _measure_on_hosts(settings: ScaleSettings, context: Context, folder: Path) -> None:
+    """Run the selected parts that need simulated hosts."""
+    from trainingkit.bench.suite.scale.runs import Machines
+    from trainingkit.sync.auto.levels import PLAIN, START_CODEC, all_levels
+
     source = str((settings.source or PACKAGE.parent).resolve())
     env = {**os.environ, "PYTHONPATH": source, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     codecs = {level.codec for level in all_levels()} - {PLAIN} if settings.parts != (FIXED,) else {START_CODEC}
-    with (
-        tempfile.TemporaryDirectory(prefix="scale-") as temporary,
-        TimeLimit(settings.minutes) as limit,
-        preloaded(Path(__file__).with_name("worker.py"), sorted(codecs), env) as fork,
-    ):
-        folder = create_log_folder(settings.folder) if settings.folder else Path(temporary)
+    with preloaded(Path(__file__).with_name("worker.py"), sorted(codecs), env) as fork:
         machines = Machines(fork, env, folder, settings.limit)
         _measure_speed(settings, context, machines)
         if LOSS in settings.parts:
             _measure_loss(settings, context, machines)
         if PACE in settings.parts:
             _measure_pace(settings, context, machines)
-    return so_far(), limit
 
 
 def _begin(case: str, settings: ScaleSettings, context: Context, **work: Any) -> None:

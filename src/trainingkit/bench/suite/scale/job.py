@@ -30,6 +30,8 @@ LAN, FAST_HUB, HOME_HUB = NETWORKS = ("lan", "fast-hub", "home-hub")
 FIXED, DEFAULTS, LOSS = PARTS = ("fixed", "defaults", "loss")
 PACE = "pace"
 """A further part, which has its own jobs (`pace_jobs`)."""
+REHEARSAL = "rehearsal"
+"""A further part, which needs no simulated hosts (`rehearsal`)."""
 FIXED_CODEC = "hidden|all|int4(block=64)"
 SLOW_HOST, SLOW_LINK = WEAK_HOSTS = ("slow-host", "slow-link")
 WEAKNESS = 10

@@ -13,12 +13,14 @@ from trainingkit.bench.suite.scale.job import (
     MESSAGE_BYTES,
     PACE,
     PARAMETERS,
+    REHEARSAL,
     SHAPES,
     STATE_BYTES,
     WEAK_HOSTS,
     Job,
 )
 from trainingkit.bench.suite.scale.pace_jobs import GOALS, LAUNCH, Row
+from trainingkit.bench.suite.scale.rehearsal import summary as rehearsal
 from trainingkit.codec import parse
 from trainingkit.codec.size import matrix_bytes
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
@@ -63,6 +65,10 @@ def summarize_runs(runs: Measured) -> Result:
             for row in _pace_rows(finished):
                 rows.append(row)
                 checks += _pace_checks(row)
+        elif work["part"] == REHEARSAL:
+            for row in rehearsal.make_rows(finished):
+                rows.append(row)
+                checks += rehearsal.check_budgets(row)
         else:
             for stage in finished.values():
                 job = Job(work["network"], work["work_s"], stage["hosts"])
@@ -72,7 +78,9 @@ def summarize_runs(runs: Measured) -> Result:
         checks += _speed_checks(case, own, is_fixed=case.startswith(FIXED))
     checks.append(_check("failed_runs", len(failures), "<= 0", "count"))
     facts = {"message_bytes": MESSAGE_BYTES, "state_bytes": STATE_BYTES, "runs": dict(runs)}
-    notes = [*failures, *(NOTES if set(runs) != {PACE} else ()), *(PACE_NOTES if PACE in runs else ())]
+    notes = failures + (NOTES if not runs or set(runs) - {PACE, REHEARSAL} else [])
+    notes += PACE_NOTES if PACE in runs else []
+    notes += rehearsal.NOTES if REHEARSAL in runs else []
     return make_result("scale", checks=checks, rows=rows, facts=facts, notes=notes)
 
 
