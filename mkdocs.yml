@@ -111,5 +111,6 @@ nav:
       - design/planning.md
       - design/measurement.md
       - design/testing.md
+      - design/rehearsal.md
       - Contributing: CONTRIBUTING.md
       - Security: SECURITY.md

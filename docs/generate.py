@@ -23,6 +23,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "script-speedups": results.script_speedups,
     "scaling-calculated": scaling.calculated,
     "scaling-pace": scaling.pace,
+    "scaling-rehearsal": scaling.rehearsal,
     "scaling-measured": scaling.measured,
 }
 _PART = re.compile(r"(?ms)^(<!-- generated: ([^\n]+) -->)$.*?^<!-- end -->$")

@@ -128,6 +128,22 @@ def pace() -> str:
     return f"{table(header, lines)}\n\n{_summarize_checks(result.checks, _describe_pace_row)}"
 
 
+def rehearsal() -> str:
+    """Return the figures and the checks of the stored result of `bench scale --parts rehearsal`."""
+    result = load("rehearsal")
+    lines = []
+    for row in result.rows:
+        size, _, layout = row["run"].partition("-")
+        shards, _, replicas = layout.partition("x")
+        job = f"{size}, {int(replicas):,} replicas" if replicas else f"{size}, {int(shards):,} shards"
+        sizes = f"{row['own_gb']:.2f} GB", f"{row['memory_gb']:.1f} GB", f"{row['resume_read']:.2f}"
+        times = (f"{row[f'{phase}_s']:.2g} s" for phase in ("start", "step", "first_save", "save", "stop", "resume"))
+        lines.append((job, "last" if row["rank"] else "first", *sizes, *times, f"{row['sockets']:,}"))
+    phases = "Start", "Step", "First save", "Later save", "Stop", "Resume"
+    header = ("Job", "Rank", "Own state", "Further memory", "Read on resume", *phases, "Sockets")
+    return f"{table(header, lines)}\n\n{_summarize_checks(result.checks, str)}"
+
+
 def _describe_pace_row(name: str) -> str:
     row = Row(name)
     return f"{row.job.title} ({ENTRIES[row.entry]}, {row.setup_title})"
