@@ -105,6 +105,12 @@ def test_resnet_has_the_requested_size_and_its_advice_removes_flips(command):
         assert transformers.ResNetModel(config).num_parameters() == pytest.approx(2e6, rel=0.1)
 
 
+def test_images_of_mixed_sizes_get_the_median_size():
+    for number, path in enumerate(sorted(Path("pictures").glob("*/*.png"))):
+        Image.new("RGB", (20 + 2 * number, 200)).save(path)
+    assert load_recipe("pretrain", ["data.path=pictures"]).data["image_size"] in (80, 96, 112)
+
+
 def test_documents_with_many_pictures_are_still_a_text_corpus():
     for number in range(10):
         shutil.copy("corpus.txt", f"pictures/page-{number}.txt")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import statistics
 from collections.abc import Mapping
 from typing import Any
 
@@ -27,6 +28,8 @@ from trainingkit.data.sources.images import ImagesData
 MIN_IMAGE_SHARE = 0.95
 """A folder of documents may hold more pictures than text files, and is still a text corpus."""
 MAX_DEFAULT_SIDE = 224
+SIDE_MULTIPLE = 16
+MEASURED_IMAGES = 32
 EPOCHS = 30
 PARAMETERS_PER_IMAGE = 20
 DEFAULT_SIZES = (300_000, 11_000_000)
@@ -96,7 +99,8 @@ def _prepare_data(given: Recipe) -> tuple[dict[str, Any], DataInfo]:
     is_idx = find_idx_folder(user_path(str(settings["path"]))) is not None
     if not is_idx:
         settings.setdefault("channels", 3)  # transformers' pipelines convert every image to RGB.
-    info = check(ImagesData, settings, field="data").open().info
+    corpus = check(ImagesData, settings, field="data").open()
+    info = corpus.info
     if (info.classes or 0) < 2:
         raise ConfigError(
             "Pretraining on images needs at least two classes.",
@@ -105,12 +109,20 @@ def _prepare_data(given: Recipe) -> tuple[dict[str, Any], DataInfo]:
             next_step="Put the images of each class into a folder of their own.",
         )
 
-    assert info.image_shape is not None
-    _, height, width = info.image_shape
     if not is_idx and "image_size" not in settings:
-        settings["image_size"] = min(height, width, MAX_DEFAULT_SIDE)
+        settings["image_size"] = _choose_side(corpus.train)
         info = check(ImagesData, settings, field="data").open().info
     return {"kind": "images", **settings}, info
+
+
+def _choose_side(images: Any) -> int:
+    """Return the shorter side of a typical image, up to `MAX_DEFAULT_SIDE`."""
+    indices = range(0, len(images), max(1, len(images) // MEASURED_IMAGES))
+    sides = [min(images.original(index, 1)[0].shape[:2]) for index in indices]
+    side = min(statistics.median_low(sides), MAX_DEFAULT_SIDE)
+    if len(set(sides)) > 1 and side > SIDE_MULTIPLE:  # They are resized anyway, so let patches and strides divide them.
+        side -= side % SIDE_MULTIPLE
+    return side
 
 
 def resnet_config(size: int, info: DataInfo) -> dict[str, Any]:
