@@ -175,3 +175,12 @@ def test_a_dry_run_prints_the_recipe_and_starts_nothing(command: Command, tmp_pa
     assert [line for line in again_shown.splitlines() if line[:1] != "#"] == [
         line for line in ended.stdout.splitlines() if line[:1] != "#"
     ]
+
+
+def test_the_dry_run_accepts_more_hosts_than_train_can_start(command, tmp_path):
+    (tmp_path / "text.txt").write_text("one two three four five\n" * 5000)
+    words = ("train", "datacentre", "--hosts", "128", "--workers", "1", "--data", "text.txt")
+    refused = command(*words)
+    assert refused.code == 2 and "srun" in refused.stderr
+    previewed = command(*words, "--dry-run")
+    assert previewed.code == 0 and "over 128 workers" in previewed.stdout, previewed.stderr

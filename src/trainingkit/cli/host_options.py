@@ -29,6 +29,10 @@ if TYPE_CHECKING:
     from trainingkit.launch.hosts.invitations import InviteOptions
 
 MAX_HOSTS = 64
+MAX_PREVIEWED_HOSTS = 10_000
+LARGE_JOB_ADVICE = (
+    "Start a larger job with srun or torchrun, without --hosts. A dry run accepts more."
+)
 PLACEHOLDER = "INVITE"
 VARIABLE = "TRAININGKIT_INVITE"
 _HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")
@@ -123,11 +127,13 @@ def parse_host_options(
     share_model: bool = False,
     new: bool = False,
     may_be_open: bool = False,
+    max_hosts: int = MAX_HOSTS,
 ) -> HostOptions | None:
     """Validate `--hosts N` or `--hosts MIN:MAX` and the options that go with it. Return None for a single host.
 
     Args:
         may_be_open: Whether the command accepts `--invite` without `--hosts`.
+        max_hosts: The limit on `--hosts`.
     """
     from trainingkit.cluster.network import parse_address
     from trainingkit.launch.hosts.host_record import HostOptions
@@ -146,13 +152,13 @@ def parse_host_options(
     dependent = _first_given({"--public": public, "--share-data": share_data, "--share-model": share_model})
     option = "--listen" if listen is not None else inviting or dependent
     is_open = may_be_open and bool(inviting or dependent)
-    if not (2 if option and not is_open else 1) <= hosts <= MAX_HOSTS:
+    if not (2 if option and not is_open else 1) <= hosts <= max_hosts:
         raise ConfigError(
             f"`{option}` needs `--hosts`." if hosts == 1 else "`--hosts` is out of range.",
             field="--hosts",
             found=hosts,
-            expected=f"the number of machines including this one, up to {MAX_HOSTS}",
-            next_step="For two machines, pass --hosts 2.",
+            expected=f"the number of machines including this one, up to {max_hosts}",
+            next_step=LARGE_JOB_ADVICE if hosts > MAX_HOSTS == max_hosts else "For two machines, pass --hosts 2.",
         )
     if dependent and not inviting:
         raise ConfigError(f"`{dependent}` needs `--invite`.", field=dependent, next_step="Add --invite.")

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from trainingkit.cli.host_options import LARGE_JOB_ADVICE, MAX_HOSTS
 from trainingkit.cli.output import print_table
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
@@ -148,5 +149,7 @@ def _print_train_options(answer: Answer) -> None:
     lines = [f"  {name}: {train_options(plan)}\n" for name, plan in named if plan and plan.job.trainer]
     if lines:
         sys.stdout.write("\nOptions for `trainingkit train RECIPE` on the first host:\n" + "".join(lines))
-        if any("--hosts" in line for line in lines):
+        if answer.cluster.host_count > MAX_HOSTS:
+            sys.stdout.write(f"--hosts starts up to {MAX_HOSTS} machines. {LARGE_JOB_ADVICE}\n")
+        elif any("--hosts" in line for line in lines):
             sys.stdout.write("Outside a trusted network, or behind NAT, add --invite.\n")

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Group, Parameter
 
 from trainingkit.cli.host_options import (
+    MAX_HOSTS,
+    MAX_PREVIEWED_HOSTS,
     Invite,
     InviteFile,
     Public,
@@ -216,6 +218,7 @@ def train(
         share_model=share_model,
         new=new,
         may_be_open=True,
+        max_hosts=MAX_PREVIEWED_HOSTS if dry_run else MAX_HOSTS,
     )
     if command and multi_host is None:
         restart_with_hash_seed("train", default_hash_seed())

@@ -72,7 +72,8 @@ def coerce(value: Any, wanted: Any, *, name: str) -> Any:
     kinds = tuple(get_args(kind)[0] if get_origin(kind) is Annotated else kind for kind in kinds)
     if isinstance(value, str):
         converted = _from_text(value, kinds, name)
-        if str(converted).lower() != value.lower() and not _is_plain_number(value):
+        is_url = "://" in value and Path in kinds  # It is refused later, with its own message.
+        if str(converted).lower() != value.lower() and not _is_plain_number(value) and not is_url:
             units.report_reading(f"{name} {value!r}".strip(), converted)
         return converted
     if isinstance(value, bool):
