@@ -243,9 +243,11 @@ def test_run_survives_a_mishap_while_both_hosts_start(hosts, name, victim, misha
 
 
 POSTPONES_BEST = """
-from unittest.mock import ANY
+import sys
 import trainingkit.{} as patched
-patched.AUTO_CODEC = ANY
+from trainingkit.sync.codec_setting import CodecSetting
+is_auto = CodecSetting.is_auto.fget
+CodecSetting.is_auto = property(lambda setting: sys._getframe(1).f_globals is vars(patched) or is_auto(setting))
 patched.{}._has_evaluated = property(lambda _: False, lambda *_: None)
 """
 """Makes a job copy its best model as "auto" does on a slow link, if the next evaluation is far away."""
