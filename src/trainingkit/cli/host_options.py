@@ -30,9 +30,7 @@ if TYPE_CHECKING:
 
 MAX_HOSTS = 64
 MAX_PREVIEWED_HOSTS = 10_000
-LARGE_JOB_ADVICE = (
-    "Start a larger job with srun or torchrun, without --hosts. A dry run accepts more."
-)
+LARGE_JOB_ADVICE = "Start a larger job with srun or torchrun, without --hosts. A dry run accepts more."
 PLACEHOLDER = "INVITE"
 VARIABLE = "TRAININGKIT_INVITE"
 _HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")
