@@ -146,8 +146,8 @@ def test_a_long_history_adds_only_a_sample_of_it_to_the_report(rehearse: Rehears
     ],
 )
 def test_rehearsal_counts_what_a_real_job_does(shards: int, replicas: int, rehearse: Rehearse) -> None:
-    # Which level "auto" chooses depends on timing.
-    settings = ("sync.timeout_s=280", *(["sync.codec=none"] if replicas > 1 else []))
+    # Which level "auto" chooses depends on timing, and so does the phase in which each batch is prefetched.
+    settings = ("sync.timeout_s=280", "batch.depth=1", *(["sync.codec=none"] if replicas > 1 else []))
     # On several hosts, a small job would also send heartbeats, which large ones and the rehearsal do not.
     job = ClusterJob(TINY, shards, replicas, history=100, ranks_per_host=16, settings=settings)
     differences = {}

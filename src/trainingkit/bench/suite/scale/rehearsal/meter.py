@@ -3,7 +3,7 @@
 cpu_s            CPU seconds of all threads, without the sections that are `excluded`.
 calls            Calls of Python and built-in functions, also without those sections.
 memory_bytes     The peak of resident memory.
-read_bytes       Bytes that system calls have read.
+read_bytes       Bytes that system calls have read, except the requests that the store's server has received.
 opened_files     Calls of `open`.
 file_lookups     Calls of `stat` and `lstat`, each of which is a request on a shared file system.
 sockets          Open sockets at the end of the phase.
@@ -31,6 +31,7 @@ from trainingkit.cluster.network import open_sockets
 from trainingkit.compat.distributed import Store
 
 STORE_METHODS = ("set", "get", "add", "check", "wait", "multi_get", "multi_set", "compare_set", "delete_key", "append")
+STORE_THREAD = b"pt_tcpstore"
 LARGE_CHECKSUM_BYTES = 1 << 16
 UNREPORTED = ""
 """The phase between those that are reported."""
@@ -83,6 +84,7 @@ class Meter:
         self._events = functools.lru_cache(maxsize=0)(slice)
         self.profiler: Any = None
         self._store_requests: set[tuple[str, tuple[str, ...]]] = set()
+        self._served_bytes: dict[str, int] = {}  # by thread
         self._totals = self._read_totals(is_end=False)
 
     def add(self, name: str, amount: float) -> None:
@@ -184,12 +186,24 @@ class Meter:
             self.add(name, 1)
 
     def _read_totals(self, *, is_end: bool) -> dict[str, float]:
-        before, after = _count_read_bytes("self")
+        # Finding the server reads files too, which must happen outside the phase.
+        if is_end:
+            read_bytes, _ = _count_read_bytes("self")
+            self._update_served_bytes()
+        else:
+            self._update_served_bytes()
+            _, read_bytes = _count_read_bytes("self")
         return {
             "cpu_s": time.process_time(),
             "calls": self._events.cache_info().misses / 2,  # A call and its return are two events.
-            "read_bytes": before if is_end else after,
+            "read_bytes": read_bytes - sum(self._served_bytes.values()),
         }
+
+    def _update_served_bytes(self) -> None:
+        for task in Path("/proc/self/task").iterdir():
+            with contextlib.suppress(OSError):  # The thread has ended.
+                if (task / "comm").read_bytes().startswith(STORE_THREAD):
+                    self._served_bytes[task.name], _ = _count_read_bytes(f"self/task/{task.name}")
 
 
 def _count_read_bytes(task: str) -> tuple[int, int]:
