@@ -50,7 +50,7 @@ def test_every_refusal_names_a_setting_and_an_alternative(rule: Rule) -> None:
         ("parallel.tensor=2 memory.budget=1GiB", "memory.budget"),
         ("parallel.shard=2 parallel.expert=2 optimizer.kind=muon", "parallel.expert"),
         ("parallel.shard=2 parallel.tensor=2 optimizer.kind=muon", "optimizer.kind"),
-        ("parallel.shard=2 balance=[1,1,1,2]", "balance"),
+        ("parallel.shard=4 balance=[1,1,1,2]", "balance"),
     ],
 )
 def test_incompatible_settings_are_refused(settings: str, field: str) -> None:
@@ -67,7 +67,7 @@ def test_incompatible_settings_are_refused(settings: str, field: str) -> None:
         ("parallel.recompute=full run.tune=true run.steps=1", "not compiled"),
         ("parallel.recompute=full run.compile=on", "not compiled"),
         ("parallel.shard=2 sync.codec=auto", "local steps are never used"),
-        ("parallel.shard=2 balance=auto", "equal batches"),
+        ("parallel.shard=4 balance=auto", "equal batches"),
         ("parallel.boundary=int8", "no effect"),
     ],
 )

@@ -248,12 +248,13 @@ def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_
         return [f"# memory:   at least {minimum} per worker, activations not counted"]
     import torch
 
+    from trainingkit.config.shares import read_shares
     from trainingkit.parallel.stage_planning import preview_stages
 
     degrees = recipe.degrees(world_size)
     with torch.device("meta"):
         model = recipe.build_model(info, weights=False)
-    speeds = recipe.balance if len(recipe.balance) == degrees.pipeline and not isinstance(recipe.balance, str) else None
+    speeds = read_shares(recipe.balance, degrees).stages
     shares = preview_stages(model, degrees, recipe.parallel.schedule, tokens=info.seq_len or 0, speeds=speeds)
     bounds = minimum_memory(recipe, info, hosts=hosts)
     stage_ranks = degrees.shard * degrees.tensor

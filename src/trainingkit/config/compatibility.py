@@ -42,6 +42,7 @@ def features_of(config: KitConfig, world_size: int) -> set[Feature]:
         Feature.JOURNAL: config.journal.steps != "off",
         Feature.AUTO_BALANCE: data_ranks > 1 and is_adaptive_split(config.balance),
         Feature.FIXED_BALANCE: not isinstance(config.balance, str),
+        Feature.SINGLE_REPLICA: replicas == 1 and world_size > 1,
         Feature.BF16: precision.compute == "bf16",
         Feature.FP16: precision.compute in ("fp16", "loss-rate"),
         Feature.FP8: precision.compute == "fp8" or (precision.compute == "auto" and precision.fp8),

@@ -59,6 +59,7 @@ class Feature(enum.Enum):
     GRACE = "run.grace_s"
     MIN_HOSTS = "membership.min_hosts"
     RESTART_ON_FAILURE = "membership.on_failure = 'restart'"
+    SINGLE_REPLICA = "a single replica"
     FIXED_LAYOUT = "parallel.replicate or parallel.auto"
 
     # The configuration alone does not determine these. The code that observes one passes it in.
@@ -235,8 +236,9 @@ RULES: tuple[Rule, ...] = (
         Status.REFUSED,
         F.FIXED_BALANCE,
         SPLIT_WEIGHTS,
-        "Unequal batch shares do not support sharded parameters.",
-        "Remove balance, or use parallel.pipeline, which gives faster ranks more layers.",
+        "The ranks of one replica cannot take unequal batch shares.",
+        "Remove balance, add a replica, or use parallel.pipeline, which gives faster ranks more layers.",
+        also=F.SINGLE_REPLICA,
         unless=F.PIPELINE,
     ),
     Rule(
@@ -358,8 +360,9 @@ RULES: tuple[Rule, ...] = (
         Status.DEGRADED,
         F.AUTO_BALANCE,
         SPLIT_WEIGHTS,
-        "All ranks get equal batches, whatever their speed.",
-        "On unequal machines, use plain replicas or parallel.pipeline.",
+        "The ranks of one replica get equal batches, whatever their speed.",
+        "On unequal machines, use several replicas or parallel.pipeline.",
+        also=F.SINGLE_REPLICA,
         unless=F.PIPELINE,
     ),
     Rule(
@@ -457,7 +460,7 @@ RULES: tuple[Rule, ...] = (
         Status.DEGRADED,
         F.GLOBAL_BATCH,
         (*MESH, F.PER_HOST_DATA),
-        "All ranks take the same number of samples, and the global batch is rounded to allow that.",
+        "The global batch is rounded so that it can be divided equally, and samples are not dealt by length.",
         "Make batch.global a multiple of the number of data-parallel ranks.",
         at_run_time=True,
     ),

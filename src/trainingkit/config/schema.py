@@ -56,8 +56,9 @@ class KitConfig(Section):
     name: str = Field(default="run", min_length=1, description="name of the run, part of its folder")
     balance: str | list[float] = Field(
         default=AUTO_BALANCE,
-        description="how to split batches across ranks: 'auto' (by measured speed), a `trainingkit probe` file (auto, "
-        "starting from its speeds), 'off' (equally) or shares such as [4, 4, 4, 1]; a pipeline splits layers instead",
+        description="how to split batches across replicas: 'auto' (by measured speed), a `trainingkit probe` file "
+        "(auto, starting from its speeds), 'off' (equally) or shares such as [4, 4, 4, 1]; a pipeline also splits "
+        "layers",
     )
     run: RunSection = RunSection()
     step: StepSection = StepSection()

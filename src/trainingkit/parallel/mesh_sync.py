@@ -8,7 +8,7 @@ that all ranks of the replica share (`loss_factor`), and the sum is normalized a
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -27,11 +27,23 @@ class MeshSync(ReplicaSync):
     Args:
         inner: The synchronizer between replicas, built over `model.shards`.
         embeddings: Send the gradient of a tied weight between stages in the format of `parallel.boundary`.
+        has_unequal_shares: Returns whether the replicas take different numbers of samples in this step.
+        stall_in_backward: Times a wait for other replicas inside a backward pass.
     """
 
-    def __init__(self, model: ParallelModel, inner: Sync, *, embeddings: bool = False) -> None:
+    def __init__(
+        self,
+        model: ParallelModel,
+        inner: Sync,
+        *,
+        embeddings: bool = False,
+        has_unequal_shares: Callable[[], bool] = lambda: False,
+        stall_in_backward: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+    ) -> None:
         super().__init__(model.module, inner, ranks=model.mesh.degrees.ranks)
         self._model = model
+        self._has_unequal_shares = has_unequal_shares
+        self._stall_in_backward = stall_in_backward
         self._tied_codec = model.module.codec if embeddings and isinstance(model.module, Pipeline) else None
         self._link = model.module.link if isinstance(model.module, Pipeline) else None
         self._reference_weight = 0.0
@@ -39,7 +51,7 @@ class MeshSync(ReplicaSync):
         self._exchange: EarlyExchange | None = None
         degrees = model.mesh.degrees
         if isinstance(inner.module, StepDDP) and degrees.shard > 1 == degrees.pipeline == degrees.tensor:
-            self._exchange = EarlyExchange(model.shards, inner.module, self._gradient_factor, late=model.replicated)
+            self._exchange = EarlyExchange(model.shards, inner.module, self._early_factor, late=model.replicated)
 
     @property
     def weighs(self) -> bool:
@@ -75,6 +87,8 @@ class MeshSync(ReplicaSync):
                     self._model.shards.take_gradient(shard)
                 self._model.average_replicated_gradients()
                 self._exchange.close()
+                if self._normalizes_late():
+                    self._scale_gradients(1.0 / (self._mean_over_replicas(self._inner.weight) or 1.0))
                 self._model.shards.share_gradients()
             return
         yield
@@ -85,10 +99,7 @@ class MeshSync(ReplicaSync):
         self._model.shards.take_gradients()
         self._model.average_replicated_gradients()
         self._model.all_reduce_tied_gradients(self._tied_codec)
-        factor = self._gradient_factor()
-        for shard in self._model.shards.by_name.values() if factor != 1.0 else ():
-            if shard.grad is not None:
-                shard.grad.mul_(factor)
+        self._scale_gradients(self._gradient_factor(self._sum_replica_weight()))
         with self._inner.micro_batch(last=True):
             if isinstance(self._inner.module, StepDDP):
                 backward(self._inner.module, torch.zeros(()))
@@ -161,12 +172,39 @@ class MeshSync(ReplicaSync):
         sent = 0 if self._link is None else self._link.take_sent_bytes()
         return replace(stats, wire_bytes=stats.wire_bytes + sent, stage_bytes=sent)
 
-    def _gradient_factor(self) -> float:
+    def _sum_replica_weight(self) -> float:
+        """Return the weight of this replica's samples, and pass it to the exchange."""
+        self._inner.weight = self._model.mesh.sum_number(self.weight + self._weight_correction, "shard")
+        return self._inner.weight
+
+    def _gradient_factor(self, weight: float) -> float:
         """Return the factor that turns the accumulated gradients into the mean over the step's samples."""
-        degrees = self._model.mesh.degrees
-        total = self._inner.weight = self._model.mesh.sum_number(self.weight + self._weight_correction, "shard")
-        if not self._reference_weight or not total:
+        if not self._inner.weighs:
+            weight = self._mean_over_replicas(weight)
+        if not self._reference_weight or not weight:
             return 1.0
-        if degrees.replicate > 1 and not self._inner.weighs:
-            total = self._model.mesh.sum_number(total, "replicate") / degrees.replicate
-        return self._reference_weight * degrees.shard / total
+        return self._reference_weight * self._model.mesh.degrees.shard / weight
+
+    def _early_factor(self) -> float:
+        """Return the factor for the gradients that are exchanged during the last backward pass."""
+        weight = self._sum_replica_weight()
+        if self._normalizes_late():
+            return self._reference_weight * self._model.mesh.degrees.shard
+        with self._stall_in_backward():
+            return self._gradient_factor(weight)
+
+    def _normalizes_late(self) -> bool:
+        """Return whether the gradients are divided by the step's weight only after the exchange.
+
+        With unequal shares, the replicas begin their last backward pass at different times, and must not wait there.
+        """
+        return not self._inner.weighs and self._has_unequal_shares()
+
+    def _mean_over_replicas(self, weight: float) -> float:
+        mesh = self._model.mesh
+        return mesh.sum_number(weight, "replicate") / mesh.degrees.replicate
+
+    def _scale_gradients(self, factor: float) -> None:
+        for shard in self._model.shards.by_name.values() if factor != 1.0 else ():
+            if shard.grad is not None:
+                shard.grad.mul_(factor)

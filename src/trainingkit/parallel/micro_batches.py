@@ -88,6 +88,11 @@ class BatchDivider:
     max_samples: int
     by_length: bool
 
+    def equal_size(self, samples: int) -> int:
+        """Return the samples in each micro-batch of a batch that is divided equally."""
+        most = max(1, min(self.max_samples, samples // self.fewest))
+        return next(each for each in range(most, 0, -1) if samples % each == 0)
+
     def divide(self, batch: Batch, model: nn.Module, schedulable: Callable[[int], int]) -> MicroBatches:
         """Return the micro-batches of `batch`.
 
@@ -96,9 +101,8 @@ class BatchDivider:
             schedulable: Rounds a number of micro-batches up to one that the schedule can run.
         """
         if not (self.by_length and is_token_batch(batch)):
-            samples = len(next(filter(torch.is_tensor, batch.values())))
-            most = max(1, min(self.max_samples, samples // self.fewest))
-            size = next(each for each in range(most, 0, -1) if samples % each == 0)
+            samples = count_rows(batch)
+            size = self.equal_size(samples)
             count = schedulable(samples // size)
             return MicroBatches.equal(_repeat(batch, count * size), count, samples // size)
         lengths, remover = _lengths(batch), padding_remover(model)
@@ -115,6 +119,11 @@ class BatchDivider:
             for each, layout in zip(parts, layouts, strict=True)
         ]
         return MicroBatches(parts, len(groups), _repeat(filler, len(parts)), shapes)
+
+
+def count_rows(batch: Batch) -> int:
+    """Return the number of samples in a batch."""
+    return len(next(filter(torch.is_tensor, batch.values())))
 
 
 def micro_batch_count(tokens: float, samples: int, ranks: int, fewest: int) -> int:

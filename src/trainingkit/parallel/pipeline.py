@@ -25,7 +25,7 @@ from torch import nn
 from trainingkit.compat.parallel import ResizableBuffers, allow_schedule_in_backward
 from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, StageLink
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.micro_batches import BatchDivider, MicroBatches
+from trainingkit.parallel.micro_batches import BatchDivider, MicroBatches, count_rows
 from trainingkit.parallel.stage import Stage
 from trainingkit.parallel.stage_planning import ScheduleSpec
 from trainingkit.parallel.tied_rows import TiedRows
@@ -146,6 +146,8 @@ class Pipeline(nn.Module):
         self._hidden = frozenset(hidden)
         self._tied_rows = tied_rows
         self._divider = divider
+        self._usual_samples = 0
+        self._share_divider: BatchDivider | None = None
         self._tokens = 0, 0
         self.link = StageLink(boundary, mesh)
         self.codec = self.link.format.codec
@@ -164,6 +166,18 @@ class Pipeline(nn.Module):
         # The schedule runs during backward, after the caller has left its autocast context.
         dtype = torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else None
         return _Loss.apply(anchor, lambda scale: self._train(batch, scale, dtype))
+
+    def expect_batches(self, samples: int) -> int:
+        """Give batches of any size the same micro-batch size as one of `samples`, and return that size.
+
+        The size of each batch must be a multiple of the result.
+        """
+        if self._divider is not None and self._divider.by_length:
+            return 1
+        size = samples // self._micro_batches if self._divider is None else self._divider.equal_size(samples)
+        self._usual_samples = samples
+        self._share_divider = BatchDivider(self._mesh.degrees.pipeline, fewest=1, max_samples=size, by_length=False)
+        return size
 
     def hidden_layers_of_full_model(self) -> list[nn.Module]:
         """Return the full model's hidden linear layers that are on this rank."""
@@ -212,10 +226,13 @@ class Pipeline(nn.Module):
     def _train(self, batch: Mapping[str, Any], scale: torch.Tensor, dtype: torch.dtype | None) -> float:
         """Run forward and backward for all micro-batches, and return the mean loss, or 0 without any labels."""
         device = next(self.parameters()).device
-        if self._divider is None:
+        divider = self._divider
+        if self._share_divider is not None and count_rows(batch) != self._usual_samples:
+            divider = self._share_divider
+        if divider is None:
             divided = MicroBatches.equal(batch, self._micro_batches)
         else:
-            divided = self._divider.divide(batch, next(iter(self._local_stages.values())).model, self._schedulable)
+            divided = divider.divide(batch, next(iter(self._local_stages.values())).model, self._schedulable)
         losses = self._losses = MicroBatchLosses(self._weighting, batch, divided, scale)
         seed = torch.randint(SEED_RANGE, (), device="cpu")
         dist.broadcast(seed, group_src=0, group=self._host_group)
@@ -254,7 +271,10 @@ class Pipeline(nn.Module):
                 for number, stage in self._local_stages.items()
             ]
             stage_or_stages: Any = stages if self._spec.chunks > 1 else stages[0]
-            if self._divider is not None and not divided.shapes:  # Each schedule holds buffers for its own shape.
+            # Each schedule holds buffers for its own shape. A replica's share is divided into batches of two sizes.
+            if self._share_divider is not None:
+                self._schedules = dict(list(self._schedules.items())[-1:])
+            elif self._divider is not None and not divided.shapes:
                 self._schedules.clear()
             schedule = self._spec.schedule(stage_or_stages, count, loss_fn=self._weight_loss, scale_grads=False)
             self._schedules[shapes, count, dtype] = schedule, stages

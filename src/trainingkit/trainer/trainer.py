@@ -42,6 +42,7 @@ from trainingkit.recovery.layout import PUBLISHED, list_snapshot_folders, verify
 from trainingkit.trainer.balance.deal import MicroBatchLimit
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.global_loader import GlobalLoader
+from trainingkit.trainer.balance.replica_loader import ReplicaLoader, has_variable_shares
 from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.evaluate import eval_limit
@@ -115,7 +116,7 @@ class Trainer:
         self._run = run
         self._place: Place | None = None
         self._eval_samples: int | None = None
-        self._global_loader: GlobalLoader | None = None
+        self._step_loader: GlobalLoader | ReplicaLoader | None = None
         self._callbacks = check_callbacks(callbacks)
 
     def fit(self, *, capture: bool = False, joins: bool = False) -> FitResult:
@@ -183,7 +184,7 @@ class Trainer:
 
     def loader(self, kit: Kit, corpus: Corpus) -> Loader:
         """Return the loader of training batches for the result of `begin`."""
-        return self._global_loader or _loader(kit, corpus)
+        return self._step_loader or _loader(kit, corpus)
 
     def tune(self, *, anew: bool = False) -> list[Winner]:
         """Run autotuning without training, and cache the results for later runs. Every rank must call this.
@@ -227,6 +228,7 @@ class Trainer:
         is_balanced = session.world_size > 1 and is_adaptive_split(recipe.balance) and not recipe.parallel.spreads
         costs = ModelCosts.of_model(model, recipe) if is_balanced or recipe.batch.global_size is not None else None
         workload = costs.workload(recipe, corpus) if costs else None  # It may read a sample, so it precedes seeding.
+        shares_vary = has_variable_shares(recipe, session, model)
         prepared = prepare_model(model, recipe, session, corpus)
         model = prepared.module
         parallel = prepared.parallel
@@ -247,7 +249,7 @@ class Trainer:
             session,
             model,
             optimizer,
-            recipe if parallel is None else recipe.with_mesh_batches(session.data_ranks),
+            recipe if parallel is None or shares_vary else recipe.with_mesh_batches(session.data_ranks),
             rate=rate,
             data=corpus.info,
             placed=parallel,
@@ -261,11 +263,7 @@ class Trainer:
         if finetuning is not None:
             kit.event("finetuning", " ".join([finetuning, *model_notes]))
         kit.loop.state.balance.set_workload(workload)
-        if costs is not None and recipe.batch.global_size is not None:
-            if parallel is None:
-                self._global_loader = make_global_loader(recipe, corpus, kit.session, costs, model)
-            limit = None if self._global_loader is None else _fitted_limit(kit, self._global_loader)
-            kit.event("batch", describe_global_batch(recipe, corpus, kit.session, limit))
+        self._step_loader = _make_step_loader(kit, recipe, corpus, costs, shares_vary=shares_vary)
         for note in ineffective:
             kit.event("compatibility", note)
         tuned = summarize_tuning(session.tuner) if session.rank == 0 else None
@@ -343,10 +341,11 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
             return loader.eval_batches(
                 corpus.validation, index, balance.speeds[:count], samples, _fitted_limit(kit, loader)
             )
+        size = recipe.with_mesh_batches(kit.session.data_ranks).batch.size
         if not recipe.has_flexible_stages:
-            return eval_batches(corpus.validation, recipe.batch.size, index, count, samples)
+            return eval_batches(corpus.validation, size, index, count, samples)
         # A pipeline evaluates each batch whole, and its stages are sized for one micro-batch.
-        size = max(1, recipe.batch.size // recipe.parallel.micro_batches)
+        size = max(1, size // recipe.parallel.micro_batches)
         return eval_batches(corpus.validation, size, index, count, samples, max_tokens=MAX_ROW_TOKENS)
 
     def evaluate() -> None:
@@ -371,6 +370,24 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
     if not kit.stopped and (kit.settle() or results.last_step != kit.step_number):
         evaluate()
     return results.metrics
+
+
+def _make_step_loader(
+    kit: Kit, recipe: Recipe, corpus: Corpus, costs: ModelCosts | None, *, shares_vary: bool
+) -> GlobalLoader | ReplicaLoader | None:
+    """Build the loader that yields whole steps, if the run needs one, and announce `batch.global`."""
+    session = kit.session
+    model = kit.loop.state.model
+    loader = None
+    if shares_vary:
+        loader = ReplicaLoader(corpus.train, recipe, rank=session.data_rank, world_size=session.data_ranks, model=model)
+    if costs is not None and recipe.batch.global_size is not None:
+        limit = None
+        if session.mesh is None:
+            loader = make_global_loader(recipe, corpus, session, costs, model)
+            limit = _fitted_limit(kit, loader)
+        kit.event("batch", describe_global_batch(recipe, corpus, session, limit))
+    return loader
 
 
 def _fitted_limit(kit: Kit, loader: GlobalLoader) -> MicroBatchLimit:

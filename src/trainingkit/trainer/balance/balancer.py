@@ -162,6 +162,11 @@ class Balancer:
         """Whether balancing is adaptive, so the loop must report each step and each out-of-memory error."""
         return self.width > 0
 
+    @property
+    def has_unequal_shares(self) -> bool:
+        """Whether replicas that span several ranks take different numbers of samples in the current step."""
+        return False
+
     def take_over(self, previous: Balancer) -> None:
         """Copy the restart time and the workload from the previous balancer after a membership change."""
         self.restart_s = previous.restart_s

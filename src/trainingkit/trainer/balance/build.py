@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import secrets
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
@@ -16,6 +17,7 @@ from torch import nn
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE, is_adaptive_split
+from trainingkit.config.shares import Shares, check_shares, read_shares
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import is_gpu
 from trainingkit.parallel.stage_partition import StagePartition
@@ -24,17 +26,20 @@ from trainingkit.trainer.balance.balancer import LoadBalancer, MemoryHeadroom
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.history import SpeedHistory, WorkerFile
 from trainingkit.trainer.balance.known_speeds import (
+    KnownSpeeds,
     SpeedCache,
     gather_rank_hardware,
     known_speeds,
     local_hardware,
     name_workers,
 )
+from trainingkit.trainer.balance.replicas import ReplicaBalancer
 from trainingkit.trainer.balance.split_policy import SplitChange, Straggler
 from trainingkit.trainer.balance.stages import PARTITION_CHOICE, StageBalancer
 from trainingkit.trainer.session.session import Session
 
 DROPS_NOTHING = "membership.drop_slow has no effect, because this run does not balance batches by measured speed."
+DROPS_NO_REPLICA = "membership.drop_slow has no effect with model parallelism."
 
 
 def make_balance(
@@ -61,10 +66,10 @@ def make_balance(
     ranks = session.world_size
     can_measure = is_adaptive_split(setting) and session.mesh is None and not session.data_per_host
     if config.membership.drop_slow and not can_measure:
-        notify("balance", DROPS_NOTHING)
-    if stages is not None:
-        return _pipeline_balance(session, config, stages, notify)
-    if session.mesh is not None or session.data_per_host:
+        notify("balance", DROPS_NOTHING if session.mesh is None else DROPS_NO_REPLICA)
+    if session.mesh is not None:
+        return _mesh_balance(session, config, stages, notify)
+    if session.data_per_host:
         setting = NO_BALANCE
     elif not isinstance(setting, str) and len(setting) != ranks:
         if session.attempt == 1:
@@ -77,7 +82,7 @@ def make_balance(
             )
         notify("balance", f"`balance` has {len(setting)} shares for {ranks} ranks, so batches are split equally.")
         setting = NO_BALANCE
-    deals = isinstance(config, Recipe) and config.batch.global_size is not None and session.mesh is None
+    deals = isinstance(config, Recipe) and config.batch.global_size is not None
     if can_measure and (ranks > 1 or (deals and setting == AUTO_BALANCE)):
         return _adaptive_balance(session, config, notify, may_idle, deals=deals)
     if deals:
@@ -133,7 +138,9 @@ def handle_straggler(
     """
     delay = f"makes each step's computation {straggler.delay - 1:.0%} longer, even with as few samples as possible"
     members = session.membership.roster.members if session.membership is not None else ()
-    if not config.membership.drop_slow:
+    if session.mesh is not None:
+        advice = "Train without it"
+    elif not config.membership.drop_slow:
         advice = "Stop that host, or set membership.drop_slow = true" if session.is_elastic else "Train without it"
     elif members and any(members[rank].host_id == members[straggler.rank].host_id for rank in straggler.contributing):
         advice = "Its host stays, because its other workers contribute"
@@ -165,22 +172,53 @@ def _workload_hash(config: KitConfig) -> str:
     return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:32]
 
 
-def _pipeline_balance(
-    session: Session, config: KitConfig, partition: StagePartition, notify: Callable[[str, str], None]
-) -> LoadBalancer:
-    """Create the balancer for a pipeline, which moves blocks between stages and keeps batch sizes equal."""
+def _mesh_balance(
+    session: Session, config: KitConfig, partition: StagePartition | None, notify: Callable[[str, str], None]
+) -> ReplicaBalancer:
+    """Create the balancer that moves samples between split replicas, and blocks between the stages of a pipeline."""
     assert session.mesh is not None
-    places, setting, budget = session.mesh.degrees.pipeline, config.balance, config.memory.budget_bytes
-    if not isinstance(setting, str) and len(setting) != places:
-        notify("balance", f"`balance` has {len(setting)} speeds for {places} stages, so equal speeds are assumed.")
-    session.record_decision(0, PARTITION_CHOICE, list(partition.blocks), explain_partition(partition, setting))
-    if is_adaptive_split(setting) and partition.known:
-        has_adapters = isinstance(config, Recipe) and config.lora.rank > 0
-        can_move = has_adapters or active_agent() is None or session.disks.shared
-        return StageBalancer(
-            session, partition, places=gather_rank_hardware(session), notify=notify, budget=budget, can_move=can_move
-        )
-    return LoadBalancer(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks)
+    degrees = session.mesh.degrees
+    setting = config.balance
+    is_adaptive = is_adaptive_split(setting)
+    if not isinstance(setting, str):
+        if session.attempt == 1:
+            check_shares(setting, degrees)
+        shares = read_shares(setting, degrees)
+        if shares == Shares():
+            notify("balance", f"`balance` has {len(setting)} numbers for the mesh {degrees}, so speeds count as equal.")
+        setting = shares.replicas or NO_BALANCE
+    if session.data_per_host:
+        setting = NO_BALANCE
+    if partition is not None:
+        reason = explain_partition(partition, config.balance)
+        session.record_decision(0, PARTITION_CHOICE, list(partition.blocks), reason)
+
+    places = gather_rank_hardware(session) if is_adaptive else [local_hardware(session)] * degrees.ranks
+    hosts = [host for host, _ in places]
+    known = None
+    if is_adaptive and config.balance != AUTO_BALANCE and degrees.replicate > 1 and session.attempt == 1:
+        by_rank = known_speeds(session, config.balance, hosts, SpeedCache(name_workers(places), task=""))
+        known = by_rank and _slowest_per_replica(by_rank, degrees.replicate)
+    if partition is None or not (is_adaptive and partition.known):
+        return ReplicaBalancer(setting, degrees, rank=session.rank, hosts=hosts, known=known, notify=notify)
+    has_adapters = isinstance(config, Recipe) and config.lora.rank > 0
+    return StageBalancer(
+        session,
+        partition,
+        places=places,
+        known=known,
+        notify=notify,
+        budget=config.memory.budget_bytes,
+        can_move=has_adapters or active_agent() is None or session.disks.shared,
+    )
+
+
+def _slowest_per_replica(known: KnownSpeeds, replicas: int) -> KnownSpeeds:
+    """Give each replica the speed of its slowest rank. Any share fits, because micro-batches do not grow."""
+    size = len(known.speeds) // replicas
+    groups = [known.speeds[start : start + size] for start in range(0, len(known.speeds), size)]
+    speeds = tuple(max(group, key=lambda speed: speed.sample_s) for group in groups)
+    return KnownSpeeds(speeds, known.source, (math.inf,) * replicas)
 
 
 def explain_partition(partition: StagePartition, setting: str | Sequence[float]) -> str:
@@ -198,4 +236,4 @@ def record_split(session: Session, change: SplitChange, step: int) -> str:
         return change.message
     smallest, largest = min(change.counts), max(change.counts)
     shares = ", ".join(map(str, change.counts)) if len(change.counts) <= 16 else f"{smallest} to {largest} each"
-    return f"New batch sizes per rank: {shares}. {change.reason[0].upper()}{change.reason[1:]}."
+    return f"New {change.subject}: {shares}. {change.reason[0].upper()}{change.reason[1:]}."

@@ -78,12 +78,14 @@ class SplitChange:
         reason: An explanation with the measurements behind the change.
         choice: The key in `decisions.jsonl`.
         message: The text for the user, unless it is the usual one about batch sizes.
+        subject: What that usual text calls the counts.
     """
 
     counts: tuple[int, ...]
     reason: str
     choice: str = SPLIT_CHOICE
     message: str | None = None
+    subject: str = "batch sizes per rank"
 
 
 @dataclass(frozen=True)

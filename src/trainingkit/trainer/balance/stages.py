@@ -24,18 +24,25 @@ from torch import nn
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.config.compatibility import checkpointing_mode
 from trainingkit.config.recipe import Recipe
-from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
+from trainingkit.config.sections import AUTO_BALANCE, is_adaptive_split
+from trainingkit.config.shares import check_shares, read_shares
 from trainingkit.core import decisions
-from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
 from trainingkit.data.contract import Corpus
 from trainingkit.parallel.splitting import SplitModel
 from trainingkit.parallel.stage_partition import StagePartition, slowest_speed_per_stage
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.trainer.balance.balancer import LoadBalancer, MemoryHeadroom
+from trainingkit.trainer.balance.balancer import MemoryHeadroom
 from trainingkit.trainer.balance.batch_split import Speed
-from trainingkit.trainer.balance.known_speeds import SpeedCache, gather_rank_hardware, known_speeds, name_workers
+from trainingkit.trainer.balance.known_speeds import (
+    KnownSpeeds,
+    SpeedCache,
+    gather_rank_hardware,
+    known_speeds,
+    name_workers,
+)
+from trainingkit.trainer.balance.replicas import ReplicaBalancer
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens, checkpoint_by_length
 from trainingkit.trainer.memory_model import MemoryModel, device_capacity
@@ -66,23 +73,15 @@ def stage_speeds(recipe: Recipe, session: Session) -> Sequence[float] | None:
     """Return the relative speed of each pipeline rank, or None if they are equal. Every rank must call this.
 
     Raises:
-        ConfigError: If a new run's manual speeds do not match the number of pipeline ranks.
+        ConfigError: If a new run's manual speeds do not fit the mesh.
     """
     if session.mesh is None or session.mesh.degrees.pipeline == 1:
         return None
     degrees = session.mesh.degrees
     if not isinstance(recipe.balance, str):
-        if len(recipe.balance) == degrees.pipeline:
-            return recipe.balance
-        if session.attempt == 1:
-            raise ConfigError(
-                "The shares of `balance` cannot be used.",
-                field="balance",
-                found=f"{len(recipe.balance)} speeds for a pipeline of {degrees.pipeline} ranks",
-                expected=f"{degrees.pipeline} numbers",
-                next_step="Name one for each rank of the pipeline, or set it to 'auto'.",
-            )
-        return None  # The run resumed on a different mesh; `make_balance` reports that.
+        if session.attempt == 1:  # A run may resume on a different mesh, which `make_balance` reports.
+            check_shares(recipe.balance, degrees)
+        return read_shares(recipe.balance, degrees).stages
     if not is_adaptive_split(recipe.balance):
         return None
     known = _read_last_decision(session, SPEEDS_CHOICE)
@@ -272,13 +271,16 @@ class RepartitionPolicy:
         return f"{self._name(slowest)}: {usual / speeds[slowest]:.1f}x slower for the same blocks"
 
 
-class StageBalancer(LoadBalancer):
-    """Balances a pipeline by moving blocks between stages. Batch sizes stay equal.
+class StageBalancer(ReplicaBalancer):
+    """Balances a pipeline by moving blocks between its stages, in addition to the samples between its replicas.
+
+    The stages are timed with their replicas' current shares, so the blocks move only for an imbalance that remains.
 
     Args:
         session: A session with a device mesh.
         partition: The current partition.
         places: The host and device of each rank.
+        known: The speed of each replica before the first step.
         notify: Called with (event, text) to show a message.
         budget: This rank's `memory.budget` in bytes.
         can_move: False if a better partition is only reported, because every disk would need the whole snapshot.
@@ -290,19 +292,21 @@ class StageBalancer(LoadBalancer):
         partition: StagePartition,
         *,
         places: Sequence[tuple[str, str]],
+        known: KnownSpeeds | None = None,
         notify: Callable[[str, str], None],
         budget: int | None = None,
         can_move: bool = True,
     ) -> None:
-        super().__init__(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks, notify=notify)
         assert session.mesh is not None
-        self._session = session
-        self._places = session.mesh.degrees.pipeline_places
-        self._partition = partition
         self._hosts = [host for host, _ in places]
-        self._speed_cache = SpeedCache(name_workers(places), task="")
+        degrees = session.mesh.degrees
+        super().__init__(AUTO_BALANCE, degrees, rank=session.rank, hosts=self._hosts, known=known, notify=notify)
+        self._session = session
+        self._places = degrees.pipeline_places
+        self._partition = partition
+        self._stage_cache = SpeedCache(name_workers(places), task="")
         self._repartition_policy: RepartitionPolicy | None = None
-        self._memory = MemoryHeadroom(
+        self._stage_memory = MemoryHeadroom(
             session.device, sharing=self._hosts.count(self._hosts[session.rank]), budget=budget
         )
         self._spent_s = self._headroom = 0.0
@@ -311,16 +315,16 @@ class StageBalancer(LoadBalancer):
 
     @property
     def width(self) -> int:
-        """The number of control values: time and memory headroom per rank, plus rank 0's restart flag."""
-        return 2 * len(self._places) + 1
+        """The number of control values: the replicas' timings, each rank's time and headroom, and a restart flag."""
+        return super().width + 2 * len(self._places) + 1
 
     def control_values(self) -> list[float]:
         """Return this rank's values for the previous step, with zeros in the other ranks' slots."""
-        values = [0.0] * self.width
+        values = [0.0] * (2 * len(self._places) + 1)
         values[self._session.rank] = self._spent_s
         values[len(self._places) + self._session.rank] = self._headroom
         values[-1] = float(self._wants_repartition and self._can_move)
-        return values
+        return super().control_values() + values
 
     def record_step(
         self,
@@ -331,17 +335,18 @@ class StageBalancer(LoadBalancer):
         left: int | None,
         ran_out: bool = False,
     ) -> SplitChange | None:
-        """Record a finished step and request a restart if needed. Returns None, since batch sizes never change."""
+        """Record a finished step, request a restart if needed, and return the replicas' shares if they change."""
+        replica_values = super().width
         self._spent_s = phases.get("forward", 0.0) + phases.get("backward", 0.0)
         if step % WINDOW == 0 or not self._headroom:
-            self._headroom = self._memory.headroom_factor()
+            self._headroom = self._stage_memory.headroom_factor()
         self.wants_restart = agreed[-1] > 0 and self.restart_s is not None and left != 0
         if self._session.rank == 0 and not self._wants_repartition:
-            repartition = self._consider_repartition(agreed, left)
+            repartition = self._consider_repartition(agreed[replica_values:], left)
             if repartition is not None:
                 self._wants_repartition = True
                 self._report_repartition(repartition, step)
-        return None
+        return super().record_step(step, phases, agreed[:replica_values], left=left)
 
     def _consider_repartition(self, control_sums: Sequence[float], steps_left: int | None) -> Repartition | None:
         if self._repartition_policy is None:
@@ -360,9 +365,10 @@ class StageBalancer(LoadBalancer):
         record_speeds(self._session.run, repartition.speeds, step=step, reason=repartition.reason)
         fits = "estimated from each rank's current memory use"
         record_block_limits(self._session.run, repartition.max_blocks, step=step, reason=fits)
-        self._speed_cache.store(
-            [Speed(min(repartition.speeds) / speed) for speed in repartition.speeds], [0] * len(repartition.speeds)
-        )
+        # Later runs start with equal shares.
+        counts = self._shares.counts if self._shares is not None else [1] * self._ranks
+        speeds = [speed * counts[rank // self._replica_size] for rank, speed in enumerate(repartition.speeds)]
+        self._stage_cache.store([Speed(min(speeds) / speed) for speed in speeds], [0] * len(speeds))
         how = "Restarting from a snapshot to apply this" if self.restart_s is not None else "Resume to apply this"
         self._notify("balance", f"{repartition.reason[0].upper()}{repartition.reason[1:]}. {how}.")
 

@@ -200,7 +200,13 @@ def make_replica_sync(
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
         replicas = make(group=group, all_agree=parallel.all_agree)
-        sync = MeshSync(parallel, replicas, embeddings=config.sync.embeddings is True)
+        sync = MeshSync(
+            parallel,
+            replicas,
+            embeddings=config.sync.embeddings is True,
+            has_unequal_shares=lambda: state.balance.has_unequal_shares,
+            stall_in_backward=partial(state.clock.nested, "backward", "stall"),
+        )
         buffer_group = parallel.mesh.new_buffer_group()
     sync.scaler = state.scaler
     return sync, buffer_group

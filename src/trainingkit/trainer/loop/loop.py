@@ -28,6 +28,7 @@ from trainingkit.device import peak_allocated_bytes
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.trainer.balance.build import handle_straggler, record_split
+from trainingkit.trainer.balance.replicas import BUBBLE
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
@@ -600,8 +601,9 @@ class Loop:
             if hidden is not None and hidden.prefix.steps == 1:
                 state.balance.record_hidden_exchange(result.stats.intervals)
             ran_out = attempt.out_of_memory and attempt.is_local
+            phases = {**metrics.phases, BUBBLE: state.clock.bubble_s}
             change = state.balance.record_step(
-                state.step, metrics.phases, result.control.speeds, left=state.steps_left, ran_out=ran_out
+                state.step, phases, result.control.speeds, left=state.steps_left, ran_out=ran_out
             )
             self.report_split(change)
             slow = state.balance.straggler

@@ -67,6 +67,7 @@ class LossSource:
         self._reduces_loss = reduces_loss
         self._on_gpu = is_gpu(session.device)
         self._has_peers = session.world_size > 1
+        self._has_split_replicas = state.parallel is not None and state.parallel.mesh.degrees.replicate > 1
         self._chunked_heads = chunked_heads(state.model)
         self._micro_batch_count = state.config.step.accumulate
         self._infers_weights = reduces_loss or self._micro_batch_count > 1
@@ -164,6 +165,9 @@ class LossSource:
                 finally:
                     accumulator.end_backward()
             loss = self._end_backward(loss, is_last=is_last)
+            computed = accumulator.clock.mark() if is_last and self._has_split_replicas else None
+        if computed is not None:  # Split replicas wait for each other when they leave `micro_batch`.
+            accumulator.clock.add(("stall",), computed, accumulator.clock.mark())
         accumulator.totals.losses.append(loss.detach())
         accumulator.totals.is_exchanged = is_last
         if self.keeps_inputs:

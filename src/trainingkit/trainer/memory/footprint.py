@@ -16,6 +16,7 @@ from torch import nn
 
 from trainingkit.cluster.machine import staging_limit
 from trainingkit.config.recipe import Recipe
+from trainingkit.config.shares import read_shares
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.deferred import REGION_CHUNK_ELEMENTS
 from trainingkit.models.parameters import embeddings, head, parameter_ids
@@ -73,8 +74,8 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
 
     if degrees.pipeline == 1:
         return [RankShare(degrees, local([model]), frozenset(range(len(blocks))))]
-    section, balance = recipe.parallel, recipe.balance
-    speeds = None if isinstance(balance, str) or len(balance) != degrees.pipeline else balance
+    section = recipe.parallel
+    speeds = read_shares(recipe.balance, degrees).stages
     stages = plan_stages(
         model,
         outline,

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from trainingkit.config.recipe import Recipe
+from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import DataError
 from trainingkit.data.batch import eval_batches, read_samples, sample_length
 from trainingkit.data.contract import Corpus
@@ -151,6 +152,8 @@ def describe_global_batch(recipe: Recipe, corpus: Corpus, session: Session, limi
     if limit is None:
         equal = recipe.with_mesh_batches(ranks)
         text += f": {equal.step.accumulate} x {equal.batch.size} per data-parallel rank"
+        if session.mesh is not None and session.mesh.degrees.replicate > 1 and recipe.balance != NO_BALANCE:
+            text += ", before load balancing"
     elif ranks > 1 and not session.data_per_host:
         by = "length" if callable(getattr(corpus.train, "sample_size", None)) else "count"
         text += f", dealt to {ranks} workers by {by}"

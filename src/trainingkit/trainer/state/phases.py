@@ -35,12 +35,14 @@ class PhaseClock:
         mark: Returns a device timestamp for `add`. See `Clock.mark`.
         detailed: Whether `lap` fills `timeline`.
         timeline: The name, start and end (`time.perf_counter`) of each phase and piece of the latest step.
+        bubble_s: The part of the latest step's `stall` that this rank spent inside a pipeline schedule.
     """
 
     def __init__(self, clock: Clock | None = None) -> None:
         self._clock = clock or HostClock()
         self.mark = self._clock.mark
         self.detailed = False
+        self.bubble_s = 0.0
         self.timeline: list[tuple[str, float, float]] = []
         self._pieces: list[tuple[str, str, Any, Any]] = []
         self._nested: list[tuple[str, str, Any, Any]] = []
@@ -96,6 +98,7 @@ class PhaseClock:
         unfinished: list[_Span] = []
         pieces = self._drain(self._pieces) if self._pieces else []
         self.timeline = [piece[1:] for piece in pieces] if self.detailed else []
+        backward_s = 0.0
         at = 0
         for span in self._spans:
             phases = span[0]
@@ -103,6 +106,8 @@ class PhaseClock:
             lowest = times[at] if times[at] > start_s else start_s
             highest = times[last] if times[last] < end_s else end_s
             begin = lowest if lowest < highest else highest
+            if phases[0] == "backward":
+                backward_s += highest - begin
             for number, name in enumerate(phases, at + 1):
                 end = highest if number == last else min(max(times[number], lowest), highest)
                 seconds[name] += end - begin
@@ -113,7 +118,9 @@ class PhaseClock:
                 unfinished.append(span)
             at = last + 1
         assert at == len(times) and PHASE_NAMES.issuperset(seconds), self._spans
+        self.bubble_s = 0.0
         if pieces:
+            self.bubble_s = max(0.0, backward_s - sum(end - begin for _, _, begin, end in pieces))
             _split_pipeline_time(seconds, pieces)
         for outer, inner, begin, end in self._drain(self._nested) if self._nested else ():
             self.move(outer, inner, end - begin)

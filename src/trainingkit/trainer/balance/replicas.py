@@ -1,0 +1,117 @@
+"""Balance the samples between replicas that span several ranks, by treating each replica as one rank.
+
+The ranks of a replica wait for each other in every pass, so its first rank measures the time of the whole replica.
+Only that rank sends timings. All ranks read them, and reach the same decisions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch.distributed as dist
+
+from trainingkit.config.sections import NO_BALANCE
+from trainingkit.parallel.section import Degrees
+from trainingkit.trainer.balance.balancer import LoadBalancer
+from trainingkit.trainer.balance.known_speeds import KnownSpeeds
+from trainingkit.trainer.balance.replica_loader import ReplicaLoader, ReplicaShares
+from trainingkit.trainer.balance.split_policy import SplitChange
+
+BUBBLE = "bubble"
+"""The key under which `record_step` receives `PhaseClock.bubble_s` among the phases."""
+EQUAL_SHARES = "All replicas take equally many samples, because of SyncBatchNorm or a loader of the loop's own."
+
+
+class ReplicaBalancer(LoadBalancer):
+    """Gives a slower replica fewer samples. Every replica keeps at least one micro-batch.
+
+    Args:
+        setting: The recipe's `balance`. A manual list has one share per replica.
+        rank: This process's rank in the whole mesh.
+        hosts: The host of each rank, for messages.
+        known: The speed of each replica before the first step.
+        notify: Called with (event, text) to show a message.
+    """
+
+    def __init__(
+        self,
+        setting: str | Sequence[float],
+        degrees: Degrees,
+        *,
+        rank: int,
+        hosts: Sequence[str],
+        known: KnownSpeeds | None = None,
+        notify: Callable[[str, str], None],
+    ) -> None:
+        size = degrees.ranks // degrees.replicate
+
+        def name_replica(replica: int) -> str:
+            return f"replica {replica} ({hosts[replica * size]})"
+
+        super().__init__(
+            setting, rank=rank // size, ranks=degrees.replicate, name=name_replica, known=known, notify=notify
+        )
+        self.name = lambda rank: name_replica(rank // size)
+        self._replica_size = size
+        self._is_first_rank = rank % size == 0
+        self._is_enabled = degrees.replicate > 1 and setting != NO_BALANCE
+        self._shares: ReplicaShares | None = None
+
+    @property
+    def has_unequal_shares(self) -> bool:
+        """Whether the replicas take different numbers of samples in the current step."""
+        return self._shares is not None and len(set(self._shares.counts)) > 1
+
+    def wrap_loader(
+        self, loader: Iterable[Any], group: dist.ProcessGroup | None = None
+    ) -> tuple[Iterable[Any], SplitChange | None]:
+        """Start balancing the steps of `loader`. Every rank must call this."""
+        self._loader = None
+        self._shares = None
+        if not self._is_enabled:
+            return loader, None
+        if not isinstance(loader, ReplicaLoader):
+            if not self._warned:
+                self._notify("balance", EQUAL_SHARES)
+            self._warned = True
+            return loader, None
+        self._shares = ReplicaShares(loader, self._ranks)
+        self._loader = self._shares
+        if self._policy is not None:
+            self._agree_on_start(loader, group)
+        return loader, self._in_samples(self._initial_split(self._shares))
+
+    def control_values(self) -> list[float]:
+        """Return the replica's timings of the previous step on its first rank, and zeros on the others."""
+        values = super().control_values()
+        return values if self._is_first_rank else [0.0] * len(values)
+
+    def work_by_rank(self, agreed: Sequence[float]) -> list[tuple[float, float, float]]:
+        """Return nothing, because single ranks are not timed."""
+        return []
+
+    def record_step(
+        self,
+        step: int,
+        phases: Mapping[str, float],
+        agreed: Sequence[float],
+        *,
+        left: int | None,
+        ran_out: bool = False,
+    ) -> SplitChange | None:
+        """Record a finished step, and return the new samples per replica if they change."""
+        # While a stage waits for another stage, its replica is still busy.
+        whole = {**phases, "backward": phases.get("backward", 0.0) + phases.get(BUBBLE, 0.0)}
+        change = super().record_step(step, whole, agreed, left=left)
+        if self.straggler is not None:
+            self.straggler = replace(self.straggler, rank=self.straggler.rank * self._replica_size)
+        return self._in_samples(change)
+
+    def _in_samples(self, change: SplitChange | None) -> SplitChange | None:
+        """Express a change in the samples that each replica takes per step."""
+        if change is None or self._shares is None:
+            return None
+        samples = tuple(count * self._shares.samples for count in change.counts)
+        return replace(change, counts=samples, subject="samples per step by replica")

@@ -1,0 +1,82 @@
+"""Train a small Llama on several split replicas in the test pool, and the same model in plain PyTorch."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from parallel import combinations
+from parallel.mesh_runs import model_of
+from trainingkit.config.recipe import Recipe, load_recipe
+from trainingkit.data.order import SampleOrder
+
+SAMPLES, LENGTH, SEED = 61, 12, 3
+SETTINGS = {
+    "model.kind": "python",
+    "model.ref": f"{combinations.__file__}:tied",
+    "data.kind": "python",
+    "data.ref": f"{__file__}:masked_rows",
+    "optimizer.kind": "sgd",
+    "optimizer.lr": combinations.LR,
+    "optimizer.momentum": 0.5,
+    "optimizer.weight_decay": 0.0,
+    "schedule.kind": "constant",
+    "schedule.warmup_steps": 0,
+    "step.clip_norm": 0.0,
+    "precision.compute": "fp32",
+    "sync.codec": "none",
+    "eval.every": 0,
+    "run.steps": 3,
+    "run.seed": SEED,
+    "run.threads": 1,
+    "run.tune": False,
+    "run.device": "cpu",
+}
+
+
+def masked_rows() -> tuple[list[Any], list[Any]]:
+    """Return training and validation samples whose numbers of labels differ."""
+    tokens = torch.randint(3, 50, (SAMPLES, LENGTH), generator=torch.Generator().manual_seed(2))
+    samples = [
+        {"input_ids": row, "labels": row.masked_fill(torch.arange(LENGTH) > 1 + index % LENGTH, -100)}
+        for index, row in enumerate(tokens)
+    ]
+    return samples, samples[:2]
+
+
+def write_recipe(folder: Path, settings: dict[str, Any]) -> str:
+    """Write `SETTINGS` with these changes to a recipe file, and return its path."""
+    path = folder / "recipe.toml"
+    path.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in (SETTINGS | settings).items()))
+    return str(path)
+
+
+def make_recipe(folder: Path, settings: dict[str, Any]) -> Recipe:
+    return load_recipe(write_recipe(folder, settings))
+
+
+def train_plainly(samples_per_step: int, steps: int) -> nn.Module:
+    """Train in one process, with each step's samples in one batch."""
+    model = combinations.tied().train()
+    rows = masked_rows()[0]
+    optimizer = torch.optim.SGD(model.parameters(), lr=combinations.LR, momentum=0.5)
+    for step in range(steps):
+        indices = SampleOrder(SAMPLES, SEED).indices(step * samples_per_step, samples_per_step)
+        optimizer.zero_grad()
+        model(**torch.utils.data.default_collate([rows[index] for index in indices])).loss.backward()
+        optimizer.step()
+    return model
+
+
+def update_error(run: Path, samples_per_step: int, steps: int) -> float:
+    """Return the largest difference of a parameter from `train_plainly`, relative to its whole update."""
+    saved = model_of(run)
+    start = combinations.tied().state_dict()
+    trained = {name: each.detach() for name, each in train_plainly(samples_per_step, steps).named_parameters()}
+    return max(
+        float((saved[f"model/{name}"] - each).norm() / (each - start[name]).norm()) for name, each in trained.items()
+    )
