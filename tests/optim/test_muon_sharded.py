@@ -15,12 +15,14 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import Shard, distribute_tensor
+from torch.distributed.tensor import DTensor, Partial, Shard, distribute_tensor
 
 from ranks import Context, Pool
 from trainingkit.compat.distributed import forget_meshes
+from trainingkit.compat.parallel import packed_shard
 from trainingkit.core.errors import ConfigError
 from trainingkit.optim import muon_update
+from trainingkit.optim.muon_adamw import MuonAdamW
 from trainingkit.optim.sharded_matrices import assign_tasks
 
 STEPS = 3
@@ -143,23 +145,54 @@ def test_matrices_are_gathered_in_bounded_batches(pool: Pool) -> None:
     assert all(torch.equal(one[name], other[name]) for name in one)
 
 
-def shard_both_dimensions(context: Context) -> str:
-    """Shard a weight by rows and by columns, and return the error from building Muon."""
+def step_on_two_axes(_context: Context) -> list[str]:
+    """Update matrices with each pair of placements, and return those whose result differs from one process's."""
+    forget_meshes()
+    mesh = init_device_mesh("cpu", (2, 2))
+    cases = [
+        ((13, 7), [Shard(0), Shard(1)]),
+        ((13, 7), [Shard(0), Shard(0)]),
+        ((12, 7), [packed_shard(0, 2), Shard(0)]),  # as FSDP shards a column-wise layer
+        ((7, 18), [Shard(0), packed_shard(1, 3)]),
+    ]
+    torch.manual_seed(0)
+    whole = [nn.Parameter(torch.randn(shape)) for shape, _ in cases]
+    parts = []
+    for parameter, (_, placements) in zip(whole, cases, strict=True):
+        parameter.grad = torch.randn_like(parameter)
+        parts.append(nn.Parameter(distribute_tensor(parameter.detach().clone(), mesh, placements, src_data_rank=None)))
+        parts[-1].grad = distribute_tensor(parameter.grad, mesh, placements, src_data_rank=None)
+    for parameters in (whole, parts):
+        MuonAdamW([{"params": parameters, "algorithm": "muon", "lr": 0.1}]).step()
+    gathered: list[Any] = parts
+    return [
+        str(part.placements)
+        for part, parameter in zip(gathered, whole, strict=True)
+        if not torch.equal(part.full_tensor(), parameter)
+    ]
+
+
+def test_matrices_sharded_along_two_axes_match_one_process(pool: Pool) -> None:
+    assert pool.run(step_on_two_axes, 4) == [[]] * 4
+
+
+def build_on_partial_sums(context: Context) -> str:
+    """Make a weight a sum over the ranks, and return the error from building Muon."""
     forget_meshes()
     model = make("words")
-    mesh = init_device_mesh("cpu", (2, context.world_size // 2))
-    weight = distribute_tensor(model.get_parameter("up.weight").detach(), mesh, [Shard(0), Shard(1)])
+    mesh = init_device_mesh("cpu", (context.world_size,))
+    weight = DTensor.from_local(model.get_parameter("up.weight").detach(), mesh, [Partial()])
     model.get_submodule("up").weight = nn.Parameter(weight)
     with pytest.raises(ConfigError) as caught:
         muon(model)
     return str(caught.value)
 
 
-def test_matrices_sharded_on_both_dimensions_are_refused(pool: Pool) -> None:
-    first, *others = pool.run(shard_both_dimensions, 4)
-    assert others == [first] * 3
+def test_matrices_with_unknown_placements_are_refused(pool: Pool) -> None:
+    first, other = pool.run(build_on_partial_sums, 2)
+    assert other == first
     assert first.startswith("Muon cannot gather the sharded matrices of this model.")
-    assert "next step: Use AdamW (in a recipe: optimizer.kind = 'adamw'), or shard the model in one way only." in first
+    assert "next step: Use AdamW (in a recipe: optimizer.kind = 'adamw'), or shard the model in one of these" in first
 
 
 def test_matrices_are_assigned_to_ranks_by_cost() -> None:

@@ -23,6 +23,7 @@ from trainingkit.parallel.parallel_model import parallelize
 
 STEPS = 3
 LAYOUTS = [("llama", {"shard": 2}), ("resnet", {"shard": 2}), ("llama", {"tensor": 2})]
+TWO_AXES = {"shard": 2, "tensor": 2}
 
 
 def gather_full_tensor(local: torch.Tensor, like: Any) -> torch.Tensor:
@@ -81,8 +82,8 @@ def test_muon_steps_match_one_process(pool: Pool, family: str, degrees: dict[str
         assert_matches_one_process(weights, family, "gram", tolerance=5e-3)
 
 
-@pytest.mark.parametrize(("family", "degrees"), LAYOUTS)
+@pytest.mark.parametrize(("family", "degrees"), [*LAYOUTS, ("llama", TWO_AXES), ("gpt2", TWO_AXES)])
 @pytest.mark.long_variants
 def test_bf16_updates_match_on_identical_gradients(pool: Pool, family: str, degrees: dict[str, int]) -> None:
-    for weights, gradients in pool.run(train_on_mesh, 2, family, degrees, "iterated"):
+    for weights, gradients in pool.run(train_on_mesh, Degrees(**degrees).ranks, family, degrees, "iterated"):
         assert_matches_one_process(weights, family, "iterated", tolerance=1e-3, gradients=gradients)

@@ -14,8 +14,9 @@ from parallel.one_process import worst_difference
 from ranks import Pool
 
 WORST = 1e-5
-TENSOR = ("llama", "tied", "odd vocabulary", "neox", "qwen", "mixtral")
-"""Families whose configuration has a tensor plan."""
+TENSOR = ("llama", "tied", "odd vocabulary", "neox", "qwen", "mixtral", "gpt2", "bert", "vit")
+"""Families that have a tensor-parallel plan."""
+TIED = ("tied", "gpt2", "bert")
 MESHES: dict[str, dict[str, int]] = {
     "shard2": {"shard": 2},
     "tensor2": {"tensor": 2},
@@ -48,20 +49,26 @@ COVER = (
     ("bert", "pipeline2", "1f1b"),
     ("vit", "shard2", "1f1b"),
     ("resnet", "pipeline2", "1f1b"),
+    ("resnet", "shard2", "1f1b"),
+    ("gpt2", "shard2-tensor2", "1f1b"),
+    ("gpt2", "pipeline2-tensor2", "1f1b"),
+    ("gpt2 adapters", "tensor2", "1f1b"),
+    ("bert", "tensor2", "1f1b"),
+    ("vit", "shard2-tensor2", "1f1b"),
 )
 
 
 def is_supported(family: str, mesh: str, schedule: str) -> bool:
     degrees = MESHES[mesh]
     stages = degrees.get("pipeline", 1) * (1 if schedule == "1f1b" else 2)
-    if schedule != "1f1b" and (degrees.get("pipeline", 1) == 1 or (family in ("tied", "bert") and schedule == "zbv")):
+    if schedule != "1f1b" and (degrees.get("pipeline", 1) == 1 or (family in TIED and schedule == "zbv")):
         return False
     if degrees.get("expert", 1) > 1 and family != "mixtral":
         return False
     return stages <= (2 if family == "resnet" else 4) and (degrees.get("tensor", 1) == 1 or family in TENSOR)
 
 
-FAMILIES = ("plain", "llama", "tied", "neox", "mixtral", "bert", "vit", "resnet")
+FAMILIES = ("plain", "llama", "tied", "neox", "mixtral", "gpt2", "bert", "vit", "resnet")
 EVERY = [case for case in itertools.product(FAMILIES, MESHES, SCHEDULES) if is_supported(*case)]
 
 

@@ -20,6 +20,13 @@ from trainingkit.recovery import layout
 STEPS = 4
 WORST = 1e-4
 """Of a parameter after some steps of AdamW, which divides by the root of small numbers."""
+GPT2 = """
+from transformers import GPT2Config, GPT2LMHeadModel
+
+def build(info):
+    none = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 0, "eos_token_id": 0}
+    return GPT2LMHeadModel(GPT2Config(vocab_size=info.vocab_size, n_embd=16, n_layer=2, n_head=4, **none))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -110,6 +117,30 @@ def test_a_snapshot_of_a_mesh_is_evaluated_and_exported(alone: Path, stopped: Pa
     exported, trained = load_file(tmp_path / "exported" / "model.safetensors"), model_of(stopped)
     assert trained.keys() == {f"model/{name}" for name in exported}
     assert all(torch.equal(trained[f"model/{name}"], value) for name, value in exported.items())
+
+
+@pytest.mark.long
+def test_gpt2_with_muon_resumes_from_two_axes_on_one_and_exports_ordinary_weights(tmp_path: Path) -> None:
+    (tmp_path / "gpt2.py").write_text(GPT2)
+    recipe = write_recipe(tmp_path, steps=STEPS, model=f"{tmp_path / 'gpt2.py'}:build")
+    muon = {"optimizer.kind": "muon", "optimizer.ns_form": "gram", "optimizer.split_qkv": "true"}
+    reference, run = train(recipe, "alone", 1, muon)
+    assert run.code == 0, run.stderr
+    folder, run = train(recipe, "split", 4, {**muon, "parallel.shard": 2, "parallel.tensor": 2})
+    assert run.code == 0, run.stderr
+    assert losses(folder) == pytest.approx(losses(reference), rel=1e-4)
+
+    shutil.rmtree(layout.published_path(RunFolder(folder).snapshots, STEPS))
+    settings = {"workers": 2, "parallel.shard": 1, "batch.size": 8}
+    run = run_cli(["resume", str(folder), *overrides(settings)], cwd=tmp_path, deadline_s=110)
+    assert run.code == 0, run.stderr
+    assert losses(folder, attempt=2) == pytest.approx(losses(reference)[2:], rel=1e-4)
+    run = run_cli(["export", str(folder), "exported"], cwd=tmp_path, deadline_s=60)
+    assert run.code == 0, run.stderr
+    exported, expected = load_file(tmp_path / "exported" / "model.safetensors"), model_of(reference)
+    # The gradient of the keys' bias is only rounding error, which AdamW turns into full steps.
+    for name in [name for name in exported if not name.endswith("c_attn.bias")]:
+        torch.testing.assert_close(exported[name], expected[f"model/{name}"], rtol=0, atol=1e-4, msg=name)
 
 
 def test_replicas_train_with_a_frozen_first_stage(tmp_path: Path) -> None:

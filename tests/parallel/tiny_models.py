@@ -103,6 +103,25 @@ def mixtral() -> nn.Module:
     return MixtralForCausalLM(MixtralConfig(**_decoder(), num_key_value_heads=2, num_local_experts=4))
 
 
+def gpt2() -> nn.Module:
+    """Return GPT-2, which fuses queries, keys and values in a transposed layer. Its vocabulary is odd."""
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    none = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 0, "eos_token_id": 0}
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=53, n_positions=32, n_embd=16, n_layer=4, n_head=4, **none))
+    for name, parameter in model.named_parameters():
+        if name.endswith("bias"):  # With zeros, a bias that is added once per rank would go unnoticed at first.
+            nn.init.normal_(parameter, std=0.1)
+    return model
+
+
+def gpt2_adapters() -> nn.Module:
+    from peft import LoraConfig, inject_adapter_in_model
+
+    config = LoraConfig(r=2, target_modules=["c_attn", "c_proj", "c_fc"], fan_in_fan_out=True, init_lora_weights=False)
+    return inject_adapter_in_model(config, gpt2())
+
+
 def bert() -> nn.Module:
     from transformers import BertConfig, BertForMaskedLM
 
@@ -163,6 +182,8 @@ MODELS: dict[str, Callable[[], nn.Module]] = {
     "neox": neox,
     "qwen": qwen,
     "mixtral": mixtral,
+    "gpt2": gpt2,
+    "gpt2 adapters": gpt2_adapters,
     "bert": bert,
     "vit": vit,
     "resnet": resnet,

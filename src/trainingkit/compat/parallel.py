@@ -12,7 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import P2POp
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, Placement
+from torch.distributed.tensor.placement_types import _StridedShard
 
 
 def local_shard(tensor: Tensor) -> Tensor:
@@ -53,6 +54,11 @@ def dtensor_like(shard: Tensor, template: DTensor) -> DTensor:
     assert spec.tensor_meta is not None
     spec.tensor_meta = spec.tensor_meta._replace(dtype=shard.dtype)
     return DTensor(shard.detach(), spec, requires_grad=False)  # pyright: ignore[reportCallIssue]
+
+
+def packed_shard(dim: int, projections: int) -> Placement:
+    """Return the placement that gives a rank one slice of each of the projections that are packed along `dim`."""
+    return _StridedShard(dim, split_factor=projections)
 
 
 class ScaledReduceScatter:

@@ -219,14 +219,6 @@ RULES: tuple[Rule, ...] = (
     ),
     Rule(
         Status.REFUSED,
-        F.MUON,
-        (F.TENSOR,),
-        "Muon does not support matrices that are sharded along two mesh axes.",
-        "Set optimizer.kind = 'adamw', or use only one of parallel.shard and parallel.tensor.",
-        also=F.SHARD,
-    ),
-    Rule(
-        Status.REFUSED,
         F.BUDGET,
         (F.TENSOR, F.EXPERT),
         "A memory budget does not support tensor or expert parallelism.",

@@ -103,7 +103,7 @@ def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], S
     for parameter in parameters:
         sharding = shard_layout(parameter)
         if sharding is not None:
-            members, shardings = sharded.setdefault(sharding.group, ([], []))
+            members, shardings = sharded.setdefault(sharding.groups, ([], []))
             members.append(parameter)
             shardings.append(sharding)
             continue
@@ -121,10 +121,11 @@ def _balanced_batches(
     parameters: Sequence[Tensor], shardings: Sequence[ShardLayout]
 ) -> Iterator[tuple[list[Tensor], list[ShardLayout]]]:
     """Batch sharded weights of similar shape, with an equal number per rank to balance the work."""
-    ranks, waiting = shardings[0].group.size(), list[int]()
-    for index in sorted(range(len(shardings)), key=lambda index: shardings[index].shape):
+    ranks = math.prod(group.size() for group in shardings[0].groups)
+    waiting: list[int] = []
+    for index in sorted(range(len(shardings)), key=lambda index: shardings[index].full_shape):
         waiting.append(index)
-        elements = sum(math.prod(shardings[each].shape) for each in waiting)
+        elements = sum(math.prod(shardings[each].full_shape) for each in waiting)
         if len(waiting) % ranks == 0 and elements >= BATCH_ELEMENTS * ranks:
             yield [parameters[each] for each in waiting], [shardings[each] for each in waiting]
             waiting = []
@@ -175,7 +176,7 @@ def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, sha
         state[MOMENTUM] = torch.zeros_like(gradient)
     momentum, gradient = local_tensor(state[MOMENTUM]), local_tensor(gradient)
     if momentum.shape != gradient.shape:  # a convolution filter from a snapshot with different sharding
-        whole = momentum if sharding is None else sharding.pieces(momentum.view(sharding.shape))[sharding.group.rank()]
+        whole = momentum if sharding is None else sharding.own_piece(momentum.view(sharding.full_shape))
         state[MOMENTUM] = momentum = whole.reshape(gradient.shape).clone()
     momentum.lerp_(gradient, 1 - group["momentum"])
     return gradient.lerp(momentum, group["momentum"]) if group["nesterov"] else momentum

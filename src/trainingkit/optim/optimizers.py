@@ -138,7 +138,7 @@ class MuonSection(OptimizerSection):
         """Build three groups: Muon for hidden matrices, AdamW for other matrices, and AdamW without decay for vectors.
 
         Raises:
-            ConfigError: If a hidden matrix is sharded along two mesh dimensions.
+            ConfigError: If a hidden matrix is a DTensor with placements that Muon cannot gather.
         """
         from trainingkit.optim.matrix_layout import hidden_matrices, layouts
         from trainingkit.optim.muon_adamw import MuonAdamW
@@ -201,8 +201,8 @@ def _check_shards(matrices: Iterable[nn.Parameter]) -> None:
                 "Muon cannot gather the sharded matrices of this model.",
                 field="optimizer.kind",
                 found=f"'muon', with a matrix {error}",
-                expected="matrices that are replicated, or sharded by either fully_shard or tensor parallelism",
-                next_step="Use AdamW (in a recipe: optimizer.kind = 'adamw'), or shard the model in one way only.",
+                expected="matrices that are replicated, or sharded by fully_shard, tensor parallelism or both",
+                next_step="Use AdamW (in a recipe: optimizer.kind = 'adamw'), or shard the model in one of these ways.",
             ) from None
 
 
@@ -226,7 +226,7 @@ def muon(model: nn.Module, *, lr: float = 3e-3, muon_lr: float = 2e-2, **setting
         An ordinary torch optimizer, for `trainingkit.attach`, `trainingkit.compress` or a plain loop.
 
     Raises:
-        ConfigError: If a setting is unknown or invalid, or a matrix is sharded along two mesh dimensions.
+        ConfigError: If a setting is unknown or invalid, or Muon cannot gather a sharded matrix.
 
     Example:
         optimizer = trainingkit.muon(model, muon_lr=0.02, weight_decay=0.01)

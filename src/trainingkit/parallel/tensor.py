@@ -1,13 +1,15 @@
-"""Apply the tensor-parallel and expert-parallel plans that come with transformers models.
+"""Apply tensor and expert parallelism, with transformers' plan for a model or with one of `block_plans`.
 
-transformers applies these plans only while loading a model. Applying them to an existing model needs undocumented
+transformers applies its plans only while loading a model. Applying them to an existing model needs undocumented
 functions of `transformers.distributed`, whose use is confined to this file.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -17,15 +19,56 @@ from trainingkit.compat.transformers import parallel_plans
 from trainingkit.compat.versions import PARALLEL_PLANS
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
+from trainingkit.parallel.block_plans import apply_block_plan, check_block_plan, find_block_plan
 from trainingkit.parallel.mesh import Mesh
+from trainingkit.parallel.section import Degrees
 
 SHARED_NORM_STYLE = "replicated_with_grad_allreduce"
 """The plan style of per-head norms, which are replicated although each rank sees only its own heads."""
 
 
+class ParallelPlans(NamedTuple):
+    """The style of each module or parameter, by its name.
+
+    Args:
+        is_own: Whether the styles are those of `block_plans`, and not transformers'.
+    """
+
+    tensor: dict[str, str]
+    expert: dict[str, str]
+    is_own: bool = False
+
+
 def has_parallel_plan(model: nn.Module) -> bool:
-    """Return whether transformers has a tensor-parallel or expert-parallel plan for the model."""
-    return bool(getattr(model, "tp_plan", None) or getattr(model, "ep_plan", None))
+    """Return whether there is a tensor-parallel or expert-parallel plan for the model."""
+    return bool(getattr(model, "tp_plan", None) or getattr(model, "ep_plan", None) or find_block_plan(model))
+
+
+def find_parallel_plans(model: nn.Module, degrees: Degrees) -> ParallelPlans:
+    """Return the plans for these degrees. This needs no other rank, and the model may be on the meta device.
+
+    Raises:
+        ConfigError: If the model has no plan, or the degrees do not divide its sizes.
+    """
+    if degrees.tensor == degrees.expert == 1:
+        return ParallelPlans({}, {})
+    PARALLEL_PLANS.check()
+    from transformers.distributed.configuration_utils import DistributedConfig
+
+    check_heads(getattr(model, "config", None), degrees.tensor)
+    modules = dict(model.named_modules())
+    with _refusing_unsupported(model, degrees):
+        if degrees.expert == 1 and (plan := find_block_plan(model)):
+            if any(getattr(modules[name], "lora_magnitude_vector", None) for name in plan):
+                raise ValueError("DoRA needs the whole weight of a layer")
+            plan = {name: style for name, style in _with_adapters(plan, modules).items() if name in modules}
+            check_block_plan(model, plan, degrees.tensor)
+            return ParallelPlans(plan, {}, is_own=True)
+        config = DistributedConfig(tp_size=degrees.tensor, fsdp_size=degrees.shard, ep_size=degrees.expert)
+        tensor_plan, expert_plan = parallel_plans(model, config)
+        known = {*modules, *(name for name, _ in model.named_parameters())}
+        plan = {name: style for name, style in tensor_plan.items() if name in known}  # tied weights appear once
+        return ParallelPlans(_with_adapters(plan, modules), expert_plan)
 
 
 def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
@@ -40,44 +83,46 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
     degrees = mesh.degrees
     if degrees.tensor == degrees.expert == 1:
         return []
-    PARALLEL_PLANS.check()
-    from transformers.distributed.configuration_utils import DistributedConfig
+    plans = find_parallel_plans(model, degrees)
+    if plans.is_own:
+        apply_block_plan(model, plans.tensor, mesh.axis("tensor"))
+        return []
     from transformers.distributed.expert_parallel import apply_expert_parallelism
     from transformers.distributed.tensor_parallel import apply_tensor_parallelism
 
     pretrained: Any = model
-    check_heads(getattr(pretrained, "config", None), degrees.tensor)
-    try:
-        config = DistributedConfig(tp_size=degrees.tensor, fsdp_size=degrees.shard, ep_size=degrees.expert)
-        tensor_plan, expert_plan = parallel_plans(model, config)
+    with _refusing_unsupported(model, degrees):
         if degrees.tensor > 1:
-            known = {name for name, _ in (*model.named_modules(), *model.named_parameters())}
-            plan = {name: style for name, style in tensor_plan.items() if name in known}  # tied weights appear once
             modules = dict(model.named_modules())
-            plan = _with_adapters(plan, modules)
-            shared = {name for name, style in plan.items() if style == SHARED_NORM_STYLE and name in modules}
-            rest = {name: style for name, style in plan.items() if name not in shared}
+            shared = [name for name, style in plans.tensor.items() if style == SHARED_NORM_STYLE and name in modules]
+            rest = {name: style for name, style in plans.tensor.items() if name not in shared}
             apply_tensor_parallelism(model, mesh.axis("tensor"), rest)
             for name in shared:
                 sum_gradients(modules[name], mesh.group("tensor"))
             pretrained.tie_weights()
         if degrees.expert > 1:
-            apply_expert_parallelism(model, mesh.axis("expert"), mesh.axis("tensor"), expert_plan)
-    except (AttributeError, ValueError) as error:
-        raise ConfigError(
-            "The model does not support this tensor-parallel or expert-parallel layout.",
-            field="parallel.tensor" if degrees.tensor > 1 else "parallel.expert",
-            found=f"{type(model).__name__}: {error}",
-            expected="a transformers model with a parallel plan, such as Llama, Mistral or Qwen",
-            next_step="Use parallel.shard instead, which works with any model.",
-        ) from error
-    splits_experts = degrees.expert > 1 or any("experts" in name.split(".") for name in tensor_plan)
+            apply_expert_parallelism(model, mesh.axis("expert"), mesh.axis("tensor"), plans.expert)
+    splits_experts = degrees.expert > 1 or any("experts" in name.split(".") for name in plans.tensor)
     if getattr(model, "ep_plan", None) and not splits_experts and dist.get_rank() == 0:
         print_line(
             "Warning: parallel.tensor does not split this model's experts, so it saves little memory. "
             f"To split them, add --set parallel.expert={degrees.tensor}."
         )
-    return [name for name, style in expert_plan.items() if style == "ep_dispatch_experts"]
+    return [name for name, style in plans.expert.items() if style == "ep_dispatch_experts"]
+
+
+@contextlib.contextmanager
+def _refusing_unsupported(model: nn.Module, degrees: Degrees) -> Iterator[None]:
+    try:
+        yield
+    except (AttributeError, ValueError) as error:
+        raise ConfigError(
+            "The model does not support this tensor-parallel or expert-parallel layout.",
+            field="parallel.tensor" if degrees.tensor > 1 else "parallel.expert",
+            found=f"{type(model).__name__}: {error}",
+            expected="a transformers model with a parallel plan, such as Llama, Mistral, Qwen, GPT-2, BERT or ViT",
+            next_step="Use parallel.shard instead, which works with any model.",
+        ) from error
 
 
 def _with_adapters(plan: dict[str, str], modules: dict[str, Any]) -> dict[str, str]:

@@ -21,12 +21,15 @@ from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import Recipe, load_run_recipe
 from trainingkit.config.rules import Feature
 from trainingkit.config.sections import NO_BALANCE
-from trainingkit.core.errors import ModelError, RunFolderError
+from trainingkit.core.errors import ConfigError, ModelError, RunFolderError
 from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
+from trainingkit.parallel.block_plans import find_block_plan
 from trainingkit.parallel.blocks import count_parameters
+from trainingkit.parallel.section import Degrees
+from trainingkit.parallel.tensor import find_parallel_plans
 from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedStep
 from trainingkit.planner.cluster import Cluster
@@ -207,13 +210,21 @@ def _layout_filter(recipe: Recipe, model: nn.Module) -> Callable[[Layout], bool]
     sync = recipe.sync
     needs_gradients = sync.normalise or sync.adaptive or sync.warmup_steps is not None or sync.replay is not None
     observed = model_features(model)
-    if not getattr(model.config, "base_model_tp_plan", None):
+    if not (getattr(model.config, "base_model_tp_plan", None) or find_block_plan(model)):
         observed.add(Feature.NO_TENSOR_PLAN)  # a plan that covers only the head would not give the predicted gain
+
+    @functools.cache
+    def can_split(tensor: int) -> bool:
+        try:
+            find_parallel_plans(model, Degrees(tensor=tensor))
+        except ConfigError:
+            return False
+        return True
 
     @functools.cache
     def allowed(shard: int, tensor: int, pipeline: int, expert: int, schedule: str) -> bool:
         degrees = {"shard": shard, "tensor": tensor, "pipeline": pipeline, "expert": expert}
-        return allows_layout(recipe, {**degrees, "schedule": schedule}, observed)
+        return allows_layout(recipe, {**degrees, "schedule": schedule}, observed) and can_split(tensor)
 
     def accepts(layout: Layout) -> bool:
         if layout.every > 1 and needs_gradients:
