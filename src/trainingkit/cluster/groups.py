@@ -9,6 +9,9 @@ a group or a store client is being created.
 
 Gloo does not fail a collective whose connection ends while its last message is being transferred, however small that
 is. It stays blocked until its timeout, so collectives are awaited through `GroupSockets.wait` or `interruptible`.
+
+The groups inside a split replica are spared when another replica is lost, because FSDP and pipelines await their
+collectives themselves. A rank cuts them once its own training thread has given up (docs/design/replicas.md).
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ _CREATED: weakref.WeakKeyDictionary[Any, Counter[str]] = weakref.WeakKeyDictiona
 _Socket = tuple[int, int]
 """A file descriptor, and the inode that tells whether its number has been reused."""
 _SOCKETS: weakref.WeakKeyDictionary[dist.ProcessGroup, set[_Socket]] = weakref.WeakKeyDictionary()
+_REPLICA_GROUPS: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
 
 
 class GroupSockets:
@@ -65,12 +69,13 @@ class GroupSockets:
         self.enabled = False
         self._lock = threading.Lock()
         self._recorded: set[_Socket] = set()
+        self._within_replica: set[_Socket] = set()
         self._before: set[_Socket] | None = None
         self._is_cut = False
         self._in_flight: dict[dist.Work, dist.ProcessGroup] = {}
 
     @contextlib.contextmanager
-    def recording(self) -> Iterator[None]:
+    def recording(self, *, within_replica: bool = False) -> Iterator[None]:
         """Record the connections that are opened in this context."""
         if not self.enabled:
             yield
@@ -80,15 +85,23 @@ class GroupSockets:
             yield
         finally:
             with self._lock:
-                self._recorded |= open_sockets() - self._before
+                recorded = self._within_replica if within_replica else self._recorded
+                recorded |= open_sockets() - self._before
                 self._before = None
             if self._is_cut:
                 self.cut()
 
-    def cut(self) -> None:
-        """Shut down all recorded connections, and any new ones until `reset` is called. This is thread-safe."""
+    def cut(self, *, spares_replica: bool = False) -> None:
+        """Shut down the recorded connections, and any new ones until `reset` is called. This is thread-safe.
+
+        Args:
+            spares_replica: Leave the connections of `new_replica_group` open.
+        """
         with self._lock:
             self._is_cut = True
+            if not spares_replica:
+                self._recorded |= self._within_replica
+                self._within_replica.clear()
             opening = open_sockets() - self._before if self._before is not None else set[_Socket]()
             for descriptor, inode in self._recorded | opening:
                 _shut_down_socket(descriptor, inode)
@@ -137,6 +150,7 @@ class GroupSockets:
         with self._lock:
             self.enabled, self._is_cut = enabled, False
             self._recorded.clear()
+            self._within_replica.clear()
             abandoned, self._in_flight = self._in_flight, {}
         if not all(work.is_completed() for work in abandoned):
             in_background(partial(_keep_until_done, abandoned), name="abandoned-collectives")
@@ -179,11 +193,24 @@ def open_default(store: Store, rank: int, ranks: int, timeout_s: float, *, backe
 
 def new_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
     """Create a group of the given ranks, with `timeout_s` per collective. Only its members need to call this."""
+    with naming_group(_name_group(ranks)):
+        return _create_tracked_group(partial(connect_group, ranks, backend=backend), timeout_s)
+
+
+def new_replica_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
+    """Like `new_group`, for ranks of one split replica. The loss of another replica does not interrupt this group."""
+    with naming_group(_name_group(ranks)):
+        group = _create_tracked_group(partial(connect_group, ranks, backend=backend), timeout_s, within_replica=True)
+    _REPLICA_GROUPS.add(group)
+    return group
+
+
+def _name_group(ranks: Sequence[int]) -> str:
+    """Return the name of the next group of these ranks, which is the same on all of them."""
     members = hashlib.sha256(str(sorted(ranks)).encode()).hexdigest()[:16]
     created = _CREATED.setdefault(dist.group.WORLD, Counter())
     created[members] += 1
-    with naming_group(f"{OWN_GROUP_PREFIX}{members}_{created[members]}"):
-        return _create_tracked_group(partial(connect_group, ranks, backend=backend), timeout_s)
+    return f"{OWN_GROUP_PREFIX}{members}_{created[members]}"
 
 
 @contextlib.contextmanager
@@ -227,13 +254,16 @@ def sockets_of(group: dist.ProcessGroup) -> set[_Socket]:
     return _SOCKETS.get(group, set())
 
 
-def abort_collectives(device: torch.device) -> None:
+def abort_collectives(device: torch.device, *, spares_replica: bool = False) -> None:
     """Abort the pending collectives of all NCCL groups, which unblocks the threads that wait for them.
 
     Each group has its own communicator, and a mesh has several groups. Their results are invalid and they become
     unusable. Unlike `dist._abort_process_group`, this leaves them registered, because other threads still use them.
+
+    Args:
+        spares_replica: Skip the groups of `new_replica_group`.
     """
-    backends = nccl_backends(device)
+    backends = nccl_backends(device, skipped=set(_REPLICA_GROUPS) if spares_replica else ())
     with nccl_group_call(backends):  # separate aborts can deadlock each other
         for backend in backends:
             backend.abort()
@@ -280,11 +310,16 @@ def _destroy_group(group: dist.ProcessGroup) -> None:
         dist.destroy_process_group(group)
 
 
-def _create_tracked_group(connect: Callable[..., dist.ProcessGroup], timeout_s: float) -> dist.ProcessGroup:
+def _create_tracked_group(
+    connect: Callable[..., dist.ProcessGroup], timeout_s: float, *, within_replica: bool = False
+) -> dist.ProcessGroup:
     has_other_timeout = bool(_CONNECT_S or _CONNECTED)
-    earlier_sockets = _BATCHES[0].earlier_sockets if _CONNECTED else open_sockets()
+    # The sockets of a batch are recorded already, as ones that every interruption cuts.
+    reuses_backend = bool(_CONNECTED) and not within_replica
+    earlier_sockets = _BATCHES[0].earlier_sockets if reuses_backend else open_sockets()
+    reusing = reusing_gloo_backends(_CONNECTED) if reuses_backend else contextlib.nullcontext()
     try:
-        with GROUP_SOCKETS.recording(), reusing_gloo_backends(_CONNECTED) if _CONNECTED else contextlib.nullcontext():
+        with GROUP_SOCKETS.recording(within_replica=within_replica), reusing:
             connect_s = connect_timeout_s(min([timeout_s, *_CONNECT_S]), timeout_s)
             # A connection that was opened later would not be recorded, so `cut` could not end its collectives.
             group = connect(timeout_s=connect_s, eager=GROUP_SOCKETS.enabled)

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     import asyncio
 
     from torch.distributed import ProcessGroup
-    from torch.distributed.device_mesh import DeviceMesh
 
     from trainingkit.compat.distributed import Store, TCPStore
 
@@ -278,27 +277,6 @@ def connect_group(ranks: Sequence[int], *, backend: str, timeout_s: float, eager
         assert isinstance(group, dist.ProcessGroup)
         new_groups.append(group)
     return group
-
-
-def connect_mesh(
-    device_type: str, sizes: tuple[int, ...], axes: tuple[str, ...], *, timeout_s: float, backends: Any = None
-) -> DeviceMesh:
-    """Create a device mesh over all ranks, with one process group per axis. All ranks must call this.
-
-    Args:
-        backends: A dictionary with the backend of each axis, if they differ from the default group's.
-    """
-    from torch.distributed.device_mesh import init_device_mesh
-
-    from trainingkit.compat.distributed import default_store, master_address, set_group_timeout
-
-    use_tunnel()
-    with reachable_interface(master_address(default_store())), _connecting(sizes, eager=False) as new_groups:
-        mesh = init_device_mesh(device_type, sizes, mesh_dim_names=axes, backend_override=backends)
-        new_groups.extend(mesh.get_all_groups())
-        for group in new_groups:
-            set_group_timeout(group, timeout_s)
-    return mesh
 
 
 def connect_detached_group(store: Store, rank: int, ranks: int, *, connect_s: float, timeout_s: float) -> ProcessGroup:

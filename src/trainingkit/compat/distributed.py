@@ -9,7 +9,7 @@ import contextlib
 import datetime
 import functools
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -63,6 +63,28 @@ def forget_meshes() -> None:
     if dispatcher is not None:
         dispatcher.sharding_propagator.propagate_op_sharding.cache_clear()
     getattr(torch._C, "_clear_DTensor_sharding_propagator_cache", lambda: None)()
+
+
+def bind_mesh(mesh: DeviceMesh, groups: Mapping[str, ProcessGroup], ranks: Sequence[int]) -> None:
+    """Make a mesh and its submeshes use these groups, whose members now have these global ranks.
+
+    A mesh looks its groups up by name at each use, and submeshes copy the names. Each group is therefore registered
+    under a second name, which stays the same when the group is replaced.
+
+    Args:
+        groups: The group of each dimension, by that name.
+    """
+    from torch._C._distributed_c10d import _register_process_group, _unregister_process_group
+
+    for name, group in groups.items():
+        alias: Any = name
+        _unregister_process_group(alias)
+        _register_process_group(alias, group)
+    attributes = vars(mesh)
+    attributes["_dim_group_names"] = list(groups)
+    attributes["_pg_registry"] = dict(groups)
+    if "_rank_map" in attributes:  # Submeshes share this tensor. It is new in PyTorch 2.10.
+        attributes["_rank_map"].copy_(torch.tensor(ranks, device="cpu"))
 
 
 def root_mesh(mesh: DeviceMesh) -> DeviceMesh:
@@ -270,12 +292,12 @@ def reusing_gloo_backends(connected: list[Any]) -> Iterator[None]:
         names["ProcessGroupGloo"] = original
 
 
-def nccl_backends(device: torch.device) -> list[Any]:
-    """Return the NCCL backends of all process groups in this process, newest first."""
+def nccl_backends(device: torch.device, skipped: Container[ProcessGroup] = ()) -> list[Any]:
+    """Return the NCCL backends of this process's groups, except for the `skipped` ones, newest first."""
     from torch.distributed.distributed_c10d import _world
 
     groups = [group for group, config in list(_world.pg_backend_config.items()) if "nccl" in config]
-    return [group._get_backend(device) for group in reversed(groups)]
+    return [group._get_backend(device) for group in reversed(groups) if group not in skipped]
 
 
 @contextlib.contextmanager

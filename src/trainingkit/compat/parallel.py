@@ -151,6 +151,33 @@ def adopt_replaced_shards(module: nn.Module) -> None:
                 entry.reset_sharded_param()
 
 
+def reconnect_fsdp(model: nn.Module) -> bool:
+    """Make FSDP use its meshes' current process groups, and discard the state of an interrupted pass.
+
+    Returns:
+        False if a pass was interrupted and this PyTorch cannot recover from that, as before 2.13.
+    """
+    from torch.distributed.fsdp import FSDPModule
+
+    groups = _list_parameter_groups(model)
+    for group in groups:
+        for info in (group.mesh_info, group.post_forward_mesh_info):
+            if info is not None:
+                info.shard_process_group = info.mesh.get_group(info.shard_mesh_dim)
+        for entry in group.fsdp_params:
+            entry.unsharded_accumulated_grad = None
+            if hasattr(entry, "_unsharded_param"):
+                entry._unsharded_param.grad = None
+    modules: list[Any] = [module for module in model.modules() if isinstance(module, FSDPModule)]
+    if not hasattr(FSDPModule, "reset_iter_state"):
+        states = [module._get_fsdp_state() for module in modules]
+        return all(each._training_state.name == "IDLE" for each in (*states, *groups))
+    for module in modules:
+        if module._get_fsdp_state()._is_root:
+            module.reset_iter_state()
+    return True
+
+
 def _list_parameter_groups(model: nn.Module) -> list[Any]:
     from torch.distributed.fsdp import FSDPModule
 

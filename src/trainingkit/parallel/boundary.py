@@ -91,7 +91,7 @@ class StageLink:
     def __init__(self, kind: str, mesh: Mesh) -> None:
         self.kind = kind
         self.uses_gloo = mesh.uses_gloo("pipeline")
-        self.group = mesh.group("pipeline")
+        self._mesh = mesh
         self.format = MessageFormat(boundary_codec(kind, self.group), kind.endswith(ROTATED))
         self._is_slow = kind != UNCOMPRESSED and mesh.spans_hosts("pipeline")
         # Four bits would distort the validation loss.
@@ -99,6 +99,11 @@ class StageLink:
         self._eval_format = self.format if evaluated == kind else MessageFormat(boundary_codec(evaluated, self.group))
         self._sends: dict[int, collections.deque[Any]] = collections.defaultdict(collections.deque)
         self._sent_bytes = 0
+
+    @property
+    def group(self) -> dist.ProcessGroup:
+        """The current process group of the pipeline."""
+        return self._mesh.group("pipeline")
 
     def count(self, sent_bytes: int) -> None:
         """Add to the bytes that this rank has sent to other stages in training."""

@@ -2,29 +2,42 @@
 
 from __future__ import annotations
 
-from typing import Any
+import dataclasses
+import itertools
+import math
+from collections.abc import Mapping, Sequence
 
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from trainingkit.cluster.backends import GLOO, backends_in_use
-from trainingkit.cluster.groups import new_group
-from trainingkit.cluster.network import connect_mesh
-from trainingkit.compat.distributed import forget_meshes
+from trainingkit.cluster.groups import new_group, new_replica_group
+from trainingkit.compat.distributed import bind_mesh, forget_meshes
 from trainingkit.compat.versions import MODEL_PARALLELISM
 from trainingkit.parallel.section import AXES, Degrees
 
-EXPERT_AXES = ("replicate", "pipeline", "expert_shard", "expert")
+REPLICATE = "replicate"
+REPLICA_AXES = AXES[1:]
+"""The axes inside one replica."""
+EXPERT_AXES = ("pipeline", "expert_shard", "expert")
+"""Another view of the same ranks, for the layers that have experts."""
+_MESH_NUMBERS = itertools.count()
 
 
 class Mesh:
-    """A `DeviceMesh` with the axes in `degrees.AXES`. Every rank must construct it.
+    """The ranks of all replicas, along the axes in `section.AXES`. Every rank must construct it.
+
+    PyTorch's `DeviceMesh` covers only this rank's replica, so that DTensors stay valid when other replicas leave or
+    join. All process groups are replaced then, so objects that outlive a change must ask for a group at each use.
 
     Args:
         degrees: The axis sizes, whose product is the world size.
         device_type: "cpu" or "cuda".
         timeout_s: The timeout for collectives.
+
+    Attributes:
+        devices: The `DeviceMesh` of this replica.
 
     Raises:
         ConfigError: If the job's hosts cannot form this mesh (see `cluster.backends`).
@@ -34,35 +47,67 @@ class Mesh:
         MODEL_PARALLELISM.check()
         forget_meshes()
         self.degrees = degrees
+        self._device_type = device_type
         self._timeout_s = timeout_s
-        self._axes: dict[str, DeviceMesh] = {}
+        self._name = f"trainingkit_mesh{next(_MESH_NUMBERS)}"
         self._backend = "nccl" if device_type == "cuda" else "gloo"
-        sizes = tuple(getattr(degrees, axis) for axis in AXES)
-        self.devices = self._expert_mesh = self._connect(device_type, sizes, AXES)
+        self._groups: dict[str, dist.ProcessGroup] = {}
+        self._host_groups: dict[str, dist.ProcessGroup] = {}
+        self._stage_groups: dict[tuple[int, ...], dist.ProcessGroup] = {}
+        self._replica_group: dist.ProcessGroup | None = None
+        self._rank = dist.get_rank()
+        self._connect_axes()
+        self.devices = self._new_device_mesh(REPLICA_AXES)
+        self._device_meshes = [self.devices]
+        self._axes = {axis: self.devices[axis] for axis in REPLICA_AXES}
         if degrees.expert > 1:
-            expert_shards = degrees.shard * degrees.tensor // degrees.expert
-            sizes = (degrees.replicate, degrees.pipeline, expert_shards, degrees.expert)
-            self._expert_mesh = self._connect(device_type, sizes, EXPERT_AXES)
-        gpu_axes = [axis for axis in AXES if device_type == "cuda" and getattr(degrees, axis) > 1]
-        self._host_groups = {axis: new_group(self._ranks_along(axis), timeout_s) for axis in gpu_axes}
+            experts = self._new_device_mesh(EXPERT_AXES)
+            self._device_meshes.append(experts)
+            self._axes |= {axis: experts[axis] for axis in EXPERT_AXES[1:]}
+
+    @property
+    def replica_ranks(self) -> int:
+        """The number of ranks in one replica."""
+        return self.degrees.ranks // self.degrees.replicate
+
+    @property
+    def position(self) -> int:
+        """This rank's index in its replica. Ranks at the same position hold the same shards."""
+        return self._rank % self.replica_ranks
+
+    def reconnect(self) -> None:
+        """Create all groups again, in a new default group with any number of replicas. Every rank must call this."""
+        assert dist.get_rank() % self.replica_ranks == self.position
+        self.degrees = dataclasses.replace(self.degrees, replicate=dist.get_world_size() // self.replica_ranks)
+        self._rank = dist.get_rank()
+        self._replica_group = None
+        self._connect_axes()
+        for device_mesh in self._device_meshes:
+            self._bind(device_mesh)
+        for positions in list(self._stage_groups):
+            self.new_stage_group(positions)
 
     def axis(self, name: str) -> DeviceMesh:
-        """Return the one-dimensional submesh along an axis that contains this rank."""
-        if name not in self._axes:  # Slicing a mesh takes a millisecond, and a step needs several axes.
-            self._axes[name] = (self._expert_mesh if name in ("expert", "expert_shard") else self.devices)[name]
+        """Return the one-dimensional submesh that contains this rank, along an axis inside the replica."""
         return self._axes[name]
 
     def group(self, axis: str) -> dist.ProcessGroup:
         """Return this rank's process group along an axis."""
-        return self.axis(axis).get_group()
+        return self._groups[axis]
 
     def host_group(self, axis: str) -> dist.ProcessGroup:
         """Return a group along an axis for CPU tensors, whose collectives do not wait for the GPU."""
         return self._host_groups[axis] if axis in self._host_groups else self.group(axis)
 
+    def replica_group(self) -> dist.ProcessGroup:
+        """Return a group of all ranks of this replica, for CPU tensors. They must make their first call together."""
+        if self._replica_group is None:
+            self._replica_group = new_replica_group(self._ranks_along(*REPLICA_AXES), self._timeout_s)
+        return self._replica_group
+
     def uses_gloo(self, axis: str) -> bool:
         """Return whether Gloo carries the model's tensors along an axis. It cannot `send` or `recv` those of a GPU."""
-        return f"{self.devices.device_type}:{GLOO}" in dist.get_backend_config(self.group(axis))
+        return f"{self._device_type}:{GLOO}" in dist.get_backend_config(self.group(axis))
 
     def spans_hosts(self, axis: str) -> bool:
         """Return whether this rank has a peer on another host along an axis."""
@@ -71,7 +116,8 @@ class Mesh:
 
     def coordinate(self, axis: str) -> int:
         """Return this rank's index along an axis."""
-        return self.axis(axis).get_local_rank()
+        sizes = self._sizes(axis)
+        return self._rank // _stride(sizes, axis) % sizes[axis]
 
     def coordinates(self) -> dict[str, int]:
         """Return this rank's index along each axis in use."""
@@ -101,8 +147,15 @@ class Mesh:
         """Create a group of the ranks at these pipeline positions, which must all call this. Others get None."""
         if self.coordinate("pipeline") not in positions:
             return None
-        ranks, backend = self._ranks_along("pipeline"), GLOO if self.uses_gloo("pipeline") else self._backend
-        return new_group([ranks[position] for position in positions], self._timeout_s, backend=backend)
+        pipeline = self._ranks_along("pipeline")
+        ranks = [pipeline[position] for position in positions]
+        backend = GLOO if self.uses_gloo("pipeline") else self._backend
+        self._stage_groups[positions] = new_replica_group(ranks, self._timeout_s, backend=backend)
+        return self._stage_groups[positions]
+
+    def stage_group(self, positions: tuple[int, ...]) -> dist.ProcessGroup:
+        """Return the current group of these pipeline positions, for which `new_stage_group` has been called."""
+        return self._stage_groups[positions]
 
     def sum_over(self, value: torch.Tensor, *axes: str) -> torch.Tensor:
         """Sum a tensor in place over the ranks along these axes, and return it."""
@@ -115,13 +168,57 @@ class Mesh:
         """Sum a Python number over the ranks along these axes."""
         return float(self.sum_over(torch.tensor(value, dtype=torch.float64, device="cpu"), *axes))
 
-    def _connect(self, device_type: str, sizes: tuple[int, ...], axes: tuple[str, ...]) -> DeviceMesh:
+    def _connect_axes(self) -> None:
+        """Create this rank's group along each axis. Only a group's own ranks take part in creating it."""
+        backends = self._choose_backends(self._sizes())
+        if self.degrees.expert > 1:
+            backends = self._choose_backends(self._sizes("expert")) | backends
+        self._host_groups = {}
+        for axis, backend in backends.items():
+            create = new_group if axis == REPLICATE else new_replica_group
+            ranks = self._ranks_along(axis)
+            self._groups[axis] = create(ranks, self._timeout_s, backend=backend)
+            if self._device_type == "cuda" and axis in AXES and len(ranks) > 1:
+                self._host_groups[axis] = create(ranks, self._timeout_s)
+
+    def _choose_backends(self, sizes: Mapping[str, int]) -> dict[str, str]:
         job = backends_in_use()
-        backends = None if job is None else job.of_mesh(dict(zip(axes, sizes, strict=True)))
-        return connect_mesh(device_type, sizes, axes, timeout_s=self._timeout_s, backends=backends)
+        backends = None if job is None else job.of_mesh(sizes)
+        return backends or dict.fromkeys(sizes, str(dist.get_backend()))
+
+    def _new_device_mesh(self, axes: Sequence[str]) -> DeviceMesh:
+        sizes = self._sizes(*axes)
+        ranks = torch.tensor(self._ranks_along(*REPLICA_AXES), device="cpu").view([sizes[axis] for axis in axes])
+        groups = [self._groups[axis] for axis in axes]
+        device_mesh = DeviceMesh.from_group(groups, self._device_type, ranks, mesh_dim_names=tuple(axes))
+        self._bind(device_mesh)
+        return device_mesh
+
+    def _bind(self, device_mesh: DeviceMesh) -> None:
+        groups = {f"{self._name}_{axis}": self._groups[axis] for axis in device_mesh.mesh_dim_names or ()}
+        bind_mesh(device_mesh, groups, self._ranks_along(*REPLICA_AXES))
+
+    def _sizes(self, *axes: str) -> dict[str, int]:
+        """Return the size of each axis, outermost first, in the view of the ranks that has these axes."""
+        degrees = self.degrees
+        if set(axes) <= set(AXES):
+            return {axis: getattr(degrees, axis) for axis in AXES}
+        expert_shards = degrees.shard * degrees.tensor // degrees.expert
+        sizes = (degrees.replicate, degrees.pipeline, expert_shards, degrees.expert)
+        return dict(zip((REPLICATE, *EXPERT_AXES), sizes, strict=True))
 
     def _ranks_along(self, *axes: str) -> list[int]:
         """Return the ranks whose position differs from this rank's only along these axes."""
-        ranks: Any = self.devices.mesh
-        index = [slice(None) if axis in axes else self.coordinate(axis) for axis in AXES]
-        return ranks[tuple(index)].flatten().tolist()
+        sizes = self._sizes(*axes)
+        ranks = [self._rank]
+        for axis in axes:
+            stride = _stride(sizes, axis)
+            offsets = [stride * (index - self.coordinate(axis)) for index in range(sizes[axis])]
+            ranks = [rank + offset for rank in ranks for offset in offsets]
+        return sorted(ranks)
+
+
+def _stride(sizes: Mapping[str, int], axis: str) -> int:
+    """Return the difference between the ranks of two neighbors along an axis."""
+    inner = list(sizes.values())[list(sizes).index(axis) + 1 :]
+    return math.prod(inner)

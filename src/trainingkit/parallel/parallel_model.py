@@ -15,6 +15,8 @@ from torch.distributed.tensor import DTensor
 
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.codec import Codec
+from trainingkit.compat.parallel import reconnect_fsdp
+from trainingkit.core.errors import ClusterError
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import to_device
 from trainingkit.models.deferred import materialize
@@ -41,7 +43,7 @@ class ParallelModel:
         shards: This rank's parameter shards, for the optimizer.
         mesh: The device mesh.
         holder_counts: For each parameter, how many ranks of one replica hold the same shard.
-        tied_groups: For each parameter that several stages share, the process group of those stages.
+        tied_stages: For each parameter that several stages share, their positions in the pipeline.
         summary: A description of the full model, for the report.
         stages: The assignment of blocks to stages, or None without a pipeline.
         replicated: The members of `shards` that FSDP ignores, although the mesh has a shard axis.
@@ -51,7 +53,7 @@ class ParallelModel:
     shards: LocalShards
     mesh: Mesh
     holder_counts: Mapping[str, int]
-    tied_groups: Mapping[str, dist.ProcessGroup]
+    tied_stages: Mapping[str, tuple[int, ...]]
     summary: dict[str, Any]
     stages: StagePartition | None = None
     replicated: tuple[nn.Parameter, ...] = ()
@@ -60,6 +62,29 @@ class ParallelModel:
     def device(self) -> torch.device:
         """The device that holds this rank's shards."""
         return next(self.shards.parameters()).device
+
+    @property
+    def tied_groups(self) -> dict[str, dist.ProcessGroup]:
+        """For each parameter that several stages share, the current process group of those stages."""
+        return {name: self.mesh.stage_group(positions) for name, positions in self.tied_stages.items()}
+
+    def reconnect(self) -> None:
+        """Continue in a new default process group, whose other replicas may differ. Every rank must call this.
+
+        Raises:
+            ClusterError: If this PyTorch cannot recover from the pass that the change has interrupted.
+        """
+        self.mesh.reconnect()
+        if isinstance(self.module, Pipeline):
+            self.module.forget_schedules()
+        if not reconnect_fsdp(self.module):
+            raise ClusterError(
+                "FSDP cannot continue after the pass that a lost worker has interrupted.",
+                found=f"PyTorch {torch.__version__}",
+                expected="PyTorch 2.13 or later",
+                next_step="Continue with `trainingkit resume`.",
+            )
+        self.shards.refresh_views()
 
     def all_agree(self, condition: bool) -> bool:
         """Return whether `condition` is true on all ranks of this replica. All of them must call this."""
@@ -163,13 +188,13 @@ def shard_model(
         for path, module in model.named_modules()
         if any(name in persistent for name, _ in module.named_buffers(prefix=path, recurse=False))
     }
-    tied_groups, stage_counts = _find_tied_parameters(parameters, mesh)
+    tied_stages, stage_counts = _find_tied_parameters(parameters, mesh)
     holders = {name: stage_counts[name] * _count_shard_holders(each, mesh) for name, each in parameters.items()}
     shards = LocalShards(parameters, {}, split.embedding_and_head, buffer_owners=owners, replicated=ignored)
-    for name in tied_groups:
+    for name in tied_stages:
         mark_tied(shards.get_parameter(name))
     replicated = tuple(shard for shard, parameter in shards.pairs() if parameter in ignored)
-    return ParallelModel(split.module, shards, mesh, holders, tied_groups, split.summary, split.stages, replicated)
+    return ParallelModel(split.module, shards, mesh, holders, tied_stages, split.summary, split.stages, replicated)
 
 
 def parallelize(model: nn.Module, mesh: Mesh, **options: Any) -> ParallelModel:
@@ -183,18 +208,17 @@ def _sum_of_squares(gradient: torch.Tensor) -> torch.Tensor:
     return gradient.to(torch.float64, copy=True).square_().sum()
 
 
-def _find_tied_parameters(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[str, dist.ProcessGroup], dict[str, int]]:
-    """Return the process group of each shared parameter, and the number of stages that hold each parameter."""
+def _find_tied_parameters(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[str, tuple[int, ...]], dict[str, int]]:
+    """Connect the stages that share a parameter. Return their positions, and the number of stages per parameter."""
     names = list(parameters)
     if mesh.degrees.pipeline == 1:
         return {}, dict.fromkeys(names, 1)
     names_by_stage = [set(stage_names) for stage_names in all_gather_json(names, mesh.group("pipeline"))]
     positions = {name: tuple(i for i, on_stage in enumerate(names_by_stage) if name in on_stage) for name in names}
-    groups: dict[tuple[int, ...], Any] = {
-        shared: mesh.new_stage_group(shared) for shared in sorted(set(positions.values())) if len(shared) > 1
-    }
-    tied_groups = {name: group for name, shared in positions.items() if (group := groups.get(shared)) is not None}
-    return tied_groups, {name: len(shared) for name, shared in positions.items()}
+    tied_stages = {name: shared for name, shared in positions.items() if len(shared) > 1}
+    for shared in sorted(set(tied_stages.values())):
+        mesh.new_stage_group(shared)
+    return tied_stages, {name: len(shared) for name, shared in positions.items()}
 
 
 def _count_shard_holders(parameter: torch.Tensor, mesh: Mesh) -> int:

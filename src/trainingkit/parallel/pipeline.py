@@ -139,8 +139,6 @@ class Pipeline(nn.Module):
         self._stage_count = stages
         self._spec = spec
         self._mesh = mesh
-        self._group = mesh.group("pipeline")
-        self._host_group = mesh.host_group("pipeline")
         self._micro_batches = micro_batches
         self._weighting = weighting
         self._hidden = frozenset(hidden)
@@ -189,6 +187,12 @@ class Pipeline(nn.Module):
         named = (each for stage in self._local_stages.values() for each in stage.model.named_parameters())
         return [parameter for name, parameter in named if name in self._hidden]
 
+    def forget_schedules(self) -> None:
+        """Discard PyTorch's schedules and stages, which keep a process group. All ranks of a replica must call this."""
+        self._schedules.clear()
+        self._losses = None
+        self._tokens = 0, 0
+
     def take_token_counts(self) -> tuple[int, int]:
         """Return the tokens that training has computed since the last call, and the real tokens of its samples."""
         tokens, self._tokens = self._tokens, (0, 0)
@@ -235,7 +239,7 @@ class Pipeline(nn.Module):
             divided = divider.divide(batch, next(iter(self._local_stages.values())).model, self._schedulable)
         losses = self._losses = MicroBatchLosses(self._weighting, batch, divided, scale)
         seed = torch.randint(SEED_RANGE, (), device="cpu")
-        dist.broadcast(seed, group_src=0, group=self._host_group)
+        dist.broadcast(seed, group_src=0, group=self._mesh.host_group("pipeline"))
         for stage in self._local_stages.values():
             stage.begin(int(seed), device.type, dtype)
         schedule, stages = self._schedule(divided, dtype)
@@ -246,7 +250,8 @@ class Pipeline(nn.Module):
         computed, real = divided.count_tokens()
         self._tokens = self._tokens[0] + computed, self._tokens[1] + real
         totals = torch.tensor(losses.totals(), dtype=torch.float64, device="cpu")
-        dist.broadcast(totals, group_src=self._rank_of(self._stage_count - 1), group=self._host_group)
+        last_rank = self._rank_of(self._stage_count - 1)
+        dist.broadcast(totals, group_src=last_rank, group=self._mesh.host_group("pipeline"))
         loss, self.weight_ratio = totals.tolist()
         return loss / self.weight_ratio if self.weight_ratio else 0.0
 
@@ -306,7 +311,7 @@ class Pipeline(nn.Module):
         return output if self._stage_count - 1 in self._local_stages else None
 
     def _rank_of(self, stage: int) -> int:
-        ranks = dist.get_world_size(self._group)
+        ranks = self._mesh.degrees.pipeline
         return next(rank for rank in range(ranks) if stage in self._spec.stages_of(rank, ranks))
 
 

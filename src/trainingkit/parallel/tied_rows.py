@@ -48,7 +48,8 @@ class TiedRows:
     """
 
     def __init__(self, model: Any, mesh: Mesh) -> None:
-        self._group, self._is_owner = mesh.host_group("pipeline"), mesh.coordinate("pipeline") > 0
+        self._mesh = mesh
+        self._is_owner = mesh.coordinate("pipeline") > 0
         self._peer = 0 if self._is_owner else mesh.degrees.pipeline - 1
         self._layer = model.get_output_embeddings() if self._is_owner else model.get_input_embeddings()
         self._padding = model.get_input_embeddings().padding_idx
@@ -62,6 +63,10 @@ class TiedRows:
             self._restore_meta_weight()
             self._layer.register_forward_pre_hook(self._use_borrowed_rows)
             self._layer.register_forward_hook(self._restore_meta_weight, always_call=True)
+
+    @property
+    def _group(self) -> dist.ProcessGroup:
+        return self._mesh.host_group("pipeline")
 
     @contextlib.contextmanager
     def exchange(self, input_ids: Tensor, count: Callable[[int], None]) -> Iterator[None]:

@@ -13,6 +13,7 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
 
 from trainingkit.cluster import groups, network
 from trainingkit.cluster.network import Address
@@ -38,7 +39,7 @@ def run_collectives(rank: int, hub_ip: str) -> dict[str, object]:
     assert master_address(store) == hub_ip
     world = groups.open_default(store, rank, 3, DEADLINE_S, backend="gloo")
     own_group = dist.new_group([1, 2])  # as a script would, between the two hosts that only dial out
-    mesh = network.connect_mesh("cpu", (3,), ("replicate",), timeout_s=DEADLINE_S)
+    mesh = init_device_mesh("cpu", (3,))
     detached = network.connect_detached_group(PrefixStore("d", store), rank, 3, connect_s=60, timeout_s=DEADLINE_S)
     sums = [torch.tensor([10.0**rank]) for _ in range(4)]
     dist.all_reduce(sums[0], group=world)
