@@ -17,6 +17,7 @@ from trainingkit.core.units import format_bytes
 from trainingkit.launch import checks
 from trainingkit.trainer.memory import check, launch_estimate
 from trainingkit.trainer.setup import auto_parallel
+from trainingkit.trainer.setup.layout_choice import choose_layout
 
 GB = 10**9
 WIDE = {"hidden_size": 8192, "intermediate_size": 32768, "head_dim": 2048}
@@ -152,14 +153,14 @@ def test_ample_memory_skips_the_estimate(settings, machine, tmp_path, monkeypatc
 
 def test_auto_layout_prefers_a_pipeline_to_sharding_over_a_slow_link(settings):
     gpus = [auto_parallel.RankGpu(host, "NVIDIA GeForce RTX 4090", 24 << 30) for host in "ab"]
-    cluster = auto_parallel.describe_cluster(gpus, [PairLink(0, 1, 0.02, 100e6)])
-    chosen, _ = auto_parallel._plan_layout(load_recipe("finetune", [*settings, "lora.rank=0"]), cluster, 24 << 30, 2)
-    assert chosen["parallel"]["pipeline"] == 2
+    hardware = auto_parallel.describe_gpus(gpus, [PairLink(0, 1, 0.02, 100e6)])
+    recipe = load_recipe("finetune", [*settings, "lora.rank=0"])
+    assert choose_layout(recipe, hardware).apply(recipe).parallel.pipeline == 2
 
 
 @pytest.mark.parametrize("gib", [5, 11, 16])
 def test_the_automatic_layout_does_not_shard_a_frozen_base_over_a_slow_link(settings, gib):
     gpus = [auto_parallel.RankGpu(host, "NVIDIA GeForce RTX 4090", gib << 30) for host in "ab"]
-    cluster = auto_parallel.describe_cluster(gpus, [PairLink(0, 1, 0.02, 100e6)])
-    chosen, reason = auto_parallel._plan_layout(load_recipe("finetune", settings), cluster, gib << 30, 2)
-    assert not load_recipe("finetune", settings).parallel.model_copy(update=chosen.get("parallel", {})).spreads, reason
+    recipe = load_recipe("finetune", settings)
+    choice = choose_layout(recipe, auto_parallel.describe_gpus(gpus, [PairLink(0, 1, 0.02, 100e6)]))
+    assert not choice.apply(recipe).parallel.spreads, choice.reason

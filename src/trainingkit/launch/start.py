@@ -16,6 +16,7 @@ from pathlib import Path
 
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.config.changed_settings import SettingChange, resumed_recipe
+from trainingkit.config.chosen_layout import chosen_settings
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.pretrain import without_pretrain
@@ -54,7 +55,7 @@ from trainingkit.launch.extension import repeated_overrides, restore_tokenizer, 
 from trainingkit.launch.hosts.continuation import RUNS, describe_origin, started_run
 from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import HostOptions, HostRecord
-from trainingkit.launch.hosts.layout import check_with_layout, chosen_settings
+from trainingkit.launch.hosts.layout import check_with_layout, record_layout
 from trainingkit.launch.hosts.roles import coordinate_run
 from trainingkit.launch.workers.fork_server import preload_workers, stop_fork_server
 from trainingkit.launch.workers.policy import GroupPolicy
@@ -218,7 +219,7 @@ def _check_and_run(
             recipe = layout.apply(recipe)
             show_warnings(info)
             download_weights(recipe, hosts=1)
-            layout.record(run)
+            record_layout(layout, run)
         return _start_training(recipe, run, hosts, conclude, resuming=resuming)
 
 

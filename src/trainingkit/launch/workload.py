@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from trainingkit.config.chosen_layout import with_chosen_layout
 from trainingkit.config.recipe import KitConfig, Recipe, resolved_text, save_recipe
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
@@ -65,6 +66,10 @@ class Workload(abc.ABC):
     def describe(self, offer: Offer) -> Offer:
         """Return `offer` with what another host needs to train the same job."""
 
+    def update_offer(self, offer: Offer, run: RunFolder) -> Offer:
+        """Return a result of `describe` with what the workers have chosen since, for a host that joins late."""
+        return offer
+
     @abc.abstractmethod
     def serve(self, invite: InviteOptions | None, ip: str, stack: contextlib.ExitStack) -> SharedData | None:
         """Serve the files that `invite` shares, or without it those that were received, until `stack` closes."""
@@ -117,6 +122,12 @@ class RecipeWorkload(Workload):
     def describe(self, offer: Offer) -> Offer:
         """Return `offer` with the recipe."""
         return replace(offer, recipe=shared_table(self.recipe))
+
+    def update_offer(self, offer: Offer, run: RunFolder) -> Offer:
+        """Return `offer` with the chosen layout. The workers store it before they report themselves as members."""
+        if not self.recipe.parallel.auto:
+            return offer
+        return replace(offer, recipe=shared_table(with_chosen_layout(self.recipe, run)))
 
     def serve(self, invite: InviteOptions | None, ip: str, stack: contextlib.ExitStack) -> SharedData | None:
         """Serve the data and the model."""

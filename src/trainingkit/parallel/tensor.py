@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
 
 from trainingkit.compat.transformers import parallel_plans
 from trainingkit.compat.versions import PARALLEL_PLANS
@@ -98,7 +99,7 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
             rest = {name: style for name, style in plans.tensor.items() if name not in shared}
             apply_tensor_parallelism(model, mesh.axis("tensor"), rest)
             for name in shared:
-                sum_gradients(modules[name], mesh.group("tensor"))
+                sum_gradients(modules[name], mesh.axis("tensor"))
             pretrained.tie_weights()
         if degrees.expert > 1:
             apply_expert_parallelism(model, mesh.axis("expert"), mesh.axis("tensor"), plans.expert)
@@ -147,7 +148,7 @@ def _with_adapters(plan: dict[str, str], modules: dict[str, Any]) -> dict[str, s
     return extended
 
 
-def sum_gradients(module: nn.Module, group: dist.ProcessGroup) -> None:
+def sum_gradients(module: nn.Module, mesh: DeviceMesh) -> None:
     """All-reduce each new gradient of a module's parameters before it is accumulated.
 
     transformers all-reduces the accumulated gradient instead, which counts earlier micro-batches repeatedly.
@@ -156,7 +157,7 @@ def sum_gradients(module: nn.Module, group: dist.ProcessGroup) -> None:
 
     def all_reduce(gradient: torch.Tensor) -> torch.Tensor:
         total = gradient.clone()
-        dist.all_reduce(total, group=group)
+        dist.all_reduce(total, group=mesh.get_group())  # An elastic run replaces its groups.
         return total
 
     def hook_new_parameters(_module: nn.Module, _args: Any) -> None:

@@ -52,7 +52,7 @@ from trainingkit.trainer.loss import call_model
 from trainingkit.trainer.memory.budget import before_large_gradients, begin_loading
 from trainingkit.trainer.session.agreement import agree_on_init, check_ranks_agree, inputs_fingerprint
 from trainingkit.trainer.session.session import Session, make_tuner, open_session, summarize_tuning
-from trainingkit.trainer.setup.auto_parallel import choose_layout
+from trainingkit.trainer.setup.auto_parallel import resolve_layout
 from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.setup.global_batch import ModelCosts, describe_global_batch, make_global_loader
 from trainingkit.trainer.setup.open_data import open_data, save_preprocessing, with_saved_tokens
@@ -167,13 +167,11 @@ class Trainer:
         Args:
             capture, joins: See `fit`.
             stop: See `Kit`.
-            session: An open session to train in, instead of a new one.
+            session: An open session to train in, instead of a new one. Its mesh replaces an automatic layout.
         """
-        session = session or open_session(self.recipe, run=self._run, capture=capture, joins=joins, place=self._place)
+        session = session or self._open_session(capture=capture, joins=joins)
         begin_loading(self.recipe, session.device)
         try:
-            if self.recipe.parallel.auto:
-                self.recipe, session = choose_layout(self.recipe, session)
             kit, corpus = self._build(session, stop, [*callbacks, *self._callbacks])
         except BaseException as error:
             outcome.write_setup_failure(session.run, session.rank, error)
@@ -207,6 +205,13 @@ class Trainer:
         make_sync(model, recipe.optimizer_section().build(model), session, recipe, group=session.group)
         session.close()
         return list(tuner.winners.values())
+
+    def _open_session(self, *, capture: bool, joins: bool) -> Session:
+        notes: tuple[tuple[str, str], ...] = ()
+        if self.recipe.parallel.auto and self._place is None:
+            self.recipe, self._run, notes = resolve_layout(self.recipe, self._run, capture=capture, joins=joins)
+        session = open_session(self.recipe, run=self._run, capture=capture, joins=joins, place=self._place)
+        return dataclasses.replace(session, notes=(*session.notes, *notes))
 
     def _build(self, session: Session, stop: StopRequest | None, callbacks: list[Callback]) -> tuple[Kit, Corpus]:
         recipe = self.recipe

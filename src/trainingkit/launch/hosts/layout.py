@@ -1,75 +1,39 @@
-"""Choose the parallel layout of a new run if some worker lacks the memory for a full replica.
+"""Measure the hosts and agree on a layout for a new run, if some worker lacks the memory for a full replica.
 
-The launchers decide before they start any worker, so replicas stay elastic, and the stored recipe names the layout. A
-host whose check finds too little memory postpones the rest of the check and its download until the hosts have met.
-Nothing is measured unless a host has done so. A host that can split a frozen base over its own GPUs decides that alone.
+The launchers ask `choose_layout` before they start any worker, so the stored recipe names the layout. A host whose
+check finds too little memory postpones the rest of the check and its download until the hosts have met. Nothing is
+measured unless a host has done so. A host that can split a frozen base over its own GPUs decides that alone.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import asdict, dataclass, replace
+from typing import NamedTuple
 
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.cluster.probe.tcp import measure_download
+from trainingkit.config.chosen_layout import LAYOUT_CHOICE
 from trainingkit.config.recipe import Recipe
-from trainingkit.core import decisions, toml
+from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.launch.checks import check_host, check_start, download_weights, has_snapshots
 from trainingkit.launch.hosts.host_group import GATHER_S, HostGroup, open_endpoints
 from trainingkit.launch.workers.worker_count import with_gpu_split
 from trainingkit.trainer.memory.check import LayoutNeeded, host_memory
-from trainingkit.trainer.setup.open_data import open_data, open_data_once
-from trainingkit.trainer.worker_memory import SHARDING_RATE, Device, SlowestLink
+from trainingkit.trainer.setup.layout_choice import Hardware, LayoutChoice, choose_layout
+from trainingkit.trainer.setup.open_data import open_data_once
+from trainingkit.trainer.worker_memory import Device, SlowestLink
 
-if TYPE_CHECKING:
-    from trainingkit.trainer.memory.layouts import Candidate
-
-LAYOUT_CHOICE = "layout"
-"""Key in `decisions.jsonl` of the chosen `[parallel]` settings."""
 LINK_WARMUP_S = 0.5
 LINK_TRIAL_S = 0.7
 CHOICE_WAIT_S = 600.0
 DOWNLOAD_WAIT_S = 7 * 86400.0
-
-
-@dataclass(frozen=True)
-class LayoutChoice:
-    """The outcome of comparing the layouts.
-
-    Args:
-        settings: The `[parallel]` settings, or None if the recipe stays as it is.
-        speeds: The FLOP/s of each rank.
-        only_host: The index of the host that trains without the others, if any.
-    """
-
-    settings: dict[str, Any] | None = None
-    reason: str = ""
-    speeds: list[float] = field(default_factory=list)
-    only_host: int | None = None
-
-    def apply(self, recipe: Recipe) -> Recipe:
-        """Return the recipe with this layout."""
-        return recipe if self.settings is None else recipe.with_layout(self.settings)
-
-    def record(self, run: RunFolder) -> None:
-        """Write the choice to rank 0's decision log, with the rank speeds used to partition a pipeline."""
-        if self.settings is None:
-            return
-        from trainingkit.trainer.balance.stages import UNEQUAL_SPEED_RATIO, record_speeds
-
-        run.create()
-        with run.written():
-            decisions.record(run.decisions, step=0, choice=LAYOUT_CHOICE, value=self.settings, reason=self.reason)
-        if "pipeline" in self.settings and max(self.speeds) > UNEQUAL_SPEED_RATIO * min(self.speeds):
-            record_speeds(run, self.speeds, step=0, reason="measured at the start, with a matmul")
 
 
 @dataclass(frozen=True)
@@ -154,7 +118,7 @@ def agree_layout(
         if group.index == choice.only_host:
             check_start(recipe, run, resuming=True)
             download_weights(recipe, hosts=1)
-            choice.record(run)
+            record_layout(choice, run)
         return choice
     error = None
     try:
@@ -168,16 +132,21 @@ def agree_layout(
         if texts:
             raise error or ConfigError(printable(f"{name}: {texts[0]}"), next_step=printable(texts[-1]))
     if group.index == order[0]:
-        choice.record(run)
+        record_layout(choice, run)
     return choice
 
 
-def chosen_settings(recipe: Recipe, run: RunFolder) -> dict[str, Any]:
-    """Return the stored `[parallel]` settings that were chosen for a run, if `recipe` itself names no layout."""
-    if not recipe.leaves_layout_open or not run.recipe.is_file():
-        return {}
-    keys = [key for row in decisions.read(run.decisions, LAYOUT_CHOICE) for key in row["value"]]
-    return {key: value for key, value in toml.load(run.recipe).get("parallel", {}).items() if key in keys}
+def record_layout(choice: LayoutChoice, run: RunFolder) -> None:
+    """Write a choice to rank 0's decision log, with the rank speeds used to partition a pipeline."""
+    if choice.settings is None:
+        return
+    from trainingkit.trainer.balance.stages import UNEQUAL_SPEED_RATIO, record_speeds
+
+    run.create()
+    with run.written():
+        decisions.record(run.decisions, step=0, choice=LAYOUT_CHOICE, value=choice.settings, reason=choice.reason)
+    if "pipeline" in choice.settings and max(choice.speeds) > UNEQUAL_SPEED_RATIO * min(choice.speeds):
+        record_speeds(run, choice.speeds, step=0, reason="measured at the start, with a matmul")
 
 
 def _measure_link(group: HostGroup, order: Sequence[int]) -> SlowestLink:
@@ -221,31 +190,6 @@ def _measure_host(recipe: Recipe, link: SlowestLink) -> _HostMeasurement:
 
 
 def _choose(recipe: Recipe, hosts: Sequence[_HostMeasurement]) -> LayoutChoice:
-    from trainingkit.trainer.memory.layouts import LayoutComparison
-
     link = SlowestLink(min(each.link.rate for each in hosts), max(each.link.latency_s for each in hosts))
-    if recipe.parallel.auto and link.rate > SHARDING_RATE:
-        return LayoutChoice(reason="the links are fast, so the planner compares all meshes.")
-    comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=hosts[0].on_gpu)
-    ranked = comparison.rank([each.devices for each in hosts], link, [each.gpus_per_worker for each in hosts])
-    devices = [device for each in hosts for device in each.devices]
-    reason = _describe(ranked) + " Usable memory: "
-    reason += " + ".join(format_bytes(each.capacity) for each in devices)
-    reason += f"; slowest link: {8e-6 * link.rate:,.1f} Mbit/s." if link != SlowestLink() else "."
-    if not ranked:
-        return LayoutChoice({}, reason)
-    best = ranked[0]
-    if best.remedy:
-        reason += f" {best.remedy}."
-    if best.only_host is not None:
-        devices = hosts[best.only_host].devices
-    return LayoutChoice(best.settings, reason, [each.flops for each in devices], best.only_host)
-
-
-def _describe(ranked: Sequence[Candidate]) -> str:
-    times = [f"{each.name}, about {format_seconds(each.step_s)} per step." for each in ranked]
-    if not times:
-        return "none is expected to fit."
-    best, *others = times
-    runner_up = others[0] if others else "none, since no other layout fits."
-    return f"{best} Runner-up: {runner_up}"
+    gpus_per_worker = [each.gpus_per_worker for each in hosts]
+    return choose_layout(recipe, Hardware([each.devices for each in hosts], link, hosts[0].on_gpu, gpus_per_worker))

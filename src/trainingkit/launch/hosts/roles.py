@@ -29,6 +29,7 @@ from typing import NamedTuple
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.network import Address, parse_address
 from trainingkit.config.changed_settings import SettingChange
+from trainingkit.config.chosen_layout import chosen_settings, with_chosen_layout
 from trainingkit.config.compatibility import check_compatibility, continues_in_process
 from trainingkit.config.recipe import KitConfig, Recipe, load_run_recipe
 from trainingkit.core import exitcodes
@@ -47,7 +48,7 @@ from trainingkit.launch.hosts.group_start import gather_and_train, join_late, tr
 from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord, ScriptRecord
 from trainingkit.launch.hosts.invitations import InviteOptions, explain_private, saved_path
 from trainingkit.launch.hosts.last_lines import read_tail
-from trainingkit.launch.hosts.layout import check_or_postpone, chosen_settings
+from trainingkit.launch.hosts.layout import check_or_postpone
 from trainingkit.launch.hosts.lobby import LobbyClient, LobbyClosed
 from trainingkit.launch.hosts.lost_stage import StageWait, check_own_shards, check_worker_count, with_requirements
 from trainingkit.launch.hosts.offer import (
@@ -268,6 +269,7 @@ class _FirstHost(HostRole):
         if status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
             target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or run
             return _JoiningHost(target, (), self.run.root, allow_code=bool(named_code(shared_table(self.recipe))))
+        self.recipe = with_chosen_layout(self.recipe, self.run)
         if settings := chosen_settings(self.recipe, self.run):
             self.recipe = self.recipe.with_layout(settings)
             self.max_hosts = 0

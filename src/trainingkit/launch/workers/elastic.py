@@ -250,20 +250,26 @@ class ElasticJob:
 
 @contextlib.contextmanager
 def accepting_joins(
-    job: ElasticJob, access: Access, ip: str, offer: Offer, owned_folder: RunFolder | None
+    job: ElasticJob,
+    access: Access,
+    ip: str,
+    offer: Offer,
+    owned_folder: RunFolder | None,
+    update: Callable[[Offer], Offer],
 ) -> Iterator[Callable[[], None]]:
     """Send the recipe and the members to hosts that run `join`. Yield the `on_change` callback for `job.run`.
 
     Args:
         ip: This host's address.
         owned_folder: Where to record this host's position, unless another host maintains the run folder.
+        update: Adds what the workers have chosen to the offer.
     """
     announced: set[str] = set()
 
     def current_offer(peer_ip: str) -> dict[str, Any] | None:
         if job.refusal and not job.members:
             return asdict(replace(offer, refusal=job.refusal))
-        return asdict(replace(offer, members=job.addresses, seen_as=peer_ip)) if job.members else None
+        return asdict(replace(update(offer), members=job.addresses, seen_as=peer_ip)) if job.members else None
 
     def announce_joiner(peer_ip: str) -> None:
         if job.members and peer_ip not in announced:  # a joiner asks twice

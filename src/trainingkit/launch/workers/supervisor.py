@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.machine import available_memory, memory_kills, threads_per_worker
@@ -260,7 +261,9 @@ class Supervisor:
         if self._offer is None or self._access is None or self._is_open:
             return contextlib.nullcontext(lambda: None)
         offer = self._workload.describe(replace(self._offer, resuming=True))
-        return accepting_joins(job, self._access, self._group.local_ip, offer, self._run if self._owns_folder else None)
+        owned_folder = self._run if self._owns_folder else None
+        update = partial(self._workload.update_offer, run=self._run)
+        return accepting_joins(job, self._access, self._group.local_ip, offer, owned_folder, update)
 
     @contextlib.contextmanager
     def _open_pool(

@@ -59,6 +59,8 @@ class Space:
     accepts: Callable[[Layout], bool] | None = None
     tau: int = 0
     """The steps that a sync round overlaps with."""
+    min_replicas: int = 1
+    """The fewest copies of the model. A run with several can lose one."""
 
 
 def trainer_space(space: Space) -> Space:
@@ -153,6 +155,11 @@ def _layouts_for_degrees(
     groups = [(shard, 0) for shard in shards]
     if job.trainer and 3 in shards and 1 < island // tp < dp:
         groups.append((3, island // tp))  # shard within a host, and replicate across hosts
+    if space.min_replicas > 1:
+        largest = max(size for size in divisors(dp) if size == 1 or dp // size >= space.min_replicas)
+        if 3 in shards and largest > 1 and (3, largest) not in groups:
+            groups.append((3, largest))
+        groups = [(shard, group) for shard, group in groups if _count_replicas(dp, shard, group) >= space.min_replicas]
     exchanges = [
         (shard, group, codec, every)
         for shard, group in groups
@@ -168,6 +175,10 @@ def _layouts_for_degrees(
         ):
             tau = space.tau if every > 1 else 0
             yield Layout(tp, pp, dp, cp, ep, micro, schedule, virtual, recompute, shard, group, sp, codec, every, tau)
+
+
+def _count_replicas(dp: int, shard: int, shard_group: int) -> int:
+    return dp // (shard_group or dp) if shard else dp
 
 
 def _schedules(job: TrainingJob, space: Space, pp: int, micros: int, pruned: Counter[str]) -> Iterator[tuple[str, int]]:

@@ -97,7 +97,7 @@ def check_memory(
     host = host_memory(recipe, hosts=hosts) if place.alone else launched_host_memory(recipe, place)
     recipe = recipe.model_copy(update={"workers": host.workers})
     is_pretrained = recipe.model_section().is_pretrained()
-    may_split = may_split and place.alone and _can_split(recipe, info) and not recipe.splits_over_gpus
+    may_split = may_split and place.alone and can_pool_memory(recipe, info) and not recipe.splits_over_gpus
     if recipe.splits_over_gpus and _check_gpu_split(recipe, info):
         check_workers_fit(recipe.workers, minimum_memory(recipe, info, hosts=hosts)[0].host, available_bytes=host.ram)
         show(f"Estimated memory: the model stays resident on the {recipe.gpus_per_worker} GPUs of a worker.")
@@ -215,7 +215,7 @@ def _check_spill_space(size: int) -> None:
         )
 
 
-def _can_split(recipe: Recipe, info: DataInfo) -> bool:
+def can_pool_memory(recipe: Recipe, info: DataInfo) -> bool:
     """Return whether a parallel layout may be chosen automatically. Only causal language models are supported."""
     return recipe.leaves_layout_open and info.task == "language" and info.objective in (None, "sft", "causal_lm")
 
@@ -230,7 +230,7 @@ def _advise_pooling(estimate: LaunchEstimate, info: DataInfo) -> list[str]:
     from trainingkit.trainer.setup.open_data import open_data
 
     recipe, host = estimate.recipe, estimate.host
-    if not _can_split(recipe, info):
+    if not can_pool_memory(recipe, info):
         return []
     if host.is_launched:
         has_peers = host.workers * host.hosts > 1

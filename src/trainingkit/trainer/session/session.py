@@ -222,6 +222,7 @@ def open_session(
     joins: bool = False,
     optimizer: torch.optim.Optimizer | None = None,
     place: Place | None = None,
+    is_fixed: bool = False,
 ) -> Session:
     """Join the other ranks, check that their settings match, and set up this process.
 
@@ -232,12 +233,13 @@ def open_session(
         joins: The launcher already holds the folder lock. Otherwise each disk's leader holds it for the session.
         optimizer: A script's optimizer, whose hyperparameters must also match on all ranks.
         place: This process's place in an earlier session, if members have changed since the launcher assigned one.
+        is_fixed: Keep the members of this session fixed, also in an elastic run.
 
     Raises:
         ClusterError, ConfigError, RunFolderError: If the rendezvous, the settings or the folder fail their checks.
     """
     check_output_paths(config, run)
-    elastic = read_elastic_settings(config)
+    elastic = None if is_fixed else read_elastic_settings(config)
     if config.run.deterministic:
         prepare_deterministic_matmuls()
     if elastic is not None:

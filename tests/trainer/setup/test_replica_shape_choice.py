@@ -1,0 +1,58 @@
+"""`parallel = "auto"` chooses the shape of one replica, once, and keeps a second replica if failures are allowed."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from trainingkit.cluster.probe.collectives import PairLink
+from trainingkit.config.chosen_layout import with_chosen_layout
+from trainingkit.config.recipe import Recipe, load_recipe, resolved_text, save_recipe
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.trainer.setup.auto_parallel import RankGpu, describe_gpus
+from trainingkit.trainer.setup.layout_choice import LayoutChoice, choose_layout
+
+LLAMA_1B = {"model_type": "llama", "hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 16}
+
+
+def large_recipe(folder: Path) -> Recipe:
+    """Return a recipe whose weights, gradients and optimizer states take 17 GB."""
+    (folder / "config.json").write_text(json.dumps(LLAMA_1B | {"vocab_size": 512}))
+    (folder / "text.txt").write_text("one two three four\n" * 2000)
+    settings = ["model.kind=hf", f"model.path={folder}", "model.from_scratch=true", "parallel=auto"]
+    return load_recipe("default", [*settings, "data.kind=text", f"data.path={folder / 'text.txt'}"])
+
+
+def replicas(recipe: Recipe, name: str, gib: int, count: int, *, may_lose_ranks: bool) -> tuple[int, str]:
+    """Return the number of replicas that "auto" forms on one host with these GPUs, and its reason."""
+    links: list[PairLink] = []
+    hardware = describe_gpus([RankGpu("host", name, gib << 30)] * count, links)
+    choice = choose_layout(recipe, hardware, may_lose_ranks=may_lose_ranks)
+    chosen = choice.apply(recipe)
+    assert chosen.parallel.replicate is None and not chosen.parallel.auto
+    return chosen.degrees(count).replicate, choice.reason
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("gpu", ["NVIDIA A100-SXM4-80GB", "a GPU that the planner does not know"])
+def test_a_run_that_may_lose_ranks_gets_two_replicas_if_they_fit(tmp_path: Path, gpu: str) -> None:
+    recipe = large_recipe(tmp_path)
+    count, reason = replicas(recipe, gpu, 16, 8, may_lose_ranks=True)
+    assert 2 <= count < 8, reason
+    count, reason = replicas(recipe, gpu, 16, 2, may_lose_ranks=True)
+    assert count == 1, reason
+
+
+def test_the_stored_layout_replaces_auto_with_its_micro_batches(tmp_path: Path) -> None:
+    recipe = load_recipe("default", ["parallel=auto"])
+    run = RunFolder(tmp_path)
+    assert with_chosen_layout(recipe, run) is recipe
+    save_recipe(run, recipe)
+    assert with_chosen_layout(recipe, run) is recipe
+
+    chosen = LayoutChoice({"shard": 2, "recompute": "full"}, batch_size=2, accumulate=4).apply(recipe)
+    save_recipe(run, chosen)
+    assert resolved_text(with_chosen_layout(recipe, run)) == resolved_text(chosen)
+    assert [chosen.degrees(ranks).replicate for ranks in (2, 6)] == [1, 3]
