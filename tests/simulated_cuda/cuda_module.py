@@ -66,7 +66,8 @@ def patch_cuda_module() -> None:
         mem_get_info=lambda device=None: accelerator.get_memory_info(_index(device)),
         get_per_process_memory_fraction=lambda device=None: 1.0,
         set_per_process_memory_fraction=lambda fraction, device=None: None,  # See `faults.wsl_driver`.
-        empty_cache=lambda: None,
+        empty_cache=lambda: accelerator.empty_cache(),  # noqa: PLW0108 - Dynamo needs distinct functions
+        host_memory_stats=lambda: {"allocated_bytes.current": native().pinned_bytes()},
     )
     # Kernels draw from the CPU's generator, so the device has no random state of its own.
     vars(torch.cuda).update(
