@@ -156,11 +156,15 @@ def train_with_low_gpu_memory(context: Context, codec: str) -> tuple[float, list
 @pytest.mark.gpu(2)
 @pytest.mark.parametrize("codec", [INT4, f"every(2)|{INT4}"])
 def test_state_moves_to_the_host_when_memory_is_short(pool: Pool, codec: str) -> None:
-    (short, (notice,)), (roomy, no_notices) = pool.run(train_with_low_gpu_memory, 2, codec)
+    (short, notices), (roomy, no_notices) = pool.run(train_with_low_gpu_memory, 2, codec)
     assert short < 13, "only weights, gradients and DDP's buckets"
     assert roomy > short + 8
-    assert "Compression runs on the CPU" in notice and "sync.residuals" in notice
     assert not no_notices
+    if codec == INT4:  # An exchange of gradients needs room for a whole bucket, but a sync round does not.
+        (notice,) = notices
+        assert "Compression runs on the CPU" in notice and "sync.residuals" in notice
+    else:
+        assert not notices
 
 
 def test_unknown_residual_location_is_refused() -> None:

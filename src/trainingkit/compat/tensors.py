@@ -89,6 +89,13 @@ def storage_key(storage: torch.UntypedStorage) -> int:
     return storage._cdata
 
 
+def has_aliases(tensor: Tensor) -> bool:
+    """Return whether another tensor uses the same storage, or True if this PyTorch version cannot tell."""
+    count_users = getattr(torch._C, "_storage_Use_Count", None)
+    storage = tensor.untyped_storage()
+    return count_users is None or count_users(storage._cdata) > 2  # The storage's Python object counts too.
+
+
 def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
     """Return the indices and values of a sparse COO tensor. The public accessors require it to be coalesced."""
     return tensor._indices(), tensor._values()

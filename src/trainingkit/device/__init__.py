@@ -26,6 +26,7 @@ from trainingkit.device.gpus import (
     gpu_uuid,
     nccl_version,
     peak_allocated_bytes,
+    pinned_bytes,
     reserved_bytes,
     reset_peak_allocated,
     set_current_device,
@@ -33,6 +34,7 @@ from trainingkit.device.gpus import (
     total_bytes,
     unreserved_bytes,
 )
+from trainingkit.device.offload import Workspace, transfer
 from trainingkit.device.streams import (
     Event,
     HostCopy,
@@ -54,6 +56,7 @@ __all__ = [
     "HostClock",
     "HostCopy",
     "SideStream",
+    "Workspace",
     "allocated_bytes",
     "compute_capability",
     "device_clock",
@@ -71,6 +74,7 @@ __all__ = [
     "keep_host_values",
     "nccl_version",
     "peak_allocated_bytes",
+    "pinned_bytes",
     "record_stream",
     "reserved_bytes",
     "reset_peak_allocated",
@@ -79,5 +83,6 @@ __all__ = [
     "synchronize",
     "to_device",
     "total_bytes",
+    "transfer",
     "unreserved_bytes",
 ]

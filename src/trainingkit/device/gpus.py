@@ -208,6 +208,13 @@ def unreserved_bytes(device: torch.device) -> int:
     return free if cap is None else max(0, min(free, cap - reserved_bytes(device)))
 
 
+def pinned_bytes(device: torch.device) -> int:
+    """Return the host memory that PyTorch has pinned in this process, including the freed blocks that it keeps."""
+    statistics = torch.cuda.host_memory_stats() if is_gpu(device) else {}
+    # Older releases count the kept blocks only as reserved, and newer ones as allocated.
+    return max(statistics.get(f"{kind}_bytes.current", 0) for kind in ("allocated", "reserved"))
+
+
 def cap_allocator(device: torch.device) -> int:
     """Make allocations fail beyond the memory that is free now, and return that limit in bytes.
 

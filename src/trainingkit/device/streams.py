@@ -1,7 +1,7 @@
 """Streams, events, and copies between host and device that do not block.
 
 CPU operations are synchronous, so on a CPU there is nothing to order, and streams and events do nothing. On a GPU, only
-copies from or to pinned memory are asynchronous.
+copies from or to pinned memory are asynchronous. If the system refuses to pin more, copies block instead of failing.
 """
 
 from __future__ import annotations
@@ -99,10 +99,22 @@ def _use_stream(stream: torch.Stream, after: tuple[Event, ...]) -> Iterator[None
             torch.accelerator.set_stream(previous)
 
 
+def pinned_buffer(shape: Sequence[int], dtype: torch.dtype) -> Tensor | None:
+    """Return an uninitialized pinned tensor, or None if the system refuses, as WSL2 does beyond its limit."""
+    try:
+        return torch.empty(tuple(shape), dtype=dtype, device="cpu", pin_memory=True)
+    except RuntimeError:
+        return None
+
+
 def host_buffer(shape: int | Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return an uninitialized CPU tensor for copies from or to `device`. It is pinned if that is a GPU."""
+    """Return an uninitialized CPU tensor for copies from or to `device`. For a GPU, it is pinned if that is possible.
+
+    PyTorch keeps freed pinned memory. State that grows with the model therefore belongs in `device.offload`.
+    """
     size = (shape,) if isinstance(shape, int) else tuple(shape)
-    return torch.empty(size, dtype=dtype, device="cpu", pin_memory=is_gpu(device))
+    pinned = pinned_buffer(size, dtype) if is_gpu(device) else None
+    return torch.empty(size, dtype=dtype, device="cpu") if pinned is None else pinned
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:
@@ -110,8 +122,12 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
     is_dense = type(tensor) is Tensor and tensor.layout == torch.strided and not tensor.is_nested
     if not (is_gpu(device) and tensor.is_cpu and is_dense):
         return tensor.to(device)
+    try:
+        staged = torch.empty_like(tensor, device="cpu", pin_memory=True)
+    except RuntimeError:  # The system limits pinned memory.
+        return tensor.to(device)
     # PyTorch's pinned allocator does not reuse the staging buffer until the copy has finished.
-    return torch.empty_like(tensor, device="cpu", pin_memory=True).copy_(tensor).to(device, non_blocking=True)
+    return staged.copy_(tensor).to(device, non_blocking=True)
 
 
 def keep_host_values(copy: Tensor, source: Tensor) -> None:
@@ -135,7 +151,7 @@ def known_host_values(tensor: Tensor) -> Tensor | None:
 
 
 class HostCopy:
-    """Starts copying a tensor to the host in the current stream. A CPU tensor is not copied.
+    """Starts copying a small tensor to the host in the current stream. A CPU tensor is not copied.
 
     Args:
         out: A `host_buffer` to copy a GPU tensor into. By default, one is allocated.

@@ -12,7 +12,7 @@ This cannot deadlock:
   kernels that were queued before bucket b. Every rank launches those at an earlier point.
 - A stage that fails or is skipped requests nothing, which also ends the wait for it.
 
-The messages still pass through pinned host memory, so the ranks decode the same bytes as with Gloo.
+The messages still pass through host memory, so the ranks decode the same bytes as with Gloo.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from concurrent.futures import Future
 
 import torch
 
-from trainingkit.device import HostCopy, SideStream
+from trainingkit.device import Event, SideStream, to_device, transfer
 
 _CURRENT = threading.local()
 """Its attribute `requests` collects the requests of the stage that this thread runs."""
@@ -51,13 +51,13 @@ class Request:
         self._received = received
         self._sent = sent
         # A failure is kept as its message, because an exception's traceback would keep the buckets alive.
-        self._launched: Future[HostCopy | str] = Future()
+        self._launched: Future[tuple[torch.Tensor, Event] | str] = Future()
 
     def launch(self, device: torch.device) -> None:
-        """Queue the collective and the copies around it in the current stream."""
+        """Queue the collective and the copy of its input in the current stream."""
         received = torch.empty_like(self._received, device=device)
-        self._collective(received, self._sent.to(device, non_blocking=True))
-        self._launched.set_result(HostCopy(received, self._received))
+        self._collective(received, to_device(self._sent, device))
+        self._launched.set_result((received, Event(device)))
 
     def fail(self, reason: str) -> None:
         """Make `wait` raise, instead of launching the collective."""
@@ -65,9 +65,14 @@ class Request:
 
     def wait(self) -> None:
         """Block until the messages are on the host. Raise RuntimeError if the collective was not launched."""
-        if isinstance(copy := self._launched.result(), str):
-            raise RuntimeError(copy)
-        copy.wait()
+        if self._finished.done():
+            return
+        if isinstance(result := self._launched.result(), str):
+            raise RuntimeError(result)
+        received, arrived = result
+        arrived.synchronize()  # The exchange threads share a stream, which must not wait for the network.
+        transfer(received, self._received)
+        self._launched = Future()  # This frees the GPU's copy.
         self._finished.set_result(None)
 
 

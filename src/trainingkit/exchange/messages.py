@@ -19,11 +19,12 @@ from __future__ import annotations
 import contextlib
 import struct
 from collections.abc import Hashable, Iterator, Sequence
+from functools import partial
 
 import torch
 
 from trainingkit.codec.codec import Decoding
-from trainingkit.device import HostCopy, host_buffer, is_gpu, to_device
+from trainingkit.device import is_gpu, transfer
 from trainingkit.exchange.parts import Part, Piece, device_of
 from trainingkit.kernels import new_flag
 
@@ -57,8 +58,8 @@ def total_bytes(parts: Sequence[Part]) -> int:
 
 
 def new_messages(parts: Sequence[Part], count: int) -> torch.Tensor:
-    """Allocate uninitialized [count, bytes] uint8 messages on the host. They are pinned if the parts are on a GPU."""
-    return host_buffer((count, total_bytes(parts)), torch.uint8, device_of(parts))
+    """Allocate uninitialized [count, bytes] uint8 messages on the host."""
+    return torch.empty((count, total_bytes(parts)), dtype=torch.uint8, device="cpu")
 
 
 def encode(parts: Sequence[Part], messages: torch.Tensor, *, weight: float) -> None:
@@ -113,16 +114,22 @@ def mean(
     """
     scale = 1.0 / (summed_ranks * len(factors))
     host_codes = dict(_split_by_part(parts, received))
-    codes = dict(_split_by_part(parts, to_device(received, device_of(parts))))
+    codes = dict(_split_by_part(parts, _upload(parts, received)))
     pieces = dict(zip(parts, out, strict=True))
+
+    def decoding(part: Part, piece: Piece) -> Decoding:
+        return Decoding(codes[part][:, part.bytes_of(piece)], host_codes[part][:, part.bytes_of(piece)], piece.tensor)
+
     with _damage_check(parts) as damaged:
         for batch in _split_into_batches(parts):
-            decodings = [
-                Decoding(codes[part][:, part.bytes_of(piece)], host_codes[part][:, part.bytes_of(piece)], piece.tensor)
-                for part in batch
-                for piece in pieces[part]
-            ]
-            batch[0].codec.decode_batch(decodings, damaged[batch[0]], weights=factors, scale=scale)
+            decode_batch = partial(batch[0].codec.decode_batch, flag=damaged[batch[0]], weights=factors, scale=scale)
+            outputs = [(part, piece) for part in batch for piece in pieces[part]]
+            if all(piece.tensor.device == part.device for part, piece in outputs):
+                decode_batch([decoding(part, piece) for part, piece in outputs])
+                continue
+            for part, stored in outputs:
+                for piece in part.outputs(stored):
+                    decode_batch([decoding(part, piece)])
 
 
 def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *, summed_ranks: int = 1) -> list[float]:
@@ -137,7 +144,7 @@ def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *
         The factors of all ranks.
     """
     finite, factors = read_headers(received)
-    sums = [torch.empty(part.shard, dtype=torch.float32, device=part.device) for part in parts]
+    sums = [part.workspace.new_scratch(part.shard) for part in parts]
     mean(parts, received, factors, [[Piece(0, total)] for total in sums], summed_ranks=summed_ranks)
     skipped = float(0.0 in factors)
     with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=skipped) as (packed, non_finite):
@@ -156,9 +163,13 @@ def decode(parts: Sequence[Part], replies: torch.Tensor) -> bool:
         Whether every owner found all values finite.
     """
     with _damage_check(parts) as damaged:
-        for part, code in _split_by_part(parts, to_device(replies, device_of(parts))):
+        for part, code in _split_by_part(parts, _upload(parts, replies)):
             part.decode(code.contiguous().view(-1), damaged[part])
     return all(finite for finite, _ in _read_each_header(replies))
+
+
+def _upload(parts: Sequence[Part], messages: torch.Tensor) -> torch.Tensor:
+    return parts[0].workspace.load(messages) if parts else messages
 
 
 @contextlib.contextmanager
@@ -170,7 +181,8 @@ def _device_buffer(
     non_finite = new_flag(device)
     yield packed, non_finite
     packed[0, :1].copy_(non_finite)  # placing the flag in the header saves a separate copy to the host
-    HostCopy(packed, messages).wait()
+    if packed is not messages:
+        transfer(packed, messages)
     finite = finite and read_header(messages[0])[0]
     write_header(messages, finite=finite, weight=weight)
 
@@ -201,9 +213,15 @@ def _split_into_batches(parts: Sequence[Part]) -> Iterator[list[Part]]:
 
 
 def _encode_batch(batch: Sequence[Part], codes: dict[Part, torch.Tensor], non_finite: torch.Tensor) -> None:
-    with contextlib.ExitStack() as stack:
-        encodings = [encoding for part in batch for encoding in stack.enter_context(part.encodings(codes[part]))]
-        batch[0].codec.encode_batch(encodings, non_finite)
+    # The rows of several owners are not adjacent in memory.
+    wholes = {part: codes[part][0] if len(codes[part]) == 1 else part.new_code() for part in batch}
+    for window in batch[0].windows(batch[0].layout.padded):
+        with contextlib.ExitStack() as stack:
+            encodings = [each for part in batch for each in stack.enter_context(part.encodings(wholes[part], window))]
+            batch[0].codec.encode_batch(encodings, non_finite)
+    for part, whole in wholes.items():
+        if len(codes[part]) > 1:
+            codes[part].copy_(whole.view(codes[part].shape))
 
 
 def _split_by_part(parts: Sequence[Part], messages: torch.Tensor) -> Iterator[tuple[Part, torch.Tensor]]:

@@ -15,17 +15,13 @@ import torch
 
 from trainingkit.codec import Codec
 from trainingkit.codec.codec import Encoding
-from trainingkit.device import host_buffer
+from trainingkit.device import Workspace
 
 HOST = torch.device("cpu")
 
 
 def new_state(elements: int, device: torch.device, *, offload: bool = False) -> torch.Tensor:
     """Return fp32 zeros for a codec that runs on `device`. With `offload`, they are in host memory."""
-    if offload:
-        # WSL limits pinned memory. Copies of pageable memory are slower, but also correct.
-        with contextlib.suppress(RuntimeError):
-            return host_buffer(elements, torch.float32, device).zero_()
     return torch.zeros(elements, dtype=torch.float32, device=HOST if offload else device)
 
 
@@ -59,12 +55,9 @@ class Residuals:
             reply_next=new_state(layout.shard, device, offload=offload) if replies else None,
         )
 
-    def allocate_pending(self, codec_device: torch.device | None = None) -> None:
+    def allocate_pending(self) -> None:
         """Allocate the buffer for the next residual again after `release_pending`. It starts uninitialized."""
-        if codec_device is None or codec_device == self.own.device:
-            self.own_next = torch.empty_like(self.own)
-        else:
-            self.own_next = new_state(self.own.numel(), codec_device, offload=True)
+        self.own_next = torch.empty_like(self.own)
 
     def release_pending(self) -> None:
         """Free the buffer for this rank's next residual. Without that buffer, encoding computes no residual."""
@@ -139,11 +132,12 @@ class Part:
     Attributes:
         shard: Elements per owner.
         message_bytes: The encoded size of one shard.
-        device: Where the values are and the codec runs. By default, it is the residuals' device.
+        workspace: Where the codec runs. By default, it is the residuals' device. If the workspace offloads, the
+            residuals and any pieces of the values are on the host, and the codec takes one window at a time.
     """
 
     def __init__(
-        self, codec: Codec, layout: Layout, values: Values, residuals: Residuals, device: torch.device | None = None
+        self, codec: Codec, layout: Layout, values: Values, residuals: Residuals, workspace: Workspace | None = None
     ) -> None:
         assert layout.granule % codec.granule == 0
         self.codec = codec
@@ -151,44 +145,62 @@ class Part:
         self.values = values
         self.residuals = residuals
         self.shard = layout.shard
-        self.device = device or residuals.own.device
+        self.workspace = workspace or Workspace(residuals.own.device)
+        self.device = self.workspace.device
         self.message_bytes = codec.message_bytes(layout.shard)
 
+    def windows(self, elements: int) -> list[slice]:
+        """Divide a length into ranges that the codec takes one after the other."""
+        return self.workspace.windows(elements, self.layout.granule)
+
     @contextlib.contextmanager
-    def encodings(self, code: torch.Tensor) -> Iterator[list[Encoding]]:
-        """Yield the codec's arguments for all elements. After the context, the new residuals are pending.
+    def encodings(self, code: torch.Tensor, window: slice) -> Iterator[list[Encoding]]:
+        """Yield the codec's arguments for one of the `windows`. After the context, its new residuals are pending.
 
         Args:
-            code: [owners, message_bytes] uint8, overwritten.
+            code: A buffer like that of `new_code`, whose bytes for this window are overwritten.
         """
-        whole = code[0] if len(code) == 1 else self.new_code()
-        with self._on_device(self.residuals.own, self.residuals.own_next) as (old, new):
+        old = self.workspace.load(self.residuals.own[window])
+        with self.workspace.writing(self.residuals.own_next[window]) as new:
             encodings = []
-            for piece in self.values.pieces:
-                elements = slice(piece.start, piece.start + piece.tensor.numel())
+            for piece in _clip_pieces(self.values.pieces, window):
+                first = piece.start - window.start
+                elements = slice(first, first + piece.tensor.numel())
                 pending = new[elements] if new.numel() else None
-                encodings.append(Encoding(piece.tensor, old[elements], whole[self.bytes_of(piece)], pending))
+                values = self.workspace.load(piece.tensor)
+                encodings.append(Encoding(values, old[elements], code[self.bytes_of(piece)], pending))
             yield encodings
-        if len(code) > 1:
-            code.copy_(whole.view(code.shape))
+
+    def outputs(self, piece: Piece) -> Iterator[Piece]:
+        """Yield the windows of a piece on the codec's device. Each is stored once the caller has overwritten it."""
+        if piece.tensor.device == self.device:
+            yield piece
+            return
+        for window in self.windows(piece.tensor.numel()):
+            with self.workspace.writing(piece.tensor[window]) as values:
+                yield Piece(piece.start + window.start, values)
 
     def encode(self, code: torch.Tensor, non_finite: torch.Tensor) -> None:
         """Encode all elements into a buffer from `new_code`. Set `non_finite` if a value is NaN or Inf."""
-        with self.encodings(code[None]) as encodings:
-            self.codec.encode_batch(encodings, non_finite)
+        for window in self.windows(self.layout.padded):
+            with self.encodings(code, window) as encodings:
+                self.codec.encode_batch(encodings, non_finite)
 
     def encode_reply(self, mean: torch.Tensor, code: torch.Tensor, non_finite: torch.Tensor) -> None:
         """Encode the [shard] mean that this rank owns. Set `non_finite` if a value is NaN or Inf."""
-        if self.residuals.reply is None or self.residuals.reply_next is None:
-            self.codec.encode_async(mean, self.residuals.reply, code, None, non_finite)
-            return
-        with self._on_device(self.residuals.reply, self.residuals.reply_next) as (old, new):
-            self.codec.encode_async(mean, old, code, new, non_finite)
+        reply, reply_next = self.residuals.reply, self.residuals.reply_next
+        for window in self.windows(self.shard):
+            values = self.workspace.load(mean[window])
+            message = code[self.bytes_of(Piece(window.start, values))]
+            old = None if reply is None else self.workspace.load(reply[window])
+            with contextlib.nullcontext() if reply_next is None else self.workspace.writing(reply_next[window]) as new:
+                self.codec.encode_async(values, old, message, new, non_finite)
 
     def decode(self, code: torch.Tensor, damaged: torch.Tensor) -> None:
         """Decode the bytes of all shards into the part's values. Set the flag `damaged` if they are corrupt."""
-        for piece in self.values.pieces:
-            self.codec.decode_async(code[self.bytes_of(piece)], piece.tensor, damaged)
+        for stored in self.values.pieces:
+            for piece in self.outputs(stored):
+                self.codec.decode_async(code[self.bytes_of(piece)], piece.tensor, damaged)
 
     def new_code(self) -> torch.Tensor:
         """Allocate an uninitialized buffer for `encode`."""
@@ -198,15 +210,14 @@ class Part:
         """Return the slice that `piece` occupies in the encoded bytes of the whole part."""
         return slice(self.codec.byte_offset(piece.start), self.codec.byte_offset(piece.start + piece.tensor.numel()))
 
-    @contextlib.contextmanager
-    def _on_device(self, old: torch.Tensor, new: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield a residual and its pending copy on the codec's device. Offloaded ones are copied without blocking."""
-        if old.device == self.device:
-            yield old, new
-            return
-        pending = torch.empty_like(new, device=self.device)
-        yield old.to(self.device, non_blocking=True), pending
-        new.copy_(pending, non_blocking=True)
+
+def _clip_pieces(pieces: Sequence[Piece], window: slice) -> Iterator[Piece]:
+    """Yield what lies inside a window."""
+    for start, tensor in pieces:
+        first = max(start, window.start)
+        stop = min(start + tensor.numel(), window.stop)
+        if first < stop:
+            yield Piece(first, tensor[first - start : stop - start])
 
 
 def device_of(parts: Sequence[Part]) -> torch.device:

@@ -466,7 +466,6 @@ class _HostStore:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._pins = True
         self._spill_file: IO[bytes] | None = None
 
     def put(self, weight: _Weight, values: Tensor) -> None:
@@ -481,10 +480,8 @@ class _HostStore:
 
     def _host_tensor(self, layout: Tensor) -> Tensor:
         pinned_bytes = 1 << (layout.nbytes - 1).bit_length()  # The pinned allocator rounds up to powers of two.
-        if self._pins and pinned_bytes <= _spare_host_bytes():
-            with contextlib.suppress(RuntimeError):  # Some systems, such as WSL2, limit pinned memory.
-                return host_buffer(layout.numel(), layout.dtype, self._device).as_strided(layout.shape, layout.stride())
-            self._pins = False
+        if pinned_bytes <= _spare_host_bytes():
+            return host_buffer(layout.numel(), layout.dtype, self._device).as_strided(layout.shape, layout.stride())
         return torch.empty_like(layout, device="cpu")
 
     def _spill(self, values: Tensor) -> Callable[[], Tensor]:

@@ -19,6 +19,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from trainingkit.cluster.machine import is_wsl
 from trainingkit.cluster.transfer import tensor_digest
 from trainingkit.compat.parallel import local_shard
 from trainingkit.device import host_buffer, is_gpu
@@ -45,7 +46,8 @@ class Staging:
         """
         cpu = torch.device("cpu")
         device = next((stream.device for stream in streams.values() if is_gpu(stream.device)), cpu)
-        self._resize(sum(stream.nbytes for stream in streams.values()), device)
+        # WSL2 may allow little pinned memory, and a script's DataLoader fails without any.
+        self._resize(sum(stream.nbytes for stream in streams.values()), cpu if is_wsl() else device)
         copies, position = {}, 0
         for name, stream in streams.items():
             pieces: list[Tensor] = []

@@ -189,6 +189,7 @@ def _build_transport(
         notices=placement.take_notices(),
         offload=offload,
         replica=replica,
+        limits=placement.choose_limits(),
     )
 
 

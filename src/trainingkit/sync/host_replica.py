@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from trainingkit.cluster.groups import GROUP_SOCKETS
-from trainingkit.device import Event, SideStream, record_stream
+from trainingkit.device import Event, SideStream, is_gpu, record_stream
 from trainingkit.sync.control import ControlSum, detect_lost_peers, max_over_ranks
 
 CHUNK_ELEMENTS = 1 << 22
@@ -72,12 +72,14 @@ class HostReplica:
 
     Attributes:
         ranks: The number of ranks on this host.
+        backend: The backend that averages their gradients.
     """
 
     def __init__(self, group: dist.ProcessGroup, device: torch.device, *, hosts: int, owns_shard: bool) -> None:
         self.ranks = group.size()
         self.hosts = hosts
         self.group = group
+        self.backend = "nccl" if is_gpu(device) and "nccl" in dist.get_backend_config(group) else "gloo"
         self._device = device
         self.owns_shard = owns_shard
         self._stream = SideStream(device)

@@ -5,9 +5,10 @@ An island is a group of ranks that share a fast network. All ranks must call the
 One rank per host compiles the codecs, and the others load the result from the disk cache. Ranks wait on the job's
 store, because compiling can outlast a collective's timeout.
 
-The codec and its state are on the GPU if they fit. Otherwise the state is offloaded to the host, and passes through the
-GPU one bucket at a time. If even that does not fit, the codec runs on the host, and full gradients cross the bus twice.
-All places decode the same bits, so ranks may differ, except within an island.
+The codec runs on the model's GPU. Its state is there too if it fits, and is otherwise stored on the host
+(`device.offload`). Sync rounds then need room only for some windows. An exchange of gradients needs room for a whole
+bucket, and islands for all of them, or else their codec runs on the host. All places decode the same bits, so ranks may
+differ, except that the codecs of one island run on the same kind of device.
 """
 
 from __future__ import annotations
@@ -39,7 +40,17 @@ from trainingkit.core.exchange_plan import GATHER, HIERARCHICAL, ExchangePlan, p
 from trainingkit.core.logging import LOG
 from trainingkit.core.topology import Host, Topology
 from trainingkit.core.units import format_bytes
-from trainingkit.device import allocated_bytes, is_gpu, reserved_bytes, unreserved_bytes
+from trainingkit.device import (
+    Workspace,
+    allocated_bytes,
+    is_gpu,
+    peak_allocated_bytes,
+    pinned_bytes,
+    reserved_bytes,
+    total_bytes,
+    unreserved_bytes,
+)
+from trainingkit.device.offload import MAX_WINDOW_ELEMENTS
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.host_communicator import HostCommunicator
 from trainingkit.exchange.messages import BATCH_ELEMENTS
@@ -49,7 +60,7 @@ from trainingkit.exchange.registry import EXCHANGES, Grouping
 from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.sync.codec_setting import CodecSetting
 from trainingkit.sync.control import max_over_ranks, next_group_key
-from trainingkit.sync.footprint import MAX_BUCKET_MB, device_bytes_per_parameter
+from trainingkit.sync.footprint import ISLAND_BYTES, MAX_BUCKET_MB, device_bytes_per_parameter
 from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.parameters import trainable_elements
 from trainingkit.sync.section import AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
@@ -72,6 +83,9 @@ MEMORY_SHARE_AT_START = 1 / 3
 SPARE_GPU = "spare_gpu"
 """The placement for an unchanged script, whose later batches may need all the memory that plain DDP leaves them."""
 MEMORY_SHARE_TO_SPARE_GPU = 0.01
+MEMORY_SHARE_OF_ROOMY_GPU = 0.125
+ROOMY_GPU_SHARE = 0.25
+"""Such a script's sync rounds may take the larger share if its steps have left this fraction of the GPU free."""
 AUTOMATIC_PLACES = ("auto", SPARE_GPU)
 WORKING_BYTES = 8
 """GPU bytes per element of a bucket, while one bucket is encoded and another is decoded."""
@@ -79,8 +93,27 @@ OFFLOADED_WORKING_BYTES = 24
 """The same if their state is copied from the host."""
 BATCH_BYTES = 16
 """Further bytes per element of the matrices that a low-rank codec stacks."""
-PINNED_MEMORY_SHARE = 0.25
-"""The share of the host's free memory for offloaded state. PyTorch rounds pinned blocks up, and caches freed ones."""
+WINDOW_BYTES = 256
+"""Free GPU bytes per element of a window. The threads of a sync round together use about half of them."""
+SHORT_WINDOW_ELEMENTS = 1 << 18
+MAX_SHORT_WINDOWS = 64
+"""On a full GPU, windows stop shrinking at that size or at this number per model, because each one launches kernels."""
+OVERLAP_HOST_BYTES = 24
+"""Free host bytes per parameter from which offloaded rounds compute their results ahead of time."""
+
+
+class OffloadLimits(NamedTuple):
+    """The memory that sync rounds may use while their state is stored on the host.
+
+    Args:
+        window_elements: See `Workspace`.
+        overlaps: Whether the host has room for the results of `local_steps.overlapped`.
+        held_bytes: The GPU memory for the weights of the fragments in flight.
+    """
+
+    window_elements: int = MAX_WINDOW_ELEMENTS
+    overlaps: bool = False
+    held_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -127,6 +160,7 @@ class RoundTransport:
         notices: Messages about that choice, which the first step reports.
         offload: Whether the shared weights and the residuals are kept on the host instead of on `device`.
         replica: This host's ranks, if each host is one replica.
+        limits: They apply only with `offload`.
     """
 
     matrices: Codec
@@ -141,6 +175,23 @@ class RoundTransport:
     notices: tuple[str, ...] = ()
     offload: bool = False
     replica: HostReplica | None = None
+    limits: OffloadLimits = OffloadLimits()  # noqa: RUF009 - It is immutable.
+
+    @property
+    def workspace(self) -> Workspace:
+        """Where sync rounds compute, and where they store their state."""
+        return Workspace(self.device, self.offload, self.limits.window_elements)
+
+    def describe_placement(self) -> dict[str, object]:
+        """Return the device types that compute and store, the process's pinned bytes and the backend within a host."""
+        placement: dict[str, object] = {
+            "computes_on": self.device.type,
+            "stores_on": self.workspace.storage.type,
+            "pinned_bytes": pinned_bytes(self.device),
+        }
+        if self.replica is not None and self.replica.ranks > 1:
+            placement["host_backend"] = self.replica.backend
+        return placement
 
     @property
     def names(self) -> tuple[str, str, str]:
@@ -486,8 +537,27 @@ class StatePlacement:
     def choose_for_rounds(self) -> Placement:
         """Return the placement for sync rounds. All ranks must call this, between two exchanges."""
         device = model_device(self._model)
-        has_room = is_gpu(device) and unreserved_bytes(device) >= self._working_bytes(offload=True)
-        return self._place(normalise=False, local_steps=True, may_offload=has_room and self._island is None)
+        has_room = self._island is None or _free_bytes(device) >= ISLAND_BYTES * trainable_elements(self._model)
+        return self._place(normalise=False, local_steps=True, may_offload=has_room)
+
+    def choose_limits(self) -> OffloadLimits:
+        """Return the memory that sync rounds may use if their state is offloaded."""
+        device = model_device(self._model)
+        if not is_gpu(device):
+            return OffloadLimits()
+        elements = trainable_elements(self._model)
+        # Rounds run during the next step, so only the cached blocks that its peak leaves idle are free for them.
+        free = unreserved_bytes(device) + max(0, reserved_bytes(device) - peak_allocated_bytes(device))
+        window = max(free // WINDOW_BYTES, min(SHORT_WINDOW_ELEMENTS, elements // MAX_SHORT_WINDOWS), 1)
+        window = min(MAX_WINDOW_ELEMENTS, 1 << (window.bit_length() - 1))
+        held_bytes = int(self._room_for_state(device, local_steps=True))
+        if not self._is_roomy(device) and self._setting == SPARE_GPU:
+            held_bytes = 0
+        return OffloadLimits(
+            window,
+            overlaps=available_memory() >= OVERLAP_HOST_BYTES * elements,
+            held_bytes=max(0, min(held_bytes, free - WINDOW_BYTES * window)),
+        )
 
     def before_exchange(self, *, normalise: bool) -> Placement:
         """Return the placement for the next exchange of gradients. All ranks must call this.
@@ -501,12 +571,12 @@ class StatePlacement:
         device = self._current.device
         if not (can_move and is_gpu(device)):
             return self._current
-        free = unreserved_bytes(device) + reserved_bytes(device) - allocated_bytes(device)
+        free = _free_bytes(device)
         if free >= self._working_bytes(offload=self._current.offload):
             return self._current
         needed = self._working_bytes(offload=True)
         state_bytes = self._state_bytes(normalise=False, local_steps=False)
-        if not self._current.offload and free + state_bytes >= needed and _can_pin(state_bytes):
+        if not self._current.offload and free + state_bytes >= needed:
             self._current = Placement(device, offload=True)
         else:
             self._current = self._use_cpu(f"it needs {format_bytes(needed)} and the GPU has {format_bytes(free)} free")
@@ -517,14 +587,13 @@ class StatePlacement:
             return Placement(HOST)
         device = codec_device(self._model, self._setting)
         needed = self._state_bytes(normalise=normalise, local_steps=local_steps)
-        room = self._room_for_state(device)
+        room = self._room_for_state(device, local_steps=local_steps)
         too_large = self._setting in AUTOMATIC_PLACES and needed > room
-        if not max_over_ranks(self._island, [too_large or device == HOST])[0] or device == HOST:
-            return Placement(device)
-        if not too_large:
+        has_no_room = too_large and not may_offload
+        if not max_over_ranks(self._island, [has_no_room or device == HOST])[0] or device == HOST:
+            return Placement(device, offload=too_large and device != HOST)
+        if not has_no_room:
             return self._use_cpu("another rank of this island does so")
-        if may_offload and _can_pin(needed):
-            return Placement(device, offload=True)
         return self._use_cpu(f"its state needs {format_bytes(needed)} and the GPU can spare {format_bytes(room)}")
 
     def _state_bytes(self, *, normalise: bool, local_steps: bool) -> float:
@@ -537,9 +606,15 @@ class StatePlacement:
         per_element = OFFLOADED_WORKING_BYTES if offload else WORKING_BYTES
         return per_element * self._bucket_elements + BATCH_BYTES * min(self._bucket_elements, BATCH_ELEMENTS)
 
-    def _room_for_state(self, device: torch.device) -> float:
+    def _is_roomy(self, device: torch.device) -> bool:
+        return self._after_a_step and unreserved_bytes(device) >= ROOMY_GPU_SHARE * total_bytes(device)
+
+    def _room_for_state(self, device: torch.device, *, local_steps: bool) -> float:
+        """Return the bytes that may stay on the GPU. The cached blocks do not count, because each step needs them."""
         reserve = ADAM_BYTES if self._after_a_step else UPDATE_BYTES
         spare = max(0, unreserved_bytes(device) - reserve * trainable_elements(self._model))
+        if self._setting == SPARE_GPU and local_steps and self._is_roomy(device):
+            return MEMORY_SHARE_OF_ROOMY_GPU * spare
         if self._setting == SPARE_GPU:
             return MEMORY_SHARE_TO_SPARE_GPU * spare
         return (MEMORY_SHARE_AFTER_STEP if self._after_a_step else MEMORY_SHARE_AT_START) * spare
@@ -561,5 +636,6 @@ def _largest_bucket(model: nn.Module) -> int:
     return min(max(bounds, default=0), trainable_elements(model))
 
 
-def _can_pin(state_bytes: float) -> bool:
-    return state_bytes <= PINNED_MEMORY_SHARE * available_memory()
+def _free_bytes(device: torch.device) -> int:
+    """Return the GPU memory that no tensor occupies now, including the blocks that PyTorch has cached."""
+    return unreserved_bytes(device) + reserved_bytes(device) - allocated_bytes(device)

@@ -230,7 +230,7 @@ class InheritedResiduals:
             own_row = self._range.start // rows.shape[1]
             for row in range(len(rows)):
                 if row != own_row:
-                    rows[row].add_(own[row])
+                    rows[row].add_(own[row].to(rows.device))
 
     def settle(self, *, counted: bool) -> None:
         """Drop the inherited residuals at the next commit, unless this rank was excluded from the mean."""
@@ -288,7 +288,7 @@ def _cross_island_part(part: Part, communicators: Sequence[Communicator]) -> Par
     own = Layout(shards * layout.shard, shards, layout.granule, layout.owners_reply)
     residuals = Residuals(part.residuals.own, part.residuals.own_next, None, None)
     _view_range(residuals, part.residuals, _span(part, communicators[0]))
-    return Part(part.codec, own, Values(), residuals)
+    return Part(part.codec, own, Values(), residuals, part.workspace)
 
 
 def _view_range(view: Residuals, whole: Residuals, span: slice) -> None:

@@ -33,6 +33,8 @@ import torch
 from trainingkit.codec import Codec
 from trainingkit.codec.low_rank import matrix_codec
 from trainingkit.compat.tensors import copy_all, multiply
+from trainingkit.device import Workspace
+from trainingkit.device.offload import MAX_WINDOW_ELEMENTS
 from trainingkit.exchange.parts import HOST, Layout, Part, Piece, Residuals, Values, new_state
 from trainingkit.kernels.moments import fastest
 from trainingkit.kernels.reference.bits import exact_sqrt, sum_of_roots
@@ -82,6 +84,7 @@ class BucketPart:
         normalise: Divide elements and residuals by the root of their second moment (`SecondMoment`).
         device: Where the residuals are kept and the codec runs.
         offload: Keep the residuals and the second moment on the host, and copy them to `device` while they are used.
+        window_elements: See `Workspace`.
         matrix: The shape of the part's only parameter, if a codec needs it (`codec.low_rank`).
 
     Attributes:
@@ -101,6 +104,7 @@ class BucketPart:
         normalise: bool = False,
         device: torch.device = HOST,
         offload: bool = False,
+        window_elements: int = MAX_WINDOW_ELEMENTS,
         matrix: tuple[int, int] | None = None,
     ) -> None:
         self.matrix = matrix
@@ -114,6 +118,7 @@ class BucketPart:
         self.moment: SecondMoment | None = None
         self._device = device if offload else self.residuals.own.device
         self._offload = offload
+        self._workspace = Workspace(self._device, offload, window_elements)
         self._proposed: torch.Tensor | None = None
         self._staged: list[tuple[Segment, torch.Tensor]] = []
         if normalise:
@@ -144,11 +149,12 @@ class BucketPart:
 
     def with_codec(self, codec: Codec) -> Part:
         """Return this part as the input of an exchange that uses `codec`."""
-        return Part(matrix_codec(codec, self.matrix), self.layout, self.values, self.residuals, self._device)
+        return Part(matrix_codec(codec, self.matrix), self.layout, self.values, self.residuals, self._workspace)
 
     def stage(self, bucket: torch.Tensor, scale: float) -> None:
         """Point `values` at the bucket where possible, and at uninitialized staging buffers elsewhere."""
-        in_place = bucket.dtype == torch.float32 and bucket.device == self._device and scale == 1.0
+        is_reachable = bucket.device in (self._device, self._workspace.storage)
+        in_place = bucket.dtype == torch.float32 and is_reachable and scale == 1.0
         direct = self._direct if in_place and self.moment is None else []
         self.values.pieces = pieces = self._split_into_pieces(bucket, direct)
         self._staged = []
@@ -166,13 +172,13 @@ class BucketPart:
         if scale != 1.0:
             last[: self.layout.elements].mul_(scale)
         if self.moment is not None:
-            last.div_(self.moment.unit.to(self._device, non_blocking=True))
+            last.div_(self._workspace.load(self.moment.unit))
 
     def put(self, bucket: torch.Tensor, scale: float) -> None:
         """Write the values times `scale` to `bucket`, compute the pending second moment, and free the buffers."""
         means = [copy for _, copy in self._staged]
         if self.moment is not None:
-            whole = self.values.pieces[0].tensor.mul_(self.moment.unit.to(self._device, non_blocking=True))
+            whole = self.values.pieces[0].tensor.mul_(self._workspace.load(self.moment.unit))
             if scale != 1.0:
                 scaled = whole * scale  # The second moment needs the unscaled mean.
                 means = [scaled[segment.part_slice] for segment, _ in self._staged]
@@ -182,7 +188,7 @@ class BucketPart:
         if self.moment is not None and self._proposed is not None:
             self.moment.propose(self.values.pieces[0].tensor)
             if self._offload:
-                self._proposed.copy_(self.values.pieces[0].tensor)
+                self._workspace.store(self.values.pieces[0].tensor, self._proposed)
         self.release()
 
     def release(self) -> None:
@@ -266,7 +272,7 @@ class SecondMoment:
 
     def propose(self, mean: torch.Tensor) -> None:
         """Overwrite a [padded] fp32 mean gradient with the next second moment, which takes effect at `commit`."""
-        square = self.square.to(mean.device, non_blocking=True)
+        square = Workspace(mean.device).load(self.square)
         self._sums = self._follow(mean, square, self._spans, self._update_rates).tolist()
 
     def commit(

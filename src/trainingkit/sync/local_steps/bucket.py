@@ -9,22 +9,24 @@ one. A bucket either stores them meanwhile, or keeps only its messages and compu
 A sparse codec leaves most of the progress in the residuals, where it no longer affects training. `stream(H, keep=f)`
 therefore returns the fraction f of each new residual to the rank's weights. The next round finds it there again.
 
-If the state is on the host and the model on a GPU, a bucket crosses the bus in one copy, however many slices it has.
+All arithmetic runs on the workspace's device. If the state is offloaded, each loop over windows brings it there and
+back (`device.offload`). Otherwise such a loop runs once, in place. `overlapped` moves those loops to other threads.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from functools import cached_property
+from functools import cached_property, partial
 
 import torch
 
 from trainingkit.codec import Codec
 from trainingkit.core.exchange_plan import HIERARCHICAL
-from trainingkit.device import HostCopy, to_device
+from trainingkit.device import Workspace, is_gpu, to_device
 from trainingkit.exchange.messages import total_bytes
 from trainingkit.exchange.parts import HOST, Part
 from trainingkit.exchange.queue import first_stage
@@ -35,14 +37,18 @@ from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
 from trainingkit.sync.local_steps.slices import (
     WeightSlice,
+    Window,
+    split_into_windows,
 )
 from trainingkit.sync.transport import RoundTransport
 
 CHECKSUM_ELEMENTS = 64
 """Number of elements per bucket that the checksum covers."""
 
-Sampler = Callable[["ModelBucket", torch.Tensor], None]
-"""Reads a flat tensor of a bucket before it is overwritten (`pull.PullMeter`)."""
+Sampler = Callable[["ModelBucket", Callable[[torch.Tensor], torch.Tensor]], None]
+"""Samples a bucket's update or mean, given a function that returns it at some indices (`pull.PullMeter`)."""
+DtypeRuns = list[tuple[slice, torch.dtype]]
+"""Consecutive ranges of a flat tensor, each with the dtype of its weights."""
 
 
 class ModelBucket:
@@ -57,6 +63,7 @@ class ModelBucket:
 
     Attributes:
         sizes, spans: The length of each slice, and its position in a flat tensor.
+        workspace: Where the bucket computes, and where it stores the following tensors.
         global_weights: The shared weights.
         delta: The difference global - local when a round starts, and its mean over ranks afterwards. It is None
             between rounds, and whenever it can be recomputed.
@@ -85,12 +92,14 @@ class ModelBucket:
         for key, size in self.sizes.items():
             self.spans[key] = slice(elements, elements + size)
             elements += size
-        device = HOST if wire is None or wire.offload else wire.device
-        self.global_weights = torch.empty(elements, dtype=torch.float32, device=device)
+        device = self._model_device if is_gpu(self._model_device) else HOST
+        self.workspace = Workspace(device, offload=is_gpu(device)) if wire is None else wire.workspace
+        self.global_weights = self.workspace.new_state(elements)
         self.delta: torch.Tensor | None = None
         self.launched: torch.Tensor | None = None
-        self.momentum = torch.zeros(elements, dtype=torch.float32, device=device) if every.outer_momentum else None
-        self._decayed = torch.zeros((), dtype=torch.float64, device=device)
+        self.momentum = torch.zeros_like(self.global_weights) if every.outer_momentum else None
+        self._decayed = torch.zeros((), dtype=torch.float64, device=self.workspace.device)
+        self._dtypes: DtypeRuns = []  # of the round in flight
         self._mean_is_finite = True
         self._sends_zeros = False
         self._overwritten: torch.Tensor | None = None  # Masks the elements that the round in flight must not change.
@@ -126,28 +135,33 @@ class ModelBucket:
 
     def read(self, flat: torch.Tensor) -> None:
         """Copy the local weights into a flat tensor."""
-        device = self._model_device
-        staged = flat if flat.device == device else torch.empty_like(flat, device=device)
-        for parameter, view in self.views(staged):
-            view.copy_(parameter)
-        if staged is not flat:
-            flat.copy_(HostCopy(staged).wait())
+        for window in self._local_windows():
+            self._read_window(window, flat[window.span])
 
     def write(self, flat: torch.Tensor) -> None:
         """Overwrite the local weights from a flat tensor."""
-        for parameter, view in self.views(to_device(flat, self._model_device)):
-            parameter.copy_(view)
+        beside_model = Workspace(self._model_device)
+        for window in self._local_windows():
+            for parameter, view in window.pair_with(beside_model.load(flat[window.span])):
+                parameter.copy_(view)
 
     def compute_update(self, sample: Sampler) -> torch.Tensor:
-        """Compute the update, global minus local weights. Return its minimum and maximum, to check for NaN and Inf."""
+        """Compute the update, global minus local weights. Return its extremes, to check for NaN and Inf."""
         self._sends_zeros = False
-        local = self._copy_local()
-        if self._every.lag:
-            self.launched = local.clone()
-        delta = self._subtract_from_global(local)
-        sample(self, delta)
+        self._dtypes = self._list_dtypes()
+        self.launched = torch.empty_like(self.global_weights) if self._every.lag else None
+        delta = torch.empty_like(self.global_weights)
+        extremes = []
+        for window in self._local_windows():
+            with self.workspace.writing(delta[window.span]) as local:
+                self._read_window(window, local)
+                if self.launched is not None:
+                    self.workspace.store(local, self.launched[window.span])
+                self._subtract_from_global(local, window.span, self._dtypes)
+                extremes += local.aminmax() if window.elements else ()
+        sample(self, partial(select_elements, delta))
         self.delta = None if self._recomputes else delta
-        return torch.stack(delta.aminmax()) if delta.numel() else delta
+        return torch.stack(extremes) if extremes else self._decayed.new_zeros(0)
 
     def discard_update(self) -> None:
         """Send zeros instead of the update."""
@@ -177,7 +191,7 @@ class ModelBucket:
         self._is_committed = False
         if not self._recomputes:
             for residuals in self._freeable_residuals:
-                residuals.allocate_pending(self._wire.device)
+                residuals.allocate_pending()
         future = self._future = Future[None]()
 
         def finish(error: BaseException | None) -> None:
@@ -187,7 +201,7 @@ class ModelBucket:
                 future.set_exception(error)
 
         _, *between, last = self._round.stages
-        first = first_stage(self._round, self._stage_update, self._release_values, self.global_weights.device)
+        first = first_stage(self._round, self._stage_update, self._release_values, self.workspace.device)
         self._wire.queue.put((first, *between, lambda: self._decode(last)), finish)
 
     def receive(self) -> bool:
@@ -226,16 +240,22 @@ class ModelBucket:
             self.launched.copy_(self.global_weights)
             return
         (part,) = self.parts
-        unsent = part.residuals.own[: len(self.launched)]
+        workspace = self.workspace
+        for window in workspace.windows(len(self.launched)):
+            with workspace.editing(part.residuals.own[window]) as unsent:
+                kept = self._take_kept(unsent, window)
+            with workspace.editing(self.launched[window]) as launched:
+                launched.add_(kept)
+
+    def _take_kept(self, unsent: torch.Tensor, window: slice) -> torch.Tensor:
+        """Subtract the kept progress from a window of the new residuals, and return it."""
         kept = unsent * self._kept_fraction
-        for key, piece in self.slices.items():
-            dtype = piece.parameter.dtype
+        for span, dtype in clip_runs(self._dtypes, window):
             if dtype != torch.float32:  # What the weights cannot represent must stay in the residuals.
-                span = self.spans[key]
-                shared = self.global_weights[span]
+                shared = self.workspace.load(self.global_weights[window][span])
                 kept[span] = shared.to(dtype).float() - (shared - kept[span]).to(dtype).float()
         unsent.sub_(kept)
-        self.launched.add_(kept)
+        return kept
 
     def _forget_overwritten_progress(self, mask: torch.Tensor) -> None:
         """Zero the masked residuals, if they hold whole steps and not just rounding errors."""
@@ -267,6 +287,12 @@ class ModelBucket:
             residuals.release_pending()
         if self._round is not None:
             self._round.release()
+
+    def abandon(self) -> torch.Tensor | None:
+        """Release a sync round that has arrived or failed. Return the weights at its start, if it was delayed."""
+        launched = self.launched
+        self.release()
+        return launched
 
     def forget_residuals(self) -> None:
         """Drop the residuals."""
@@ -311,22 +337,43 @@ class ModelBucket:
         """Take the outer step and update the local weights, keeping any steps taken since the sync round started."""
         mean = self.mean()
         if sample is not None:
-            sample(self, mean)
+            sample(self, partial(select_elements, mean))
         launched = self.launched
         self.release()
-        outer_step(self.global_weights, mean, self.momentum, self._every)
-        if launched is None:
-            self.write(self.global_weights)
-            return
-        self.add_to_local(torch.sub(self.global_weights, launched, out=mean))
+        for window in self._local_windows():
+            step = self.workspace.load(mean[window.span])
+            shared = self._take_outer_step(step, window.span)
+            if launched is None:
+                for parameter, view in window.pair_with(to_device(shared, self._model_device)):
+                    parameter.copy_(view)
+            else:
+                change = torch.sub(shared, self.workspace.load(launched[window.span]), out=step)
+                _add_to_weights(window, to_device(change, self._model_device))
+
+    def _take_outer_step(self, mean: torch.Tensor, window: slice) -> torch.Tensor:
+        """Update a window of the shared weights, and return it. This overwrites `mean`, which covers that window."""
+        with contextlib.ExitStack() as stack:
+            shared = stack.enter_context(self.workspace.editing(self.global_weights[window]))
+            momentum = None
+            if self.momentum is not None:
+                momentum = stack.enter_context(self.workspace.editing(self.momentum[window]))
+            outer_step(shared, mean, momentum, self._every)
+        return shared
 
     def find_written(self) -> torch.Tensor:
         """Return a flat mask of the elements that user code has changed, in a model that held the shared weights."""
-        return self._subtract_from_global(self._copy_local()) != 0.0
+        mask = torch.empty_like(self.global_weights, dtype=torch.bool)
+        dtypes = self._list_dtypes()
+        for window in self._local_windows():
+            local = self._copy_window(window)
+            self._subtract_from_global(local, window.span, dtypes)
+            self.workspace.store(local != 0.0, mask[window.span])
+        return mask
 
     def adopt_written(self, mask: torch.Tensor, own: Sequence[torch.Tensor]) -> None:
         """Copy the masked local weights into the shared weights, and into `own`, a copy of each slice."""
-        written = self._copy_local()
+        written = torch.empty_like(self.global_weights)
+        self.read(written)
         torch.where(mask, written, self.global_weights, out=self.global_weights)
         if self.launched is not None:
             torch.where(mask, written, self.launched, out=self.launched)
@@ -339,12 +386,9 @@ class ModelBucket:
 
     def add_to_local(self, change: torch.Tensor) -> None:
         """Add a flat tensor to the local weights."""
-        for parameter, view in self.views(to_device(change, self._model_device)):
-            moved = view.to(parameter.device)
-            if parameter.dtype == torch.float32:
-                parameter.add_(moved)
-            else:
-                parameter.copy_(parameter.float() + moved)
+        beside_model = Workspace(self._model_device)
+        for window in self._local_windows():
+            _add_to_weights(window, beside_model.load(change[window.span]))
 
     @property
     def is_replayable(self) -> bool:
@@ -368,7 +412,8 @@ class ModelBucket:
         loaded = self.delta
         self.delta = None
         mean = loaded if loaded is not None and not rows.any() else self._decode_mean(rows)
-        outer_step(self.global_weights, mean, self.momentum, self._every)
+        for window in self.workspace.windows(len(mean)):
+            self._take_outer_step(self.workspace.load(mean[window]), window)
 
     def reset_to_global(self) -> None:
         """Reset the local weights to the global ones. A sync round in flight is later applied on top of them."""
@@ -380,28 +425,50 @@ class ModelBucket:
     def _model_device(self) -> torch.device:
         return next(iter(self.slices.values())).parameter.device
 
-    def _copy_local(self) -> torch.Tensor:
-        local = torch.empty_like(self.global_weights)
-        self.read(local)
-        return local
+    def _local_windows(self) -> Iterator[Window]:
+        limit = self.workspace.window_elements if self.workspace.offload else math.inf
+        return split_into_windows((piece.values for piece in self.slices.values()), limit)
 
-    def _global_minus_local(self) -> torch.Tensor:
-        if self._sends_zeros:
-            return torch.zeros_like(self.global_weights)
-        return self._subtract_from_global(self._copy_local())
-
-    def _subtract_from_global(self, local: torch.Tensor) -> torch.Tensor:
-        """Overwrite flat weights with their difference from the global ones, as rounded to each parameter's dtype."""
+    def _list_dtypes(self) -> DtypeRuns:
+        runs: DtypeRuns = []
         for key, span in self.spans.items():
-            rounded = self.global_weights[span].to(self.slices[key].parameter.dtype)
-            torch.sub(rounded, local[span], out=local[span])
+            dtype = self.slices[key].parameter.dtype
+            start = runs.pop()[0].start if runs and runs[-1][1] == dtype else span.start
+            runs.append((slice(start, span.stop), dtype))
+        return runs
+
+    def _read_window(self, window: Window, out: torch.Tensor) -> None:
+        """Gather the local weights beside the model, so that they cross the bus in one copy."""
+        with Workspace(self._model_device).writing(out) as gathered:
+            for parameter, view in window.pair_with(gathered):
+                view.copy_(parameter)
+
+    def _copy_window(self, window: Window) -> torch.Tensor:
+        local = torch.empty(window.elements, dtype=torch.float32, device=self.workspace.device)
+        self._read_window(window, local)
         return local
+
+    def _subtract_from_global(self, local: torch.Tensor, window: slice, dtypes: DtypeRuns) -> None:
+        """Overwrite a window of the weights with its difference from the shared ones."""
+        subtract_from_rounded(self.workspace.load(self.global_weights[window]), local, clip_runs(dtypes, window))
+
+    def _restore_update(self) -> torch.Tensor:
+        """Return the update of the round in flight, and compute it if it was not stored."""
+        if self.delta is not None:
+            return self.delta
+        delta = self.workspace.new_scratch(len(self.global_weights))
+        if self._sends_zeros:
+            return delta.zero_()
+        for window in self._local_windows():
+            with self.workspace.writing(delta[window.span]) as local:
+                self._read_window(window, local)
+                self._subtract_from_global(local, window.span, self._dtypes)
+        return delta
 
     def _stage_update(self) -> None:
         assert self._wire is not None
         with self._wire.clock.stage("encode"):
-            delta = self.delta if self.delta is not None else self._global_minus_local()
-            delta = to_device(delta, self._wire.device)
+            delta = self._restore_update()
             for part in self.parts:
                 part.take(delta, 1.0)
 
@@ -411,7 +478,7 @@ class ModelBucket:
 
     def _recompute_residuals(self, round_: Round) -> None:
         """Encode the weight update again to recompute its residuals, which were not stored."""
-        delta = self._global_minus_local()
+        delta = self._restore_update()
         for part, coded in zip(self.parts, round_.parts, strict=True):
             part.residuals.allocate_pending()
             part.take(delta, 1.0)
@@ -420,17 +487,26 @@ class ModelBucket:
 
     def _decode(self, last_stage: Callable[[], None]) -> None:
         assert self._wire is not None
-        mean = self.delta if self.delta is not None else torch.empty_like(self.global_weights)
-        decoded = torch.empty_like(mean, device=self._wire.device) if self._wire.offload else mean
+        workspace = self.workspace
+        mean = self.delta
+        if mean is None or workspace.offload:
+            mean = workspace.new_scratch(len(self.global_weights))
         for part in self.parts:
-            part.stage(decoded, 1.0)
+            part.stage(mean, 1.0)
         last_stage()
         with self._wire.clock.stage("decode"):
             for part in self.parts:
-                part.put(decoded, 1.0)
-            if decoded is not mean:
-                mean.copy_(HostCopy(decoded).wait())
-            self._mean_is_finite = all_finite([mean])  # this also waits for the side stream
+                part.put(mean, 1.0)
+            if self.delta is not None:
+                workspace.store(mean, self.delta)
+            # This also waits for the side stream.
+            self._mean_is_finite = all(
+                all_finite([workspace.load(mean[window])]) for window in workspace.windows(len(mean))
+            )
+            self._after_decode(mean)
+
+    def _after_decode(self, mean: torch.Tensor) -> None:
+        """Use the mean on the exchange thread that has decoded it. It must not be changed."""
 
     def _decode_mean(self, rows: torch.Tensor) -> torch.Tensor:
         round_ = self._find_round(message_bytes=rows.shape[1])
@@ -462,8 +538,10 @@ class ModelBucket:
     def _decay_residuals(self, part: BucketPart) -> None:
         for residual in (part.residuals.own, part.residuals.reply):
             if residual is not None:
-                self._decayed += residual.abs().sum().double() * (1.0 - self._every.decay)
-                residual.mul_(self._every.decay)
+                for window in self.workspace.windows(len(residual)):
+                    with self.workspace.editing(residual[window]) as values:
+                        self._decayed += values.abs().sum().double() * (1.0 - self._every.decay)
+                        values.mul_(self._every.decay)
 
     def _build_usual_round(self, wire: RoundTransport) -> Round:
         kind = EXCHANGES.get(wire.exchange)
@@ -482,6 +560,7 @@ class ModelBucket:
                     owners_reply=owners_reply,
                     device=wire.device,
                     offload=wire.offload,
+                    window_elements=wire.workspace.window_elements,
                 )
                 self.parts.append(part)
                 coded.append(part.with_codec(codec))
@@ -497,6 +576,37 @@ class ModelBucket:
         if total_bytes(dense) <= total_bytes(self._usual_round.parts):
             return self._usual_round
         return EXCHANGES.get(wire.exchange)(dense, wire.communicators, self._weight, wire.clock)
+
+
+def clip_runs(runs: DtypeRuns, window: slice) -> DtypeRuns:
+    """Return the parts of some runs that lie in a window, with positions in that window."""
+    clipped = []
+    for span, dtype in runs:
+        first = max(span.start, window.start) - window.start
+        stop = min(span.stop, window.stop) - window.start
+        if first < stop:
+            clipped.append((slice(first, stop), dtype))
+    return clipped
+
+
+def subtract_from_rounded(shared: torch.Tensor, local: torch.Tensor, runs: DtypeRuns) -> None:
+    """Overwrite flat weights with their difference from the shared ones, as rounded to each parameter's dtype."""
+    for span, dtype in runs:
+        torch.sub(shared[span].to(dtype), local[span], out=local[span])
+
+
+def select_elements(flat: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+    """Return some elements of a flat tensor, on its device."""
+    return flat.index_select(0, to_device(indices, flat.device))
+
+
+def _add_to_weights(window: Window, change: torch.Tensor) -> None:
+    for parameter, view in window.pair_with(change):
+        moved = view.to(parameter.device)
+        if parameter.dtype == torch.float32:
+            parameter.add_(moved)
+        else:
+            parameter.copy_(parameter.float() + moved)
 
 
 def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:

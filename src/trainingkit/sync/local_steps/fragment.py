@@ -6,6 +6,7 @@ fragments of equal size instead (`slices`). Each fragment is split into buckets.
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 
@@ -17,6 +18,7 @@ from trainingkit.models.parameters import is_tied
 from trainingkit.sync.every import Every, Stream
 from trainingkit.sync.footprint import recomputes_rounds
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
+from trainingkit.sync.local_steps.overlapped import OverlappedBucket, can_overlap
 from trainingkit.sync.local_steps.pull import PullMeter
 from trainingkit.sync.local_steps.slices import (
     WeightSlice,
@@ -81,12 +83,18 @@ class Fragment:
         tied = {key for key, piece in slices.items() if every.embeddings and is_tied(piece.parameter)}
         self._recomputes = recomputes_rounds(every, sum(sizes.values()))
         this = weakref.proxy(self)  # a reference cycle would keep the buckets alive after local steps end
-        self.buckets = [
-            ModelBucket(
-                {name: slices[name] for name in names}, every, wire, lambda: this.weight, recomputes=self._recomputes
-            )
-            for names in group_into_buckets(self.names, sizes, bucket_bytes, separate=tied)
-        ]
+        self.buckets: list[ModelBucket] = []
+        held_bytes = 0
+        for names in group_into_buckets(self.names, sizes, bucket_bytes, separate=tied):
+            members = {name: slices[name] for name in names}
+            if wire is None or not can_overlap(every, wire):
+                self.buckets.append(ModelBucket(members, every, wire, lambda: this.weight, recomputes=self._recomputes))
+                continue
+            # The fragments in flight share the GPU memory that the transport may hold.
+            size = 4 * sum(sizes[name] for name in names) * math.ceil(every.lag * every.fragments / every.steps)
+            holds = held_bytes + size <= wire.limits.held_bytes
+            held_bytes += size if holds else 0
+            self.buckets.append(OverlappedBucket(members, every, wire, lambda: this.weight, holds=holds))
 
     def slices(self) -> list[WeightSlice]:
         """Return the fragment's slices of parameters."""
@@ -179,9 +187,8 @@ class Fragment:
         self.since += self._launched_since
         launched: dict[str, Tensor] = {}
         for bucket in self.buckets:
-            if bucket.launched is not None:
-                launched |= {name: bucket.launched[span] for name, span in bucket.spans.items()}
-            bucket.release()
+            if (weights := bucket.abandon()) is not None:
+                launched |= {name: weights[span] for name, span in bucket.spans.items()}
         return launched
 
     def apply(self, meter: PullMeter) -> None:

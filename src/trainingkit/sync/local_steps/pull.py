@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
@@ -117,16 +117,16 @@ class PullMeter:
         self._counters.relative_share = relative_share
         self._counters.steps += 1
 
-    def record_update(self, bucket: ModelBucket, update: torch.Tensor) -> None:
-        """Sample the flat difference global - local with which a round starts."""
+    def record_update(self, bucket: ModelBucket, select_update: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        """Sample the difference global - local with which a round starts."""
         sample = self._samples[bucket]
-        self._unread_updates.append((sample, HostCopy(update.index_select(0, sample.indices))))
+        self._unread_updates.append((sample, HostCopy(select_update(sample.indices))))
 
-    def record_result(self, bucket: ModelBucket, mean: torch.Tensor) -> None:
+    def record_result(self, bucket: ModelBucket, select_mean: Callable[[torch.Tensor], torch.Tensor]) -> None:
         """Sample a round that is about to be applied."""
         sample = self._samples[bucket]
-        flats = [mean] if bucket.launched is None else [mean, bucket.global_weights, bucket.launched]
-        rows = torch.stack([flat.index_select(0, sample.indices) for flat in flats])
+        weights = [] if bucket.launched is None else [bucket.global_weights, bucket.launched]
+        rows = torch.stack([select_mean(sample.indices), *(flat.index_select(0, sample.indices) for flat in weights)])
         self._unread_results.append((sample, HostCopy(rows)))
 
     def evaluate(self) -> None:

@@ -8,7 +8,7 @@ that it can be loaded with other fragments.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from torch import Tensor, nn
@@ -34,6 +34,48 @@ class WeightSlice(NamedTuple):
             return whole.view(-1)[self.span]
         row_elements = whole[0].numel()
         return whole[self.span.start // row_elements : self.span.stop // row_elements]
+
+
+class Window(NamedTuple):
+    """A range of some concatenated tensors, with a view of each tensor's elements in it."""
+
+    span: slice
+    tensors: list[Tensor]
+
+    @property
+    def elements(self) -> int:
+        """The length of the range."""
+        return self.span.stop - self.span.start
+
+    def pair_with(self, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield each view, and its part of a flat tensor of the window's length in the same shape."""
+        parts = flat.split([tensor.numel() for tensor in self.tensors])
+        for tensor, part in zip(self.tensors, parts, strict=True):
+            yield tensor, part.view(tensor.shape)
+
+
+def split_into_windows(tensors: Iterable[Tensor], limit: float) -> Iterator[Window]:
+    """Divide concatenated tensors into windows of at most `limit` elements, or one row if a tensor is strided."""
+    members: list[Tensor] = []
+    start = 0
+    stop = 0
+    for tensor in tensors:
+        for part in _cut(tensor, limit):
+            if members and stop - start + part.numel() > limit:
+                yield Window(slice(start, stop), members)
+                members = []
+                start = stop
+            members.append(part)
+            stop += part.numel()
+    yield Window(slice(start, stop), members)
+
+
+def _cut(tensor: Tensor, limit: float) -> tuple[Tensor, ...]:
+    if tensor.numel() <= limit:
+        return (tensor,)
+    if tensor.is_contiguous():
+        return tensor.view(-1).split(int(limit))
+    return tensor.split(max(1, int(limit) // tensor[0].numel()))
 
 
 def parse_key(key: str) -> tuple[str, slice]:

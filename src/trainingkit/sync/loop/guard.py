@@ -126,6 +126,7 @@ class LoopGuard:
         self._baseline: _Baseline | None = None
         self._history = _WriteHistory()
         self._trap = ReadTrap(weak_hook(self.lend))
+        self._is_offered = False  # The trap stands in for a loan.
         self._load_hook: RemovableHandle | None = None
         self._is_pinned = False  # A context has chosen the model's weights, and nothing inside it swaps them.
 
@@ -151,8 +152,8 @@ class LoopGuard:
             self._load_hook = self.model.module.register_load_state_dict_post_hook(hook)
 
     def close(self) -> None:
-        """Remove the hooks. The model keeps the weights that it has."""
-        self._trap.disarm()
+        """Remove the hooks. The model keeps the weights that it has, or that it was offered."""
+        self._accept_offer()
         if self._load_hook is not None:
             self._load_hook.remove()
             self._load_hook = None
@@ -161,8 +162,8 @@ class LoopGuard:
 
     @property
     def is_lent(self) -> bool:
-        """Whether the model holds the shared weights until the next `reclaim`."""
-        return self._baseline is not None and self._baseline.loan is not None
+        """Whether user code sees the shared weights until the next `reclaim`."""
+        return self._is_offered or (self._baseline is not None and self._baseline.loan is not None)
 
     @property
     def takes_local_steps(self) -> bool:
@@ -176,7 +177,7 @@ class LoopGuard:
         Args:
             is_checked: Whether no user code has run since the guard last looked for writes.
         """
-        self._trap.disarm()
+        self._disarm()
         if self.is_lent or self._is_pinned or not self.takes_local_steps or self.is_reshaped:
             return
         if not is_checked:
@@ -188,6 +189,31 @@ class LoopGuard:
             history.lent_earlier = history.lent
         history.lent = HostCopy(self._baseline.summary.values)
         history.lent_step = self.steps
+
+    @cpu_default_device()
+    def offer(self, *, is_checked: bool = False) -> None:
+        """Do the same as `lend`, but put off the swap until user code touches a parameter.
+
+        If user code could reach the values unnoticed, for example through a view that it has kept, they are lent now.
+        """
+        if self.is_lent or self._is_pinned or not self.takes_local_steps:
+            return
+        self._disarm()
+        if self.model.is_sharded or not self._trap.sees_all_reads(self.parameters.values()):
+            self.lend(is_checked=is_checked)
+            return
+        if is_checked:
+            self.record_weights()
+        self.last_write = WriteExtent.NONE
+        self._trap.arm(self.parameters.values())
+        self._is_offered = True
+
+    def lend_between_steps(self, *, is_checked: bool = False) -> None:
+        """Call `lend`, or `offer` if the swap would cross the bus in every step."""
+        if self.local is not None and self.local.is_offloaded:
+            self.offer(is_checked=is_checked)
+        else:
+            self.lend(is_checked=is_checked)
 
     def lend_on_read(self) -> None:
         """Call `lend` only if user code reads a parameter before the next `reclaim`."""
@@ -201,15 +227,15 @@ class LoopGuard:
 
     def reclaim(self) -> None:
         """Give the model this rank's own weights, with whatever user code has written over the shared ones."""
-        self._trap.disarm()
         if self.is_lent:
             self.check_writes()
+        self._disarm()
 
     @contextlib.contextmanager
     def lending(self) -> Iterator[None]:
         """Let user code read and write the shared weights in this context."""
         was_lent = self.is_lent
-        self.lend()
+        self.offer()
         try:
             yield
         finally:
@@ -219,7 +245,7 @@ class LoopGuard:
     @contextlib.contextmanager
     def showing(self, names: Collection[str] | None = None) -> Iterator[None]:
         """Let user code read the shared values of these parameters, or of all, in this context."""
-        self._trap.disarm()
+        self._accept_offer()
         if self._is_pinned or not self.takes_local_steps:
             yield
             return
@@ -250,7 +276,7 @@ class LoopGuard:
         if self.local is not None and self.local.is_pulled_apart:
             self.traits.add(Trait.PULLED_APART)
         if (was_lent or lends) and self.takes_local_steps:
-            self.lend(is_checked=True)
+            self.lend_between_steps(is_checked=True)
         elif was_recorded or self.takes_local_steps:
             self.record_weights()
 
@@ -298,7 +324,7 @@ class LoopGuard:
     @cpu_default_device()
     def find_written(self) -> set[str]:
         """Return the names of the tensors that user code has changed, without adopting them."""
-        self._trap.disarm()
+        self._accept_offer()
         return set() if self._baseline is None else self._summarize().find_changed(self._baseline.summary)
 
     @cpu_default_device()
@@ -313,7 +339,7 @@ class LoopGuard:
     @cpu_default_device()
     def check_writes(self) -> None:
         """Adopt what user code has written, and end any loan. All shards of a replica must call this."""
-        self._trap.disarm()
+        self._disarm()
         baseline = self._baseline
         if baseline is None or self._is_pinned:
             return
@@ -435,6 +461,16 @@ class LoopGuard:
             self.local.rest()
         for fragment in self.local.fragments:
             fragment.adopt_replaced(names)
+
+    def _disarm(self) -> None:
+        self._trap.disarm()
+        self._is_offered = False
+
+    def _accept_offer(self) -> None:
+        """Stop watching for reads. Weights that were offered must then be in the model."""
+        if self._is_offered:
+            self.lend()
+        self._disarm()
 
     def _on_load(self, *_: object) -> None:
         if self._baseline is not None:

@@ -1,20 +1,22 @@
 """Put the shared weights into a model, and later put this rank's own weights back.
 
-Both copies are in place, so that views, optimizers and CUDA graphs keep valid addresses. Neither waits for a GPU.
+Both copies are in place, so that views, optimizers and CUDA graphs keep valid addresses.
+They wait for a GPU only if the state is offloaded.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from trainingkit.compat.tensors import never_compiled, without_subclass_functions
-from trainingkit.device import allocated_bytes, host_buffer, is_gpu, reserved_bytes, to_device
+from trainingkit.compat.tensors import has_aliases, never_compiled, without_subclass_functions
+from trainingkit.device import Workspace, allocated_bytes, reserved_bytes
 from trainingkit.sync.local_steps.bucket import ModelBucket
+from trainingkit.sync.local_steps.slices import split_into_windows
 from trainingkit.sync.modes.local import LocalMode
 
 MIN_REPLACED_ELEMENTS = 16
@@ -54,6 +56,7 @@ class WeightLoan:
         self._buckets = local.schedule.buckets
         for fragment in local.fragments:
             fragment.trim_heap()
+        self._packed: list[tuple[list[Tensor], Tensor]] = []  # Parameters of one kind, and their copy on the host.
         self._own = self._copy_own()
         for bucket in self._buckets:
             self._write_shared(bucket)
@@ -61,10 +64,13 @@ class WeightLoan:
 
     def end(self, *, keeps: Collection[str] = ()) -> None:
         """Put the own values back, except into the parameters that `keeps` names."""
-        for name, own in self._own.items():
-            if name not in keeps:
-                parameter = self.parameters[name]
-                parameter.detach().copy_(own, non_blocking=not parameter.is_cpu)
+        if self._packed and not keeps:
+            for weights, flat in self._packed:
+                _unpack(flat, weights, self._window_elements)
+        else:
+            for name, own in self._own.items():
+                if name not in keeps:
+                    self.parameters[name].detach().copy_(own)
         torch.clear_autocast_cache()
 
     def adopt_elements(self) -> WriteExtent:
@@ -88,11 +94,21 @@ class WeightLoan:
     def _copy_own(self) -> dict[str, Tensor]:
         if not self.parameters or self._has_room_on_device():
             return {name: weight.detach().clone() for name, weight in self.parameters.items()}
-        copies = {}
+        by_kind: dict[tuple[torch.device, torch.dtype], dict[str, Tensor]] = {}
         for name, weight in self.parameters.items():
-            buffer = host_buffer(weight.shape, weight.dtype, weight.device)
-            copies[name] = buffer.copy_(weight.detach(), non_blocking=is_gpu(weight.device))
+            by_kind.setdefault((weight.device, weight.dtype), {})[name] = weight
+        copies = {}
+        for named in by_kind.values():
+            weights = list(named.values())
+            flat = _pack(weights, self._window_elements)
+            self._packed.append((weights, flat))
+            for (name, weight), copy in zip(named.items(), flat.split([each.numel() for each in weights]), strict=True):
+                copies[name] = copy.view(weight.shape)
         return copies
+
+    @property
+    def _window_elements(self) -> int:
+        return self._buckets[0].workspace.window_elements
 
     def _has_room_on_device(self) -> bool:
         device = next(iter(self.parameters.values())).device
@@ -109,7 +125,23 @@ class WeightLoan:
             return
         for key, piece in lent.items():
             shared = bucket.global_weights[bucket.spans[key]].view(piece.values.shape)
-            piece.values.copy_(to_device(shared, piece.parameter.device))
+            piece.values.copy_(Workspace(piece.parameter.device).load(shared))
+
+
+def _pack(weights: Sequence[Tensor], window_elements: int) -> Tensor:
+    """Return the concatenated weights on the host. They cross the bus in windows, because each copy has to wait."""
+    flat = torch.empty(sum(weight.numel() for weight in weights), dtype=weights[0].dtype, device="cpu")
+    for window in split_into_windows((weight.detach() for weight in weights), window_elements):
+        with Workspace(weights[0].device).writing(flat[window.span]) as gathered:
+            for values, view in window.pair_with(gathered):
+                view.copy_(values)
+    return flat
+
+
+def _unpack(flat: Tensor, weights: Sequence[Tensor], window_elements: int) -> None:
+    for window in split_into_windows((weight.detach() for weight in weights), window_elements):
+        for values, view in window.pair_with(Workspace(weights[0].device).load(flat[window.span])):
+            values.copy_(view)
 
 
 class ReadTrap:
@@ -149,6 +181,11 @@ class ReadTrap:
     def is_armed(self) -> bool:
         """Whether the trap waits for a read."""
         return bool(self._armed)
+
+    @staticmethod
+    def sees_all_reads(parameters: Iterable[nn.Parameter]) -> bool:
+        """Return whether Python code has no way to the values of these unarmed parameters but through them."""
+        return all(type(parameter) is nn.Parameter and not has_aliases(parameter) for parameter in parameters)
 
     def arm(self, parameters: Iterable[nn.Parameter]) -> None:
         """Watch these parameters, except instances of subclasses."""

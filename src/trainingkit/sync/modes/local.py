@@ -117,6 +117,11 @@ class LocalMode(Mode):
         return self._wire is not None and self.spec.codec is not None
 
     @property
+    def is_offloaded(self) -> bool:
+        """Whether the model is on a GPU, and the shared weights are stored on the host."""
+        return any(bucket.workspace.offload for bucket in self.schedule.buckets)
+
+    @property
     def is_pulled_apart(self) -> bool:
         """Whether sync rounds have kept correcting this rank in one direction. It stays true, and ranks may differ."""
         return self.schedule.pull.is_pulled_apart
@@ -250,11 +255,12 @@ class LocalMode(Mode):
         }
 
     def stats(self) -> dict[str, Any]:
-        """Return the details from `describe`, plus steps, sync rounds, bytes sent and the residual lost to decay."""
+        """Return the details from `describe`, the totals so far, and where the rounds compute and store."""
         decayed = sum(bucket.decayed for bucket in self.schedule.buckets)
         sent_bytes = self._costs.sent_bytes
         totals = {"steps": self.steps, "rounds": self.rounds, "sent_bytes": sent_bytes, "decayed": decayed}
-        return {**self.describe(), **totals}
+        placement = self._wire.describe_placement() if self._wire is not None else {}
+        return {**self.describe(), **totals, **placement}
 
     def state_views(self) -> dict[str, Any]:
         """Wait for sync rounds in flight, and return the full state (see `sync.local_steps.state`).

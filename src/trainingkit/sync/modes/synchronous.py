@@ -434,6 +434,7 @@ class SynchronousMode(Mode):
             notices=self._placement.take_notices(),
             offload=placement.offload,
             replica=self.replica,
+            limits=self._placement.choose_limits(),
         )
 
     wire = lend_transport  # the released name

@@ -101,7 +101,7 @@ class GuardDriver:
         if is_mid_step:  # Few scripts read their weights between two micro-batches.
             guard.lend_on_read()
         else:
-            guard.lend()
+            guard.lend_between_steps()
 
     def watch_calls(self) -> None:
         """Note whether a script calls its model itself, until the next step or `ignore_calls`."""
