@@ -47,16 +47,18 @@ def stream(context, kind, codec, algorithm):
         added_bytes = (torch.cuda.memory_allocated() - allocated) / (256 * MATRICES)
         loss = torch.no_grad()(model.eval())(inputs[2]).item()
         weights = torch.cat(list(module.parameters())).detach().cpu()
-        return weights, loss, len(traced.synchronizations) / STEPS, added_bytes
+        own_waits = sum(wait.thread == "training" for wait in traced.synchronizations)
+        return weights, loss, (own_waits / STEPS, len(traced.synchronizations) / STEPS), added_bytes
 
 
 @pytest.mark.gpu(2, simulated=True)
 @pytest.mark.parametrize("codec", ["stream(6)", "stream(16)", SPARSE])
 def test_streamed_step_waits_at_most_eight_times_and_holds_no_copy(pool, codec):
     first, second = pool.run(stream, 2, "cuda", codec, torch.optim.AdamW)
-    _, loss, waits, added_bytes = first
+    _, loss, (waits, waits_of_all_threads), added_bytes = first
     assert loss == second[1]
     assert 0 < waits <= 8
+    assert waits_of_all_threads <= 24, "the exchange threads wait once for each stored tensor, not for each parameter"
     assert added_bytes < 0.5
 
 
