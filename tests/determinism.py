@@ -28,6 +28,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Give each pytest worker an empty cache folder. Hub tests keep using the user's downloaded models."""
     runs_tests = hasattr(config, "workerinput") or not config.getoption("numprocesses", None)
     if runs_tests:
+        # Each short run on several hosts would compile the kernels of all compression levels.
+        os.environ["TRAININGKIT_NO_PRECOMPILE"] = "1"
         if config.option.markexpr == "hub":
             cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
             os.environ.setdefault("HF_HOME", str(cache / "huggingface"))

@@ -12,7 +12,7 @@ import pytest
 pytest.importorskip("triton")
 
 import triton_worker as worker
-from triton_targets import TARGETS, compile_for
+from triton_targets import TARGETS, compile_for, count_late_compilations
 
 import trainingkit
 from trainingkit.codec.kernel_checks import default_specs
@@ -72,6 +72,12 @@ def test_topk_kernel_compiles_for_the_maximum_chunk_size(compiled, target):
     for kernel in compiled(target, "topk(0.1, chunk=16384)|int4|elias_fano"):
         assert kernel.threads == 1024
         assert_launchable_and_exact(kernel, target)
+
+
+def test_real_messages_need_only_the_binaries_of_the_self_check(tmp_path):
+    with worker.start(TRITON_INTERPRET="0", TRITON_CACHE_DIR=str(tmp_path)) as pool:
+        for spec in ("all|bf16", "all|int4(block=64)", "topk(density=0.0625, chunk=4096)|int2(block=256)"):
+            assert pool.submit(count_late_compilations, "sm_80", spec).result() == (2, 0), spec
 
 
 def launched_kernels():

@@ -6,10 +6,13 @@ divisibility, constants) of a real launch.
 
 from __future__ import annotations
 
+import itertools
+import os
 import re
 import subprocess
 import tempfile
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -17,8 +20,10 @@ import torch
 import triton
 from triton.backends.compiler import GPUTarget
 
-from trainingkit.codec.size import runs
+from trainingkit.codec.precompile import compile_with_triton
+from trainingkit.codec.size import granule, runs
 from trainingkit.codec.spec import parse
+from trainingkit.compat.triton import compile_without_running
 from trainingkit.kernels import new_flag
 from trainingkit.kernels.adamw import Coefficients, TritonAdamW, probe_adamw
 from trainingkit.kernels.codec_kernels import TritonKernel
@@ -71,6 +76,30 @@ def compile_for(target: str, workload: str) -> list[Compiled]:
     with mock.patch.object(triton.JITFunction, "run", compile_only):
         _launch_workload(workload)
     return [_describe(binary) for binary in binaries.values()]
+
+
+def count_late_compilations(target: str, workload: str) -> tuple[int, int]:
+    """Return the binaries that are compiled ahead for a codec, and the further ones that real messages then need."""
+    cache = Path(os.environ["TRITON_CACHE_DIR"])
+
+    def count_binaries() -> int:
+        return len([*cache.rglob("*.cubin"), *cache.rglob("*.hsaco")])
+
+    at_start = count_binaries()
+    compile_without_running(TARGETS[target])
+    compile_with_triton(workload)
+    ahead = count_binaries()
+    spec = parse(workload)
+    # Long and short pieces of a bucket, which begin at any element and at any byte of a message.
+    for granules, offset, has_residual in itertools.product((1, 3, 100), (0, 1), (False, True)):
+        (run,) = runs(spec, granules * granule(spec))
+        x = torch.zeros(offset + run.stop)[offset:]
+        message = torch.zeros(offset + run.end_byte, dtype=torch.uint8)[offset:]
+        flag = torch.zeros(2, dtype=torch.int32)[offset : offset + 1]
+        for new_residual in (None, x.clone()):
+            TritonKernel.encode_async(run.plan, x, x if has_residual else None, message, new_residual, flag)
+        TritonKernel.decode_async(run.plan, message, x, 1.0, has_residual, flag)
+    return ahead - at_start, count_binaries() - ahead
 
 
 def _launch_workload(workload: str) -> None:

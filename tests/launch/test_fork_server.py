@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import signal
 import sys
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
 from ranks import until
-from ranks.cli import orphans, run_cli, start_cli
+from ranks.cli import orphans, run_cli
 from support.pretrained import tiny_chat_model, write_chats
 
 WORKER = """
@@ -79,22 +77,6 @@ def test_every_launch_forks_its_workers_and_leaves_no_process(tmp_path: Path, en
 def test_workers_start_without_the_fork_server(tmp_path: Path, cause: str) -> None:
     env = {cause: "1"} if cause.isupper() else {}
     assert not any(each["forked"] for each in launch_three_times(tmp_path, cause, **env))
-
-
-@pytest.mark.slow
-@pytest.mark.alone
-def test_waiting_launcher_compiles_codecs_and_leaves_no_process(tmp_path: Path) -> None:
-    program = "from trainingkit.launch.workers.fork_server import *\n"
-    program += "start_fork_server('json', precompile=True); signal.pause()"
-    env = {"NUMBA_CACHE_DIR": str(tmp_path)}
-    launcher = start_cli([], cwd=tmp_path, env=env, command=(sys.executable, "-c", program), fresh=True)
-    until(lambda: any(tmp_path.rglob("*encode*.nbi")), deadline_s=240, what="a compiled codec")
-    compiler = next(each for each in psutil.Process().children(recursive=True) if each.name() == "tk-compiler")
-    group = Path(f"/proc/{compiler.pid}/autogroup")
-    assert not group.exists() or group.read_text().split()[-1] == "19"
-    launcher.signal(signal.SIGKILL)
-    done = launcher.wait(60)
-    until(lambda: not orphans(done.marker), deadline_s=60, what="the end of all processes")
 
 
 @pytest.mark.long

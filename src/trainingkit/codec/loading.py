@@ -1,8 +1,9 @@
 """Compile the kernels of a run's codecs, or load cached ones in the background.
 
-Kernels that this host has never compiled are compiled at once, by one process at a time, so that the others find them
-in the compiler's disk cache. Loading cached CPU kernels still takes about a second, mostly to import Numba, so a thread
-does that while training starts. A codec that is used before the thread has finished waits on Numba's own locks.
+On several hosts, `codec.precompile` usually fills the compiler's disk cache before the kernels are needed. Any other
+kernel is compiled at once, by one process at a time, so that the others find it in that cache. Loading cached CPU
+kernels still takes about a second, mostly to import Numba, so a thread does that while training starts. A codec that is
+used before the thread has finished waits on Numba's own locks.
 
 Asking Numba what it has cached would need that import, so an empty marker file records each compiled codec. If Numba's
 cache has been deleted since, the thread compiles the kernels again, and the first step waits for it.
@@ -31,12 +32,13 @@ from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.tuning import Tuner, describe_environment
 
 THREAD_NAME = "tk-load-kernels"
-AUTOGROUP = Path("/proc/self/autogroup")
 LOCK_WAIT_S = 120.0
 """How long to wait for another process's compiler before compiling in this one too."""
 CACHE_VARIABLES = ("NUMBA_CACHE_DIR", "TRITON_CACHE_DIR")
-PRECOMPILED_CODECS = ("all|int8(block=64)", "all|int4(block=64)", "all|bf16")
-"""What "auto" usually sends on a slow link."""
+MOMENTS = "moments"
+"""Names the kernels for normalization, where other kernels are named by their codec."""
+PRECOMPILER = "precompiler"
+"""The lock that `codec.precompile` holds until the kernels for a slow link are ready."""
 
 
 def load_kernels(
@@ -48,45 +50,56 @@ def load_kernels(
         moments: Also prepare the kernels for normalization.
         tuner: Chooses among the CPU kernels by timing them, unless it has a cached choice.
     """
-
-    def warm(tuner: Tuner | None) -> None:
-        for codec in codecs:
-            codec.warm(tuner, device)
-        if moments:
-            warm_moments(device)
-
-    markers = _markers([str(codec.spec) for codec in codecs] + ["moments"] * moments, device)
-    if not markers or not all(map(os.path.exists, markers)):
-        # The process that gets the lock first measures, and it need not be the one whose output is shown.
-        if tuner is not None and device.type == "cpu" and not all(codec.use_cached_choice(tuner) for codec in codecs):
-            tuner.announce("codec kernels")
-        with _compiler_lock(markers):
-            warm(tuner)
-    elif _imports_numba(device) and (tuner is None or all(codec.use_cached_choice(tuner) for codec in codecs)):
-        thread = threading.Thread(target=_load_quietly, args=(functools.partial(warm, None),), name=THREAD_NAME)
+    markers = _markers([str(codec.spec) for codec in codecs] + [MOMENTS] * moments, device)
+    is_compiled = bool(markers) and all(map(os.path.exists, markers))
+    is_timed = tuner is None or device.type != "cpu" or all(codec.use_cached_choice(tuner) for codec in codecs)
+    if is_compiled and is_timed and _imports_numba(device):
+        thread = threading.Thread(target=_load_quietly, args=(codecs, moments, device), name=THREAD_NAME)
         # A child that is forked in the middle of an import, such as a data loader's worker, would inherit its locks.
         os.register_at_fork(before=lambda: thread is threading.current_thread() or thread.join())
         thread.start()
-    else:
-        warm(tuner)
+        return
+    # The process that gets the lock first measures, and it need not be the one whose output is shown.
+    if tuner is not None and not is_timed:
+        tuner.announce("codec kernels")
+    for codec in codecs:
+        with compiling(str(codec.spec), device):
+            codec.warm(tuner, device)
+    if moments:
+        with compiling(MOMENTS, device):
+            warm_moments(device)
 
 
-def has_cached_kernels() -> bool:
-    """Return whether Numba's usual cache folder holds a codec. This does not import Numba."""
-    folder = Path(os.environ.get("NUMBA_CACHE_DIR") or Path(__file__).parents[1] / "kernels" / "numba")
-    return any(folder.glob("*/selections.encode_*.nbi"))
+def wait_for_precompiler() -> None:
+    """Wait until this host has the kernels for a slow link, if `codec.precompile` is compiling them."""
+    with compiler_lock(PRECOMPILER):
+        pass
 
 
-def compile_when_idle() -> None:
-    """Compile `PRECOMPILED_CODECS` into the disk cache, using only idle CPU time. Call this in a process of its own."""
-    with contextlib.suppress(Exception):  # A worker that needs the kernel reports the error.
-        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-        if AUTOGROUP.exists():  # Linux first divides the CPU equally among sessions, whatever their priorities.
-            os.setsid()
-            AUTOGROUP.write_text("19", encoding="ascii")
-        torch.set_num_threads(1)
-        for name in PRECOMPILED_CODECS:
-            Codec(name, kernel="numba").warm()
+@contextlib.contextmanager
+def compiling(name: str, device: torch.device) -> Iterator[None]:
+    """Hold the lock of a codec or of `MOMENTS`, and mark it as compiled on success. Write errors are ignored."""
+    with compiler_lock(name):
+        yield
+        with contextlib.suppress(OSError):
+            for marker in _markers([name], device):
+                marker.touch()
+
+
+@contextlib.contextmanager
+def compiler_lock(name: str) -> Iterator[None]:
+    """Hold one of this host's compile locks. If that fails or takes `LOCK_WAIT_S`, continue without it."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(RuntimeError, RunFolderError, OSError):
+            folder = cache_folder("kernels")
+            folder.mkdir(parents=True, exist_ok=True)
+            stack.enter_context(hold(folder / f"{digest(name)}.lock", wait_s=LOCK_WAIT_S))
+        yield
+
+
+def digest(*values: object) -> str:
+    """Return a file name that identifies `values`."""
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:24]
 
 
 def _imports_numba(device: torch.device) -> bool:
@@ -94,11 +107,14 @@ def _imports_numba(device: torch.device) -> bool:
     return device.type == "cpu" and "numba" not in sys.modules and NumbaKernel.missing() is None
 
 
-def _load_quietly(warm: functools.partial[None]) -> None:
+def _load_quietly(codecs: Sequence[Codec], moments: bool, device: torch.device) -> None:
     try:
         import numba  # noqa: F401  Its modules import each other, so other threads must wait for the package as a whole.
 
-        warm()
+        for codec in codecs:
+            codec.warm(None, device)
+        if moments:
+            warm_moments(device)
     except Exception as error:  # The kernel's first use raises it again, on a thread that can report it.
         LOG.debug("Loading the kernels in the background failed: %s", error)
 
@@ -110,23 +126,9 @@ def _markers(names: Sequence[str], device: torch.device) -> list[Path]:
     except RuntimeError:
         return []
     shared = [_describe_installation(device), *(os.environ.get(variable) for variable in CACHE_VARIABLES)]
-    return [folder / hashlib.sha256(repr((name, shared)).encode()).hexdigest()[:24] for name in names]
+    return [folder / digest(name, shared) for name in names]
 
 
 @functools.cache
 def _describe_installation(device: torch.device) -> str:
     return repr((__file__, describe_environment(device, ["trainingkit.kernels"])))
-
-
-@contextlib.contextmanager
-def _compiler_lock(markers: Sequence[Path]) -> Iterator[None]:
-    """Hold this host's compile lock, and create the marker files on success. Lock and write errors are ignored."""
-    with contextlib.ExitStack() as stack:
-        if markers:
-            with contextlib.suppress(RunFolderError, OSError):
-                markers[0].parent.mkdir(parents=True, exist_ok=True)
-                stack.enter_context(hold(markers[0].with_name("compile.lock"), wait_s=LOCK_WAIT_S))
-        yield
-        with contextlib.suppress(OSError):
-            for marker in markers:
-                marker.touch()

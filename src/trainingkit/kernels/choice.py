@@ -78,7 +78,12 @@ def usable_kernels(plan: RowPlan, device: str) -> list[str]:
 
 def codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
     """Return the self-check that selects a codec's kernel on a GPU. For dense codecs, it ignores the row width."""
-    return _codec_check(plan if plan.packing else plan.with_blocks(-(-PROBED_VALUES // plan.block)), device)
+    return _codec_check(probed_plan(plan), device)
+
+
+def probed_plan(plan: RowPlan) -> RowPlan:
+    """Return the message layout with which the self-check tries a codec."""
+    return plan if plan.packing else plan.with_blocks(-(-PROBED_VALUES // plan.block))
 
 
 @functools.cache

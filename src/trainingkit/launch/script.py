@@ -45,6 +45,7 @@ from trainingkit.launch.hosts.continuation import RUNS, begin_command, joining_f
 from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import HostOptions, HostRecord, ScriptRecord
 from trainingkit.launch.hosts.invitations import InviteOptions, read_saved, saved_path
+from trainingkit.launch.hosts.kernels import compiling_ahead
 from trainingkit.launch.hosts.lobby import LAUNCH, JoinServer
 from trainingkit.launch.hosts.lost_stage import StageWait
 from trainingkit.launch.hosts.offer import Offer
@@ -63,6 +64,7 @@ from trainingkit.launch.workers.job_reports import JobOptions
 from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.program import MODULE_OPTION
 from trainingkit.launch.workers.supervisor import Conclude, Supervisor, interruptible
+from trainingkit.sync.codec_setting import parse_setting
 
 
 def start_script(record: ScriptRecord, hosts: HostOptions | None, conclude: Conclude, *, resume: bool = False) -> int:
@@ -195,6 +197,9 @@ class _FirstJobHost(HostRole):
     start_s: float
     is_resent: bool = False
 
+    def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
+        return compiling_ahead(parse_setting(self.offer.job.codec))
+
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         files = self._list_files() if self.access.invited and self.offer.kind == "job" else None
         offer, exchange = self._offer_files(files, stack) if files else (self.offer, None)
@@ -298,6 +303,10 @@ class _HostWithOwnCopy(JobMember):
         super().__init__(JoinRetry(script.config.membership.wait_s))
         self._script = script
         self._target = target
+
+    def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
+        # Without an invitation, `launch` does not compress by default.
+        return super().compiling_kernels() if isinstance(self._target, InviteOptions) else contextlib.nullcontext()
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         script = self._script

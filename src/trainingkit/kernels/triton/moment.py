@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import torch
-import triton
 import triton.language as tl
 from torch import Tensor
 
 from trainingkit.device import to_device
 from trainingkit.kernels.reference.bits import TILE
-from trainingkit.kernels.triton.options import jit, launch
+from trainingkit.kernels.triton.options import jit, jit_for_any, launch
 
 LANES = tl.constexpr(TILE)
 HALVINGS = tl.constexpr(TILE.bit_length() - 1)
@@ -29,7 +28,7 @@ def _locate_tile(bounds):
     return at, at < tl.load(span + 1)
 
 
-@jit
+@jit_for_any("means", "squares")
 def follow_tile(means, squares, sums, bounds, shares):
     """Update one tile of the second moment, and store the sum of its square roots."""
     at, valid = _locate_tile(bounds)
@@ -62,7 +61,7 @@ def fold_sums(sums, count):
         count = half
 
 
-@triton.jit(do_not_specialize=["tiles"])
+@jit_for_any("tiles")
 def fold_span(sums, bounds, tiles):
     """Run `fold_sums` on one span's row of the [spans, tiles] sums."""
     span = bounds + 2 * tl.program_id(0)
@@ -70,7 +69,7 @@ def fold_span(sums, bounds, tiles):
     fold_sums(sums + tl.program_id(0) * tiles, count.to(tl.int32))
 
 
-@jit
+@jit_for_any("squares", "units", "residual", "residual2")
 def settle_tile(squares, units, residual, residual2, bounds, floors, HAS_OTHER: tl.constexpr):
     """Update one tile of the normalization scale and rescale the residuals. See `MomentKernel.settle`."""
     at, valid = _locate_tile(bounds)

@@ -15,6 +15,7 @@ import triton
 import triton.language as tl
 from triton.runtime import driver
 
+from trainingkit.compat.triton import CompilingDriver
 from trainingkit.kernels.triton_support import is_interpreted
 
 MAX_THREADS = 1024
@@ -26,6 +27,14 @@ jit: Callable[[Callable[..., Any]], Any] = triton.jit
 """Decorator of the functions that run on the device."""
 constexpr_function: Any = getattr(triton, "constexpr_function", None) or vars(tl)["constexpr_function"]
 """Decorator of the functions that run at compile time. Triton 3.4 has it only in `triton.language`."""
+
+
+def jit_for_any(*names: str) -> Callable[[Callable[..., Any]], Any]:
+    """Return a `jit` whose binary serves any value of the named arguments.
+
+    By default, Triton compiles separate variants for addresses and integers that are multiples of 16, and for 1.
+    """
+    return triton.jit(do_not_specialize=list(names))
 
 
 def lanes(count: int, minimum: int = 1) -> int:
@@ -45,7 +54,10 @@ def launch(
     with torch.cuda.device_of(arguments[0]):
         active: Any = None if is_interpreted() else driver.active
         options = _options(active.get_current_device(), tile // per_thread) if active else {}
-        kernel[grid](*arguments, **constants, **options)
+        if isinstance(active, CompilingDriver):
+            kernel.warmup(*arguments, grid=grid, **constants, **options)
+        else:
+            kernel[grid](*arguments, **constants, **options)
 
 
 @functools.cache

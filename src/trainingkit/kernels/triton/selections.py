@@ -7,6 +7,10 @@ index. The k-th largest magnitude is built from its highest bit down, in 31 pass
 magnitudes reach the value so far. Prefix sums then give each kept value its output slot. A block of kept values can
 come from any lanes of the row, so values and indices pass through scratch memory (8 bytes per value), with a barrier
 between the writes and the reads.
+
+Each codec has one compiled encoder and one decoder, whatever the length and the alignment of its tensors. The
+self-check therefore verifies the binaries that real messages use, and none is compiled during training. Only a `topk`
+row that is shorter than its chunk needs others, and the exchanges send whole chunks.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from trainingkit.core.registry import Registry
 from trainingkit.kernels.interface import RowPlan
 from trainingkit.kernels.triton.bits import INFINITE, magnitude_of
 from trainingkit.kernels.triton.formats import FORMATS
-from trainingkit.kernels.triton.options import MAX_TILE, jit, lanes, launch
+from trainingkit.kernels.triton.options import MAX_TILE, jit, jit_for_any, lanes, launch
 from trainingkit.kernels.triton.packings import PACKINGS
 
 UNBLOCKED_WIDTH = 1024
@@ -94,13 +98,15 @@ def tile_of_row(width, block, BLOCKS: tl.constexpr, LANES: tl.constexpr):
     return tl.program_id(1).to(tl.int64), number, length, number * block + lane, lane < length
 
 
-@jit
+@jit_for_any("x", "residual", "message", "new_residual", "flag", "has_old", "has_new", "width", "row_bytes")
 def encode_tile(
     x,
     residual,
     message,
     new_residual,
     flag,
+    has_old,
+    has_new,
     width,
     row_bytes,
     block,
@@ -109,26 +115,25 @@ def encode_tile(
     BITS: tl.constexpr,
     BLOCKS: tl.constexpr,
     LANES: tl.constexpr,
-    HAS_OLD: tl.constexpr,
-    HAS_NEW: tl.constexpr,
 ):
     """See `Kernel.encode`, for one tile."""
     row, number, length, offset, valid = tile_of_row(width, block, BLOCKS, LANES)
     at = row * width + offset
     y = tl.load(x + at, mask=valid, other=0.0)
-    if HAS_OLD:
+    if has_old != 0:
         y += tl.load(residual + at, mask=valid, other=0.0)
     tl.store(flag, 1, mask=tl.max(tl.max(magnitude_of(y), axis=1), axis=0) >= INFINITE)
     sent = FORMAT(y, message + row * row_bytes + number * block_bytes, length, BITS)
-    if HAS_NEW:
+    if has_new != 0:
         tl.store(new_residual + at, y - sent, mask=valid)
 
 
-@jit
+@jit_for_any("message", "out", "weight", "accumulate", "width", "row_bytes")
 def decode_tile(
     message,
     out,
     weight,
+    accumulate,
     width,
     row_bytes,
     block,
@@ -137,15 +142,28 @@ def decode_tile(
     BITS: tl.constexpr,
     BLOCKS: tl.constexpr,
     LANES: tl.constexpr,
-    ACCUMULATE: tl.constexpr,
 ):
     """See `Kernel.decode`, for one tile."""
     row, number, length, offset, valid = tile_of_row(width, block, BLOCKS, LANES)
     at = row * width + offset
     value = FORMAT(message + row * row_bytes + number * block_bytes, length, LANES, BITS) * tl.load(weight)
-    if ACCUMULATE:
+    if accumulate != 0:
         value = tl.load(out + at, mask=valid, other=0.0) + value
     tl.store(out + at, value, mask=valid)
+
+
+def _dense_tiling(plan: RowPlan) -> Tiling:
+    """Return a full tile even for a short row, so that all lengths share one binary."""
+    return tiling(plan, max(plan.width, TILE), TILE)
+
+
+def _encoder_operands(
+    x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
+) -> tuple[Tensor | int, ...]:
+    """Return an encoder's first arguments. `x` takes the place of a missing residual, which is never accessed."""
+    old = x if residual is None else residual
+    new = x if new_residual is None else new_residual
+    return x, old, message, new, flag, int(residual is not None), int(new_residual is not None)
 
 
 def _launch_grid(plan: RowPlan, tiles: Tiling, n: int) -> tuple[int, int]:
@@ -157,21 +175,20 @@ def encode_all(
     plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
 ) -> None:
     """See `Selection.encode`."""
-    tiles = tiling(plan, plan.width, TILE)
-    tensors = (x, x if residual is None else residual, message, x if new_residual is None else new_residual, flag)
+    tiles = _dense_tiling(plan)
+    operands = _encoder_operands(x, residual, message, new_residual, flag)
     numbers = (plan.width, plan.row_bytes, tiles.block, tiles.block_bytes)
-    has = {"HAS_OLD": residual is not None, "HAS_NEW": new_residual is not None}
     constants = {"FORMAT": FORMATS.get(plan.format).encode, "BITS": plan.bits} | tiles.constants()
-    launch(encode_tile, _launch_grid(plan, tiles, x.numel()), tiles.size, *tensors, *numbers, **constants, **has)
+    launch(encode_tile, _launch_grid(plan, tiles, x.numel()), tiles.size, *operands, *numbers, **constants)
 
 
 def decode_all(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor) -> None:
     """Launch the decoder. The flag is never set, because a dense message has no indices to corrupt."""
-    tiles = tiling(plan, plan.width, TILE)
+    tiles = _dense_tiling(plan)
     numbers = (plan.width, plan.row_bytes, tiles.block, tiles.block_bytes)
     constants = {"FORMAT": FORMATS.get(plan.format).decode, "BITS": plan.bits} | tiles.constants()
     grid, factor = _launch_grid(plan, tiles, out.numel()), out.new_full((1,), weight)
-    launch(decode_tile, grid, tiles.size, message, out, factor, *numbers, **constants, ACCUMULATE=accumulate)
+    launch(decode_tile, grid, tiles.size, message, out, factor, int(accumulate), *numbers, **constants)
 
 
 SELECTIONS.register("all")(Selection(fits_blocks, encode_all, decode_all))
@@ -210,13 +227,15 @@ def blocks_of_slots(keep, block, BLOCKS: tl.constexpr, LANES: tl.constexpr):
     return number, length, number * block + lane, lane < length
 
 
-@jit
+@jit_for_any("x", "residual", "message", "new_residual", "flag", "has_old", "has_new")
 def encode_row(
     x,
     residual,
     message,
     new_residual,
     flag,
+    has_old,
+    has_new,
     values,
     indices,
     marks,
@@ -235,29 +254,27 @@ def encode_row(
     WIDTH: tl.constexpr,
     SLOTS: tl.constexpr,
     FLAGS: tl.constexpr,
-    HAS_OLD: tl.constexpr,
-    HAS_NEW: tl.constexpr,
 ):
     """See `Kernel.encode`, for one row."""
     row = tl.program_id(0).to(tl.int64)
     lane = tl.arange(0, WIDTH)
     inside = lane < width
     y = tl.load(x + row * width + lane, mask=inside, other=0.0)
-    if HAS_OLD:
+    if has_old != 0:
         y += tl.load(residual + row * width + lane, mask=inside, other=0.0)
     magnitude = tl.minimum(magnitude_of(y), INFINITE)
     tl.store(flag, 1, mask=tl.max(magnitude, axis=0) >= INFINITE)
     chosen, slot = select_largest(tl.where(inside, magnitude, -1), keep)
     tl.store(values + row * keep + slot, y, mask=chosen)
     tl.store(indices + row * keep + slot, lane, mask=chosen)
-    if HAS_NEW:
+    if has_new != 0:
         tl.store(new_residual + row * width + lane, y, mask=inside & (chosen == 0))
     tl.debug_barrier()
     place = message + row * row_bytes
     number, length, position, valid = blocks_of_slots(keep, block, BLOCKS, LANES)
     selected = tl.load(values + row * keep + position, mask=valid, other=0.0)
     sent = FORMAT(selected, place + index_bytes + number * block_bytes, length, BITS)
-    if HAS_NEW:
+    if has_new != 0:
         home = tl.load(indices + row * keep + position, mask=valid, other=0)
         tl.store(new_residual + row * width + home, selected - sent, mask=valid)
     slots = tl.arange(0, SLOTS)
@@ -265,13 +282,14 @@ def encode_row(
     PACK(index, slots, keep, place, marks + row * FLAGS, index_bytes, INDEX_BITS, FLAGS)
 
 
-@jit
+@jit_for_any("message", "out", "flag", "accumulate")
 def decode_row(
     message,
     out,
     flag,
     indices,
     weight,
+    accumulate,
     width,
     keep,
     row_bytes,
@@ -287,13 +305,12 @@ def decode_row(
     WIDTH: tl.constexpr,
     SLOTS: tl.constexpr,
     FLAGS: tl.constexpr,
-    ACCUMULATE: tl.constexpr,
 ):
     """See `Kernel.decode`, for one row."""
     row = tl.program_id(0).to(tl.int64)
     place, room = message + row * row_bytes, indices + row * keep
     unpacked = UNPACK(tl.arange(0, SLOTS), keep, place, room, index_bytes, INDEX_BITS, FLAGS)
-    if not ACCUMULATE:
+    if accumulate == 0:
         lane = tl.arange(0, WIDTH)
         tl.store(out + row * width + lane, 0.0, mask=lane < width)
     tl.debug_barrier()
@@ -306,7 +323,7 @@ def decode_row(
     tl.store(flag, 1, mask=n_sound < keep)
     value = FORMAT(place + index_bytes + number * block_bytes, length, LANES, BITS) * tl.load(weight)
     target = out + row * width + index
-    if ACCUMULATE:
+    if accumulate != 0:
         value = tl.load(target, mask=sound, other=0.0) + value
     tl.store(target, value, mask=sound)
 
@@ -341,12 +358,11 @@ def encode_topk(
     values = x.new_empty(rows * plan.keep)
     indices = x.new_empty(rows * plan.keep, dtype=torch.int32)
     marks = x.new_empty(rows * constants["FLAGS"], dtype=torch.int32)
-    tensors = (x, x if residual is None else residual, message, x if new_residual is None else new_residual, flag)
+    operands = _encoder_operands(x, residual, message, new_residual, flag)
     forms = {"FORMAT": FORMATS.get(plan.format).encode, "PACK": PACKINGS.get(plan.packing).pack}
-    has = {"HAS_OLD": residual is not None, "HAS_NEW": new_residual is not None}
-    arguments = (*tensors, values, indices, marks, *_topk_kernel_args(plan, tiles))
+    arguments = (*operands, values, indices, marks, *_topk_kernel_args(plan, tiles))
     # With 16 values per thread, their masks overflow the scalar registers of AMD GPUs.
-    launch(encode_row, (rows,), constants["WIDTH"], *arguments, per_thread=8, **forms, **constants, **has)
+    launch(encode_row, (rows,), constants["WIDTH"], *arguments, per_thread=8, **forms, **constants)
 
 
 def decode_topk(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor) -> None:
@@ -355,8 +371,9 @@ def decode_topk(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accu
     constants = _topk_constants(plan, tiles)
     indices = out.new_empty(rows * plan.keep, dtype=torch.int32)
     forms = {"FORMAT": FORMATS.get(plan.format).decode, "UNPACK": PACKINGS.get(plan.packing).unpack}
-    arguments = (message, out, flag, indices, out.new_full((1,), weight), *_topk_kernel_args(plan, tiles))
-    launch(decode_row, (rows,), constants["WIDTH"], *arguments, **forms, **constants, ACCUMULATE=accumulate)
+    factor = out.new_full((1,), weight)
+    arguments = (message, out, flag, indices, factor, int(accumulate), *_topk_kernel_args(plan, tiles))
+    launch(decode_row, (rows,), constants["WIDTH"], *arguments, **forms, **constants)
 
 
 SELECTIONS.register("topk")(Selection(fits_topk, encode_topk, decode_topk))

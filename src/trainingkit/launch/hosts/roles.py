@@ -47,6 +47,7 @@ from trainingkit.launch.hosts.continuation import joined_run, joining_folder
 from trainingkit.launch.hosts.group_start import gather_and_train, join_late, train_with_group
 from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord, ScriptRecord
 from trainingkit.launch.hosts.invitations import InviteOptions, explain_private, saved_path
+from trainingkit.launch.hosts.kernels import compiling_ahead
 from trainingkit.launch.hosts.last_lines import read_tail
 from trainingkit.launch.hosts.layout import check_or_postpone
 from trainingkit.launch.hosts.lobby import LobbyClient, LobbyClosed
@@ -77,6 +78,7 @@ from trainingkit.launch.workers.supervisor import DISCONNECTED, LOST_STAGE, Conc
 from trainingkit.launch.workers.worker_count import with_host_workers
 from trainingkit.launch.workload import RecipeWorkload, Workload
 from trainingkit.recovery.branches import read_lineage
+from trainingkit.sync.codec_setting import AUTO_CODEC, parse_setting
 from trainingkit.trainer.session.agreement import compare_fingerprints
 
 
@@ -114,6 +116,10 @@ class HostRole(abc.ABC):
     def lifetime(self) -> contextlib.AbstractContextManager[object]:
         """Return the context that holds what must last from one meeting to the next."""
         return contextlib.nullcontext()
+
+    def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context that compiles the codecs. A joining host does not know them yet, and expects "auto"."""
+        return compiling_ahead(parse_setting(AUTO_CODEC))
 
 
 class JobMember(HostRole):
@@ -154,7 +160,7 @@ class JobMember(HostRole):
 
 def run_host(host: HostRole, conclude: Conclude) -> int:
     """Take part in a run until it is over for this host, and return the exit code."""
-    with StageWait(conclude) as wait, host.lifetime():
+    with host.compiling_kernels(), StageWait(conclude) as wait, host.lifetime():
         while True:
             try:
                 with contextlib.ExitStack() as stack:
@@ -239,6 +245,9 @@ class _FirstHost(HostRole):
     is_open: bool
     timeout_s: float = math.inf
 
+    def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
+        return _compiling_for(self.recipe)
+
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         recipe = self.recipe
         run = self.run
@@ -288,6 +297,10 @@ class OpenHost(HostRole):
     options: HostOptions
     resuming: bool
     changes: Sequence[SettingChange] = ()
+
+    def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
+        """Compile the codecs while this host trains alone."""
+        return _compiling_for(self.workload.config)
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         """Print the invitation, and train at once."""
@@ -471,6 +484,10 @@ def join_open_run(
             no_contact_s=no_contact_s,
         )
     return Meeting(run, access, workload.config, verdict)
+
+
+def _compiling_for(config: KitConfig) -> contextlib.AbstractContextManager[None]:
+    return compiling_ahead(config.sync.setting, on_cpu=config.run.device == "cpu")
 
 
 def _run_to_continue(invite: InviteOptions | None, folder: Path | None) -> RunFolder | None:

@@ -33,8 +33,6 @@ import torch
 
 from trainingkit.cluster.garbage_collection import freeze_imports
 from trainingkit.cluster.rank import find_place
-from trainingkit.cluster.worker_exit import PR_SET_PDEATHSIG
-from trainingkit.codec.loading import compile_when_idle, has_cached_kernels
 from trainingkit.compat.distributed import cuda_lost_in_fork, replace_worker_popen
 from trainingkit.core.logging import LOG
 from trainingkit.device import find_cuda
@@ -131,11 +129,10 @@ def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -
     may_launch = recipe is None or recipe.workers > 1 or multi_host or may_use_gpus
     if may_launch and find_place().alone and "--dry-run" not in sys.argv:
         preload = ("peft",) if recipe is None or recipe.lora.rank else ()
-        precompile = recipe is None or (multi_host and recipe.sync.setting.is_auto)
-        start_fork_server(WORKER_MODULE, preload=preload, precompile=precompile)
+        start_fork_server(WORKER_MODULE, preload=preload)
 
 
-def start_fork_server(module: str, *, preload: Sequence[str] = (), precompile: bool = False) -> None:
+def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
     """Prepare to fork the workers that later launches start as `python -m MODULE ARGUMENTS`.
 
     Modules that this process also needs should be imported first, with `import_without_cuda`.
@@ -143,7 +140,6 @@ def start_fork_server(module: str, *, preload: Sequence[str] = (), precompile: b
     Args:
         module: The worker's module. A forked worker calls its `main(*ARGUMENTS)`.
         preload: Modules that only the workers need. The server imports them in the background.
-        precompile: Compile the usual codecs of a new installation while this host waits or has a free core.
     """
     stop_fork_server()
     if not sys.platform.startswith("linux") or os.environ.get(NO_FORK_VARIABLE):
@@ -157,7 +153,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = (), precompile: b
         return
     if pid == 0:
         ours.close()
-        _exit_after(lambda: contextvars.Context().run(_serve_fork_requests, theirs, module, preload, precompile))
+        _exit_after(lambda: contextvars.Context().run(_serve_fork_requests, theirs, module, preload))
     theirs.close()
     _servers.append(_Server(ForkedWorker(pid), ours, module))
     atexit.register(stop_fork_server)
@@ -196,15 +192,13 @@ def forked_workers() -> Iterator[None]:
         yield
 
 
-def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[str], precompile: bool) -> None:
+def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[str]) -> None:
     """Fork a worker for each request, until the launcher closes the connection or dies."""
     os.setsid()  # Ctrl-C is for the launcher
     _prctl(PR_SET_NAME, b"tk-fork-server")
     import_without_cuda([*preload, module])
     if module not in sys.modules or not _fork_can_use_cuda():
         return
-    if precompile and not has_cached_kernels():
-        _fork_compiler(connection)
     while True:
         try:
             arguments, environment = json.loads(connection.recv_bytes())
@@ -218,21 +212,6 @@ def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[
             sys.modules[module].main(*arguments)
             return
         connection.send_bytes(str(pid).encode())
-
-
-def _fork_compiler(connection: Connection) -> None:
-    """Compile CPU kernels in a child that ends with this process. A GPU uses other kernels."""
-
-    def compile_kernels() -> None:
-        connection.close()
-        _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        _prctl(PR_SET_NAME, b"tk-compiler")
-        if not find_cuda().count:
-            compile_when_idle()
-
-    with contextlib.suppress(OSError):
-        if os.fork() == 0:
-            _exit_after(compile_kernels)
 
 
 def _fork_orphan() -> int:
