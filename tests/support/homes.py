@@ -53,10 +53,9 @@ class Machines:
         what = f"{pattern!r} in {self.folder / name}.log"
         return until(lambda: re.search(pattern, self.output(name)), deadline_s=DEADLINE_S, what=what, every_s=0.05)
 
-    def build_home(self, *settings: str, subnet: str = OUTER_SUBNET) -> None:
-        """Put `HOME` behind `ROUTER`, and start miniupnpd there with these settings."""
+    def connect_home(self, subnet: str = OUTER_SUBNET) -> None:
+        """Put `HOME` behind `ROUTER`, which offers no ports."""
         require_program("nft")
-        program = require_program("miniupnpd")
         self.start(HOME, "anchor", "sh", "-c", "echo $$; exec sleep infinity")
         pid = self.expect("anchor", r"(\d+)\n")[1]
         self.shell(
@@ -71,6 +70,11 @@ class Machines:
             ip address add 192.168.1.2/24 dev lan; ip route add default via 192.168.1.1""",
         )
         self.shell(FRIEND, f"ip address flush eth0; ip address add {subnet}.2/24 dev eth0")
+
+    def build_home(self, *settings: str, subnet: str = OUTER_SUBNET) -> None:
+        """Put `HOME` behind `ROUTER`, and start miniupnpd there with these settings."""
+        program = require_program("miniupnpd")
+        self.connect_home(subnet)
         lines = ["ext_ifname=eth0", "listening_ip=lan", "uuid=00000000-0000-4000-8000-000000000001", *settings]
         config = self.folder / "miniupnpd.conf"
         config.write_text("\n".join([*lines, "allow 1024-65535 192.168.1.0/24 1024-65535\n"]))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import collections
 import os
 
 import pytest
 
+from trainingkit.cluster.tunnel.forwarded import LATE_S, MIN_WINDOW_BYTES, LaneWindow, RoundTrip
 from trainingkit.cluster.tunnel.lane_count import HUB_LANES, MAX_LANES, REVIEW_S, LaneCount, lane_limit
 from trainingkit.cluster.tunnel.routes import find_routes
 
@@ -46,6 +48,37 @@ def test_losses_from_one_lanes_own_queue_add_no_lanes() -> None:
         count.record_delay(now, 0.01 * phase)
         count.update(now, retransmissions=overflows, round_trip_s=0.06 + 0.01 * phase, shortest_s=0.06, limit=MAX_LANES)
         assert count.value == 1
+
+
+@pytest.mark.parametrize(
+    ("socket_s", "tunnel_s", "is_forwarded"),
+    [(0.0001, 0.06, True), (0.0001, 0.002, False), (0.06, 0.065, False), (0.5, 0.6, False)],
+)
+def test_a_path_is_forwarded_if_the_socket_sees_little_of_it(socket_s, tunnel_s, is_forwarded) -> None:
+    round_trip = RoundTrip()
+    for start, delay_s in enumerate((tunnel_s + 0.3, tunnel_s, tunnel_s + 0.1)):
+        round_trip.record_request(start)
+        round_trip.record_answer(start + delay_s)
+    assert round_trip.is_forwarded(socket_s) == is_forwarded
+
+
+@pytest.mark.parametrize("bytes_per_s", [2e5, 2e6, 2e7])
+def test_a_window_fills_its_lane_and_leaves_little_in_the_forwarder(bytes_per_s) -> None:
+    trip_s = 0.06
+    window = LaneWindow()
+    confirmations = collections.deque()
+    now = free_at = sent = 0.0
+    while now < 20:
+        while window.room_bytes > 0:
+            size = max(window.room_bytes, 16 << 10)
+            window.record_batch(now, size)
+            free_at = max(free_at, now) + size / bytes_per_s
+            confirmations.append(free_at + trip_s)
+            sent += size
+        now = confirmations.popleft()
+        window.record_delivery(now, trip_s)
+    assert sent > 0.9 * 20 * bytes_per_s
+    assert window.size <= max(MIN_WINDOW_BYTES, 3 * (trip_s + LATE_S) * bytes_per_s)
 
 
 def test_hosts_share_the_hubs_lanes() -> None:

@@ -62,6 +62,48 @@ idle = [socket.create_connection(address) for _ in range(300)]
 print("refused")
 time.sleep(1000)
 """
+FORWARDER = """
+import contextlib, socket, threading
+
+def copy(source, target):
+    with contextlib.suppress(OSError):
+        target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        while data := source.recv(65536):
+            target.sendall(data)
+        target.shutdown(socket.SHUT_WR)
+
+server = socket.create_server(("", 29448))
+print("listening")
+while outer := server.accept()[0]:
+    inner = socket.create_connection(("127.0.0.1", 29400))
+    for ends in ((outer, inner), (inner, outer)):
+        threading.Thread(target=copy, args=ends, daemon=True).start()
+"""
+TELEVISION = """
+import http.server, socket, socketserver, threading
+
+PAGE = b"<root><device><deviceType>urn:schemas-upnp-org:device:MediaRenderer:1</deviceType></device></root>"
+ANSWER = ["HTTP/1.1 200 OK", "ST: upnp:rootdevice", "USN: uuid:1::upnp:rootdevice"]
+ANSWER += ["LOCATION: http://192.168.1.1:4000/tv.xml", "", ""]
+
+class Description(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(PAGE)))
+        self.end_headers()
+        self.wfile.write(PAGE)
+
+threading.Thread(target=socketserver.TCPServer(("", 4000), Description).serve_forever, daemon=True).start()
+searches = socket.socket(type=socket.SOCK_DGRAM)
+searches.bind(("", 1900))
+group = socket.inet_aton("239.255.255.250") + socket.inet_aton("192.168.1.1")
+searches.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
+print("listening")
+while True:
+    request, sender = searches.recvfrom(2000)
+    if b"upnp:rootdevice" in request:
+        searches.sendto("\\r\\n".join(ANSWER).encode(), sender)
+"""
 UPNP = ("enable_upnp=yes", "enable_natpmp=no")
 NAT_PMP = ("enable_upnp=no", "enable_natpmp=yes")
 
@@ -125,6 +167,17 @@ def test_cgnat_is_named_with_the_way_around_it(open_lab, settings) -> None:
     assert not machines.has_mapping()
 
 
+def test_a_television_is_not_taken_for_a_router_behind_cgnat(open_lab) -> None:
+    machines = open_lab(hosts=3)
+    machines.connect_home()
+    machines.start(ROUTER, "television", sys.executable, "-c", TELEVISION)
+    machines.expect("television", "listening")
+    start_hub(machines, "auto")
+    assert "GET /tv.xml" in machines.output("television")
+    assert "No router offers a port" in machines.output("hub")
+    assert "CGNAT" not in machines.output("hub")
+
+
 def test_without_the_option_no_router_is_asked_and_both_sides_name_it(open_lab) -> None:
     machines = open_lab(hosts=3)
     machines.build_home("enable_upnp=yes", "enable_natpmp=yes")
@@ -164,6 +217,18 @@ def test_packet_loss_adds_lanes_and_the_data_stays_in_order(open_lab) -> None:
     machines = open_lab(delay_s=0.03, loss=0.02)
     assert "congctl cubic" in machines.shell(0, "ip route")
     machines.run(1, *join_command(start_hub(machines)[1], 4_000_000))
+    assert int(machines.expect("run", r"echoed over (\d+)")[1]) > 3
+
+
+def test_a_hub_behind_a_port_forwarder_adds_lanes_for_what_it_sends(open_lab) -> None:
+    machines = open_lab(delay_s=0.03, loss=0.02)
+    machines.start(0, "forwarder", sys.executable, "-c", FORWARDER)
+    machines.expect("forwarder", "listening")
+    # Only the hub sends, so the joiner's own sockets see no reason for another lane.
+    sender = HUB.replace("connection.sendall(data)", "connection.sendall(random.Random(0).randbytes(4_000_000))")
+    _, invitation = start_hub(machines, program=f"import random{sender}")
+    receiver = JOINER.replace("args=(data,)", "args=(b'go',)").replace("29400", "29448")
+    machines.run(1, sys.executable, "-c", receiver, invitation.replace(":29400", ":29448"), "4000000")
     assert int(machines.expect("run", r"echoed over (\d+)")[1]) > 3
 
 

@@ -17,13 +17,16 @@ credit. A reader that stalls therefore stops only its own sender. The hub joins 
     LANES         bulk lanes               The sender wants at least this many.
     CLOCK         microseconds             The sender's clock. The receiver answers with DELAY.
     DELAY         microseconds             How far the receiver's clock was ahead of that, plus `DELAY_OFFSET`.
+    MARK          the sender's lane        Follows bulk frames behind a port forwarder (see `forwarded`).
+    DELIVERED     the same number          Answers a MARK on the express lane.
 
-The last three belong to no channel.
+The last five belong to no channel.
 """
 
 from __future__ import annotations
 
 import asyncio
+import collections
 import heapq
 import itertools
 import math
@@ -32,6 +35,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, ClassVar
 
+from trainingkit.cluster.tunnel.forwarded import LaneWindow, RoundTrip
 from trainingkit.cluster.tunnel.lane_count import MAX_LANES, REVIEW_S, LaneCount, lane_limit
 from trainingkit.cluster.tunnel.protocol import (
     EXHAUSTED,
@@ -45,7 +49,7 @@ from trainingkit.cluster.tunnel.protocol import (
 )
 from trainingkit.cluster.tunnel.streams import FLUSH_S, Stream, spawn
 
-OPEN, ACCEPT, DATA, BULK, CREDIT, CLOSE, RESET, LANES, CLOCK, DELAY = range(10)
+OPEN, ACCEPT, DATA, BULK, CREDIT, CLOSE, RESET, LANES, CLOCK, DELAY, MARK, DELIVERED = range(12)
 DELAY_OFFSET = 1 << 63
 RESULTS = (UNREACHABLE, REFUSED, EXHAUSTED)
 BULK_BYTES = 16 << 10
@@ -102,6 +106,7 @@ class Trunk:
         Trunk.ALL.add(self)
         self._attach(express, self.express)
         self._attach(bulk, self.bulk)
+        self.measure_delay()  # The link has no queue yet.
 
     @classmethod
     def share_window(cls, hosts: int) -> None:
@@ -125,7 +130,8 @@ class Trunk:
             self._signal(LANES, count)
 
     def measure_delay(self) -> None:
-        """Ask for the one-way delay to the other agent. The answer goes to the bulk sender's `LaneCount`."""
+        """Ask for the one-way delay to the other agent. The answer goes to the bulk sender."""
+        self.bulk.round_trip.record_request(time.monotonic())
         self._signal(CLOCK, time.monotonic_ns() // 1000)
 
     def _signal(self, kind: int, number: int) -> None:
@@ -186,7 +192,11 @@ class Trunk:
         elif kind == CLOCK:
             self._signal(DELAY, time.monotonic_ns() // 1000 - number + DELAY_OFFSET)
         elif kind == DELAY:
-            self.bulk.count.record_delay(time.monotonic(), (number - DELAY_OFFSET) / 1e6)
+            self.bulk.record_delay((number - DELAY_OFFSET) / 1e6)
+        elif kind == MARK:
+            self._signal(DELIVERED, number)
+        elif kind == DELIVERED:
+            self.bulk.record_delivery(number)
         elif (channel := self.channels.get(channel_id)) is None:
             if kind == OPEN:
                 spawn(self._on_open(Channel(self, channel_id), *decode(payload, "open")[1:]))
@@ -307,7 +317,7 @@ class Endpoint:
         if len(data) >= BULK_BYTES:
             kind, self._bulk_at = BULK, time.monotonic()
         # The hub forwards only whole frames, so a slow link gets small ones.
-        size = min(max(self._channel.trunk.bulk.lanes[0].backlog_bytes // 4, BULK_BYTES), Trunk.max_frame_bytes)
+        size = min(max(self._channel.trunk.bulk.backlog_bytes // 4, BULK_BYTES), Trunk.max_frame_bytes)
         for start in range(0, len(data), size):
             self._channel.put(kind, self._sent_frames, bytes(data[start : start + size]))
             self._sent_frames += 1
@@ -402,7 +412,8 @@ class _Sender:
             self._write_batch(lane, lane.limit_backlog())
         return bool(self._queue) and lane.is_writable
 
-    def _write_batch(self, lane: Stream, room_bytes: int) -> None:
+    def _write_batch(self, lane: Stream, room_bytes: int) -> int:
+        """Write frames until they fill the room, and return their size."""
         parts: list[bytes] = []
         size = 0
         while self._queue and size < min(room_bytes, 4 * FRAME_BYTES):
@@ -411,6 +422,7 @@ class _Sender:
                 parts += header, payload
                 size += len(header) + len(payload)
         lane.write(b"".join(parts))
+        return size
 
 
 class _BulkSender(_Sender):
@@ -419,13 +431,43 @@ class _BulkSender(_Sender):
     def __init__(self, trunk: Trunk, stream: Stream) -> None:
         super().__init__(trunk, stream)
         self.count = LaneCount()
+        self.round_trip = RoundTrip()
+        self._is_forwarded = True
+        self._windows = collections.defaultdict[int, LaneWindow](LaneWindow)
         self._reviewed_at = -math.inf
         self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def backlog_bytes(self) -> int:
+        """How much the first lane may hold, which follows its rate."""
+        return self._windows[0].size // 2 if self._is_forwarded else self.lanes[0].backlog_bytes
+
+    def record_delay(self, delay_s: float) -> None:
+        """Take the answer to `Trunk.measure_delay`."""
+        now = time.monotonic()
+        self.count.record_delay(now, delay_s)
+        self.round_trip.record_answer(now)
+        socket_s = self._trunk.express.lanes[0].send_state().round_trip_us / 1e6
+        self._is_forwarded = self.round_trip.is_forwarded(socket_s)
+        if not self.round_trip.is_reliable:
+            self._trunk.measure_delay()
+        self.wake()
+
+    def record_delivery(self, lane: int) -> None:
+        """Take the answer to a lane's oldest MARK."""
+        if lane in self._windows:
+            self._windows[lane].record_delivery(time.monotonic(), self.round_trip.current_s)
+            self.wake()
 
     def _send(self) -> bool:
         self._review()
         active = self.lanes[: self.count.value]
-        has_room = self._deal(active) if len(active) > 1 else super()._send()
+        if self._is_forwarded:
+            has_room = self._deal_by_window(active)
+        elif len(active) > 1:
+            has_room = self._deal(active)
+        else:
+            has_room = super()._send()
         if self._queue and not has_room and self._timer is None:
             delay_s = ROOM_POLL_S if self.count.value > 1 else REVIEW_S
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
@@ -448,6 +490,17 @@ class _BulkSender(_Sender):
                 has_room |= lane.send_state().unsent_bytes < lane.limit_backlog() // 2
         return has_room
 
+    def _deal_by_window(self, lanes: list[Stream]) -> bool:
+        """Like `_deal`, but by what the other agent has confirmed, because a forwarder accepts data at any rate."""
+        has_room = False
+        for index, lane in enumerate(lanes):
+            window = self._windows[index]
+            if self._queue and lane.is_writable and window.room_bytes > 0:
+                window.record_batch(time.monotonic(), self._write_batch(lane, window.room_bytes))
+                lane.write(_HEADER.pack(MARK, 0, index, 0))
+                has_room |= window.room_bytes > 0
+        return has_room
+
     def _review(self) -> None:
         now = time.monotonic()
         if now < self._reviewed_at + REVIEW_S:
@@ -455,12 +508,15 @@ class _BulkSender(_Sender):
         self._reviewed_at = now
         self._trunk.measure_delay()
         states = [lane.send_state() for lane in self.lanes]
+        losses = sum(state.retransmissions for state in states)
+        round_trip_s = states[0].round_trip_us / 1e6  # Only the first lane is never idle.
+        shortest_s = min(state.shortest_us for state in states) / 1e6
+        if self._is_forwarded and self.round_trip.is_reliable:
+            losses += sum(window.late_batches for window in self._windows.values())
+            round_trip_s = self.round_trip.current_s
+            shortest_s = self.round_trip.shortest_s
         self.count.update(
-            now,
-            retransmissions=sum(state.retransmissions for state in states),
-            round_trip_s=states[0].round_trip_us / 1e6,  # Only the first lane is never idle.
-            shortest_s=min(state.shortest_us for state in states) / 1e6,
-            limit=Trunk.max_lanes,
+            now, retransmissions=losses, round_trip_s=round_trip_s, shortest_s=shortest_s, limit=Trunk.max_lanes
         )
         self._trunk.request_lanes(self.count.value)
 
@@ -487,7 +543,7 @@ class _Receiver:
                 kind, channel_id, number, size = _HEADER.unpack_from(view, start)
                 end = start + _HEADER.size + size
                 try:
-                    if kind > DELAY or size > FRAME_BYTES:
+                    if kind > DELIVERED or size > FRAME_BYTES:
                         raise ProtocolError("a frame is not valid")
                     if end > len(view):
                         break

@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-VERSION = 3
+VERSION = 4
 """The version of these messages. `register` and `rejected` must keep their fields in all versions."""
 MAX_MESSAGE_BYTES = 1 << 16
 MAX_HOSTS = 128

@@ -129,6 +129,8 @@ def _discover() -> Any:
             router.discover()
         with contextlib.suppress(Exception):
             router.selectigd()
+            # Without a router, miniupnpc selects any UPnP device, such as a television, which cannot answer this.
+            router.externalipaddress()
             return router
     raise RouterError("No router offers a port by UPnP or NAT-PMP. Its settings may have a switch for them.")
 
