@@ -72,10 +72,16 @@ finetune: $(VENV)/.runtime ## fine-tune a small chat model and compare its answe
 	@echo "== answers before and after fine-tuning"
 	@$(BIN)/python examples/ask.py "Where can I find spoons?" $(MODEL) $(OUT)/model
 
-gpu: $(VENV)/.runtime ## check this machine's GPUs and write gpu-report.json; under ten minutes
-	@$(BIN)/python -m pip show --quiet trl 2>/dev/null || $(PIP) --quiet --editable '.[bench]' \
-	  || echo "TRL could not be installed, so the comparison with it will be skipped."
-	@$(BIN)/trainingkit bench gpu $(ARGS)
+# .venv has the PyTorch of CI. This environment sees the packages of $(PYTHON) instead, and adds only what they lack.
+GPU_ENV := build/gpu-env
+gpu: ## check this machine's GPUs with your own PyTorch, and write gpu-report.json; about five minutes
+	@$(PYTHON) -c 'import importlib.util, sys; sys.exit(not importlib.util.find_spec("torch"))' || \
+	  { echo "$(PYTHON) has no PyTorch to check. Activate the environment in which you train, or run: make venv && make gpu PYTHON=$(BIN)/python"; exit 1; }
+	@$(PYTHON) -m venv --clear $(GPU_ENV)
+	@$(PYTHON) -c 'import sys; print(*(f"import site; site.addsitedir({path!r})" for path in sys.path if path.endswith("-packages")), sep="\n")' \
+	  > "$$($(GPU_ENV)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/own-packages.pth"
+	@$(GPU_ENV)/bin/python -m pip install --disable-pip-version-check --no-input --quiet $(PIP_ARGS) .
+	@$(GPU_ENV)/bin/trainingkit bench gpu $(ARGS)
 
 # Huge pages make the tests' many forks and page faults cheaper, also where Linux grants them only on request.
 test test-medium: export GLIBC_TUNABLES ?= glibc.malloc.hugetlb=1
@@ -133,7 +139,9 @@ OLDEST_TESTS := tests/lifecycle/test_life_cycle.py tests/compat/test_installed_v
   -k "(quick_subset and (single or replicas)) or installed_versions or old_torchao"
 NEWEST_TESTS := tests/lifecycle tests/compat/test_installed_versions.py tests/cli/test_broken_environments.py \
   tests/parallel/test_pipeline_batches.py tests/integrations/test_unchanged_scripts.py \
-  -k "quick_subset or installed_versions or after_its_summary or new_shape_on_one_shard or share_a_trl_trainer"
+  tests/integrations/test_launched_scripts.py tests/integrations/test_launched_modes.py \
+  -k "quick_subset or streamed_cases or entry_point_runs or installed_versions or after_its_summary \
+  or new_shape_on_one_shard or share_a_trl_trainer or ddp_is_compressed or local_steps_use or ranks_agree_on"
 test-oldest: $(VENV)/.dev ## run the main commands on transformers 4.57 and its contemporaries, with the same PyTorch
 	@$(BIN)/python tests/versions.py oldest-stack $(VERSIONS_DIR)/oldest-stack $(PIP_ARGS)
 	@$(abspath $(VERSIONS_DIR))/oldest-stack/bin/python -m pytest $(OLDEST_TESTS) $(REPORT) $(ALLOW_DEPRECATIONS) $(ARGS)

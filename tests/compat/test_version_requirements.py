@@ -12,6 +12,7 @@ import pytest
 import torch
 import transformers
 
+from ranks.cli import run_cli
 from trainingkit.cli.train import run_launcher
 from trainingkit.compat import trainer as private
 from trainingkit.compat import versions
@@ -20,6 +21,7 @@ from trainingkit.config.compatibility import allows_layout, check_compatibility
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.doctor import diagnose_hosts, inspect_host
+from trainingkit.integrations.patching import wrapped
 from trainingkit.integrations.unchanged.libraries import check_libraries, check_private_names
 
 ROOT = Path(__file__).parents[2]
@@ -75,10 +77,33 @@ def test_doctor_lists_what_the_versions_rule_out(tmp_path):
 
 
 def test_untested_versions_get_one_notice(pretend, capfd):
-    pretend(transformers="5.100.0.dev0", trl="9.0", peft=f"{versions.NEWEST_TESTED['peft']}.9")
+    pretend(torch="2.13.9", transformers="5.100.0.dev0", trl="9.0", peft=f"{versions.NEWEST_TESTED['peft']}.9")
     run_launcher(lambda _: 0)
     (line,) = "".join(capfd.readouterr()).splitlines()
     assert "transformers 5.100" in line and "trl 9.0" in line and "peft" not in line
+
+
+@pytest.mark.long
+def test_launch_names_an_untested_pytorch_and_refuses_a_lightning_that_it_cannot_patch(tmp_path):
+    site = tmp_path / "site"
+    for name, version in (("torch", "2.99.0"), ("lightning", "9.0.0")):
+        (site / f"{name}-{version}.dist-info").mkdir(parents=True)
+        (site / f"{name}-{version}.dist-info/METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+    (site / "lightning").mkdir()
+    (site / "lightning/__init__.py").touch()
+    (site / "lightning/pytorch.py").write_text("class Trainer: pass")
+    (tmp_path / "train.py").write_text("import lightning.pytorch")
+    env = {"PYTHONPATH": os.pathsep.join([str(site), str(ROOT / "src")])}
+    done = run_cli(["launch", "--standalone", "--workers", "2", "train.py"], cwd=tmp_path, env=env, fresh=True)
+    output = " ".join((done.stdout + done.stderr).split())
+    assert "not been tested with torch 2.99.0 (tested up to 2.13), lightning 9.0.0" in output
+    assert "does not support lightning 9.0.0" in output and "pip install 'lightning==2.6.*'" in output
+    assert done.code == 2 and "Traceback" not in output
+
+
+def test_a_missing_function_of_pytorch_is_named_with_the_tested_release():
+    with pytest.raises(ConfigError, match=r"(?s)does not support torch .*no_such_call.*pip install 'torch==2\.13\.\*'"):
+        wrapped(torch.distributed, "no_such_call", print)
 
 
 def test_unsloth_is_refused_with_the_reason(monkeypatch):

@@ -14,8 +14,16 @@ from importlib import metadata
 
 from trainingkit.core.errors import ConfigError
 
-NEWEST_TESTED = {"transformers": "5.27", "peft": "0.22", "trl": "1.20", "accelerate": "1.16"}
-"""The newest tested release of each library whose private names are used. Its patch releases count as tested."""
+NEWEST_TESTED = {
+    "torch": "2.13",
+    "transformers": "5.27",
+    "peft": "0.22",
+    "trl": "1.20",
+    "accelerate": "1.16",
+    "lightning": "2.6",
+    "pytorch-lightning": "2.6",
+}
+"""The release of each patched library on which all tests run. Its patch releases count as tested."""
 
 USE_LAUNCH = "run the script with `trainingkit launch`, which leaves the Trainer's loop as it is"
 
@@ -77,6 +85,22 @@ PARALLEL_PLANS = Requirement(
 )
 MODEL_PARALLELISM = Requirement("Model parallelism", "torch", "2.11", "keep the whole model on each device")
 REQUIREMENTS = (TRAINER_SCRIPTS, ONLINE_TRAINERS, MODEL_PARALLELISM, PARALLEL_PLANS)
+
+
+class MissingPatchTarget(ConfigError, AttributeError):
+    """Raised when a library lacks a name that TrainingKit replaces. An optional patch catches the `AttributeError`."""
+
+
+def missing_target_error(module: str, found: str) -> MissingPatchTarget:
+    """Return the error for a module that cannot be patched, with the release of its package that can."""
+    package = module.partition(".")[0].replace("_", "-")
+    advice = f"Install an earlier release of {package}, or a newer TrainingKit."
+    if package in NEWEST_TESTED:
+        advice = f"Install a newer TrainingKit, or run: pip install '{package}=={NEWEST_TESTED[package]}.*'"
+    release = f"{package} {installed_version(package)}".strip()
+    return MissingPatchTarget(
+        f"TrainingKit does not support {release}, which lacks a name that it patches.", found=found, next_step=advice
+    )
 
 
 def untested_notice(versions: Mapping[str, str]) -> str:

@@ -5,23 +5,47 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
+import inspect
 import sys
 from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec
 from typing import Any
 
 from trainingkit.compat.trainer import replaced
+from trainingkit.compat.versions import MissingPatchTarget, missing_target_error
+
+
+def require_target(owner: Any, name: str) -> Any:
+    """Return an attribute of a library's module, class or object. Raise `MissingPatchTarget` if there is none."""
+    try:
+        return getattr(owner, name)
+    except AttributeError as error:
+        module = owner.__name__ if inspect.ismodule(owner) else owner.__module__
+        raise missing_target_error(module, str(error)) from error
 
 
 def wrapped(owner: Any, name: str, wrapper: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which a function or a method calls `wrapper(original, *arguments)` instead."""
-    original = getattr(owner, name)
+    """Return a context in which a function or a method calls `wrapper(original, *arguments)` instead.
+
+    Raises:
+        MissingPatchTarget: If the owner has no such attribute.
+    """
+    original = require_target(owner, name)
 
     @functools.wraps(original)
     def call(*arguments: Any, **keywords: Any) -> Any:
         return wrapper(original, *arguments, **keywords)
 
     return replaced(owner, name, call)
+
+
+def _apply(patch: Callable[[Any], None], module: Any) -> None:
+    try:
+        patch(module)
+    except MissingPatchTarget:
+        raise
+    except (AttributeError, ImportError) as error:  # A script could take an ImportError for a missing library.
+        raise missing_target_error(module.__name__, str(error)) from error
 
 
 class _ImportWatcher:
@@ -42,7 +66,7 @@ class _ImportWatcher:
 
         def load_and_patch(module: Any) -> None:
             load(module)
-            self._patch(module)
+            _apply(self._patch, module)
 
         spec.loader.exec_module = load_and_patch
         return spec
@@ -53,7 +77,7 @@ def after_import(name: str, patch: Callable[[Any], None]) -> Iterator[None]:
     """Call `patch` with a module if it is already loaded, or when it is imported in this context."""
     watcher: Any = _ImportWatcher(name, patch)
     if name in sys.modules:
-        patch(sys.modules[name])
+        _apply(patch, sys.modules[name])
     sys.meta_path.insert(0, watcher)
     try:
         yield

@@ -19,7 +19,7 @@ from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.rank import Place
 from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.launched.messages import notify, refuse
-from trainingkit.integrations.patching import after_import, wrapped
+from trainingkit.integrations.patching import after_import, require_target, wrapped
 from trainingkit.launch.workers.program import is_readable
 from trainingkit.recovery.file_copies import send_files
 
@@ -44,6 +44,7 @@ def set_layout(place: Place, hosts: int, undo: contextlib.ExitStack, *, has_gpu:
         undo.enter_context(wrapped(runner, "__init__", partial(_construct_lightning, place, hosts)))
         # Lightning multiplies hosts by devices in these two places, which is wrong if the hosts differ.
         sampling = property(lambda strategy: {"num_replicas": strategy.world_size, "rank": strategy.global_rank})
+        require_target(package.strategies.DDPStrategy, "distributed_sampler_kwargs")
         undo.enter_context(replaced(package.strategies.DDPStrategy, "distributed_sampler_kwargs", sampling))
         environment = importlib.import_module(f"{package.__name__}.plugins.environments").TorchElasticEnvironment
         undo.enter_context(replaced(environment, "validate_settings", lambda *_, **__: None))

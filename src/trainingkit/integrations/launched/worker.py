@@ -31,6 +31,7 @@ from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.checkpoint import is_initializing_optimizer
+from trainingkit.compat.versions import MissingPatchTarget
 from trainingkit.config.script_settings import BEFORE_ATTACH
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.launched import frameworks, shared_files
@@ -173,8 +174,11 @@ def _launched() -> Iterator[None]:
     with contextlib.ExitStack() as undo:
         if Elastic.from_environment() is not None:
             undo.enter_context(script_worker.checking_first_step())
-        Worker(find_program(sys.argv[1:], Path.cwd()).path, WorkerSettings.from_environment(), undo)
-        yield
+        try:
+            Worker(find_program(sys.argv[1:], Path.cwd()).path, WorkerSettings.from_environment(), undo)
+            yield
+        except MissingPatchTarget as error:  # A restart cannot help.
+            refuse(error.problem, found=str(error.found), next_step=str(error.next_step))
 
 
 if __name__ == "__main__":
