@@ -35,6 +35,8 @@ UNBLOCKED_WIDTH = 1024
 MIN_LANES = 8
 
 TILE = 2048
+PER_THREAD = 8
+"""With 16 values per thread, their masks overflow the scalar registers of AMD GPUs."""
 
 
 @dataclass(frozen=True)
@@ -179,7 +181,8 @@ def encode_all(
     operands = _encoder_operands(x, residual, message, new_residual, flag)
     numbers = (plan.width, plan.row_bytes, tiles.block, tiles.block_bytes)
     constants = {"FORMAT": FORMATS.get(plan.format).encode, "BITS": plan.bits} | tiles.constants()
-    launch(encode_tile, _launch_grid(plan, tiles, x.numel()), tiles.size, *operands, *numbers, **constants)
+    grid = _launch_grid(plan, tiles, x.numel())
+    launch(encode_tile, grid, tiles.size, *operands, *numbers, per_thread=PER_THREAD, **constants)
 
 
 def decode_all(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor) -> None:
@@ -188,7 +191,8 @@ def decode_all(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accum
     numbers = (plan.width, plan.row_bytes, tiles.block, tiles.block_bytes)
     constants = {"FORMAT": FORMATS.get(plan.format).decode, "BITS": plan.bits} | tiles.constants()
     grid, factor = _launch_grid(plan, tiles, out.numel()), out.new_full((1,), weight)
-    launch(decode_tile, grid, tiles.size, message, out, factor, int(accumulate), *numbers, **constants)
+    arguments = (message, out, factor, int(accumulate), *numbers)
+    launch(decode_tile, grid, tiles.size, *arguments, per_thread=PER_THREAD, **constants)
 
 
 SELECTIONS.register("all")(Selection(fits_blocks, encode_all, decode_all))
@@ -260,23 +264,22 @@ def encode_row(
     lane = tl.arange(0, WIDTH)
     inside = lane < width
     y = tl.load(x + row * width + lane, mask=inside, other=0.0)
-    if has_old != 0:
-        y += tl.load(residual + row * width + lane, mask=inside, other=0.0)
+    # Masks take the place of branches, with which the compiler spills registers on some GPUs.
+    old = tl.load(residual + row * width + lane, mask=inside & (has_old != 0), other=0.0)
+    y = tl.where(has_old != 0, y + old, y)  # Adding zero would change the sign of -0.
     magnitude = tl.minimum(magnitude_of(y), INFINITE)
     tl.store(flag, 1, mask=tl.max(magnitude, axis=0) >= INFINITE)
     chosen, slot = select_largest(tl.where(inside, magnitude, -1), keep)
     tl.store(values + row * keep + slot, y, mask=chosen)
     tl.store(indices + row * keep + slot, lane, mask=chosen)
-    if has_new != 0:
-        tl.store(new_residual + row * width + lane, y, mask=inside & (chosen == 0))
+    tl.store(new_residual + row * width + lane, y, mask=inside & (chosen == 0) & (has_new != 0))
     tl.debug_barrier()
     place = message + row * row_bytes
     number, length, position, valid = blocks_of_slots(keep, block, BLOCKS, LANES)
     selected = tl.load(values + row * keep + position, mask=valid, other=0.0)
     sent = FORMAT(selected, place + index_bytes + number * block_bytes, length, BITS)
-    if has_new != 0:
-        home = tl.load(indices + row * keep + position, mask=valid, other=0)
-        tl.store(new_residual + row * width + home, selected - sent, mask=valid)
+    home = tl.load(indices + row * keep + position, mask=valid, other=0)
+    tl.store(new_residual + row * width + home, selected - sent, mask=valid & (has_new != 0))
     slots = tl.arange(0, SLOTS)
     index = tl.load(indices + row * keep + slots, mask=slots < keep, other=0)
     PACK(index, slots, keep, place, marks + row * FLAGS, index_bytes, INDEX_BITS, FLAGS)
@@ -361,8 +364,7 @@ def encode_topk(
     operands = _encoder_operands(x, residual, message, new_residual, flag)
     forms = {"FORMAT": FORMATS.get(plan.format).encode, "PACK": PACKINGS.get(plan.packing).pack}
     arguments = (*operands, values, indices, marks, *_topk_kernel_args(plan, tiles))
-    # With 16 values per thread, their masks overflow the scalar registers of AMD GPUs.
-    launch(encode_row, (rows,), constants["WIDTH"], *arguments, per_thread=8, **forms, **constants)
+    launch(encode_row, (rows,), constants["WIDTH"], *arguments, per_thread=PER_THREAD, **forms, **constants)
 
 
 def decode_topk(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor) -> None:
