@@ -70,13 +70,13 @@ def test_second_run_reuses_tuning_and_the_report_lists_the_choices(tmp_path: Pat
 
 def test_rank_zero_announces_tuning_while_another_rank_holds_the_compiler_lock(tmp_path, monkeypatch, capsys) -> None:
     @contextlib.contextmanager
-    def lose_the_race(markers):
+    def lose_the_race(name):
         """Fill the tuning cache before yielding, as if another process had tuned the codec first."""
         Codec("all|int4(block=64)").warm(Tuner(measuring.users_cache()))
         yield
 
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(loading, "_compiler_lock", lose_the_race)
+    monkeypatch.setattr(loading, "compiler_lock", lose_the_race)
     tuner = make_tuner(RunFolder(tmp_path), SimpleNamespace(rank=0, local_rank=0), shown=True)
     loading.load_kernels([Codec("all|int4(block=64)")], tuner=tuner, device=torch.device("cpu"))
     assert MEASURING in capsys.readouterr().out and tuner.measured_s == 0
