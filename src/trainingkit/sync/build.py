@@ -38,6 +38,7 @@ from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
 from trainingkit.sync.auto.estimates import estimate_costs
 from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.format_candidates import format_candidates
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
 from trainingkit.sync.auto.link_probe import probe_network
 from trainingkit.sync.auto.measurement import Measurement
@@ -372,7 +373,10 @@ class _CompressionBuilder:
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:
         """Return the distinct codecs that buckets may use at these compression levels."""
         names = [level.codec for level in levels if level.codec != PLAIN]
-        return list(dict.fromkeys([*names, *CANDIDATES] if self.options.adaptive else names))
+        if self.options.adaptive:
+            names += CANDIDATES
+            names += [name for level in levels if level.normalise for name in format_candidates(level.codec)]
+        return list(dict.fromkeys(names))
 
     def _register_hook(self, policy: Policy) -> SynchronousMode:
         """Set up the exchange as DDP's communication hook. Raise ConfigError if DDP already has one."""

@@ -27,6 +27,7 @@ from trainingkit.sync.auto.bucket_formats import (
     total_bytes,
     total_expected_error,
 )
+from trainingkit.sync.auto.format_candidates import format_candidates
 from trainingkit.sync.auto.levels import Level
 
 INT3, INT4, INT8 = (f"all|int{bits}(block=64)" for bits in (3, 4, 8))
@@ -35,6 +36,7 @@ VALUES = 1 << 16
 BOUND, TERNARY_BOUND, ROWS_BOUND = 1.2, 1.35, 3.0
 """The estimate is within such a factor of the true error: from what other codecs left, from what `int2` left, and from
 what it left of blocks whose sizes differ, which it tells least of."""
+TOP_K_BOUND = 3.0
 
 
 def draw_values(kind: str, seed: int) -> torch.Tensor:
@@ -176,14 +178,27 @@ def test_fp8_replaces_int8_only_at_high_crest_factors() -> None:
 
 
 def test_only_normalized_candidate_levels_support_bucket_formats() -> None:
-    topk = "topk(density=0.05, chunk=4096)|int4(block=64)"
-    assert all(supports_bucket_formats(Level(codec, normalise=True)) for codec in CANDIDATES)
-    assert not any(supports_bucket_formats(Level(codec)) for codec in (*CANDIDATES, "none"))
-    assert not any(supports_bucket_formats(Level(codec, normalise=True)) for codec in ("all|bf16", topk))
+    topk = check_adaptive("topk(0.05)|int4", normalise=True)
+    assert all(supports_bucket_formats(Level(codec, normalise=True)) for codec in (*CANDIDATES, topk))
+    assert not any(supports_bucket_formats(Level(codec)) for codec in (*CANDIDATES, topk, "none"))
+    assert not supports_bucket_formats(Level("all|bf16", normalise=True))
     assert check_adaptive("all|int4", normalise=True) == INT4
 
 
-@pytest.mark.parametrize("codec", ["topk(0.05)|int4", "all|bf16", "all|int4(block=128)"])
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["bell", "laplace"])
+@pytest.mark.parametrize("density", [1 / 64, 1 / 16])
+def test_top_k_error_estimate_matches_the_selected_values(kind: str, density: float) -> None:
+    chunks = draw_values(kind, 0).view(-1, 4096)
+    indices = chunks.abs().topk(round(density * 4096)).indices
+    selected = torch.zeros_like(chunks).scatter(1, indices, chunks.gather(1, indices)).flatten()
+    bucket = BucketErrors(float(selected.square().sum()), crest=64.0, spread=0.0, costs={})
+    for codec in format_candidates(check_adaptive(f"topk({density})|int4", normalise=True)):
+        error = float((encode_and_decode(chunks.flatten(), codec) - selected).square().sum())
+        assert 1 / TOP_K_BOUND < bucket.error(codec) / error < TOP_K_BOUND, codec
+
+
+@pytest.mark.parametrize("codec", ["topk(0.05)|bf16", "lowrank|int4", "all|bf16", "all|int4(block=128)"])
 def test_adaptive_formats_refuse_unsupported_codecs(codec: str) -> None:
     with pytest.raises(ConfigError, match="does not work with this codec") as caught:
         check_adaptive(codec, normalise=True)

@@ -19,6 +19,7 @@ from trainingkit.sync.gradients.residuals import extract_residuals, sum_pending_
 pytestmark = pytest.mark.long
 
 INT2, INT3, INT4 = "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)"
+TOP_K = "topk(0.125)|int3"
 SHAPES = {"first": (96, 160), "second": (120, 128), "third": (64, 240)}
 GROWTH = {"first": 1.3, "second": 1.0, "third": 1.0 / 1.3}
 """Of each matrix's gradients in a step: those that grow are large in units of what they were."""
@@ -97,10 +98,25 @@ def test_ranks_agree_on_formats_within_budget_and_conserve_gradients(pool: Pool,
     assert "of the expected error of all|int3(block=64) in all buckets" in own[0]["choices"][0].reason
 
 
-def train_and_resume(context: Context, stop_at: int) -> dict[str, Any]:
+@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.slow)])
+def test_top_k_buckets_get_their_own_formats_within_budget(pool: Pool, ranks: int) -> None:
+    plain, own = (pool.run(train, ranks, TOP_K, {**ADAPTIVE, "adaptive": adaptive}) for adaptive in (False, True))
+    assert all(one["choices"] == own[0]["choices"] and one["seen"] == own[0]["seen"] for one in own)
+    assert all(most >= sent for most, sent in zip(plain[0]["sent"], own[0]["sent"], strict=True))
+    first = own[0]["choices"][0].codecs
+    assert {codec.split("|")[0] for codec in first.values()} == {"topk(density=0.125, chunk=4096)"}
+    assert (first["first"].split("|")[1], first["third"].split("|")[1]) == ("int4(block=64)", "int2(block=256)")
+    owed = sum_pending_error([extract_residuals(one["state"]) for one in own])
+    for name in SHAPES:
+        each = torch.stack([make_gradients(step, rank)[name] for step in range(STEPS) for rank in range(ranks)])
+        lost = each.double().sum(0).flatten() / ranks - own[0]["got"][name].flatten() - owed[name]
+        assert lost.abs().max() < 1e-6 * STEPS * each.abs().max(), name
+
+
+def train_and_resume(context: Context, stop_at: int, codec: str) -> dict[str, Any]:
     """Train without interruption, and again with a resume from the saved state in a new DDP and synchronizer."""
     ddp = wrapped(GivenGradients())
-    with compressed(ddp, INT3, **ADAPTIVE) as sync:
+    with compressed(ddp, codec, **ADAPTIVE) as sync:
         for step in range(stop_at):
             run_step(ddp, sync, step, context.rank)
         tensors, plain = detach_tensors(sync.state_dict(), "sync")
@@ -109,7 +125,7 @@ def train_and_resume(context: Context, stop_at: int) -> dict[str, Any]:
         straight = [(run_step(ddp, sync, step, context.rank), digest(gradients(ddp))) for step in range(stop_at, STEPS)]
         end = sync.state_dict()
     fresh = wrapped(model)
-    with compressed(fresh, INT3, **ADAPTIVE) as sync:
+    with compressed(fresh, codec, **ADAPTIVE) as sync:
         sync.load_state_dict(attach_tensors(*stored))
         assert sync.state_dict()["values"] == stored[0]["values"]
         again = [
@@ -119,9 +135,9 @@ def train_and_resume(context: Context, stop_at: int) -> dict[str, Any]:
     return {"straight": straight, "again": again, "values": [end["values"], other["values"]]}
 
 
-@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.slow)])
-def test_adaptive_formats_resume_bitwise(pool: Pool, ranks: int) -> None:
-    for one in pool.run(train_and_resume, ranks, FIRST_STEPS + 4):
+@pytest.mark.parametrize(("ranks", "base"), [(2, INT3), (2, TOP_K), pytest.param(3, INT3, marks=pytest.mark.slow)])
+def test_adaptive_formats_resume_bitwise(pool: Pool, ranks: int, base: str) -> None:
+    for one in pool.run(train_and_resume, ranks, FIRST_STEPS + 4, base):
         assert one["straight"] == one["again"]
         assert one["values"][0] == one["values"][1]
         assert len({codec for _, _, codec in one["values"][0]["chosen"]}) == 3

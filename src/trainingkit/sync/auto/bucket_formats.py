@@ -11,6 +11,9 @@ For a fine absmax quantizer with levels -L to L, the relative error depends only
 Coarse quantizers depend on little else, except `int2`, whose error follows the spread. `ERRORS` holds values measured
 on generalized normal distributions (exponents 0.25 to 4) and on products of normal and log-normal variables.
 
+Under top-k, all buckets keep the selection and differ in the format of the selected values. Those lie just above their
+chunk's threshold, whatever the distribution, so each format has one relative error (`TOP_K_ERRORS`).
+
 Every bucket starts in the smallest format. The upgrade that saves the most error per byte is then applied until the
 budget is spent, which is optimal if error is convex in bytes.
 
@@ -36,6 +39,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.exchange.parts import Part, Piece
+from trainingkit.sync.auto.format_candidates import DENSE_CANDIDATES, TOP_K_FORMATS, format_candidates
 from trainingkit.sync.auto.levels import MOMENT_WARMUP_STEPS, FormatChoice, Level
 
 INT2, INT3, INT4 = "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)"
@@ -66,8 +70,10 @@ DECODED_SPREADS = {
     INT4: (0.744, 0.698, 0.623, 0.566, 0.472, 0.385, 0.255, 0.17, 0.092, 0.049, 0.015, 0.004),
 }
 """The spreads of the reference distributions after decoding, which rounds small values to zero."""
-CANDIDATES = tuple(ERRORS)
-"""The codecs that a bucket can use, smallest first."""
+CANDIDATES = DENSE_CANDIDATES
+"""The dense codecs that a bucket can use, smallest first."""
+TOP_K_ERRORS = dict(zip(TOP_K_FORMATS, (0.045, 0.026, 0.0048, 1.5e-5), strict=True))
+"""The relative mean squared error of the selected values. It lies between those of normal and Laplace distributions."""
 MIN_GAIN = 0.03
 """Formats change only if that reduces the expected error by at least this fraction."""
 
@@ -136,14 +142,16 @@ class BucketErrors:
 
     def error(self, codec: str) -> float:
         """Return the expected squared error under a codec."""
+        if codec not in ERRORS:
+            return self.energy * TOP_K_ERRORS[codec.split("|")[1]]
         if codec == INT2:
             return self.energy * interpolate(self.spread, SPREADS[::-1], ERRORS[codec][::-1])
         return self.energy * interpolate(self.crest, CRESTS, ERRORS[codec])
 
     @staticmethod
-    def from_sample(stats: ValueStats, elements: int, costs: Mapping[str, int]) -> BucketErrors:
-        """Extrapolate a sample's statistics to a bucket of `elements` elements."""
-        own = {codec: costs[codec] for codec in CANDIDATES}
+    def from_sample(stats: ValueStats, elements: int, costs: Mapping[str, int], base: str = INT4) -> BucketErrors:
+        """Extrapolate a sample's statistics to a bucket of `elements` elements, for the candidates of `base`."""
+        own = {codec: costs[codec] for codec in format_candidates(base)}
         each = stats.energy / stats.count
         return BucketErrors(each * elements, stats.peaks / stats.energy, stats.spread / stats.energy, own)
 
@@ -181,7 +189,7 @@ class BucketFormats:
         """Return a bucket's codec. A bucket without an assigned codec gets the most compact codec in use."""
         if level != self._level or not self._chosen:
             return level.codec
-        return self._chosen.get(bucket_id) or min(self._chosen.values(), key=CANDIDATES.index)
+        return self._chosen.get(bucket_id) or min(self._chosen.values(), key=format_candidates(level.codec).index)
 
     def samples(self, step: int) -> bool:
         """Return whether gradient statistics are collected at the zero-based `step`."""
@@ -252,7 +260,7 @@ class BucketFormats:
         """Choose new formats. Buckets whose samples were all zero keep the compression level's codec."""
         sampled = self._list_sampled_buckets(costs)
         buckets = [
-            BucketErrors.from_sample(self._stats[bucket_id], bucket_id.elements, costs[bucket_id])
+            BucketErrors.from_sample(self._stats[bucket_id], bucket_id.elements, costs[bucket_id], level.codec)
             for bucket_id in sampled
         ]
         before = {bucket_id: self.codec(bucket_id, level) for bucket_id in costs}
@@ -270,17 +278,18 @@ class BucketFormats:
 
 def supports_bucket_formats(level: Level) -> bool:
     """Return whether a level supports per-bucket formats: it must be normalized and use a candidate codec."""
-    return level.normalise and level.codec in ERRORS
+    return level.normalise and bool(format_candidates(level.codec))
 
 
 def check_adaptive(codec: str, *, normalise: bool) -> str:
     """Check that a codec supports `sync.adaptive`, and return its canonical string.
 
     Raises:
-        ConfigError: If the codec is invalid, not in `CANDIDATES`, or not normalized.
+        ConfigError: If the codec is invalid, has no `format_candidates`, or is not normalized.
     """
     text = str(parse(codec, field="sync.codec"))
-    if text in ERRORS and not normalise:
+    is_supported = bool(format_candidates(text))
+    if is_supported and not normalise:
         raise ConfigError(
             "sync.adaptive needs sync.normalise.",
             field="sync.adaptive",
@@ -288,13 +297,13 @@ def check_adaptive(codec: str, *, normalise: bool) -> str:
             expected="normalized gradients, so that the errors of buckets are comparable",
             next_step="Set sync.normalise = true, or leave sync.adaptive out.",
         )
-    if text in ERRORS:
+    if is_supported:
         return text
     raise ConfigError(
         "sync.adaptive does not work with this codec.",
         field="sync.adaptive",
         found=f"true, with codec {text!r}",
-        expected="codec 'auto', or one of " + ", ".join(CANDIDATES),
+        expected=f"codec 'auto', one of {', '.join(CANDIDATES)}, or topk with one of {', '.join(TOP_K_FORMATS)}",
         next_step="Name one of these codecs, or leave sync.adaptive out.",
     )
 
