@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
@@ -110,6 +110,23 @@ def plan_overrides(path: str | None, hosts: int = 1) -> list[str]:
     """Translate `--plan`, or raise `ConfigError` if the file is not a plan that `train` can run."""
     if path is None:
         return []
+    from trainingkit.planner import launch
+
+    table = _read_plan(path)
+    settings = launch.recipe_settings(table)
+    if hosts > 1:  # `workers` counts only this host's ranks
+        listed = table.get("cluster", {}).get("hosts", [])
+        settings["workers"] = listed[0]["devices"] if len(listed) == hosts else max(1, settings["workers"] // hosts)
+    return launch.as_overrides(settings)
+
+
+def planned_hosts(path: str) -> int:
+    """Return the number of hosts for which a plan was made."""
+    cluster = _read_plan(path).get("cluster", {})
+    return len(cluster.get("hosts", ())) or cluster.get("nodes", 1)
+
+
+def _read_plan(path: str) -> dict[str, Any]:
     from trainingkit.core import toml
     from trainingkit.planner import launch
 
@@ -134,8 +151,4 @@ def plan_overrides(path: str | None, hosts: int = 1) -> list[str]:
             expected="a file from `trainingkit plan -o`, with `runs_with_train = true`",
             next_step="Run `trainingkit plan` again with that choice.",
         )
-    settings = launch.recipe_settings(table)
-    if hosts > 1:  # `workers` counts only this host's ranks
-        listed = table.get("cluster", {}).get("hosts", [])
-        settings["workers"] = listed[0]["devices"] if len(listed) == hosts else max(1, settings["workers"] // hosts)
-    return launch.as_overrides(settings)
+    return table

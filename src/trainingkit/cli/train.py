@@ -29,6 +29,7 @@ from trainingkit.cli.recipe_options import (
     DataPaths,
     Settings,
     path_overrides,
+    planned_hosts,
     recipe_overrides,
     run_overrides,
     workers_overrides,
@@ -261,6 +262,8 @@ def _train_recipe(
             printed = stack.enter_context(invite_early(multi_host.invite, multi_host.count))
             multi_host = replace(multi_host, invite=printed)
         count = multi_host.count if multi_host else 1
+        if dry_run and multi_host is None:
+            count = _hosts_of_dry_run(options)
         announce_loading()
         from trainingkit.launch.start import load_for_host, start_or_resume, start_run
 
@@ -274,6 +277,19 @@ def _train_recipe(
             is_range = multi_host is not None and (multi_host.is_open or multi_host.min_hosts > 0)
             return print_dry_run(loaded, hosts=count, is_range=is_range, resuming=resume)
         return run_launcher(partial(start_run, loaded, multi_host))
+
+
+def _hosts_of_dry_run(options: dict[str, Any]) -> int:
+    """Return the hosts that a dry run without `--hosts` assumes. srun starts a large plan without that option."""
+    from trainingkit.cluster.rank import find_place
+
+    sets_workers = options.get("workers") or any(each.startswith("workers=") for each in options.get("settings") or ())
+    if options.get("plan") is None or sets_workers or not find_place().alone:
+        return 1
+    hosts = planned_hosts(options["plan"])
+    if hosts > 1:
+        print_line(f"# This checks one of the plan's {hosts} hosts. Start the run with srun, torchrun or --hosts.")
+    return hosts
 
 
 def join(

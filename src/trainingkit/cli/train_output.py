@@ -31,7 +31,7 @@ from trainingkit.core.outcome import SAVED_ELSEWHERE, Verdict
 from trainingkit.core.records import last_start
 from trainingkit.core.runfolder import RunFolder, list_ranks, new_run_path
 from trainingkit.core.units import format_bytes, format_count, format_plural
-from trainingkit.launch.checks import show_warnings
+from trainingkit.launch.checks import has_snapshots, show_warnings
 from trainingkit.launch.extension import extension_command
 from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
 from trainingkit.launch.hosts.layout import check_with_layout
@@ -201,6 +201,7 @@ def _read_lowest_rank(run: RunFolder) -> tuple[RunData, StepTable]:
 def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_range: bool = False) -> int:
     """Run the checks of `train`, print the resolved recipe and a summary of the run, and return the exit code."""
     from trainingkit.config.recipe import resolved_text
+    from trainingkit.launch.dry_run import check_worker_setup
     from trainingkit.trainer.session.session import RUNS
 
     check_output_paths(recipe)
@@ -218,6 +219,7 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_
     recipe = layout.apply(recipe)
     if layout.only_host is not None:
         world_size = recipe.workers
+    check_worker_setup(recipe, world_size, is_new=not has_snapshots(run))
     parameters = recipe.model_section().parameter_count(info)
     degrees = recipe.degrees(world_size)
     samples = recipe.samples_per_step(degrees.data_ranks)

@@ -225,16 +225,7 @@ def _connect_ranks(
 
 def _check_arguments(model: nn.Module, optimizer: Optimizer | None, spec: EverySpec, options: SyncOptions) -> None:
     """Raise ConfigError if a gradient-only setting is given, the optimizer is missing, or a dtype is unsupported."""
-    for name in ("warmup_steps", "normalise", "adaptive"):
-        value = getattr(options, name)
-        if value != getattr(DEFAULT_OPTIONS, name):
-            raise ConfigError(
-                "This setting applies to gradient exchange, which every(...) does not use.",
-                field=f"sync.{name}",
-                found=value,
-                expected="not set together with every(...)",
-                next_step=f"Remove {name}, or use a codec without every(...).",
-            )
+    options.check_for_local_steps()
     if optimizer is None:
         raise ConfigError(
             "Local steps need the optimizer, and none was given.",

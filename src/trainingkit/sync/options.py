@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.topology import Topology
 from trainingkit.sync.codec_setting import CodecSetting
 from trainingkit.sync.section import AUTO_ISLANDS, IslandChoice
@@ -47,6 +48,19 @@ class SyncOptions:
         return replace(
             self, normalise=setting.normalise or self.normalise, embeddings=setting.names_embeddings or self.embeddings
         )
+
+    def check_for_local_steps(self) -> None:
+        """Raise ConfigError if an option is set that applies only to gradients."""
+        for name in ("warmup_steps", "normalise", "adaptive"):
+            value = getattr(self, name)
+            if value != getattr(DEFAULT_OPTIONS, name):
+                raise ConfigError(
+                    "This setting applies to gradient exchange, which every(...) does not use.",
+                    field=f"sync.{name}",
+                    found=value,
+                    expected="not set together with every(...)",
+                    next_step=f"Remove {name}, or use a codec without every(...).",
+                )
 
 
 DEFAULT_OPTIONS = SyncOptions()

@@ -320,6 +320,20 @@ def can_use_fabric(ddp: nn.Module, group: dist.ProcessGroup) -> bool:
     return len(set(keys)) > 1 and all(has_rdma)
 
 
+def check_islands(groups: Sequence[Sequence[int]], ranks: int) -> Islands:
+    """Return the islands that `sync.islands` lists. Raise ConfigError unless they have this many ranks."""
+    islands = Islands.from_groups(groups, field=ISLANDS_FIELD)
+    if islands.ranks != ranks:
+        raise ConfigError(
+            "sync.islands does not match the ranks of this job.",
+            field=ISLANDS_FIELD,
+            found=f"{islands.ranks} ranks in {[list(members) for members in islands.groups]}",
+            expected=f"the ranks 0 to {ranks - 1}",
+            next_step=f'Name each of them once, or set {ISLANDS_FIELD} = "auto".',
+        )
+    return islands
+
+
 def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float) -> DetectedIslands:
     """Return the configured islands, or measure them. All ranks must call this.
 
@@ -331,16 +345,7 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
         return DetectedIslands(Islands.flat(ranks), f'{ISLANDS_FIELD} = "{NO_ISLANDS}"')
     if choice != AUTO_ISLANDS:
         assert not isinstance(choice, str)
-        islands = Islands.from_groups(choice, field=ISLANDS_FIELD)
-        if islands.ranks != ranks:
-            raise ConfigError(
-                "sync.islands does not match the ranks of this job.",
-                field=ISLANDS_FIELD,
-                found=f"{islands.ranks} ranks in {[list(members) for members in islands.groups]}",
-                expected=f"the ranks 0 to {ranks - 1}",
-                next_step=f'Name each of them once, or set {ISLANDS_FIELD} = "auto".',
-            )
-        return DetectedIslands(islands, f"{ISLANDS_FIELD} says so")
+        return DetectedIslands(check_islands(choice, ranks), f"{ISLANDS_FIELD} says so")
     if ranks < MIN_RANKS_FOR_ISLANDS:
         return probe_islands(group)
     measuring = new_group(dist.get_process_group_ranks(group), timeout_s)

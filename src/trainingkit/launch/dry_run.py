@@ -1,0 +1,96 @@
+"""Refuse in a dry run what the workers would refuse at the start, without loading any weights.
+
+The launcher's own checks are in `checks.py`. This module calls the workers' checks on a model on the meta device.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from trainingkit.config.compatibility import check_compatibility
+from trainingkit.config.recipe import Recipe
+from trainingkit.config.shares import check_shares
+from trainingkit.data.batch import eval_batches
+from trainingkit.data.contract import Corpus
+from trainingkit.parallel.blocks import outline_model
+from trainingkit.parallel.section import Degrees
+from trainingkit.parallel.splitting import check_cuts
+from trainingkit.parallel.stage_planning import plan_stages
+from trainingkit.parallel.tensor import find_parallel_plans
+from trainingkit.precision.matmuls import check_fp8
+from trainingkit.sync.auto.bucket_formats import check_adaptive
+from trainingkit.sync.auto.levels import read_changes
+from trainingkit.sync.auto.policy import AutoSettings, check_auto_settings
+from trainingkit.sync.options import SyncOptions
+from trainingkit.sync.section import SyncSection
+from trainingkit.sync.transport import check_islands
+from trainingkit.trainer.batch import count_targets
+from trainingkit.trainer.loss import find_loss
+from trainingkit.trainer.memory.check import host_memory
+from trainingkit.trainer.memory.footprint import build_on_meta
+from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.setup.prepare_model import SAMPLE_CANDIDATES, model_features
+
+MAX_TRIED_CUTS = 3
+"""Each cut of a pipeline takes one forward pass, which is slow for a large model."""
+
+
+def check_worker_setup(recipe: Recipe, world_size: int, *, is_new: bool) -> None:
+    """Raise the error with which the workers would refuse this recipe.
+
+    Args:
+        is_new: Whether the run has no snapshot. A resumed run tolerates shares that do not fit its ranks.
+
+    Raises:
+        ConfigError, ModelError: The first problem found.
+    """
+    degrees = recipe.degrees(world_size)
+    corpus = open_data(recipe)
+    # A model of the user's own is built only for a mesh, because its code may not work without real weights.
+    if recipe.parallel.spreads or recipe.model["kind"] != "python":
+        model = build_on_meta(lambda: recipe.build_model(corpus.info, weights=False))
+        check_compatibility(recipe, world_size=world_size, observed=model_features(model))
+        find_parallel_plans(model, degrees)
+        if degrees.pipeline > 1:
+            _check_pipeline(recipe, corpus, model)
+    if recipe.precision.compute == "fp8" and not recipe.precision.emulate:
+        check_fp8(torch.device("cuda", 0) if host_memory(recipe).gpus else torch.device("cpu"))
+    _check_sync(recipe.sync, degrees)
+    if is_new and (recipe.parallel.spreads or not recipe.data_section().per_host):
+        check_shares(recipe.balance, degrees)
+
+
+def _check_pipeline(recipe: Recipe, corpus: Corpus, meta_model: nn.Module) -> None:
+    """Check the cuts with a forward pass, which needs values. Placeholders replace the large matrices."""
+    section = recipe.parallel
+    tokens = corpus.info.seq_len or 0
+    stages = plan_stages(meta_model, outline_model(meta_model), section.schedule, section.pipeline, tokens=tokens)
+    starts = [part.start for part in stages.ranges[1:]]
+    model = recipe.build_model(corpus.info, weights=False, deferred=True)
+    outline = outline_model(model)
+    assert outline is not None
+    sample = max(eval_batches(corpus.train, 1, limit=SAMPLE_CANDIDATES), key=count_targets)
+    stride = -(-len(starts) // MAX_TRIED_CUTS)
+    check_cuts(model, outline, starts, sample, find_loss, tried=starts[::stride])
+
+
+def _check_sync(section: SyncSection, degrees: Degrees) -> None:
+    setting = section.setting
+    if setting.local_steps is not None:
+        options = SyncOptions(warmup_steps=section.warmup_steps, normalise=section.normalise, adaptive=section.adaptive)
+        options.check_for_local_steps()
+    if degrees.replicate == 1 or setting.is_plain:
+        return
+    if setting.local_steps is None:
+        replay = Path(section.replay) if section.replay else None
+        auto = AutoSettings(max_ratio=section.max_ratio, min_density=section.min_density, replay=replay)
+        check_auto_settings(setting.message_codec, section.warmup_steps, normalise=section.normalise, auto=auto)
+        if replay is not None:
+            read_changes(replay)
+        if section.adaptive and not setting.is_auto:
+            check_adaptive(setting.message_codec, normalise=section.normalise)
+    if not isinstance(section.islands, str):
+        check_islands(section.islands, degrees.replicate)
