@@ -17,7 +17,7 @@ MAX_RANKS = 4
 
 DIMENSIONS: dict[str, dict[str, tuple[F, ...]]] = {
     "entry": {"recipe": (F.PACKING, F.FUSED), "attach": (F.ATTACH,), "compress": (F.COMPRESS,)},
-    "family": {"tied": (F.TIED,), "vision": (F.NO_TENSOR_PLAN,), "encoder": (F.TIED, F.NO_TENSOR_PLAN), "moe": ()},
+    "family": {"tied": (F.TIED,), "vision": (), "encoder": (F.TIED,), "moe": ()},
     "mesh": {
         "single": (),
         "replicas": (),
