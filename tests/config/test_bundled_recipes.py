@@ -26,7 +26,7 @@ def test_slowest_link_recipe_matches_the_benchmarked_settings():
 @pytest.mark.parametrize("name", sorted(bundled_recipes()))
 def test_bundled_recipe_loads_and_starts_with_a_comment(name, tmp_path):
     (tmp_path / "text.txt").write_text("one line of text\n" * 200)
-    inputs = {"finetune": ("model", "data"), "pretrain": ("data",)}.get(name, ())
+    inputs = {"finetune": ("model", "data"), "pretrain": ("data",), "cluster": ("data",)}.get(name, ())
     recipe = load_recipe(name, [f"{section}.path={tmp_path}" for section in inputs])
     assert recipe.name == name
     text = bundled_recipes()[name].read_text(encoding="utf-8")

@@ -123,8 +123,9 @@ def train(
     recipe
         A TOML file or a bundled recipe: default (a small decoder trained on Python's source), quickstart (a smaller
         one, with compression and a text sample), finetune (LoRA on a pretrained model), pretrain (a new model on your
-        text or images), or datacentre, lan-100mbit and wan-10mbit (10 to 25 Mbit/s) for those links. Or a .py script
-        that uses a Trainer of transformers or TRL, or `attach`. Or an installed command that does, such as `trl sft`.
+        text or images), cluster (the same on many workers, with every automatic feature), or datacentre, lan-100mbit
+        and wan-10mbit (10 to 25 Mbit/s) for those links. Or a .py script that uses a Trainer of transformers or TRL, or
+        `attach`. Or an installed command that does, such as `trl sft`.
     arguments
         The script's arguments, after "--".
     module

@@ -32,6 +32,7 @@ from trainingkit.sync.auto.levels import RELEASED_MAX_RATIO, RELEASED_MIN_DENSIT
 
 NEUTRAL = (
     "run.log_every",
+    "run.show_choices",
     "run.grace_s",
     "run.restarts",
     "run.min_workers",

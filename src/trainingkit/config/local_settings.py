@@ -38,6 +38,7 @@ HOST_KEYS = (
     "run.threads",
     "run.device",
     "run.log_every",
+    "run.show_choices",
     "run.grace_s",
     "run.restarts",
     "run.min_workers",

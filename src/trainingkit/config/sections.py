@@ -86,6 +86,9 @@ class RunSection(Section):
         ge=0,
         description="steps between progress lines when there is no terminal, or fewer after 30 s; 0 hides progress",
     )
+    show_choices: bool = Field(
+        default=False, description="with a recipe: list the layout, exchange, batch shares and recovery at the start"
+    )
     grace_s: float = Field(default=60.0, gt=0, description="seconds to finish a step and save after SIGTERM")
     restarts: int = Field(default=0, ge=0, description="maximum number of restarts after one of several workers dies")
     min_workers: int | None = Field(

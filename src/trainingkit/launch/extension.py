@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
+from collections.abc import Sequence
 
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.rank import find_place
@@ -54,12 +55,19 @@ def token_overrides(run: RunFolder, tokens: object) -> list[str]:
     return [f"run.steps={steps}"]
 
 
-def repeated_overrides(table: toml.Table, run: RunFolder) -> list[str]:
-    """Return the user's settings as overrides for `train pretrain --resume`, keeping the run's derived settings."""
-    kept = ("pretrain", "name", "run.folder", "workers", "model.path", "model.config", "data.kind")
+def repeated_overrides(table: toml.Table, run: RunFolder, chosen: Sequence[str] = ()) -> list[str]:
+    """Return the user's settings as overrides for `train pretrain --resume`, keeping the run's derived settings.
+
+    Args:
+        chosen: The settings that an automatic layout has replaced, which the run keeps too.
+    """
+    kept = ("pretrain", "name", "run.folder", "workers", "model.path", "model.config", "data.kind", *chosen)
     settings = {k: v for k, v in flatten(table).items() if not covered_by(k, kept) and not k.endswith("revision")}
-    if batch := toml.read(run.recipe).get("batch", {}).get("global"):
-        settings.setdefault("batch.global", batch)
+    batch = toml.read(run.recipe).get("batch", {})
+    if batch.get("global"):
+        settings.setdefault("batch.global", batch["global"])
+    if "batch.size" in chosen and "size" in batch:  # An override of `batch.global` alone would discard it.
+        settings["batch.size"] = batch["size"]
     if find_place().local_rank == 0:
         print_line("Note: The resumed run keeps its model and its derived settings, regardless of --size or --model.")
     return [*as_overrides(settings), *token_overrides(run, flatten(table).get("pretrain.tokens"))]

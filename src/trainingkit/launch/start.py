@@ -115,9 +115,12 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     run = RunFolder((given.run.folder or RUNS / given.name).absolute())
     check_output_paths(given, None if given.run.folder else run)
     if has_snapshots(run) and run.recipe.is_file():
+        planned = ("parallel", "batch.size", "step.accumulate") if given.parallel.auto else ()
         if "pretrain" in table:
-            return resume_run(run, [*repeated_overrides(table, run), *workers_given(overrides)], hosts, conclude)
-        planned = ("parallel", "batch.size", "batch.global", "step.accumulate") if given.parallel.auto else ()
+            changes = repeated_overrides(table, run, planned)
+            return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
+        if given.parallel.auto:
+            planned += ("batch.global",)
         planned += tuple(f"parallel.{key}" for key in chosen_settings(given, run))
         inherited = inherited_settings(name, overrides)
         if "batch.global" in inherited and "global" not in toml.load(run.recipe).get("batch", {}):

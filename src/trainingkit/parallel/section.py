@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
 from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
@@ -86,7 +86,9 @@ class ParallelSection(Section):
     OLDER_DEFAULTS: ClassVar = {"tied_rows": False, "boundary": "none", "fast_step": False}
 
     auto: bool = Field(
-        default=False, description="let the planner choose the layout at the start; same as parallel = 'auto'"
+        default=False,
+        description="let the planner choose the layout at the start; same as parallel = 'auto'; 'fallback': only if "
+        "no degree is set",
     )
     replicate: int | None = Field(
         default=None, ge=1, description="data-parallel replicas; default: all ranks that the other axes leave"
@@ -119,6 +121,13 @@ class ParallelSection(Section):
         default="none",
         description="activation checkpointing: 'full' recomputes whole blocks, 'selective' keeps matmul outputs",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _resolve_fallback(cls, values: Any) -> Any:
+        if not isinstance(values, Mapping) or values.get("auto") != "fallback":
+            return values
+        return {**values, "auto": values.keys().isdisjoint({*AXES, "expert"})}
 
     @field_validator("schedule")
     @classmethod

@@ -55,7 +55,7 @@ class SyncSection(Section):
     adaptive: bool = Field(
         default=False,
         description="with normalise: choose a number format for each bucket, within the codec's total "
-        "bytes; no benefit has been measured",
+        "bytes; no benefit has been measured; 'auto': turn both on if the codec supports them",
     )
     islands: str | list[list[int]] = Field(
         default=AUTO_ISLANDS,
@@ -144,6 +144,16 @@ class SyncSection(Section):
             raise ValueError(f"a codec: {error}") from error
         return {**values, **dict.fromkeys(flags, True)}
 
+    @model_validator(mode="before")
+    @classmethod
+    def _resolve_adaptive(cls, values: Any) -> Any:
+        if not isinstance(values, Mapping) or values.get("adaptive") != "auto":
+            return values
+        is_allowed = coerce(values.get("normalise", True), bool, name="normalise") is True
+        if is_allowed and _supports_adaptive(values.get("codec")):
+            return {**values, "adaptive": True, "normalise": True}
+        return {**values, "adaptive": False}
+
     @field_validator("codec")
     @classmethod
     def _validate_codec(cls, codec: str) -> str:
@@ -165,3 +175,14 @@ class SyncSection(Section):
             return [list(group) for group in Islands.from_groups(islands, field="sync.islands").groups]
         except ConfigError as error:
             raise ValueError(f"islands: {error}") from error
+
+
+def _supports_adaptive(codec: object) -> bool:
+    """Return whether buckets can choose formats. They cannot under "auto", which normalizes only the smallest one."""
+    from trainingkit.sync.auto.format_candidates import format_candidates
+
+    try:
+        setting = parse_setting(str(codec or AUTO_CODEC))
+    except ConfigError:
+        return False  # The codec's own validator explains the problem.
+    return not setting.names_mode and bool(format_candidates(setting.recipe_value))

@@ -53,6 +53,7 @@ from trainingkit.trainer.memory.budget import before_large_gradients, begin_load
 from trainingkit.trainer.session.agreement import agree_on_init, check_ranks_agree, inputs_fingerprint
 from trainingkit.trainer.session.session import Session, make_tuner, open_session, summarize_tuning
 from trainingkit.trainer.setup.auto_parallel import resolve_layout
+from trainingkit.trainer.setup.choices import describe_choices
 from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.setup.global_batch import ModelCosts, describe_global_batch, make_global_loader
 from trainingkit.trainer.setup.open_data import open_data, save_preprocessing, with_saved_tokens
@@ -271,6 +272,8 @@ class Trainer:
         self._step_loader = _make_step_loader(kit, recipe, corpus, costs, shares_vary=shares_vary)
         for note in ineffective:
             kit.event("compatibility", note)
+        if recipe.run.show_choices:
+            kit.event("choices", describe_choices(recipe, kit))
         tuned = summarize_tuning(session.tuner) if session.rank == 0 else None
         if tuned is not None:
             kit.event("tuning", tuned)

@@ -79,7 +79,7 @@ def settings_of(recipe, folder):
     for number in range(20):
         (folder / f"corpus/{number}.txt").write_text(" ".join(words[number::20]))
     common += [f"data.path={folder / 'corpus'}", "data.seq_len=16"]
-    return [*common, *(("pretrain.size=150K", "batch.global=4") if recipe == "pretrain" else TINY)]
+    return [*common, *(("pretrain.size=150K", "batch.global=4") if recipe in ("pretrain", "cluster") else TINY)]
 
 
 def check_summary(folder, recipe, *settings, device="cpu"):
