@@ -107,6 +107,7 @@ nav:
       - design/compression.md
       - design/auto.md
       - design/hosts.md
+      - design/replicas.md
       - design/recovery.md
       - design/planning.md
       - design/measurement.md

@@ -59,11 +59,11 @@ def make_recipe(folder: Path, settings: dict[str, Any]) -> Recipe:
     return load_recipe(write_recipe(folder, settings))
 
 
-def train_plainly(samples_per_step: int, steps: int) -> nn.Module:
+def train_plainly(samples_per_step: int, steps: int, *, lr: float = combinations.LR) -> nn.Module:
     """Train in one process, with each step's samples in one batch."""
     model = combinations.tied().train()
     rows = masked_rows()[0]
-    optimizer = torch.optim.SGD(model.parameters(), lr=combinations.LR, momentum=0.5)
+    optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.5)
     for step in range(steps):
         indices = SampleOrder(SAMPLES, SEED).indices(step * samples_per_step, samples_per_step)
         optimizer.zero_grad()
@@ -72,11 +72,12 @@ def train_plainly(samples_per_step: int, steps: int) -> nn.Module:
     return model
 
 
-def update_error(run: Path, samples_per_step: int, steps: int) -> float:
+def update_error(run: Path, samples_per_step: int, steps: int, *, lr: float = combinations.LR) -> float:
     """Return the largest difference of a parameter from `train_plainly`, relative to its whole update."""
     saved = model_of(run)
     start = combinations.tied().state_dict()
-    trained = {name: each.detach() for name, each in train_plainly(samples_per_step, steps).named_parameters()}
+    model = train_plainly(samples_per_step, steps, lr=lr)
+    trained = {name: each.detach() for name, each in model.named_parameters()}
     return max(
         float((saved[f"model/{name}"] - each).norm() / (each - start[name]).norm()) for name, each in trained.items()
     )

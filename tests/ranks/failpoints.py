@@ -55,11 +55,15 @@ class Failpoints:
         if name == "step.begin":
             self._pace(step or 0)
         armed = self.folder / f"armed-{name}"
-        if armed.exists() and (step or 0) >= int(armed.read_text()):
+        try:
+            if (step or 0) < int(armed.read_text()):
+                return
             armed.unlink()
-            reached = self.folder / f"reached-{name}"
-            write_atomic(reached, str(os.getpid()))
-            until(lambda: not reached.exists(), deadline_s=DEADLINE_S, what=f"the release of {name}", every_s=0.05)
+        except FileNotFoundError:  # It is not armed, or another worker of this host was first.
+            return
+        reached = self.folder / f"reached-{name}"
+        write_atomic(reached, str(os.getpid()))
+        until(lambda: not reached.exists(), deadline_s=DEADLINE_S, what=f"the release of {name}", every_s=0.05)
 
     def _pace(self, step: int) -> None:
         workers = dist.group.WORLD.size() if dist.group.WORLD else 1

@@ -43,6 +43,7 @@ def features_of(config: KitConfig, world_size: int) -> set[Feature]:
         Feature.AUTO_BALANCE: data_ranks > 1 and is_adaptive_split(config.balance),
         Feature.FIXED_BALANCE: not isinstance(config.balance, str),
         Feature.SINGLE_REPLICA: replicas == 1 and world_size > 1,
+        Feature.SINGLE_SPLIT_REPLICA: replicas == 1 and parallel is not None and parallel.spreads,
         Feature.BF16: precision.compute == "bf16",
         Feature.FP16: precision.compute in ("fp16", "loss-rate"),
         Feature.FP8: precision.compute == "fp8" or (precision.compute == "auto" and precision.fp8),
@@ -62,11 +63,6 @@ def features_of(config: KitConfig, world_size: int) -> set[Feature]:
     if isinstance(config, Recipe):
         used |= _recipe_features(config)
     return {feature for feature, is_used in used.items() if is_used}
-
-
-def is_fixed_layout(parallel: ParallelSection) -> bool:
-    """Return whether the parallel layout is tied to a specific world size."""
-    return bool(parallel.auto) or parallel.replicate is not None
 
 
 def check_compatibility(config: KitConfig, *, world_size: int, observed: Collection[Feature] = ()) -> list[str]:
@@ -109,11 +105,23 @@ def checkpointing_mode(config: KitConfig) -> str:
     return "full" if SELECTIVE_BECOMES_FULL.matches(used) else config.parallel.recompute
 
 
-def continues_in_process(config: KitConfig) -> bool:
-    """Return whether workers can join or leave without a restart, which requires a full model on every rank."""
+def continues_in_process(config: KitConfig, host_of_rank: Sequence[int] = ()) -> bool:
+    """Return whether replicas can join or leave without a restart.
+
+    Args:
+        host_of_rank: The hosts with which the run starts. If they share a single replica, any failure would end an
+            elastic run, while a restart can replace a worker.
+    """
+    replica_ranks = config.parallel.replica_ranks if isinstance(config, Recipe) else 1
+    shares_one_replica = len(host_of_rank) == replica_ranks and len(set(host_of_rank)) > 1
+    return config.membership.on_failure == "continue" and not shares_one_replica
+
+
+def has_independent_workers(config: KitConfig) -> bool:
+    """Return whether any worker can continue by itself and save the whole model, as an open run requires."""
     parallel = config.parallel if isinstance(config, Recipe) else None
-    has_mesh = parallel is not None and (parallel.spreads or is_fixed_layout(parallel))
-    return config.membership.on_failure == "continue" and not has_mesh
+    has_mesh = parallel is not None and (parallel.spreads or parallel.auto or parallel.replicate is not None)
+    return continues_in_process(config) and not has_mesh
 
 
 def restart_hosts(recipe: Recipe, host_of_rank: Sequence[int], lost: Collection[int], fewest: int) -> list[int]:
@@ -125,7 +133,7 @@ def restart_hosts(recipe: Recipe, host_of_rank: Sequence[int], lost: Collection[
     Args:
         fewest: MIN of `--hosts MIN:MAX`, or 0 for a fixed number of hosts.
     """
-    replica_ranks = recipe.parallel.shard * recipe.parallel.tensor * recipe.parallel.pipeline
+    replica_ranks = recipe.parallel.replica_ranks
     holders: dict[int, int] = {}
     for rank, host in enumerate(host_of_rank):
         if host not in lost:
@@ -165,7 +173,6 @@ def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
         Feature.TENSOR: parallel.tensor > 1,
         Feature.PIPELINE: parallel.pipeline > 1,
         Feature.EXPERT: parallel.expert > 1,
-        Feature.FIXED_LAYOUT: is_fixed_layout(parallel) and not parallel.spreads,
         Feature.ZBV: parallel.pipeline > 1 and parallel.schedule == "zbv",
         Feature.BOUNDARY: parallel.boundary not in ("auto", "none"),
         Feature.RECOMPUTE: parallel.recompute != "none",

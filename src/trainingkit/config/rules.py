@@ -60,13 +60,14 @@ class Feature(enum.Enum):
     MIN_HOSTS = "membership.min_hosts"
     RESTART_ON_FAILURE = "membership.on_failure = 'restart'"
     SINGLE_REPLICA = "a single replica"
-    FIXED_LAYOUT = "parallel.replicate or parallel.auto"
+    SINGLE_SPLIT_REPLICA = "a single model-parallel replica"
 
     # The configuration alone does not determine these. The code that observes one passes it in.
     ATTACH = "attach()"
     COMPRESS = "compress()"
     NO_OPTIMIZER = "compress() without an optimizer"
     HOST_RANGE = "--hosts MIN:MAX"
+    HOSTS_SHARE_REPLICA = "a single replica that spans all hosts"
     OWN_LAUNCHER = "workers that TrainingKit starts"
     ISLANDS = "sync.islands"
     CHANGING_FORMATS = "fp16 or emulated formats that precision.compute chooses at run time"
@@ -182,10 +183,10 @@ NO_INT8 = Rule(
 HOST_RANGE_RESTARTS = Rule(
     Status.DEGRADED,
     F.HOST_RANGE,
-    (*MESH, F.FIXED_LAYOUT, F.RESTART_ON_FAILURE),
+    (F.HOSTS_SHARE_REPLICA, F.RESTART_ON_FAILURE),
     "When a host is lost, the others restart from the newest snapshot on a valid mesh. The first host must survive, "
     "and no host can join later.",
-    "Use whole replicas to continue without a restart.",
+    "Start with at least two replicas, and leave membership.on_failure at 'continue'.",
 )
 
 RULES: tuple[Rule, ...] = (
@@ -406,18 +407,17 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.MIN_WORKERS,
-        (*MESH, F.FIXED_LAYOUT),
-        "After a failure all workers restart from the newest snapshot, if run.restarts allows. A restart drops whole "
-        "replicas only, and restarts lost workers if no smaller mesh is allowed.",
-        "Leave parallel.replicate unset, and make run.min_workers a multiple of the ranks per replica.",
+        (F.SINGLE_SPLIT_REPLICA,),
+        "After a failure all workers restart from the newest snapshot, if run.restarts allows.",
+        "Use enough workers for two replicas, so that one of them can continue.",
     ),
     HOST_RANGE_RESTARTS,
     Rule(
         Status.DEGRADED,
         F.MIN_HOSTS,
-        (*MESH, F.FIXED_LAYOUT, F.RESTART_ON_FAILURE, F.OWN_LAUNCHER),
+        (F.RESTART_ON_FAILURE, F.OWN_LAUNCHER),
         "The setting has no effect.",
-        "With `trainingkit train`, pass --hosts MIN:MAX. Under another launcher, use whole replicas.",
+        "With `trainingkit train`, pass --hosts MIN:MAX. Under another launcher, remove membership.on_failure.",
     ),
     Rule(
         Status.DEGRADED,

@@ -187,6 +187,10 @@ class Recipe(KitConfig):
         is_packed = self.batch.packing != "off" and self.model.get("kind") == "hf"
         return is_packed and self.parallel.pipeline > 1 and self.parallel.fast_step_obstacle is None
 
+    def with_any_replicas(self) -> Recipe:
+        """Return the recipe without `parallel.replicate`, which applies only to the start of an elastic run."""
+        return self.model_copy(update={"parallel": self.parallel.model_copy(update={"replicate": None})})
+
     def with_mesh_batches(self, replicas: int) -> Recipe:
         """Like `with_equal_batches`, but prefer large batches to gradient accumulation if `has_flexible_stages`."""
         if self.batch.global_size is None or self.batch.has_size or not self.has_flexible_stages:

@@ -148,6 +148,12 @@ class MeshSync(ReplicaSync):
         """Return the description of the exchange and its running totals."""
         return {**super().stats(), "mesh": str(self._model.mesh.degrees)}
 
+    def salvage(self) -> dict[str, Any]:
+        """Remove the gradient hooks, and return the state of the exchange that an interrupted step leaves."""
+        if self._exchange is not None:
+            self._exchange.detach()
+        return super().salvage()
+
     def close(self) -> None:
         """Remove the gradient hooks and stop the exchange threads."""
         if self._exchange is not None:

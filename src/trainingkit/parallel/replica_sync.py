@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from trainingkit.compat.ddp import remove_reducer
 from trainingkit.device import Event, is_gpu
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.sync.contract import Sync, SyncStats
@@ -82,6 +83,12 @@ class ReplicaSync(Sync):
     def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore the state that `state_dict` returned."""
         self._inner.load_state_dict(state_dict)
+
+    def salvage(self) -> dict[str, Any]:
+        """Close the exchange after a rank was lost, and return the state that it can keep. See `Sync.salvage`."""
+        state = self._inner.salvage()
+        remove_reducer(self._inner.module)
+        return state
 
     def detach(self) -> None:
         """Switch to uncompressed gradient exchange."""

@@ -139,6 +139,11 @@ class ParallelSection(Section):
         return known
 
     @property
+    def replica_ranks(self) -> int:
+        """The number of ranks in one replica."""
+        return self.shard * self.tensor * self.pipeline
+
+    @property
     def spreads(self) -> bool:
         """Whether one replica spans several ranks."""
         return max(self.shard, self.tensor, self.pipeline, self.expert) > 1
@@ -156,8 +161,7 @@ class ParallelSection(Section):
         Raises:
             ConfigError: If the degrees do not fit. The message suggests the nearest valid meshes.
         """
-        replica_size = self.shard * self.tensor * self.pipeline
-        replicate = self.replicate or max(1, ranks // replica_size)
+        replicate = self.replicate or max(1, ranks // self.replica_ranks)
         requested = Degrees(replicate, self.shard, self.tensor, self.pipeline, self.expert)
         if requested.ranks != ranks:
             raise _invalid_mesh_error(

@@ -215,7 +215,7 @@ class Trainer:
         return dataclasses.replace(session, notes=(*session.notes, *notes))
 
     def _build(self, session: Session, stop: StopRequest | None, callbacks: list[Callback]) -> tuple[Kit, Corpus]:
-        recipe = self.recipe
+        recipe = _recipe_for_members(self.recipe, session)
         corpus = with_saved_tokens(open_data(recipe), session.run)
         if session.world_size > 1:
             check_ranks_agree(inputs_fingerprint(recipe, corpus.info), session.control_group)
@@ -278,6 +278,15 @@ class Trainer:
         if tuned is not None:
             kit.event("tuning", tuned)
         return kit, corpus
+
+
+def _recipe_for_members(recipe: Recipe, session: Session) -> Recipe:
+    """In an elastic run, check `parallel.replicate` at the start and then remove it, because replicas come and go."""
+    if not session.is_elastic:
+        return recipe
+    if session.attempt == 1:
+        recipe.degrees(session.world_size)
+    return recipe.with_any_replicas()
 
 
 def _describe_finetuning(recipe: Recipe, model: nn.Module) -> str | None:

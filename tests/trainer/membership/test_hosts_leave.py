@@ -181,7 +181,8 @@ def test_the_survivors_roll_back_after_loss_spikes(hosts):
 
 @pytest.mark.slow
 def test_sharded_run_restarts_on_a_valid_mesh_after_losing_a_host(hosts):
-    hosts.train("2:4", "parallel.shard=2", "snapshot.every=2", strikes={1: "forward:8:SIGSTOP"})
+    layout = "parallel.shard=2", "membership.on_failure=restart"
+    hosts.train("2:4", *layout, "snapshot.every=2", strikes={1: "forward:8:SIGSTOP"})
     hosts.expect(0, "step 7/")
     hosts.commands[1].kill()
     hosts.finish(0, 0, 3)

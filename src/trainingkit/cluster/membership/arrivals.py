@@ -2,11 +2,15 @@
 
 They wait at two points. A joiner that has loaded its model waits for those that are still loading, which costs no
 traffic. The downloads then run side by side, and the members hold the admission for those that finish last.
+
+If the model is split, the workers that arrive are first grouped into replicas.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+
+from trainingkit.cluster.membership.roster import Member, Status
 
 QUIET_S = 5.0
 """The wait ends when none of the awaited workers has arrived for this long."""
@@ -41,3 +45,32 @@ class ArrivalWindow:
             awaited = set()
         self._awaited = awaited
         return bool(awaited)
+
+
+def form_replicas(
+    earlier: Sequence[tuple[Member, ...]], newcomers: Sequence[Status], size: int
+) -> tuple[tuple[Member, ...], ...]:
+    """Assign the workers that wait for a replica to new ones. Only the run's first member decides this.
+
+    A host whose number of workers is a multiple of `size` forms its own replicas, from consecutive local ranks. The
+    workers of other hosts are combined in the order of their hosts.
+
+    Args:
+        earlier: The previous result. Its replicas stay until one of their workers is admitted or lost.
+        newcomers: The workers that want to join the run.
+    """
+    present = {status.member for status in newcomers}
+    replicas = [replica for replica in earlier if present.issuperset(replica)]
+    assigned = {member for replica in replicas for member in replica}
+    queues: dict[tuple[str, int] | None, list[tuple[str, int, Member]]] = {}
+    for status in newcomers:
+        if status.seat is None or status.member in assigned:
+            continue
+        local_rank, local_workers = status.seat
+        host = status.member.host_id
+        queue = (host, local_rank // size) if local_workers % size == 0 else None
+        queues.setdefault(queue, []).append((host, local_rank, status.member))
+    for waiting in queues.values():
+        members = [member for *_, member in sorted(waiting, key=lambda entry: entry[:2])]
+        replicas += [tuple(members[end - size : end]) for end in range(size, len(members) + 1, size)]
+    return tuple(replicas)

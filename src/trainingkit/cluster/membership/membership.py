@@ -13,7 +13,6 @@ import json
 import os
 import signal
 import socket
-import threading
 import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -26,10 +25,11 @@ import torch
 from pydantic import TypeAdapter
 
 from trainingkit.cluster.channel import printable
-from trainingkit.cluster.groups import GROUP_SOCKETS, abort_collectives
+from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.machine import host_key
-from trainingkit.cluster.membership.arrivals import ArrivalWindow
+from trainingkit.cluster.membership.arrivals import ArrivalWindow, form_replicas
 from trainingkit.cluster.membership.hub_contact import HubVerdict, consult_hub
+from trainingkit.cluster.membership.interruption import Interruption
 from trainingkit.cluster.membership.liveness import LATE_S, Heartbeats, Peer
 from trainingkit.cluster.membership.roster import (
     HasRoom,
@@ -46,6 +46,7 @@ from trainingkit.cluster.membership.roster import (
     on_same_side,
     predates_membership,
     was_dropped,
+    with_siblings,
 )
 from trainingkit.cluster.network import Address, bound_address, listen, serve_store, use_tunnel
 from trainingkit.cluster.tunnel.local import AgentState, agent_for
@@ -54,7 +55,6 @@ from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_seconds
-from trainingkit.device import is_gpu
 
 BLOCKED = "blocked"
 """The kind of a worker's report of whether it has long been unable to continue, and has saved what it can."""
@@ -66,6 +66,8 @@ EXCLUDED = "excluded"
 """The kind of a worker's report of the sentence that its host was excluded as faulty."""
 STATUS = "status"
 """The kind of a worker's report of its `HostStatus` in an open run."""
+REPLICA = "replica"
+"""The kind of a worker's report of the IDs in its split replica."""
 ADDRESSES = "addresses"
 """The kind of a launcher's report of the members' addresses, for workers that were started before these were known."""
 ARRIVING = "arriving"
@@ -205,7 +207,9 @@ class Membership:
     Attributes:
         notify: Called from any thread.
         on_download: Called from a background thread with the status of a worker that asks this one for its state.
-        interrupted: Whether the collectives of the current roster have been interrupted.
+        on_replica_lost: Called from a background thread when this worker's split replica loses a worker.
+        interruption: The state of the current roster's collectives.
+        lost_siblings: The workers that this one's split replica has lost. It cannot train again then.
         blocked_since: During `agree` in a tunnel, since when this worker has had the hub but no right to continue.
     """
 
@@ -223,7 +227,9 @@ class Membership:
         self.elastic = elastic
         self.notify = notify
         self.on_download: Callable[[Status], None] | None = None
-        self.interrupted = False
+        self.on_replica_lost: Callable[[], None] = lambda: None
+        self.interruption = Interruption(device)
+        self.lost_siblings: list[Member] = []
         self.blocked_since: float | None = None
         self._ip = ip
         self._port = port
@@ -231,7 +237,6 @@ class Membership:
         self._policy = Policy.ANY_SIDE if elastic is not None and elastic.open_run else Policy.MAJORITY
         self._grace_by_policy = {Policy.MAJORITY: grace_s, Policy.ANY_SIDE: open_grace_s or grace_s}
         self._device = device
-        self._aborting: threading.Thread | None = None
         self._silent_ids: set[str] = set()
         self._downloads: set[tuple[str, int]] = set()
         self._admission = ArrivalWindow()
@@ -248,6 +253,11 @@ class Membership:
         return self._heartbeats.status.member
 
     @property
+    def interrupted(self) -> bool:
+        """Whether the collectives of the current roster have been interrupted."""
+        return self.interruption.has_begun
+
+    @property
     def roster(self) -> Roster:
         """The member list that this worker has most recently adopted."""
         return self._heartbeats.status.rosters[-1]
@@ -262,11 +272,14 @@ class Membership:
         """The ID of the current branch of training history (`Roster.branch`) in an open run, and otherwise ""."""
         return self.roster.branch if self._policy == Policy.ANY_SIDE and self.has_roster else ""
 
-    def begin(self, members: Sequence[Member]) -> None:
-        """Register this worker as one of the initial `members` of a run."""
+    def begin(self, members: Sequence[Member], *, replica_ranks: int = 1) -> None:
+        """Register this worker as one of the initial `members` of a run, whose replicas have consecutive ranks."""
         with self._heartbeats.changed:
             first = Roster(1, tuple(members))
             self._heartbeats.watch(*members)
+            if replica_ranks > 1:
+                start = members.index(self.member) // replica_ranks * replica_ranks
+                self._enter_replica(members[start : start + replica_ranks])
             status = replace(self._heartbeats.status, phase=Phase.TRAINING, generation=1, pending=(first,))
             self._heartbeats.publish(status)
             self._reset_times_reported_ended()
@@ -294,6 +307,73 @@ class Membership:
         with self._heartbeats.changed:
             self._heartbeats.publish(replace(self._heartbeats.status, phase=Phase.LOADING))
         in_background(lambda: self.introduce(find_addresses()), name="announce")
+
+    def wait_for_replica(self, seat: tuple[int, int], should_stop: Callable[[], bool]) -> tuple[Member, ...]:
+        """Wait until enough workers want to join to form a split replica with this one, and return all of them.
+
+        Args:
+            seat: See `Status`.
+
+        Raises:
+            ClusterError: If the run ends first, or `should_stop` returns True.
+        """
+        heartbeats = self._heartbeats
+        explain_at_s = time.monotonic() + REMINDER_S / 2
+        with heartbeats.changed:
+            heartbeats.publish(replace(heartbeats.status, seat=seat))
+            while True:
+                formed = (replica for peer in heartbeats.heard().values() for replica in peer.new_replicas)
+                if replica := next((each for each in formed if self.member in each), None):
+                    heartbeats.watch(*replica, are_newcomers=True)
+                    self._enter_replica(replica)
+                    return replica
+                self.running_members()
+                if should_stop():
+                    raise ClusterError(
+                        "Too few workers have come to form a replica with this one.",
+                        field="membership.wait_s",
+                        next_step="Join with as many workers as one replica has ranks, on one host or on several.",
+                    )
+                if time.monotonic() > explain_at_s:
+                    explain_at_s += REMINDER_S
+                    self.notify("Waiting for further workers to join, which will share one replica with this one.", ())
+                heartbeats.changed.wait(POLL_S)
+
+    def publish_stages(self, blocks: Sequence[int]) -> None:
+        """Tell joining workers how many blocks each pipeline stage has."""
+        with self._heartbeats.changed:
+            self._heartbeats.publish(replace(self._heartbeats.status, blocks=tuple(blocks)))
+
+    def wait_for_stages(self) -> tuple[int, ...]:
+        """Return what a member has passed to `publish_stages`. Raise ClusterError if the run ends first."""
+        with self._heartbeats.changed:
+            while not (blocks := next((each.blocks for each in self._heartbeats.heard().values() if each.blocks), ())):
+                self.running_members()
+                self._heartbeats.changed.wait(POLL_S)
+            return blocks
+
+    def position_of(self, member: Member) -> int:
+        """Return the position of this worker or of a running member in its replica."""
+        status = self._heartbeats.status if member == self.member else self._heartbeats.peers[member.id].status
+        assert status is not None
+        return status.replica.index(member.id) if status.replica else 0
+
+    def whole_replicas_of(self, members: Iterable[Member]) -> list[Member]:
+        """Return these members and those that share a replica with them, in rank order."""
+        with self._heartbeats.changed:
+            statuses = [self._heartbeats.status, *self._heartbeats.heard().values()]
+            ids = with_siblings({member.id for member in members}, statuses)
+        return [member for member in self.roster.members if member.id in ids]
+
+    def raise_if_replica_lost(self) -> None:
+        """Raise PeerLost if this worker's split replica has lost a worker."""
+        if self.lost_siblings:
+            hosts = " and ".join(host_names(self.lost_siblings))
+            raise PeerLost(
+                f"This worker's replica has lost a part of the model on {hosts}.",
+                next_step="If other replicas are still training, start all workers of this one again, to join them. "
+                "Otherwise continue with `trainingkit resume`.",
+            )
 
     def wait_for_other_joiners(self) -> None:
         """Announce that this worker has finished loading, and wait briefly for other joiners that have not."""
@@ -335,9 +415,10 @@ class Membership:
     def abandon(self) -> None:
         """Make the current process groups' collectives fail on this worker. Its peers notice and do the same."""
         with self._heartbeats.changed:
-            self._interrupt_collectives()
-        if self._aborting is not None:
-            self._aborting.join(self._grace_s)
+            self.interruption.interrupt_other_replicas()
+            if self._heartbeats.status.replica:
+                self.interruption.interrupt_own_replica(cuts_sockets=True)
+        self.interruption.wait(self._grace_s)
 
     def has_exited(self, member: Member) -> bool:
         """Return whether a worker's process is known to have ended."""
@@ -482,6 +563,7 @@ class Membership:
 
         Raises:
             Dropped: If the others have continued without this worker.
+            PeerLost: If its split replica has lost a worker.
         """
         assert self.elastic is not None
         heartbeats = self._heartbeats
@@ -491,6 +573,7 @@ class Membership:
             heartbeats.publish(replace(heartbeats.status, phase=phase))
             self.blocked_since = None
             while True:
+                self.raise_if_replica_lost()
                 waited_s = time.monotonic() - began_s
                 heard = self._reachable_peers()
                 known = {key: peer.status for key, peer in heartbeats.peers.items() if peer.status}
@@ -512,7 +595,7 @@ class Membership:
                 if heartbeats.status.phase == Phase.TRAINING:  # `next_status` has adopted a roster.
                     GROUP_SOCKETS.cut()
                     GROUP_SOCKETS.reset()
-                    self.interrupted = False
+                    self.interruption = Interruption(self._device)
                     return self.roster
                 if self._is_blocked(heard, hub):
                     self.blocked_since = self.blocked_since or time.monotonic()
@@ -530,6 +613,12 @@ class Membership:
         """Leave the run. Safe to call twice."""
         self._heartbeats.stop()
         GROUP_SOCKETS.reset(enabled=False)
+
+    def _enter_replica(self, members: Sequence[Member]) -> None:
+        ids = tuple(member.id for member in members)
+        self._heartbeats.publish(replace(self._heartbeats.status, replica=ids, seat=None))
+        if self.elastic is not None:
+            self.elastic.report(REPLICA, ids)
 
     def _start_heartbeats(self) -> Heartbeats:
         self._reset_times_reported_ended()
@@ -618,6 +707,8 @@ class Membership:
         """React to a tick or to a change of a peer. The heartbeats' thread calls this with `changed` held."""
         status = self._heartbeats.status
         peers = self._heartbeats.peers
+        if self.elastic is not None and not self.lost_siblings:
+            self._watch_siblings([peers[key] for key in status.replica if key in peers])
         if not status.rosters:
             return
         members = [peers[key] for key in self.roster.ids if key in peers]
@@ -626,7 +717,10 @@ class Membership:
         if self.elastic is None or status.phase != Phase.TRAINING:
             return
         if any(self._blocks_collectives(peer) for peer in members):
-            self._interrupt_collectives()
+            self.interruption.interrupt_other_replicas()
+        siblings = [peer.status for peer in members if peer.status and peer.member.id in status.replica]
+        if any(has_abandoned(sibling, self.roster) for sibling in siblings):
+            self.interruption.interrupt_own_replica(cuts_sockets=False)
         if self.roster.members[0] == status.member:
             self._track_newcomers(self.elastic.has_room)
         if self.on_download is None:
@@ -643,21 +737,21 @@ class Membership:
         heard = self._heartbeats.heard()
         ids = self.roster.ids
         newcomers = [each for key, each in heard.items() if not (each.rosters or each.spare) and key not in ids]
-        self._heartbeats.publish(replace(status, newcomers=tuple(each.member for each in newcomers)))
+        formed = form_replicas(status.new_replicas, newcomers, len(status.replica)) if status.replica else ()
+        listed = tuple(each.member for each in newcomers)
+        self._heartbeats.publish(replace(status, newcomers=listed, new_replicas=formed))
         members = [status, *(heard[key] for key in ids if key in heard)]
         ready = [each.member for each in joiners(members, heard, has_room)]
         behind = [each.member for each in newcomers if each.phase != Phase.LOADING and each.member not in ready]
         expected = [each.id for each in behind if ready and has_room([*self.roster.members, *ready], each)]
         self._holds_admission = self._admission.should_wait(expected, time.monotonic())
 
-    def _interrupt_collectives(self) -> None:
-        if self.interrupted:
-            return
-        self.interrupted = True
-        GROUP_SOCKETS.cut()
-        if is_gpu(self._device):  # on its own thread, because an abort may block, and heartbeats must continue
-            self._aborting = threading.Thread(target=abort_collectives, args=(self._device,), daemon=True)
-            self._aborting.start()
+    def _watch_siblings(self, siblings: Sequence[Peer]) -> None:
+        """End all collectives if a worker of this one's split replica is lost."""
+        self.lost_siblings = [peer.member for peer in siblings if self._heartbeats.is_lost(peer)]
+        if self.lost_siblings:
+            self.on_replica_lost()
+            self.interruption.interrupt_own_replica(cuts_sockets=True)
 
     def _blocks_collectives(self, peer: Peer) -> bool:
         # In a tunnel, the collectives' connections end with that of the heartbeats, as when the hub is killed. Gloo

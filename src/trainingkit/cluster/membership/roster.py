@@ -6,12 +6,15 @@ proposes a roster (a member list), which they all adopt. A roster is confirmed w
 The `Policy` decides which sides of a partition continue. With a majority, it is at most one, by dynamic voting (Jajodia
 and Mutchler, 1990): a proposal needs a quorum of the last confirmed roster, and of each roster adopted since, because
 other members may have confirmed one of those. In an open run all sides continue, and `states` reunites them.
+
+A roster takes all workers of a split replica or none, so a worker's position in its replica never changes
+(docs/design/replicas.md).
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 
@@ -118,6 +121,10 @@ class Status:
         greetings: What it has told the other members since it adopted its latest roster, before they had any group.
         newcomers: The workers that want to join, which the first member lists so that all can hear them.
         spare, recalls: Why it is a spare, and the spares that it asks to join.
+        replica: The IDs of the workers of its split replica, by position. It is empty if it holds the whole model.
+        blocks: The number of blocks in each pipeline stage of its replica.
+        seat: Its local rank and its host's number of workers, while it waits to be assigned to a split replica.
+        new_replicas: The split replicas that the first member has formed from such workers.
         version: Grows with each change, because statuses can arrive by several routes.
     """
 
@@ -134,6 +141,10 @@ class Status:
     newcomers: tuple[Member, ...] = ()
     spare: Spare | None = None
     recalls: tuple[str, ...] = ()
+    replica: tuple[str, ...] = ()
+    blocks: tuple[int, ...] = ()
+    seat: tuple[int, int] | None = None
+    new_replicas: tuple[tuple[Member, ...], ...] = ()
     version: int = field(default=0, compare=False)
 
     @property
@@ -201,6 +212,25 @@ def predates_membership(peer: Status, own: Status) -> bool:
     return not peer.rosters and own.confirmed is not None and peer.member in own.confirmed.members
 
 
+def in_whole_replicas(statuses: Iterable[Status]) -> list[Status]:
+    """Return the statuses of those workers whose whole replica is among them, in their given order."""
+    present = {status.member.id: status for status in statuses}
+    return [status for status in present.values() if all(key in present for key in status.replica)]
+
+
+def group_by_replica(statuses: Iterable[Status]) -> list[list[Status]]:
+    """Return the whole replicas among these workers, each in the order of its positions."""
+    present = {status.member.id: status for status in in_whole_replicas(statuses)}
+    replicas = dict.fromkeys(status.replica or (key,) for key, status in present.items())
+    return [[present[key] for key in replica] for replica in replicas]
+
+
+def with_siblings(ids: Collection[str], statuses: Iterable[Status]) -> set[str]:
+    """Return these workers' IDs, and those of the other workers in their replicas."""
+    replicas = [status.replica for status in statuses if any(key in ids for key in status.replica)]
+    return set(ids).union(*replicas)
+
+
 def next_status(
     own: Status,
     heard: Mapping[str, Status],
@@ -216,6 +246,9 @@ def next_status(
         exited: See `has_quorum`.
     """
     me = own.member.id
+    # A split replica cannot train without one of its workers, neither here nor across a partition.
+    exited = with_siblings(exited, heard.values())
+    heard = {each.member.id: each for each in in_whole_replicas([own, *heard.values()]) if each is not own}
     leader = next((each.id for each in own.candidates if each.id == me or each.id in heard), "")
     own = replace(own, leader=leader)
     for peer in heard.values():
@@ -235,10 +268,15 @@ def next_status(
 def joiners(members: Sequence[Status], heard: Mapping[str, Status], has_room: HasRoom) -> list[Status]:
     """Return the workers that are ready to join and can be admitted in addition to `members`."""
     chosen = list(members)
-    for peer in heard.values():
-        can_join = peer.phase == Phase.READY and _is_connected_to_all(peer, chosen)
-        if can_join and has_room([each.member for each in chosen], peer.member):
-            chosen.append(peer)
+    for replica in group_by_replica(heard.values()):
+        extended = list(chosen)
+        for peer in replica:
+            can_join = peer.phase == Phase.READY and _is_connected_to_all(peer, extended)
+            if not (can_join and has_room([each.member for each in extended], peer.member)):
+                break
+            extended.append(peer)
+        else:
+            chosen = extended
     return chosen[len(members) :]
 
 
@@ -255,6 +293,9 @@ def _new_roster(
         if not peer.is_stopped or peer.leader != own.member.id:
             return None
         chosen.append(peer)
+    chosen = in_whole_replicas(chosen)
+    if own not in chosen[:1]:
+        return None
     present = {each.member.id for each in chosen}
     newest = max((each.confirmed.generation for each in chosen if each.confirmed), default=0)
     rosters = [roster for each in chosen for roster in each.rosters if roster.generation >= newest]

@@ -140,9 +140,11 @@ def train_with_group(
     group.announce_ranks(host_of_rank)
     _announce_start(recipe, group, order)
     restarts = max(host.restarts for host in hosts)
-    if offer.min_hosts and not continues_in_process(recipe):  # each lost host costs a restart
+    if offer.min_hosts and not continues_in_process(recipe, host_of_rank):  # each lost host costs a restart
         restarts += offer.max_hosts - offer.min_hosts
         features = {*features_of(recipe, len(host_of_rank)), Feature.HOST_RANGE}
+        if continues_in_process(recipe):
+            features.add(Feature.HOSTS_SHARE_REPLICA)
         if HOST_RANGE_RESTARTS.matches(features):
             print_line(notice(HOST_RANGE_RESTARTS, features))
     supervisor = Supervisor(RecipeWorkload(recipe), run, group, offer, owns_folder=owns_folder, access=access)

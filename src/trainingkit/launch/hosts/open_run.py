@@ -23,7 +23,7 @@ from typing import Any
 
 from trainingkit.cluster.membership.membership import ADDRESSES, ARRIVING, YIELD_SIGNAL, Elastic
 from trainingkit.cluster.membership.states import Action, BranchComparison, Choice, HostStatus, State, choose_action
-from trainingkit.config.compatibility import continues_in_process
+from trainingkit.config.compatibility import has_independent_workers
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import MembershipSection
 from trainingkit.core import exitcodes, outcome
@@ -482,7 +482,7 @@ def _lacks_result(other: HostStatus, own: HostStatus) -> bool:
 
 def with_majority_rule(options: HostOptions, recipe: Recipe) -> HostOptions:
     """Convert an open run's options to `--hosts` if its hosts cannot train independently, and tell the user."""
-    if continues_in_process(recipe):
+    if has_independent_workers(recipe):
         print_line(
             "Note: With data.per_host, hosts must not train apart, so the majority rule applies: only a majority that "
             "reaches the inviting host or the relay continues."

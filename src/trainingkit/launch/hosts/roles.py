@@ -30,7 +30,7 @@ from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.network import Address, parse_address
 from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.chosen_layout import chosen_settings, with_chosen_layout
-from trainingkit.config.compatibility import check_compatibility, continues_in_process
+from trainingkit.config.compatibility import check_compatibility, has_independent_workers
 from trainingkit.config.recipe import KitConfig, Recipe, load_run_recipe
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
@@ -199,11 +199,11 @@ def coordinate_run(
         )
     is_open = options.is_open  # It is read first, because `with_majority_rule` changes the number of hosts.
     if is_open:
-        if continues_in_process(recipe) and not recipe.data_section().per_host:
+        if has_independent_workers(recipe) and not recipe.data_section().per_host:
             check_compatibility(recipe, world_size=recipe.workers)
             return run_host(OpenHost(RecipeWorkload(recipe), run, options, resuming, changes), conclude)
         options = with_majority_rule(options, recipe)
-    hosts_may_change = options.min_hosts or (invite is not None and continues_in_process(recipe))
+    hosts_may_change = options.min_hosts or (invite is not None and has_independent_workers(recipe))
     max_hosts = options.count if hosts_may_change else 0
     return run_host(_FirstHost(recipe, run, options, resuming, changes, max_hosts, is_open), conclude)
 

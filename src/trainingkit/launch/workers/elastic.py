@@ -1,7 +1,7 @@
 """The launcher's side of an elastic or open run, in which training continues when some workers die.
 
 The workers agree on the members themselves. The launcher only starts them, replaces dead ones within `run.restarts`,
-and tells joining hosts where they are.
+and tells joining hosts where they are. The workers of a split replica end together, and are replaced together.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from trainingkit.cluster.channel import parse_body
-from trainingkit.cluster.membership.membership import BLOCKED, EXCLUDED, LEAVES, LEFT, STATUS, Elastic
+from trainingkit.cluster.membership.membership import BLOCKED, EXCLUDED, LEAVES, LEFT, REPLICA, STATUS, Elastic
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.membership.states import HostStatus
 from trainingkit.cluster.network import Address
@@ -99,6 +99,9 @@ class ElasticJob:
         self._elastic = replace(elastic, host_id=self.host_id)
         self._max_replacements = max_replacements
         self._replacements = 0
+        self._has_finished = False
+        self._is_replaced: dict[tuple[str, ...], bool] = {}
+        """For each split replica that has lost a worker, whether this host's workers in it are started again."""
 
     @property
     def addresses(self) -> list[Address]:
@@ -160,13 +163,15 @@ class ElasticJob:
                     self.departure = self._elastic.read_report(worker.process.pid, LEFT) or self.departure
                     self.exclusion = self._elastic.read_report(worker.process.pid, EXCLUDED) or self.exclusion
                     result = self._read_result(worker, pool.first_rank + worker.local_rank)
+                    has_finished = any(each.status != "failed" for each in result.outcomes.values())
+                    self._has_finished |= has_finished
                     if fatal is None and not self._continues_without(worker, result, pool):
                         fatal = result
                         pool.stop(signal.SIGTERM if self.members else signal.SIGKILL)
                     if needs_first and worker.local_rank == 0:
                         first = result
                     is_first_busy = needs_first and any(each.local_rank == 0 for each in pool.running)
-                    if not is_first_busy and any(each.status != "failed" for each in result.outcomes.values()):
+                    if has_finished and not is_first_busy:
                         pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
                     results.outcomes |= result.outcomes
                     results.crashed |= result.crashed
@@ -232,20 +237,61 @@ class ElasticJob:
         would_recur = self.exclusion or (is_only_host and failure and not failure.secondary)
         if not self.members or would_recur:
             return False
+        if failure is not None and not failure.secondary and pool.running:
+            print_line(f"A worker on this host has failed: {failure.message}")
+        if replica := self._read_replica(worker):
+            return self._continues_without_replica(replica, worker, failure, pool)
         if failure is not None:
-            if pool.running and not failure.secondary:
-                print_line(f"A worker on this host has failed: {failure.message}")
             return True
-        is_needed = not is_only_host or len(pool.running) < self._elastic.min_workers
         text = f"Worker {worker.local_rank} of this host died: {describe_exit(worker.process.poll())}."
-        if is_needed and self._replacements < self._max_replacements and (pool.running or not is_only_host):
+        return self._replace_if_needed(worker, text, pool, others=len(pool.running))
+
+    def _continues_without_replica(
+        self, replica: tuple[str, ...], worker: Worker, failure: Outcome | None, pool: WorkerPool
+    ) -> bool:
+        """Like `_continues_without`, for a worker of a split replica. The first one to end decides for all."""
+        if self._has_finished:  # Its siblings have merely ended first.
+            return True
+        if replica in self._is_replaced:
+            if self._is_replaced[replica]:
+                self._start_replacement(worker, pool)
+            return True
+        self._is_replaced[replica] = False
+        siblings = [each for each in pool.running if self._read_replica(each) == replica]
+        for sibling in siblings:
+            sibling.send_signal(signal.SIGKILL)  # It cannot train again, and may be frozen or blocked.
+        if failure is not None and not failure.secondary:  # A replacement would repeat the error.
+            return True
+        if all(member.id in replica for member in self.members):  # No other replica is left to join.
+            return False
+        name = f"Worker {worker.local_rank} of this host"
+        text = f"{name} has ended, because its replica has lost a part of the model."
+        if failure is None:
+            text = f"{name} died: {describe_exit(worker.process.poll())}. The rest of its replica ends too."
+        replacements = self._replacements
+        continues = self._replace_if_needed(worker, text, pool, others=len(pool.running) - len(siblings))
+        self._is_replaced[replica] = self._replacements > replacements
+        return continues
+
+    def _replace_if_needed(self, worker: Worker, text: str, pool: WorkerPool, *, others: int) -> bool:
+        """Print `text`, and start a worker again if the run needs that. Return whether the `others` may continue."""
+        is_only_host = self._elastic.max_hosts == 1
+        is_needed = not is_only_host or others < self._elastic.min_workers
+        if is_needed and self._replacements < self._max_replacements and (others or not is_only_host):
             self._replacements += 1
             print_line(f"{text} Starting replacement {self._replacements} of at most {self._max_replacements}.")
-            pool.start(worker.local_rank, replace(self._elastic, join=tuple(self.addresses)).environment())
+            self._start_replacement(worker, pool)
             return True
-        if pool.running:
+        if others:
             print_line(text)
         return not (is_only_host and is_needed)
+
+    def _read_replica(self, worker: Worker) -> tuple[str, ...]:
+        """Return the IDs of the workers in this one's split replica, or nothing if it has none."""
+        return tuple(self._elastic.read_report(worker.process.pid, REPLICA) or ())
+
+    def _start_replacement(self, worker: Worker, pool: WorkerPool) -> None:
+        pool.start(worker.local_rank, replace(self._elastic, join=tuple(self.addresses)).environment())
 
 
 @contextlib.contextmanager

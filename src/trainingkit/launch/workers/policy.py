@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from trainingkit.cluster.membership.membership import Elastic
+from trainingkit.config.chosen_layout import with_chosen_layout
 from trainingkit.config.compatibility import continues_in_process, restart_hosts, restart_world_size
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import decisions, exitcodes
@@ -106,13 +107,14 @@ class GroupPolicy:
 
     def _ranks_of_restart(self, attempt: Attempt, host_of_rank: list[int]) -> list[int]:
         """Return each rank's host index for a restart, or an empty list if a restart cannot help."""
+        recipe = with_chosen_layout(self._recipe, self._run)
         if self._offer is not None and attempt.lost_hosts:
-            return restart_hosts(self._recipe, host_of_rank, attempt.lost_hosts, self._offer.min_hosts)
+            return restart_hosts(recipe, host_of_rank, attempt.lost_hosts, self._offer.min_hosts)
         if not attempt.should_restart:
             return []
         if self._offer is not None:
             return host_of_rank
-        return [0] * restart_world_size(self._recipe, len(host_of_rank), len(attempt.lost_ranks))
+        return [0] * restart_world_size(recipe, len(host_of_rank), len(attempt.lost_ranks))
 
     def _elastic_limits(self, workers: int) -> Elastic | None:
         """Return the size limits of an elastic run, or None if losing a worker requires a restart."""
@@ -122,5 +124,5 @@ class GroupPolicy:
             min_workers = recipe.run.min_workers or workers
             is_elastic = min_workers < workers and continues_in_process(recipe)
             return Elastic(max_hosts=1, min_workers=min_workers) if is_elastic else None
-        is_elastic = offer.members or (offer.max_hosts and continues_in_process(recipe))
+        is_elastic = offer.members or (offer.max_hosts and continues_in_process(recipe, self._host_of_rank))
         return Elastic(offer.min_hosts or 1, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None

@@ -286,7 +286,7 @@ class Loop:
         if membership is None or membership.elastic is None:
             return "the hosts of this run are fixed"
         members = membership.roster.members
-        leaving = [member for member in members if member.host_id == members[rank].host_id]
+        leaving = membership.whole_replicas_of(each for each in members if each.host_id == members[rank].host_id)
         if shortage := membership.elastic.shortage([member for member in members if member not in leaving]):
             return f"only {shortage} would remain"
         if self.session.data_per_host:
@@ -467,8 +467,9 @@ class Loop:
         state = self.state
         events = self.events
         session = self.runtime.session
-        if self.is_spare:  # It has no rank, and its launcher reports the end of the run.
-            events.end("stopped")
+        membership = session.membership
+        if self.is_spare or (membership is not None and membership.lost_siblings):
+            events.end("stopped")  # This worker has no rank any more, and its launcher reports the end of the run.
             session.fail()
             return
         error = self._memory.explain_error(error)

@@ -129,6 +129,7 @@ class StepEngine:
         self._control = self._channel.wait()
         self._reduces_loss = not self._channel.single_process or state.spikes is not None
         self._on_gpu = is_gpu(session.device)
+        self._votes_on_update = session.is_elastic and session.mesh is not None
         self._weight_at_start = 0.0
         self._update_began: Any = None
         self._accumulator = Accumulator(
@@ -248,8 +249,10 @@ class StepEngine:
         clock = self._clock
         self.lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
-        state.is_updating = skip_reason is None
-        if self._accumulator.kind.update(is_skipped=skip_reason is not None):
+        with self._session.updating_together() if self._votes_on_update else NULL_CONTEXT:
+            state.is_updating = skip_reason is None
+            is_final = self._accumulator.kind.update(is_skipped=skip_reason is not None)
+        if is_final:
             self.unreported = attempt
             failpoint("step.applied", state.step)
         stats = self._sync.commit() if skip_reason is None else self._accumulator.kind.abort()

@@ -9,6 +9,7 @@
     download         brings a joining worker up to date while training continues
     donor            sends the state and recent messages to that worker, from a background thread
     rounding         shrinks the last transfer to a worker that cannot replay messages
+    siblings         keeps the ranks of one split replica consistent through a change
     replica          holds a worker's state while it has no runtime
 
 `cluster.membership` decides who the members are, and `trainer/checkpoint/backlog.py` keeps the recent messages from

@@ -413,7 +413,7 @@ def reshard(loader: Any, session: Session) -> None:
     if isinstance(loader, HostLoader):
         loader.resize_host(*session.data_shard)
     if isinstance(loader, Loader):
-        loader.resize(session.rank, session.world_size)  # with the same rank too, to discard an unequal split
+        loader.resize(session.data_rank, session.data_ranks)  # with the same rank too, to discard an unequal split
         return
     for sampler in iter_samplers(loader):
         if isinstance(sampler, DistributedSampler):

@@ -509,7 +509,7 @@ def describe_optimizer(state: TrainState) -> dict[str, Any]:
 
 def copy_initial_weights(state: TrainState) -> rounding.Weights:
     """Copy the trainable weights as they were built, unless host memory is short or a join would not use them."""
-    trainable = trainable_by_name(state.model)
+    trainable = trainable_by_name(state.local_model)
     if not state.config.sync.setting.is_auto or state.config.memory.budget is not None or state.parallel is not None:
         return {}
     if tensor_bytes(trainable) > MAX_INITIAL_MEMORY_SHARE * available_memory():
@@ -519,7 +519,7 @@ def copy_initial_weights(state: TrainState) -> rounding.Weights:
 
 def change_bytes(state: TrainState) -> float:
     """Predict the size of a rounded change of all trainable weights."""
-    return rounding.PACKED_BYTES * trainable_elements(state.model)
+    return rounding.PACKED_BYTES * trainable_elements(state.local_model)
 
 
 def describe_trained(state: TrainState, pretrained: Mapping[str, str]) -> dict[str, Any]:
@@ -536,7 +536,7 @@ def current_level(runtime: Runtime) -> tuple[str, bool]:
 
 def state_bytes(state: TrainState) -> int:
     """Return the size of the trainable parameters and the optimizer's state, which grows in the first step."""
-    trainable = [each for each in state.model.parameters() if each.requires_grad]
+    trainable = [each for each in state.local_model.parameters() if each.requires_grad]
     return tensor_bytes([trainable, list(state.optimizer.state.values())])
 
 
@@ -582,7 +582,7 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
         names = [section.setting.message_codec]
     codecs = [Codec(name) for name in dict.fromkeys(names) if name not in (None, NO_CODEC, PLAIN)]
     if codecs:
-        device = codec_device(state.model, section.residuals)
+        device = codec_device(state.local_model, section.residuals)
         load_kernels([*codecs, Codec(EXEMPT_CODEC)], moments=moments, tuner=session.tuner, device=device)
     if section.setting.is_auto and hello["step"] > 0:
         wait_for_precompiler()  # After the admission, the members would have to wait too.
@@ -622,7 +622,7 @@ def _fingerprint(state: TrainState, session: Session) -> dict[str, Any]:
 
 def _describe_parameters(state: TrainState) -> list[str]:
     """Describe each parameter, except for whether it is frozen, which a joiner takes from the members."""
-    return [f"{name} {list(each.shape)} in {each.dtype}" for name, each in state.model.named_parameters()]
+    return [f"{name} {list(each.shape)} in {each.dtype}" for name, each in state.local_model.named_parameters()]
 
 
 def _group_sizes(state: TrainState) -> list[int]:

@@ -44,7 +44,7 @@ from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
 from trainingkit.trainer.loop.build import adopt_precision
 from trainingkit.trainer.loop.loop import Loop
 from trainingkit.trainer.loop.runtime import Runtime
-from trainingkit.trainer.membership import download, leaving
+from trainingkit.trainer.membership import download, leaving, siblings
 from trainingkit.trainer.membership.donor import Donor
 from trainingkit.trainer.membership.join_memory import MISSING_BYTES, JoinMemory, wait_for_room
 from trainingkit.trainer.membership.lost_hub import HubLost, is_hub_lost, save_alone, writes_alone
@@ -117,7 +117,9 @@ class ElasticWorker:
         self._section = state.config.membership
         self._timeout_s = state.config.sync.timeout_s
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
-        self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
+        # A split replica cannot replay messages, because its update needs all of its ranks at the same step.
+        keeps_backlog = state.parallel is None and not has_host_budget
+        self.backlog = Backlog(round(1e6 * self._section.backlog_mb) if keeps_backlog else 0)
         initial = download.copy_initial_weights(state) if self._elastic.open_run else {}
         self.donor = Donor(self.backlog, timeout_s=self._timeout_s, initial=initial)
         self._join_memory = JoinMemory(loop.state)
@@ -131,6 +133,7 @@ class ElasticWorker:
         self._first_roster: Roster | None = None
         self.status = State.STARTING
         self._failures = 0
+        self._is_merging = False
         self._reported_at = -math.inf
 
     @property
@@ -169,7 +172,8 @@ class ElasticWorker:
         with self._join_errors_as_peer_lost():
             self._membership.introduce(self._elastic.wait_for_addresses())
         empty = Replica(self._state, {}, self._pretrained, has_optimizer=False)
-        self.change_members(load_stored(empty, session.joins), Phase.READY, time.monotonic())
+        replica = load_stored(empty, session.joins) if session.mesh is None else empty
+        self.change_members(replica, Phase.READY, time.monotonic())
 
     def enter(self, state: State) -> None:
         """Change `status`, and tell the launcher of an open run."""
@@ -206,6 +210,8 @@ class ElasticWorker:
             isinstance(error, RuntimeError) and self._membership.wait_for_interruption(LOSS_REPORT_WAIT_S)
         )
         self._failures += 1
+        if is_lost:
+            self._membership.raise_if_replica_lost()
         if not is_lost or self._failures > MAX_FAILURES:
             raise error
         # The error's next step is omitted, because it advises resuming a run that is about to continue.
@@ -253,6 +259,8 @@ class ElasticWorker:
                     runtime, merged = self._rebuild(replica, incoming, stages)
                 break
             except Dropped:
+                if self._state.parallel is not None:  # A new replica takes its place.
+                    raise
                 self._start_over(replica)
                 phase = Phase.READY
             except Exception as error:
@@ -295,7 +303,12 @@ class ElasticWorker:
         self._roster = dataclasses.replace(roster, members=tuple(each for each in roster.members if each not in spares))
 
     def save_alone(self, replica: Replica) -> None:
-        """Write a snapshot of the last completed step without any collective, while the runtime is closed."""
+        """Write a snapshot of the last completed step without any collective, while the runtime is closed.
+
+        A rank of a split replica does nothing, because it has only a part of the model.
+        """
+        if self._state.parallel is not None:
+            return
         assert self._handover is not None
         save_alone(replica, self.progress, self._loop.session, self._handover.checkpointer, self._notify)
 
@@ -320,7 +333,12 @@ class ElasticWorker:
         """
         self.standby.check_count()
         self.standby.wait()
-        members = download.choose_donors(self._membership.running_members(), self._membership.member)
+        membership = self._membership
+        position = membership.position_of(membership.member)
+        holders = [each for each in membership.running_members() if membership.position_of(each) == position]
+        members = download.choose_donors(holders, membership.member)
+        if not members:
+            raise PeerLost("No running worker holds this one's part of the model.", next_step="Join the run again.")
         incoming = download.Download(self._membership, members, timeout_s=self._timeout_s)
         stack.callback(incoming.close)
         hello = wait_for_room(incoming.hello, self._stop.poll)
@@ -433,6 +451,9 @@ class ElasticWorker:
                 settings["on_connected"] = partial(incoming.finish, replica, wait=False)
             session = reopen_session(loop.session, self._membership, is_current=was_current, **settings)
             loop.session = session
+            if state.parallel is not None:
+                state.parallel.reconnect()
+                was_current = siblings.agree_on_state(state.parallel.mesh, self.progress, is_torn=self._is_merging)
             stages.end("connect")
             failpoint("regroup.connected")
             with self._mirroring_records(session):
@@ -466,7 +487,7 @@ class ElasticWorker:
         """Bring this worker to the most advanced member's state. A joiner also takes that member's data position."""
         state = self._state
         progress = self.progress
-        group = session.control_group
+        group = session.control_group if session.mesh is None else session.mesh.host_group("replicate")
         assert group is not None
         was_current = progress.is_current  # `merge` sets it
         arrival = Arrival()
@@ -477,7 +498,10 @@ class ElasticWorker:
             arrival = Arrival(incoming.bytes_per_s, link, self.standby.stream_start)
             bases = incoming.bases
         state.is_updating = True
+        self._is_merging = True
         merged = merge(replica, progress, self.backlog, group, self._handover, arrival=arrival, bases=bases)
+        if state.parallel is not None:
+            siblings.equalize_optimizer(state.parallel, state.optimizer)
         state.is_updating = False
         self._handover = merged.handover
         if not was_current:
@@ -486,7 +510,9 @@ class ElasticWorker:
                 if aside:
                     self._notify(f"The steps that this host trained separately are set aside in {short_path(aside)}.")
             state.position.move_to(progress.position)
-            seed_new_rank(state.config.run.seed, session.rank, state.step)
+        # Tensor-parallel ranks must draw the same numbers, and a failure may have stopped them at different draws.
+        if not was_current or session.mesh is not None:
+            seed_new_rank(state.config.run.seed, session.data_rank, state.step)
         return merged
 
     def _install(self, runtime: Runtime, handover: RunHandover) -> None:
@@ -494,7 +520,8 @@ class ElasticWorker:
         state = self._state
         session = runtime.session
         config = self._state.config
-        state.resize(session.world_size)
+        self._is_merging = False
+        state.resize(session.data_ranks)
         state.start_step = state.step
         state.admitting = False
         state.skipped_in_a_row = 0
@@ -545,7 +572,8 @@ class ElasticWorker:
         """Record the values that the next runtime inherits from `runtime`, and that joining workers receive."""
         checkpointer = {key: value for key, value in runtime.checkpointer.state_dict().items() if key != "memory"}
         self._pretrained = checkpointer[PRETRAINED]
-        ranks = runtime.session.world_size
+        mesh = runtime.session.mesh
+        ranks = runtime.session.world_size if mesh is None else mesh.degrees.replicate
         has_islands = len(runtime.sync.describe().get("islands", ())) > 1
         link = runtime.sync.policy and runtime.sync.policy.measured_link
         last_link = self._handover.link if self._handover else None
@@ -567,6 +595,8 @@ class ElasticWorker:
 
     def _offer_downloads(self, runtime: Runtime) -> None:
         self._save_handover_values(runtime)
+        if self._state.parallel is not None and self._state.parallel.stages is not None:
+            self._membership.publish_stages(self._state.parallel.stages.blocks)
         memory = {MISSING_BYTES: self._join_memory.missing_bytes(runtime.session)}
         self.donor.hello = download.describe_run(self._state, runtime, self._pretrained) | memory
         self._membership.on_download = lambda joiner: self.donor.start(joiner, self._membership.member)

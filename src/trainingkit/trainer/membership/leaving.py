@@ -66,7 +66,7 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     requests, hub_ips, relayed = zip(*answers, strict=True)
     reasons = {member: reason for member, reason in zip(roster.members, requests, strict=True) if reason}
     hosts = {member.host_id for member in reasons} if elastic.host_id else ()  # a launcher's workers leave together
-    leaving = [member for member in roster.members if member in reasons or member.host_id in hosts]
+    leaving = membership.whole_replicas_of(each for each in roster.members if each in reasons or each.host_id in hosts)
     staying = {rank: member for rank, member in enumerate(roster.members) if member not in leaving}
     names = describe_members(leaving, roster)
     hub_leaves = any(member.ip == hub_ips[0] for member in leaving)

@@ -57,15 +57,14 @@ from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate
 from trainingkit.recovery.all_ranks import MAX_RESULT_BYTES
 from trainingkit.recovery.branches import Branch
 from trainingkit.recovery.mirror import reconcile_folders
-from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.codec_setting import parse_setting
+from trainingkit.sync.codec_setting import NO_CODEC, parse_setting
 from trainingkit.sync.section import AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
 from trainingkit.trainer.loop.runtime import Handover
-from trainingkit.trainer.membership import rounding
+from trainingkit.trainer.membership import rounding, siblings
 from trainingkit.trainer.membership.admission import StreamStart
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, state_digest
 from trainingkit.trainer.session.earlier_attempts import clear_outcomes
@@ -113,10 +112,13 @@ def reopen_session(
         past = _PastSession(attempt=0, disk=None)
     else:
         past = _PastSession(attempt=old.attempt, disk=old.disks.leader if is_current else None)
-    client, pasts = _connect(membership, past, count=_count_groups(codec, on_gpu=is_gpu(old.device)))
+    # Between split replicas, the exchange needs no group of all ranks.
+    count = _count_groups(codec if old.mesh is None else NO_CODEC, on_gpu=is_gpu(old.device))
+    client, pasts = _connect(membership, past, count=count)
     membership.confirm()
     store = PrefixStore(f"roster/{first.id}/{roster.generation}", client)
-    backends = agree_backends(store, rank, ranks, old.device, codec) if is_gpu(old.device) else None
+    needs_backends = is_gpu(old.device) or old.mesh is not None
+    backends = agree_backends(store, rank, ranks, old.device, codec) if needs_backends else None
     client.set_timeout(datetime.timedelta(seconds=timeout_s))
     group = groups.open_default(store, rank, ranks, timeout_s, backend=backends.default if backends else "gloo")
     if backends is not None:
@@ -265,7 +267,7 @@ class MergeResult:
         leader_progress: The most advanced member's `LoopProgress.describe`.
         steps_ahead: See `Replica.sync_state`.
         digest: Identifies this worker's shared state.
-        skipped: The ranks that were behind in their local steps, and now skip those batches.
+        skipped: The replicas that were behind in their local steps, and now skip those batches.
         joiners_bytes_per_s: The slowest link that a joining worker has measured. It is 0 if one has measured nothing.
     """
 
@@ -290,6 +292,7 @@ def merge(
     """Bring this worker up to date. All members must call this. If it is interrupted, it can be called again.
 
     Args:
+        group: One rank of each replica, all of which hold the same part of the model.
         handover: None if this worker has never been a member, and therefore lacks the state of `kit.keep`.
         bases: Those of this worker's `Download` or `Donor`.
 
@@ -320,11 +323,7 @@ def merge(
     if _begin_streaming(replica, group, members, bases):
         backlog.clear()
         return merge(replica, progress, backlog, group, handover, arrival=arrival, bases=bases)
-    described = None
-    if rank == leader:
-        assert handover is not None
-        described = progress.describe(state), handover.to_table(), replica.shared().outline, bool(state.kept.tensors())
-    leader_progress, table, outline, keeps_tensors = send_value(described, group, source=leader)
+    leader_progress, table, outline, keeps_tensors = _send_description(replica, progress, group, leader, handover)
     summaries = [member.summary for member in members]
     for receiver, member in enumerate(members):
         if receiver != source and list(member.cursor) != list(members[source].cursor):
@@ -372,6 +371,21 @@ def merge(
         joiners_bytes_per_s=link,
         handover=RunHandover.from_table(table),
     )
+
+
+def _send_description(
+    replica: Replica, progress: LoopProgress, group: ProcessGroup, leader: int, handover: RunHandover | None
+) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any], bool]:
+    """Return the leader's progress, its handover table, its state's outline, and whether `kit.keep` has tensors."""
+    state = replica.state
+    described = None
+    if group.rank() == leader:
+        assert handover is not None
+        described = progress.describe(state), handover.to_table(), replica.shared().outline, bool(state.kept.tensors())
+    leader_progress, table, outline, keeps_tensors = send_value(described, group, source=leader)
+    if state.parallel is not None:
+        leader_progress, table = siblings.share_progress(state.parallel.mesh, leader_progress, table)
+    return leader_progress, table, outline, keeps_tensors
 
 
 def _begin_streaming(
@@ -435,7 +449,7 @@ def _send_rounded(
     first = next(iter(joiners))
     grids = None
     if rank == donors[first]:
-        parameters = dict(unwrap_model(replica.state.model).named_parameters())
+        parameters = siblings.unshared_parameters(replica.state)
         choices = (rounding.choose_grids(shared.tensors, bases[key], parameters) for key in joiners if key in bases)
         grids = next(filter(None, choices), {})
     grids = send_value(grids, group, source=donors[first])
@@ -544,18 +558,26 @@ def resize_state(
     """
     state = replica.state
     last = merged.handover
-    ranks = session.world_size
+    parallel = state.parallel
+    replicas = session.world_size if parallel is None else parallel.mesh.degrees.replicate
     if isinstance(state.config, Recipe) and state.config.run.epochs is not None and state.data is not None:
         state.config = with_total_steps(state.config, state.data, session, step=state.step if was_current else -1)
-    may_idle = ranks_that_may_idle(state.model, ranks, is_script=state.driver.runs_user_code)
-    balance = make_balance(session, state.config, events.defer, may_idle=may_idle, is_dealt=state.driver.deals_samples)
-    spec = state.config.sync.setting.local_steps  # one rank needs a state of local steps only for an outer step
-    as_local_steps = ranks > 1 or (spec is not None and not spec.every.is_mean)
-    sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
+    balance = make_balance(
+        session,
+        state.config,
+        events.defer,
+        stages=parallel.stages if parallel else None,
+        may_idle=ranks_that_may_idle(state.model, 0 if parallel else replicas, is_script=state.driver.runs_user_code),
+        is_dealt=state.driver.deals_samples,
+    )
+    spec = state.config.sync.setting.local_steps  # one replica needs that state only for an outer step
+    as_local_steps = replicas > 1 or (spec is not None and not spec.every.is_mean)
+    sync_state = replica.sync_state(replicas, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
     balance.take_over(state.balance)
     state.balance = balance
     state.link_rates = last.link_rates
-    islands = AUTO_ISLANDS if state.config.sync.islands != NO_ISLANDS and _may_have_islands(ranks, last) else NO_ISLANDS
+    seeks_islands = state.config.sync.islands != NO_ISLANDS and _may_have_islands(replicas, last)
+    islands = AUTO_ISLANDS if seeks_islands else NO_ISLANDS
     if state.config.sync.islands == HOST_ISLANDS:
         islands = HOST_ISLANDS
     link = Link(*last.link) if last.link else None
@@ -590,7 +612,8 @@ def report_change(
     """
     now = membership.roster
     seconds = sum(stages_s.values())
-    old = before.members if before else [each for each in now.members if each != membership.member]
+    own_replica = membership.whole_replicas_of([membership.member])
+    old = before.members if before else [each for each in now.members if each not in own_replica]
     left = [each for each in old if each not in now.members]
     joined = [each for each in now.members if each not in old]
     count = len(now.members)
@@ -598,7 +621,9 @@ def report_change(
     continuing = "workers continue" if count > 1 else "worker continues"
     ending = f"{count} {continuing} after step {step}."
     if merged.skipped:
-        ending += f" Rank {', '.join(map(str, merged.skipped))} was behind in its local steps, and skips their batches."
+        unit = "Rank" if replica.state.parallel is None else "Replica"
+        behind = ", ".join(map(str, merged.skipped))
+        ending += f" {unit} {behind} was behind in its local steps, and skips their batches."
     resized = resized_hosts(old, now.members) if data_per_host else []
     if resized:
         ending += f" With data.per_host, {', '.join(resized)} now repeats or skips some samples."
@@ -615,7 +640,9 @@ def report_change(
     }
     changes: list[tuple[str, str, dict[str, Any]]] = []
     if left and before:
-        reason = "exited" if all(map(membership.has_exited, left)) else "silent"
+        # The other workers of a split replica may still be ending.
+        has_exited = all if replica.state.parallel is None else any
+        reason = "exited" if has_exited(map(membership.has_exited, left)) else "silent"
         how = "has exited" if reason == "exited" else "does not answer and was dropped"
         changes.append(("leave", describe_each_host(left, before, how), {"hosts": host_names(left), "reason": reason}))
     if joined:

@@ -98,7 +98,7 @@ class LoopProgress:
             "rate": state.rate.state_dict() if state.rate else None,
             "groups": list(get_hyperparameters(state.optimizer)),
             "lrs": [float(group["lr"]) for group in state.optimizer.param_groups],
-            "trainable": [each.requires_grad for each in state.model.parameters()],
+            "trainable": [each.requires_grad for each in state.local_model.parameters()],
             "kept": state.kept.plain(),
             "obstacles": state.list_obstacles(),
             "ending": [state.stop_text, state.finished_early, state.rollback_step],
@@ -121,7 +121,7 @@ class LoopProgress:
         set_hyperparameters(state.optimizer, leader_progress["groups"])
         for group, lr in zip(state.optimizer.param_groups, leader_progress["lrs"], strict=True):
             set_learning_rate(group, lr)
-        for parameter, is_trainable in zip(state.model.parameters(), leader_progress["trainable"], strict=True):
+        for parameter, is_trainable in zip(state.local_model.parameters(), leader_progress["trainable"], strict=True):
             parameter.requires_grad_(is_trainable)
 
 
@@ -139,7 +139,7 @@ class SharedState:
     @staticmethod
     def from_live_state(state: TrainState, sync_state: Mapping[str, Any], omitted: Container[str]) -> SharedState:
         """Return views (not copies) of the current training state, without the parameters named in `omitted`."""
-        training, rest = training_tensors(state.model, state.optimizer)
+        training, rest = training_tensors(state.local_model, state.optimizer)
         sync, sync_outline = detach_tensors(SyncState(sync_state).shared, "sync")
         in_global_model = sync_state[AGREED]["parameters"] if is_local_steps(sync_state) else ()
         tensors = {
@@ -240,13 +240,13 @@ class Replica:
         """Under local steps, load the shared weights into the model, so that it is equal on all members."""
         if not self.takes_local_steps:
             return
-        parameters = dict(unwrap_model(self.state.model).named_parameters())
+        parameters = dict(unwrap_model(self.state.local_model).named_parameters())
         for name, flat in self._shared[AGREED]["parameters"].items():
             parameters[name].detach().copy_(flat.view(parameters[name].shape))
 
     def begin_streaming(self, start: StreamStart, base: Mapping[str, Tensor], *, ranks: int) -> None:
         """Turn the state of one host's `ranks` into that of local steps whose shared weights are the older `base`."""
-        trainable = trainable_by_name(unwrap_model(self.state.model))
+        trainable = trainable_by_name(unwrap_model(self.state.local_model))
         self._local = {name: each.detach().to("cpu", copy=True).reshape(-1) for name, each in trainable.items()}
         weights = {name: base.get(name, own).to(torch.float32, copy=True) for name, own in self._local.items()}
         self._tokens = [FIRST_ROUND_WEIGHT]
@@ -287,7 +287,7 @@ class Replica:
 
     def replay(self, entries: Iterable[Entry | Step]) -> None:
         """Apply entries of a backlog, or steps of the journal."""
-        model = unwrap_model(self.state.model)
+        model = unwrap_model(self.state.local_model)
         recorded = (
             each if isinstance(each, Step) or "fragment" in each else _BacklogStep.from_entry(each) for each in entries
         )
@@ -328,8 +328,10 @@ class Replica:
                 rest = {**rest, "optimizer": own.outline["training"]["optimizer"]}
                 tensors = {name: each for name, each in tensors.items() if not name.startswith(OPTIMIZER)}
                 tensors |= {name: each for name, each in own.tensors.items() if name.startswith(OPTIMIZER)}
-            omitted |= {name for name, _ in unwrap_model(self.state.model).named_parameters() if name in self.omitted}
-            restore_training(self.state.model, self.state.optimizer, tensors, rest, omitted=omitted)
+            omitted |= {
+                name for name, _ in unwrap_model(self.state.local_model).named_parameters() if name in self.omitted
+            }
+            restore_training(self.state.local_model, self.state.optimizer, tensors, rest, omitted=omitted)
         self.has_optimizer = True
         self.use_global_weights()
 
@@ -354,7 +356,7 @@ class Replica:
         if ranks == 1 and merges_residuals(shared):  # Nothing will be sent, so they go straight into the weights.
             local |= {name: local[name] - residual for name, residual in update["own"].items()}
         if not as_local_steps:
-            for name, parameter in unwrap_model(self.state.model).named_parameters():
+            for name, parameter in unwrap_model(self.state.local_model).named_parameters():
                 if name in local:
                     parameter.detach().copy_(local[name].view(parameter.shape))
             return gradients if GRADIENTS_KEY in shared else {}
@@ -412,7 +414,7 @@ def load_stored(empty: Replica, run: RunFolder) -> Replica:
         restored, saved = stored
         state = empty.state
         omitted = read_shared(snapshot.path, verify=False).get(PRETRAINED, {})
-        restore_training(state.model, state.optimizer, restored.training, restored.rest, omitted=omitted)
+        restore_training(state.local_model, state.optimizer, restored.training, restored.rest, omitted=omitted)
         state.history.load_state_dict(saved)
         if state.rate is not None and saved["rate"] is not None:
             state.rate.load_state_dict(saved["rate"])

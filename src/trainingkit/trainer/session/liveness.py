@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import json
 import os
+import time
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -51,7 +54,7 @@ def read_elastic_settings(config: KitConfig) -> Elastic | None:
             raise ConfigError(
                 f"{JOIN_VARIABLE} is set, but the members of this run are fixed.",
                 field="membership.min_hosts",
-                next_step="Set membership.min_hosts on all hosts, and use whole replicas.",
+                next_step="Set membership.min_hosts on all hosts, and leave membership.on_failure at 'continue'.",
             )
         return None
     _refuse_default_group(field="membership.min_hosts")
@@ -77,8 +80,18 @@ def start_membership(
         return None
     membership = _create_membership(config, elastic, rendezvous.place, master_address(rendezvous.store), device)
     members = rendezvous.collect("heartbeats/member", json.dumps(asdict(membership.member)))
-    membership.begin(parse_body(list[Member], [json.loads(each) for each in members]))
+    replica_ranks = config.parallel.replica_ranks if isinstance(config, Recipe) else 1
+    membership.begin(parse_body(list[Member], [json.loads(each) for each in members]), replica_ranks=replica_ranks)
     return membership
+
+
+def exit_if_stuck_without_replica(membership: Membership, closing: contextlib.ExitStack, deadline_s: float) -> None:
+    """End this process `deadline_s` after its split replica has lost a worker, unless `closing` is closed by then.
+
+    Gloo can stay blocked in a collective of FSDP if the peer died in the middle of a message.
+    """
+    membership.on_replica_lost = partial(faulthandler.dump_traceback_later, deadline_s, exit=True, file=STDERR)
+    closing.callback(lambda: membership.lost_siblings and faulthandler.cancel_dump_traceback_later())
 
 
 def joining_place() -> Place:
@@ -93,6 +106,23 @@ def joining_membership(config: KitConfig, elastic: Elastic, place: Place, device
     membership = _create_membership(config, elastic, place, peer, device)
     membership.announce(elastic.wait_for_addresses)
     return membership
+
+
+def find_replica(config: Recipe, elastic: Elastic, place: Place, membership: Membership) -> Place:
+    """Wait for the workers that join as one split replica with this one, and return this worker's place among them."""
+    deadline_s = time.monotonic() + config.membership.wait_s
+    membership.introduce(elastic.wait_for_addresses())
+    seat = place.local_rank, place.local_world_size
+    members = membership.wait_for_replica(seat, lambda: time.monotonic() > deadline_s)
+    return replace(
+        place,
+        rank=members.index(membership.member),
+        world_size=len(members),
+        launcher="trainingkit",
+        master_addr=members[0].ip,
+        master_port=members[0].store_port,
+        agent_store=True,
+    )
 
 
 def _create_membership(

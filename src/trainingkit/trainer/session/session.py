@@ -9,7 +9,7 @@ import os
 import shutil
 import socket
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -49,6 +49,8 @@ from trainingkit.trainer.session.agreement import check_ranks_agree, optimizer_f
 from trainingkit.trainer.session.earlier_attempts import begin_attempt
 from trainingkit.trainer.session.liveness import (
     LostRankHandler,
+    exit_if_stuck_without_replica,
+    find_replica,
     joining_membership,
     joining_place,
     read_elastic_settings,
@@ -86,6 +88,7 @@ class Session:
         loss_group: On GPUs, a Gloo group for the thread that sums the loss.
         membership: Names silent workers on other hosts and, in an elastic run, agrees on new members.
         joins: For a worker that has yet to join a running job, its run folder. `run` is a temporary one until then.
+        stage_blocks: For such a worker, the number of blocks in each of the run's pipeline stages.
         on_close: Releases the log file and the folder lock.
         on_leave: Destroys the process groups.
         tuning_budget: Limits all measurements before the first step, also those that are made without `tuner`.
@@ -112,6 +115,7 @@ class Session:
     loss_group: dist.ProcessGroup | None = None
     membership: Membership | None = None
     joins: RunFolder | None = None
+    stage_blocks: tuple[int, ...] = ()
     on_close: Callable[[], None] = lambda: None
     on_leave: Callable[[], None] = lambda: None
     tuning_budget: TuningBudget = dataclasses.field(default_factory=TuningBudget)
@@ -128,6 +132,11 @@ class Session:
     def world_size(self) -> int:
         """Number of ranks."""
         return self.place.world_size
+
+    @property
+    def training_ranks(self) -> int:
+        """The number of ranks, including at least one other replica if this split replica has yet to join a run."""
+        return 2 * self.world_size if self.joins is not None and self.mesh is not None else self.world_size
 
     @property
     def data_rank(self) -> int:
@@ -189,6 +198,19 @@ class Session:
                 "The collectives were aborted, because another rank was lost.",
                 next_step="If the run does not continue by itself, use `trainingkit resume`.",
             )
+
+    @contextlib.contextmanager
+    def updating_together(self) -> Iterator[None]:
+        """Wrap the optimizer's step, so that all ranks of a split replica take it even if another replica is lost.
+
+        Raises:
+            PeerLost: On entry, if the loss has interrupted any of these ranks. None of them takes the step then.
+        """
+        assert self.membership is not None and self.mesh is not None
+        with self.membership.interruption.updating():
+            self.raise_if_interrupted()
+            dist.all_reduce(torch.zeros(1, device="cpu"), group=self.mesh.replica_group())
+            yield
 
     def record_decision(self, step: int, choice: str, value: object, reason: str) -> None:
         """Append an automatic choice and its reason to `decisions.jsonl`, on rank 0. A failed write raises."""
@@ -270,7 +292,11 @@ def open_session(
         session = _set_up(config, folder, joined, place, chosen, disks, closing, attempt=attempt, capture=capture)
         membership = start_membership(config, elastic, rendezvous, session.device) if rendezvous else None
         if membership is not None:
+            if capture:
+                exit_if_stuck_without_replica(membership, closing, config.run.grace_s)
             closing.callback(membership.close)
+        if elastic is not None and session.mesh is not None:
+            session.mesh.replica_group()  # Connecting it in the first step could not be interrupted.
         deadline_s = config.run.grace_s if capture else None
         peers = None if elastic else _watch_peers(joined, session, closing, deadline_s=deadline_s)
         return dataclasses.replace(session, peers=peers, membership=membership, on_close=closing.pop_all().close)
@@ -294,7 +320,10 @@ def _connect(config: KitConfig, rendezvous: Rendezvous, device: torch.device) ->
 
 
 def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *, capture: bool) -> Session:
-    """Set up a worker that starts alone, in a temporary folder, so that the running members need not wait for it."""
+    """Set up a worker in a temporary folder, so that the running members need not wait for it.
+
+    It starts alone, or with the other workers of its split replica as a job of their own.
+    """
     place = joining_place()
     chosen = agree_device(
         config.run.device, None, first_index=0 if OWN_GPU_VARIABLE in os.environ else place.local_rank
@@ -314,14 +343,28 @@ def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *,
             capture_output(log, keep_stdout=place.local_rank == 0)
         if config.run.deterministic:
             closing.enter_context(deterministic_algorithms())
-        # The run has begun, so settings that depend on the number of ranks are not errors.
-        session = _set_up(config, scratch, None, place, chosen, Disks.single(), closing, attempt=2, capture=False)
-        membership = joining_membership(config, elastic, place, session.device)
+        membership = joining_membership(config, elastic, place, chosen.device)
+        if capture:
+            exit_if_stuck_without_replica(membership, closing, config.run.grace_s)
         closing.callback(membership.close)
+        joined = None
+        disks = Disks.single()
+        blocks: tuple[int, ...] = ()
+        if isinstance(config, Recipe) and config.parallel.spreads:
+            place = find_replica(config, elastic, place, membership)
+            blocks = membership.wait_for_stages() if config.parallel.pipeline > 1 else ()
+            config = config.with_any_replicas()
+            rendezvous = find_ranks(place, join_s=config.sync.join_s)
+            assert rendezvous is not None
+            joined, _ = _connect(config, rendezvous, chosen.device)
+            disks = detect_disks(scratch.root, joined.store, place.rank, place.world_size)
+        # The run has begun, so settings that depend on the number of ranks are not errors.
+        session = _set_up(config, scratch, joined, place, chosen, disks, closing, attempt=2, capture=False)
         return dataclasses.replace(
             session,
             membership=membership,
             joins=folder,
+            stage_blocks=blocks,
             on_leave=close_groups,
             on_close=closing.pop_all().close,
         )

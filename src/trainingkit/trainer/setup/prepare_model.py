@@ -156,7 +156,7 @@ def prepare_model(
     )
     if session.place.launcher == "trainingkit":
         observed.add(Feature.OWN_LAUNCHER)
-    check_compatibility(config, world_size=session.world_size, observed=observed)
+    check_compatibility(config, world_size=session.training_ranks, observed=observed)
     recipe = config if isinstance(config, Recipe) else None
     tensor_parallel = bool(recipe and recipe.parallel.tensor > 1)
     notice = chunk_loss(
@@ -202,7 +202,7 @@ def prepare_model(
 
     if split and split.drops_side_loss:
         observed.add(Feature.SIDE_LOSS)
-    notices = check_compatibility(config, world_size=session.world_size, observed=observed)
+    notices = check_compatibility(config, world_size=session.training_ranks, observed=observed)
     notes = (*session.notes, *(("compatibility", notice) for notice in notices))
     if parallel is not None:
         copy_pretrained_marks(model, parallel.module)
@@ -452,7 +452,7 @@ def _parallelize(
         tied_rows=section.tied_rows and recipe.model["kind"] != "python",  # Custom code may change the tokens.
         divider=divider,
         speeds=speeds,
-        max_blocks=fit.max_blocks if fit else None,
+        max_blocks=session.stage_blocks or (fit.max_blocks if fit else None),
         head_share=fit.head_share if fit else 1.0,
     )
     return split, _with_note(session, "memory", fit.checkpoint(split) if fit else None)

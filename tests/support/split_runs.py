@@ -1,0 +1,140 @@
+"""Drive an elastic run of split replicas, whose workers can be struck at failpoints, and compare it with PyTorch."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from parallel.replica_runs import update_error, write_recipe
+from ranks import failpoints, until
+from support.elastic_runs import DEADLINE_S, Hosts, changes, records_of
+from trainingkit.core.records import StepRecord
+
+STEPS = 40
+SAMPLES = 8
+GRACE_S = 4
+SETTINGS = {
+    "run.steps": STEPS,
+    "run.folder": "runs/job",
+    "run.restarts": 8,
+    "run.log_every": 1,
+    "batch.global": SAMPLES,
+    "optimizer.lr": 0.02,
+    "balance": "off",
+    "eval.every": 5,
+    "snapshot.every": 10,
+    "membership.grace_s": GRACE_S,
+    "parallel.micro_batches": 2,
+}
+ROUNDING_ERROR = 1e-3
+"""The limit on `update_error`. Losing or repeating one of the steps gives more than 0.01."""
+
+
+class SplitRun:
+    """A run on several hosts, which trains slowly until `finish`.
+
+    Args:
+        settings: The layout, and other changes to `SETTINGS`.
+        workers: The number of workers on each host.
+    """
+
+    def __init__(self, hosts: Hosts, settings: Mapping[str, Any], *, workers: int = 2, count: int = 2) -> None:
+        self.hosts = hosts
+        self.ranks = workers * count
+        self._settings = SETTINGS | dict(settings)
+        self._workers = workers
+        self.points = [failpoints.Failpoints(self._folder(host) / ".failpoints") for host in range(count)]
+        for points in self.points:
+            points.slow.touch()
+
+    def start(self) -> None:
+        """Start all hosts. A single one may lose workers instead of hosts."""
+        count = len(self.points)
+        recipe = write_recipe(self._folder(0), self._settings)
+        if count == 1:
+            self._start(0, "train", recipe, "--workers", f"{self._workers - 1}:{self._workers}")
+            return
+        self._start(
+            0, "train", recipe, "--workers", str(self._workers), "--hosts", f"1:{count}", "--listen", "127.0.0.1:0"
+        )
+        address = self.hosts.expect(0, r"trainingkit join (\S+)\n")[1]
+        for host in range(1, count):
+            self._join(host, address)
+            self.hosts.expect(0, rf"(?s)( is ready\..*){{{host}}}")
+
+    def rejoin(self, host: int, *, via: int) -> None:
+        """Start a host again, after its command has ended."""
+        self._join(host, self.hosts.expect(via, r"Hosts can join with: trainingkit join (\S+)\n")[1])
+
+    def wait_for_steps(self, host: int, *, ranks: int) -> None:
+        """Wait until each worker of a host has begun about two further steps with so many ranks."""
+        points = self.points[host]
+        points.forget_steps()
+        count = 2 * self._workers
+        self._wait(host, lambda: points.world_sizes()[-count:] == [ranks] * count, f"steps of {ranks} ranks")
+
+    def wait_at(self, host: int, name: str) -> int:
+        """Return the process that waits at an armed failpoint."""
+        self._wait(host, lambda: self.points[host].waiting_pid(name), f"the failpoint {name}")
+        return self.points[host].waiting_pid(name) or 0
+
+    def strike(self, host: int, name: str, mishap: str = "crash") -> None:
+        """Kill the worker that waits at an armed failpoint, or "freeze" it for longer than the others wait."""
+        pid = self.wait_at(host, name)
+        os.kill(pid, signal.SIGKILL if mishap == "crash" else signal.SIGSTOP)
+        self.points[host].release(name)
+        if mishap == "freeze":
+            with contextlib.suppress(subprocess.TimeoutExpired):  # No check depends on this duration.
+                self.hosts.commands[host].process.wait(GRACE_S + 1.5)
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+
+    def crash_one_worker(self, host: int) -> None:
+        """Kill a worker as it begins a step."""
+        self.points[host].arm("step.begin")
+        self.strike(host, "step.begin")
+
+    def hurry(self) -> None:
+        for points in self.points:
+            points.slow.unlink(missing_ok=True)
+
+    def finish(self, *numbers: int, tolerance: float = ROUNDING_ERROR) -> None:
+        """Let these hosts finish, and compare the model of each with plain PyTorch's."""
+        self.hurry()
+        self.hosts.finish(0, *numbers, allows_idle=True)  # Of tensor-parallel ranks, only one counts tokens.
+        for host in numbers:
+            command = self.hosts.commands[host]
+            assert not re.search("Traceback|terminate called|Fatal Python", command.stdout() + command.stderr())
+            error = update_error(self.hosts.run(host).root, SAMPLES, STEPS, lr=self._settings["optimizer.lr"])
+            assert error < tolerance, self.hosts.output()
+
+    def world_sizes(self, host: int) -> list[int]:
+        """Return the number of ranks after each change of members."""
+        return list({each.attempt: each.detail["world_size"] for each in changes(self.hosts.run(host))}.values())
+
+    def repeated_steps(self, host: int) -> int:
+        """Return how many steps were committed in more than one attempt."""
+        records = records_of(self.hosts.run(host), StepRecord)
+        attempts = Counter(step for step, _ in {(each.step, each.attempt) for each in records if each.committed})
+        return sum(count - 1 for count in attempts.values())
+
+    def _folder(self, host: int):
+        return self.hosts.run(host).root.parents[1]
+
+    def _join(self, host: int, address: str) -> None:
+        self._start(host, "join", address, "--allow-code", "--workers", str(self._workers))
+
+    def _start(self, host: int, *words: str) -> None:
+        self.hosts.start(host, *words, env={failpoints.VARIABLE: str(self.points[host].folder)})
+
+    def _wait(self, host: int, condition, what: str) -> None:
+        process = self.hosts.commands[host].process
+        with contextlib.suppress(TimeoutError, AssertionError):
+            until(lambda: condition() or process.poll() is not None, deadline_s=DEADLINE_S, what=what, every_s=0.05)
+        assert condition(), f"host {host} has not reached {what}\n{self.hosts.output()}"

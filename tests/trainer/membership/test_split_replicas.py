@@ -1,0 +1,90 @@
+"""Split replicas continue when another one loses a rank, admit its replacement, and still train like one process."""
+
+import signal
+
+import pytest
+
+from support.split_runs import SplitRun
+
+LAYOUTS = {
+    "shard": {"parallel.shard": 2},
+    "pipeline": {"parallel.pipeline": 2},
+    "tensor": {"parallel.tensor": 2},
+}
+
+
+def lose_and_replace(run, victim, name="step.begin", mishap="crash"):
+    """Strike a worker of one host, and wait until the replacement of its replica trains."""
+    run.points[victim].arm(name)
+    run.strike(victim, name, mishap)
+    run.hosts.expect(victim, "Starting replacement")
+    run.hosts.expect(1 - victim, "has joined")
+    run.wait_for_steps(victim, ranks=run.ranks)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("layout", "victim", "name"),
+    [
+        pytest.param("shard", 0, "step.exchanged", marks=pytest.mark.always),
+        ("pipeline", 1, "step.applied"),
+        ("tensor", 0, "step.begin"),
+    ],
+)
+def test_replica_is_replaced_after_a_rank_dies(hosts, layout, victim, name):
+    run = SplitRun(hosts, LAYOUTS[layout])
+    run.start()
+    run.wait_for_steps(victim, ranks=4)
+    lose_and_replace(run, victim, name)
+    run.finish(0, 1)
+    assert run.world_sizes(1 - victim) == [2, 4]
+    assert run.repeated_steps(1 - victim) <= 1
+
+
+@pytest.mark.long
+def test_one_host_replaces_a_replica_that_the_run_needs(hosts):
+    run = SplitRun(hosts, LAYOUTS["shard"] | {"parallel.replicate": 2}, workers=4, count=1)
+    run.start()
+    run.wait_for_steps(0, ranks=4)
+    run.crash_one_worker(0)
+    hosts.expect(0, "has joined")
+    run.finish(0)
+    assert run.world_sizes(0) == [2, 4]
+
+
+@pytest.mark.slow
+def test_replica_that_spans_hosts_is_formed_again(hosts):
+    run = SplitRun(hosts, LAYOUTS["pipeline"], workers=1, count=4)
+    run.start()
+    run.wait_for_steps(3, ranks=4)
+    run.crash_one_worker(3)
+    hosts.expect(2, "its replica has lost a part of the model")
+    hosts.expect(0, "has joined")
+    run.wait_for_steps(3, ranks=4)
+    run.hurry()
+    hosts.finish(0, 0, 1, 2, 3, allows_idle=True)
+    run.finish(0)
+
+
+@pytest.mark.slow
+def test_eight_ranks_with_tensor_pipeline_and_data_parallelism(hosts):
+    run = SplitRun(hosts, LAYOUTS["pipeline"] | LAYOUTS["tensor"] | {"balance": "auto"}, workers=4)
+    run.start()
+    run.wait_for_steps(1, ranks=8)
+    lose_and_replace(run, 1)
+    run.finish(0, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_host_leaves_with_its_replica_and_returns(hosts, layout):
+    run = SplitRun(hosts, LAYOUTS[layout] | {"membership.on_signal": "leave"})
+    run.start()
+    run.wait_for_steps(1, ranks=4)
+    hosts.commands[1].signal(signal.SIGTERM)
+    hosts.finish(75, 1, allows_idle=True)
+    run.wait_for_steps(0, ranks=2)
+    run.rejoin(1, via=0)
+    run.wait_for_steps(1, ranks=4)
+    run.finish(0, 1)
+    assert run.repeated_steps(0) == 0
