@@ -65,7 +65,6 @@ def test_incompatible_settings_are_refused(settings: str, field: str) -> None:
         ("parallel.tensor=2 run.tune=true", "not compiled"),
         ("parallel.recompute=full run.tune=true run.steps=1", "not compiled"),
         ("parallel.recompute=full run.compile=on", "not compiled"),
-        ("parallel.shard=2 sync.codec=auto", "local steps are never used"),
         ("parallel.shard=4 balance=auto", "equal batches"),
         ("parallel.boundary=int8", "no effect"),
     ],
@@ -73,6 +72,13 @@ def test_incompatible_settings_are_refused(settings: str, field: str) -> None:
 def test_degraded_settings_get_one_notice(settings: str, effect: str) -> None:
     (notice,) = check_compatibility(load_recipe("default", [*QUIET, *settings.split()]), world_size=4)
     assert effect in notice
+
+
+@pytest.mark.parametrize("codec", ["auto", "stream(4)"])
+@pytest.mark.parametrize("axis", ["shard", "tensor", "pipeline"])
+def test_split_replicas_stream_without_a_notice(axis: str, codec: str) -> None:
+    recipe = load_recipe("default", [*QUIET, f"parallel.{axis}=2", f"sync.codec={codec}"])
+    assert check_compatibility(recipe, world_size=4) == []
 
 
 def test_compatibility_page_covers_every_feature_pair() -> None:

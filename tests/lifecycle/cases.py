@@ -188,7 +188,7 @@ class Int8Case(Case):
 
 
 class StreamedCase(Case):
-    """A case whose local steps stream, which needs whole replicas."""
+    """A case whose local steps stream."""
 
     @property
     def streams(self) -> bool:

@@ -12,6 +12,7 @@ from parallel.tiny_models import MODELS, batch
 from ranks import Context
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
+from trainingkit.parallel.mesh_replica import MeshReplica
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build_local import build_local_steps
@@ -38,7 +39,7 @@ def local_steps(
     optimizer = torch.optim.SGD(placed.shards.parameters(), lr=0.05, momentum=0.9)
     group = mesh.group("replicate")
     copies = build_local_steps(
-        placed.shards, optimizer, text, group=group, islands="off", bucket_mb=0.001, all_agree=placed.all_agree
+        placed.shards, optimizer, text, group=group, islands="off", bucket_mb=0.001, replica=MeshReplica(placed)
     )
     with contextlib.closing(MeshSync(placed, copies)) as sync:
         assert sync.local_steps

@@ -49,9 +49,10 @@ def masked_rows() -> tuple[list[Any], list[Any]]:
 
 
 def write_recipe(folder: Path, settings: dict[str, Any]) -> str:
-    """Write `SETTINGS` with these changes to a recipe file, and return its path."""
+    """Write `SETTINGS` with these changes to a recipe file, and return its path. None removes a setting."""
     path = folder / "recipe.toml"
-    path.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in (SETTINGS | settings).items()))
+    chosen = {key: value for key, value in (SETTINGS | settings).items() if value is not None}
+    path.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in chosen.items()))
     return str(path)
 
 

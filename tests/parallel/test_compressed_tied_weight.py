@@ -10,6 +10,7 @@ from parallel.one_process import find_loss
 from parallel.tiny_models import batch, llama
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
+from trainingkit.parallel.mesh_replica import MeshReplica
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
@@ -30,7 +31,7 @@ def tied_update(_context, local_steps):
     optimizer, group = torch.optim.SGD(placed.shards.parameters(), lr=0.1), mesh.group("replicate")
     if local_steps:
         replicas = build_local_steps(
-            placed.shards, optimizer, f"every(2)|{INT4}", group=group, all_agree=placed.all_agree, embeddings=True
+            placed.shards, optimizer, f"every(2)|{INT4}", group=group, replica=MeshReplica(placed), embeddings=True
         )
     else:
         replicas = build_sync(wrap_in_ddp(placed.shards, group, bucket_mb=1.0, kind=StepDDP), INT4, embeddings=True)

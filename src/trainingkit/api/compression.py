@@ -112,7 +112,7 @@ def compress(
     if setting.hidden:
         check_features({Feature.HIDDEN, *[Feature.SHARD] * sharded, *[Feature.NO_OPTIMIZER] * (optimizer is None)})
     if sharded and setting.streams:
-        check_features({Feature.STREAM, Feature.SHARD})
+        check_features({Feature.STREAM, Feature.SHARDED_SCRIPT})
     if sharded:
         from trainingkit.parallel.sharded_script import compress_sharded
 
@@ -126,7 +126,7 @@ def compress(
         if _may_span_hosts(sync):
             keep_with_model(model, "speed_log", SpeedLog(sync, list(trainable_parameters(model))))
     if setting.chooses_mode and sync.ranks > 1 and torch.distributed.get_rank() == 0:
-        limit = {Feature.SHARD} if sharded else {Feature.NO_OPTIMIZER} if optimizer is None else set()
+        limit = {Feature.SHARDED_SCRIPT} if sharded else {Feature.NO_OPTIMIZER} if optimizer is None else set()
         for notice in check_features({Feature.COMPRESS, Feature.AUTO_CODEC, *limit}):
             # A script has no recipe, so the recipe's key for "auto" would mean nothing to its author.
             LOG.warning("%s", notice.replace(Feature.AUTO_CODEC.value, 'The codec "auto"'))

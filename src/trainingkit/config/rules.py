@@ -66,6 +66,8 @@ class Feature(enum.Enum):
     ATTACH = "attach()"
     COMPRESS = "compress()"
     NO_OPTIMIZER = "compress() without an optimizer"
+    SHARDED_SCRIPT = "compress() on an FSDP2 model"
+    UNTRAINED_PART = "a pipeline stage or shard that has nothing to compress"
     HOST_RANGE = "--hosts MIN:MAX"
     HOSTS_SHARE_REPLICA = "a single replica that spans all hosts"
     OWN_LAUNCHER = "workers that TrainingKit starts"
@@ -179,6 +181,13 @@ NO_INT8 = Rule(
     "Frozen weights do not use int8.",
     "Use a recipe with an unsharded, unquantized base, and set precision.compute to bf16, fp16 or fp32.",
 )
+AUTO_STAYS_SYNCHRONOUS = Rule(
+    Status.DEGRADED,
+    F.AUTO_CODEC,
+    (F.SHARDED_SCRIPT, F.UNTRAINED_PART),
+    "The compression level is chosen automatically, but local steps are never used.",
+    "On a very slow link, choose an every(H) codec.",
+)
 
 HOST_RANGE_RESTARTS = Rule(
     Status.DEGRADED,
@@ -279,9 +288,9 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.REFUSED,
         F.STREAM,
-        MESH,
-        "Streaming needs the whole model on every rank.",
-        "Use 'every(H, fragments=2, tau=1)', which sends whole layers, or use whole replicas.",
+        (F.SHARDED_SCRIPT,),
+        "A script's own sharded model cannot stream.",
+        "Use 'every(H, fragments=2, tau=1)', which sends whole layers, or a recipe with parallel.shard.",
     ),
     BUDGET_OVERRIDES_RECOMPUTE,
     SELECTIVE_BECOMES_FULL,
@@ -335,13 +344,7 @@ RULES: tuple[Rule, ...] = (
         "A batch whose gradients overflow is skipped instead of being recomputed in fp32.",
         "Set precision.compute = 'bf16' if the device supports it.",
     ),
-    Rule(
-        Status.DEGRADED,
-        F.AUTO_CODEC,
-        MESH,
-        "The compression level is chosen automatically, but local steps are never used.",
-        "On a very slow link, choose an every(H) codec.",
-    ),
+    AUTO_STAYS_SYNCHRONOUS,
     Rule(
         Status.DEGRADED,
         F.AUTO_CODEC,

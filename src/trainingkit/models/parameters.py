@@ -20,6 +20,7 @@ EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 
 TensorT = TypeVar("TensorT", bound=Tensor)
 TIED = "tied_across_stages"
+REPLICATED = "replicated_along"
 PROXY_OF = "stands_for"
 """The attribute of a proxy tensor that refers to the model parameter."""
 
@@ -119,6 +120,16 @@ def mark_tied(tensor: Tensor) -> None:
 def is_tied(tensor: Tensor) -> bool:
     """Return whether `mark_tied` was called on the tensor."""
     return TIED in tensor.__dict__
+
+
+def mark_replicated(tensor: Tensor, axes: tuple[str, ...]) -> None:
+    """Record the mesh axes along which other ranks of this replica hold the same values."""
+    setattr(tensor, REPLICATED, axes)
+
+
+def replicated_axes(tensor: Tensor) -> tuple[str, ...]:
+    """Return the axes that `mark_replicated` has recorded, if any."""
+    return tensor.__dict__.get(REPLICATED, ())
 
 
 def describe_model(model: nn.Module) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from trainingkit.parallel.mesh_replica import MeshReplica
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
@@ -40,7 +41,10 @@ class MeshSync(ReplicaSync):
         has_unequal_shares: Callable[[], bool] = lambda: False,
         stall_in_backward: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
-        super().__init__(model.module, inner, ranks=model.mesh.degrees.ranks)
+        self._mesh_replica = MeshReplica(model)
+        super().__init__(model.module, inner, self._mesh_replica, ranks=model.mesh.degrees.ranks)
+        # A stage that trains nothing, or that "auto" cannot compress, has no codec of its own.
+        self._is_compressed = model.mesh.degrees.replicate > 1 and self.replica.on_any_rank(inner.compresses)
         self._model = model
         self._has_unequal_shares = has_unequal_shares
         self._stall_in_backward = stall_in_backward
@@ -79,7 +83,7 @@ class MeshSync(ReplicaSync):
     @contextlib.contextmanager
     def micro_batch(self, *, last: bool) -> Iterator[None]:
         """Wrap one micro-batch. The last one of a step also exchanges gradients between replicas."""
-        if last and self._exchange is not None:
+        if last and self._exchange is not None and not self.local_steps:
             with self._inner.micro_batch(last=True):
                 self._exchange.open()
                 yield
@@ -100,12 +104,15 @@ class MeshSync(ReplicaSync):
         self._model.average_replicated_gradients()
         self._model.all_reduce_tied_gradients(self._tied_codec)
         self._scale_gradients(self._gradient_factor(self._sum_replica_weight()))
+        if self.local_steps:
+            self._inner.mark_gradients()
+            return
         with self._inner.micro_batch(last=True):
             if isinstance(self._inner.module, StepDDP):
                 backward(self._inner.module, torch.zeros(()))
                 self._model.shards.share_gradients()
-        if self._model.mesh.degrees.replicate > 1 and not self.local_steps:
-            self._model.equalize_tied_gradients(compressed=self.compresses)
+        if self._is_compressed:
+            self._mesh_replica.equalize_gradients()
 
     def begin(self) -> None:
         """Start a step by clearing the gradients."""
@@ -160,16 +167,9 @@ class MeshSync(ReplicaSync):
             self._exchange.detach()
         super().close()
 
-    @contextlib.contextmanager
-    def global_weights(self) -> Iterator[None]:
-        """With local steps, temporarily replace this replica's weights with the shared ones."""
-        if not self.local_steps:
-            yield
-            return
-        with self._inner.global_weights():
-            self._model.reshard()
-            yield
-        self._model.reshard()
+    def shared_weights(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which user code reads and writes the shared weights."""
+        return self._inner.shared_weights()
 
     def _with_stage_bytes(self, stats: SyncStats) -> SyncStats:
         if isinstance(self._model.module, Pipeline):

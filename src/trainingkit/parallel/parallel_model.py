@@ -20,7 +20,7 @@ from trainingkit.core.errors import ClusterError
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import to_device
 from trainingkit.models.deferred import materialize
-from trainingkit.models.parameters import mark_tied
+from trainingkit.models.parameters import mark_replicated, mark_tied
 from trainingkit.models.streaming import weight_stream
 from trainingkit.parallel.boundary import all_reduce_compressed
 from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp, average_gradients
@@ -122,24 +122,6 @@ class ParallelModel:
             if isinstance(self.module, Pipeline):
                 self.module.link.count(sent)
 
-    def equalize_tied_gradients(self, *, compressed: bool) -> None:
-        """Average a tied parameter's gradients over its stages if compression has made them differ.
-
-        Each stage exchanges its own copy with the other replicas, possibly at a different compression level. The stages
-        compare checksums first, so equal gradients are not sent again.
-        """
-        for name, group in self.tied_groups.items():
-            gradient = self.shards.get_parameter(name).grad
-            if gradient is None:
-                continue
-            bits = gradient.view(torch.int16 if gradient.element_size() == 2 else torch.int32)
-            checksum = bits.sum(dtype=torch.int32).long()
-            values = torch.stack([checksum, -checksum, torch.full_like(checksum, compressed)])
-            dist.all_reduce(values, op=dist.ReduceOp.MAX, group=group)
-            if values[2] and values[0] != -values[1]:
-                dist.all_reduce(gradient, group=group)
-                gradient.div_(dist.get_world_size(group))
-
     def norm(self) -> torch.Tensor:
         """Return the gradient norm of the full model, which is equal on all ranks of a replica."""
         squares = torch.zeros((), dtype=torch.float64, device=self.device)
@@ -189,8 +171,12 @@ def shard_model(
         if any(name in persistent for name, _ in module.named_buffers(prefix=path, recurse=False))
     }
     tied_stages, stage_counts = _find_tied_parameters(parameters, mesh)
-    holders = {name: stage_counts[name] * _count_shard_holders(each, mesh) for name, each in parameters.items()}
     shards = LocalShards(parameters, {}, split.embedding_and_head, buffer_owners=owners, replicated=ignored)
+    holders = {}
+    for name, parameter in parameters.items():
+        axes = _find_replicated_axes(parameter, mesh)
+        mark_replicated(shards.get_parameter(name), axes)
+        holders[name] = stage_counts[name] * math.prod(mesh.axis(axis).size() for axis in axes)
     for name in tied_stages:
         mark_tied(shards.get_parameter(name))
     replicated = tuple(shard for shard, parameter in shards.pairs() if parameter in ignored)
@@ -221,10 +207,11 @@ def _find_tied_parameters(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[s
     return tied_stages, {name: len(shared) for name, shared in positions.items()}
 
 
-def _count_shard_holders(parameter: torch.Tensor, mesh: Mesh) -> int:
-    """Count the ranks within one stage of one replica that hold the same shard."""
-    ranks = mesh.degrees.shard * mesh.degrees.tensor
-    if not isinstance(parameter, DTensor):
-        return ranks
-    sizes = zip(parameter.placements, parameter.device_mesh.shape, strict=True)
-    return ranks // math.prod(size for placement, size in sizes if not placement.is_replicate())
+def _find_replicated_axes(parameter: torch.Tensor, mesh: Mesh) -> tuple[str, ...]:
+    """Return the axes along which the ranks within one stage of one replica hold the same shard."""
+    sharded: set[str] = set()
+    if isinstance(parameter, DTensor):
+        placements = zip(parameter.device_mesh.mesh_dim_names or (), parameter.placements, strict=True)
+        sharded = {axis for axis, placement in placements if not placement.is_replicate()}
+    axes = ("expert_shard", "expert") if sharded & {"expert_shard", "expert"} else ("shard", "tensor")
+    return tuple(axis for axis in axes if axis not in sharded and mesh.axis(axis).size() > 1)

@@ -12,6 +12,7 @@ passed on when the next block arrives, by which time FSDP has waited for them it
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -23,9 +24,10 @@ from trainingkit.device import Event, is_gpu
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.sync.contract import Sync, SyncStats
 from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.replica import Replica
 
 if TYPE_CHECKING:
-    from trainingkit.sync.auto.levels import FormatChoice, LevelChange
+    from trainingkit.sync.auto.levels import FormatChoice, Level, LevelChange
     from trainingkit.sync.auto.policy import Policy
 
 
@@ -35,12 +37,19 @@ class ReplicaSync(Sync):
     Args:
         module: The module to call in the forward pass.
         inner: The inner synchronizer, built over the local shards.
+        replica: The ranks of this replica.
         ranks: The total number of ranks in all replicas.
     """
 
-    def __init__(self, module: nn.Module, inner: Sync, *, ranks: int) -> None:
+    def __init__(self, module: nn.Module, inner: Sync, replica: Replica, *, ranks: int) -> None:
         super().__init__(module, ranks=ranks)
         self._inner = inner
+        self._replica = replica
+
+    @property
+    def replica(self) -> Replica:
+        """The ranks that hold the parts of this replica."""
+        return self._replica
 
     @property
     def inner(self) -> Sync:
@@ -63,6 +72,10 @@ class ReplicaSync(Sync):
     def abort(self) -> SyncStats:
         """Finish a step whose update was skipped."""
         return self._inner.abort()
+
+    def before_unhooked_update(self) -> None:
+        """Apply the learning-rate correction of `stream` now."""
+        self._inner.before_unhooked_update()
 
     def describe(self) -> dict[str, Any]:
         """Describe the exchange between replicas."""
@@ -107,6 +120,15 @@ class ReplicaSync(Sync):
         """Return the inner synchronizer's sync period."""
         return self._inner.sync_period()
 
+    @property
+    def message_lag(self) -> int:
+        """The number of steps by which the replicas can be apart."""
+        return self._inner.message_lag
+
+    def global_weights(self) -> AbstractContextManager[None]:
+        """With local steps, temporarily replace this replica's weights with the shared ones."""
+        return self._inner.global_weights()
+
     def rest(self) -> None:
         """Wait for pending exchanges between replicas."""
         self._inner.rest()
@@ -128,6 +150,11 @@ class ReplicaSync(Sync):
     def policy(self) -> Policy | None:
         """The policy that chooses the compression level, if any."""
         return self._inner.policy
+
+    @property
+    def current_level(self) -> Level:
+        """The compression level of the latest step."""
+        return self._inner.current_level
 
     @property
     def exchanges(self) -> int:

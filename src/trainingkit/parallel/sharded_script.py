@@ -39,6 +39,7 @@ from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.loop_contract import COMPRESS
 from trainingkit.sync.options import SyncOptions
 from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.replica import SplitReplica
 from trainingkit.sync.resume.checkpoints import add_checkpoints
 from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.sync.script.steps import BeforeGradient, ScriptModel
@@ -75,7 +76,7 @@ def compress_sharded(
     if setting.local_steps:
         view: Any = ShardOptimizerView(optimizer, shards) if optimizer is not None else None
         inner = build_local_steps(
-            shards, view, setting.local_steps, options, group=group, all_agree=script_model.all_agree, contract=COMPRESS
+            shards, view, setting.local_steps, options, group=group, replica=script_model.replica, contract=COMPRESS
         )
         if group.size() > 1:
             status_group = new_group(dist.get_process_group_ranks(group), options.timeout_s)
@@ -102,10 +103,10 @@ class ShardedScriptModel(ScriptModel):
     ) -> None:
         super().__init__(module, optimizer)
         self._shards = shards
-        self._mesh = mesh
-        self._groups = [mesh.get_group(axis) for axis in range(mesh.ndim)]
+        groups = [mesh.get_group(axis) for axis in range(mesh.ndim)]
         if mesh.device_type != "cpu":  # summing a few numbers with NCCL would make the host wait for the GPU
-            self._groups = [new_group(dist.get_process_group_ranks(group), timeout_s) for group in self._groups]
+            groups = [new_group(dist.get_process_group_ranks(group), timeout_s) for group in groups]
+        self.replica = SplitReplica(groups)
         self._names = {p: name for p, name in parameter_names(module).items() if isinstance(p, DTensor)}
 
     def names(self) -> dict[nn.Parameter, str]:
@@ -141,23 +142,13 @@ class ShardedScriptModel(ScriptModel):
 
     def union_over_shards(self, names: set[str]) -> set[str]:
         """Return the union of `names` over all ranks of this replica."""
-        counts = self._sum_over_shards([name in names for name in self._names.values()])
+        counts = self.replica.sum([name in names for name in self._names.values()])
         return {name for name, count in zip(self._names.values(), counts, strict=True) if count}
 
     def replica_weight(self, weight: float) -> float:
         """Return the mean weight of this replica's ranks."""
         check_weight(weight)
-        return self._sum_over_shards([weight])[0] / self._mesh.size()
-
-    def all_agree(self, condition: bool) -> bool:
-        """Return whether `condition` is true on every rank of this replica."""
-        return not self._sum_over_shards([not condition])[0]
-
-    def _sum_over_shards(self, values: Sequence[float]) -> list[float]:
-        totals = torch.tensor(values, dtype=torch.float64, device="cpu")
-        for group in self._groups:
-            dist.all_reduce(totals, group=group)
-        return totals.tolist()
+        return self.replica.sum([weight])[0] / self.replica.ranks
 
 
 def _tensors_in(output: Any) -> Iterator[torch.Tensor]:
@@ -178,7 +169,7 @@ class ShardedSync(ReplicaSync):
     """
 
     def __init__(self, model: ShardedScriptModel, shards: LocalShards, inner: Sync) -> None:
-        super().__init__(model.module, inner, ranks=inner.ranks)
+        super().__init__(model.module, inner, model.replica, ranks=inner.ranks)
         self._model = model
         self._shards = shards
         self._exchanging = False
@@ -217,10 +208,6 @@ class ShardedSync(ReplicaSync):
             yield
         finally:
             sharded.set_requires_gradient_sync(True)
-
-    def global_weights(self) -> contextlib.AbstractContextManager[None]:
-        """With local steps, temporarily replace this replica's weights with the shared ones."""
-        return self._inner.global_weights()
 
     def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore the state, which includes this rank's shards under local steps."""

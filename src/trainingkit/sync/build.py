@@ -9,7 +9,7 @@ import contextlib
 import datetime
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Any
 
 import torch
@@ -37,10 +37,10 @@ from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
 from trainingkit.sync.auto.estimates import estimate_costs
-from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.forecast import ExchangeLoad, PredictLoad
 from trainingkit.sync.auto.format_candidates import format_candidates
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
-from trainingkit.sync.auto.link_probe import probe_network
+from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import (
     AutoSettings,
@@ -49,6 +49,7 @@ from trainingkit.sync.auto.policy import (
     build_replay_policy,
     check_auto_settings,
 )
+from trainingkit.sync.auto.shard_traffic import ShardTraffic
 from trainingkit.sync.codec_setting import CodecSetting, parse_setting
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import RowExchange, detect_lost_peers
@@ -77,6 +78,7 @@ from trainingkit.sync.parameters import (
     trainable_parameters,
     unsupported_names,
 )
+from trainingkit.sync.replica import SINGLE_RANK, Replica
 from trainingkit.sync.synchronizer import Synchronizer
 from trainingkit.sync.transport import (
     AUTOMATIC_PLACES,
@@ -85,6 +87,7 @@ from trainingkit.sync.transport import (
     can_use_fabric,
     codec_device,
     compile_on_one_rank,
+    connect_parts,
     model_device,
     set_up_exchange,
 )
@@ -105,6 +108,7 @@ def build_sync(
     optimizer: Optimizer | None = None,
     auto: AutoSettings | None = None,
     contract: LoopContract = RECIPE,
+    replica: Replica = SINGLE_RANK,
     **overrides: Any,
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
@@ -118,6 +122,7 @@ def build_sync(
         auto: Limits for the codec "auto".
         contract: What the loop guarantees. If it names no optimizers, hidden and local steps begin with synchronous
             ones that use the same codec, and the loop's driver starts them later.
+        replica: The ranks of a split replica, if they choose the level of "auto" together. All must then call this.
         overrides: Replace single fields of `options`.
 
     Raises:
@@ -156,14 +161,15 @@ def build_sync(
         and not _has_working_kernels(model_device(model))
     ):
         options = replace(options, residuals="host")
-    builder = _CompressionBuilder(model, setting, options, auto, contract)
+    builder = _CompressionBuilder(model, setting, options, auto, contract, replica)
     mode = builder.build(optimizer)
     ranks = dist.get_process_group_ranks(ddp_process_group(model))
-    may_hide = builder.always_hides or (setting.is_auto and can_hide(model, optimizer))
+    may_hide = builder.always_hides or (setting.is_auto and builder.can_hide(optimizer))
     may_stream = optimizer is not None and any(level.streams for level in mode.policy.levels)
     # Hidden and local steps never run together, so they share one group for their small messages.
     group = new_group(ranks, options.timeout_s) if may_hide or may_stream else None
-    sync = Synchronizer(mode, [] if optimizer is None else [optimizer], group, mode.replica, contract=contract)
+    optimizers = [] if optimizer is None else [optimizer]
+    sync = Synchronizer(mode, optimizers, group, mode.replica or replica, contract=contract)
     if may_hide and group is not None:
         sync.allow_hiding(group, setting.hidden)
     if sync.may_switch and not contract.reports_steps:
@@ -209,6 +215,7 @@ class _CompressionBuilder:
     options: SyncOptions
     auto: AutoSettings
     contract: LoopContract
+    replica: Replica
     _codecs: dict[str, Codec] = field(default_factory=dict)
     _compiled: set[tuple[str, bool]] = field(default_factory=set)
 
@@ -226,6 +233,10 @@ class _CompressionBuilder:
         """Whether hooks hide the exchange, which lets one rank run a step ahead of another."""
         return self.always_hides and not isinstance(self.ddp, StepDDP)
 
+    def can_hide(self, optimizer: Optimizer | None) -> bool:
+        """Return whether "auto" can overlap the exchange. A trial step needs the whole model."""
+        return not self.replica.is_split and can_hide(self.ddp, optimizer)
+
     def build(self, optimizer: Optimizer | None) -> SynchronousMode:
         """Build the policy, compile the codecs of its first steps, and register the communication hook."""
         policy = self._build_policy(optimizer)
@@ -242,7 +253,7 @@ class _CompressionBuilder:
         ddp = self.ddp
         gets_optimizer = optimizer is not None or not self.contract.names_optimizers
         local_steps = gets_optimizer and self.auto.may_take_local_steps
-        hides = self.setting.chooses_mode and can_hide(ddp, optimizer) and not self.options.adaptive
+        hides = self.setting.chooses_mode and self.can_hide(optimizer) and not self.options.adaptive
         if self.auto.replay is not None:
             return build_replay_policy(
                 self.auto.replay,
@@ -255,18 +266,11 @@ class _CompressionBuilder:
         group = ddp_process_group(ddp)
         self._add_codecs(levels)
         control = new_group(dist.get_process_group_ranks(group), self.options.timeout_s)
-        gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(ddp))
         with detect_lost_peers():
-            plan = self._exchange.plan
-            senders = self._exchange.senders
-            network = probe_network(group, control, gradient_bytes, model_device(ddp), self.auto.link, plan, senders)
-        islands = self._exchange.islands
-        if plan.by_host:
-            network = replace(network, senders=tuple(ranks[0] for ranks in islands.groups))
-        elif plan.algorithm == HIERARCHICAL:
-            network = replace(network, ranks_per_link=islands.size)
+            traffic = ShardTraffic.survey(self.replica, ddp, control) if self.replica.is_split else None
+            network = self._probe_network(control, traffic)
         costs = estimate_costs(
-            ddp.module,
+            ddp.module if traffic is None else traffic.model,
             control,
             device=model_device(ddp),
             codec_device=codec_device(ddp, self.options.residuals),
@@ -274,6 +278,7 @@ class _CompressionBuilder:
             trial_s=0.0 if optimizer is None else trial_step_seconds(optimizer),
             can_hide=hides and self._is_safe_to_hide(optimizer),
             finetuning=self.auto.finetuning,
+            replica=self.replica,
         )
         if self.contract.agrees_every_step and ddp.broadcast_buffers:
             norms = [module for module in ddp.modules() if isinstance(module, BATCH_NORMS)]
@@ -284,11 +289,27 @@ class _CompressionBuilder:
             network,
             costs,
             contract=self.contract,
-            load=cache(self._predict_load),
+            load=self._plan_loads(traffic),
             rows_exchange=RowExchange(control, Measurement.width()),
             prepare=self._compile,
             embeddings=self.options.embeddings,
+            traffic=traffic,
         )
+
+    def _probe_network(self, control: dist.ProcessGroup, traffic: ShardTraffic | None) -> Network:
+        """Measure the link, and count the ranks that share it. All ranks must call this."""
+        ddp = self.ddp
+        setup = self._exchange
+        plan = setup.plan
+        gradient_bytes = sum(parameter.nbytes for parameter in trainable_parameters(ddp))
+        group = ddp_process_group(ddp)
+        probe = partial(probe_network, group, control, gradient_bytes, model_device(ddp), self.auto.link)
+        network = probe(plan, setup.senders) if traffic is None else traffic.probe(probe)
+        if plan.by_host:
+            return replace(network, senders=tuple(ranks[0] for ranks in setup.islands.groups))
+        if plan.algorithm == HIERARCHICAL:
+            return replace(network, ranks_per_link=setup.islands.size)
+        return network
 
     def _is_safe_to_hide(self, optimizer: Optimizer | None) -> bool:
         """Return whether "auto" may overlap the exchange with the next step, given this rank's buffers and memory."""
@@ -317,21 +338,31 @@ class _CompressionBuilder:
         device = codec_device(self.ddp, self.options.residuals)
         compile_on_one_rank(codecs, group, moments=level.normalise, tuner=self.options.tuner, device=device)
 
-    def _predict_load(self, level: Level) -> ExchangeLoad:
-        """Return a level's traffic, before DDP has formed its buckets."""
-        buckets, shapes = self._expected_buckets
-        return buckets.loads(shapes, [level], dist.get_world_size(ddp_process_group(self.ddp)))[0]
+    def _plan_loads(self, traffic: ShardTraffic | None) -> PredictLoad:
+        """Return the function that predicts a level's traffic without DDP's own buckets."""
+        ranks = dist.get_world_size(ddp_process_group(self.ddp))
 
-    @cached_property
-    def _expected_buckets(self) -> tuple[Buckets, list[BucketShape]]:
-        """An approximation of DDP's gradient buckets, for predicting traffic. No tensors are allocated."""
-        model = self.ddp.module
+        @cache
+        def expect_buckets() -> tuple[Buckets, list[BucketShape]]:
+            if traffic is None:
+                return self._expect_buckets(self.ddp.module, self.ddp.bucket_bytes_cap)
+            return self._expect_buckets(traffic.model, traffic.bucket_bytes)
+
+        @cache
+        def predict(level: Level) -> ExchangeLoad:
+            buckets, shapes = expect_buckets()
+            return buckets.loads(shapes, [level], ranks)[0]
+
+        return predict
+
+    def _expect_buckets(self, model: nn.Module, bucket_bytes: float) -> tuple[Buckets, list[BucketShape]]:
+        """Approximate DDP's gradient buckets for a model. No tensors are allocated."""
         setup = self._exchange
         sizes: list[dict[str, int]] = [{}]
         element_bytes = 4
         for name, parameter in reversed(trainable_by_name(model).items()):
             element_bytes = parameter.element_size()
-            if element_bytes * sum(sizes[-1].values()) >= self.ddp.bucket_bytes_cap:
+            if element_bytes * sum(sizes[-1].values()) >= bucket_bytes:
                 sizes.append({})
             sizes[-1][name] = parameter.numel()
         buckets = Buckets(
@@ -356,9 +387,9 @@ class _CompressionBuilder:
     def _exchange(self) -> ExchangeSetup:
         """The exchange and its communicators, which all ranks create together on first use."""
         options = self.options
-        return set_up_exchange(
+        connect = partial(
+            set_up_exchange,
             ddp_process_group(self.ddp),
-            choice=options.islands,
             timeout_s=options.timeout_s,
             meter=self._meter,
             low_rank=self._is_low_rank,
@@ -369,6 +400,7 @@ class _CompressionBuilder:
             device=model_device(self.ddp),
             on_fabric=not self.always_hides and can_use_fabric(self.ddp, ddp_process_group(self.ddp)),
         )
+        return connect_parts(connect, options.islands, self.replica)
 
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:
         """Return the distinct codecs that buckets may use at these compression levels."""

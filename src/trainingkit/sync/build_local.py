@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -26,8 +26,8 @@ from trainingkit.sync.every import AUTO_EXCHANGE, EverySpec, Stream, parse_every
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.host_replica import HostReplica
-from trainingkit.sync.local_steps.fragment import AllAgree, assign_layers, build_fragments, decide_alone
-from trainingkit.sync.local_steps.lr_correction import LrCorrection, build_correction
+from trainingkit.sync.local_steps.fragment import assign_layers, build_fragments
+from trainingkit.sync.local_steps.lr_correction import build_correction
 from trainingkit.sync.loop_contract import COMPRESS, RECIPE, LoopContract
 from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.options import DEFAULT_OPTIONS, SyncOptions
@@ -38,6 +38,7 @@ from trainingkit.sync.parameters import (
     trainable_elements,
     unsupported_names,
 )
+from trainingkit.sync.replica import SINGLE_RANK, Replica
 from trainingkit.sync.synchronizer import Synchronizer
 from trainingkit.sync.transport import (
     EXEMPT_CODEC,
@@ -45,6 +46,7 @@ from trainingkit.sync.transport import (
     StatePlacement,
     codec_device,
     compile_on_one_rank,
+    connect_parts,
     model_device,
     set_up_exchange,
 )
@@ -60,7 +62,7 @@ def build_local_steps(
     *,
     group: dist.ProcessGroup | None,
     bucket_mb: float | None = None,
-    all_agree: AllAgree = decide_alone,
+    replica: Replica = SINGLE_RANK,
     contract: LoopContract = RECIPE,
     **overrides: Any,
 ) -> Sync:
@@ -72,7 +74,7 @@ def build_local_steps(
         options: Those for gradients are refused. The islands are ignored if the codec string names an exchange.
         group: The ranks to synchronize, or None for a single process.
         bucket_mb: Bucket size in MB of fp32. By default it depends on the model's size.
-        all_agree: Combines a decision over the ranks of one replica, if `model` is only this rank's shard.
+        replica: The ranks of a split replica, if `model` is only this rank's part.
         overrides: Replace single fields of `options`.
 
     Raises:
@@ -87,7 +89,7 @@ def build_local_steps(
     _check_arguments(inner, optimizer, spec, options)
     assert optimizer is not None
     named = trainable_by_name(inner)
-    if not isinstance(spec.every, Stream) and (named or all_agree is decide_alone):  # A part may train nothing.
+    if not isinstance(spec.every, Stream) and (named or not replica.is_split):  # A part may train nothing.
         assign_layers(list(named), spec.every.fragments)
     ranks = dist.get_world_size(group) if group is not None else 1
     if ranks == 1 and spec.every.is_mean:
@@ -98,49 +100,13 @@ def build_local_steps(
         align_model(inner, group, buffers=True)
         if isinstance(model, DistributedDataParallel):
             skip_constant_buffers(model)
-        wire = _build_transport(spec, inner, group, options)
-        correction = build_correction(spec, [optimizer], named.values(), group, options.timeout_s, wire.replica)
+        wire = _build_transport(spec, inner, group, options, replica)
+        replica = wire.replica or replica
+        correction = build_correction(spec, [optimizer], named.values(), group, options.timeout_s, replica)
     bucket_bytes = round(1e6 * bucket_size_mb(trainable_elements(inner), bucket_mb))
-    return assemble_sync(
-        model,
-        named,
-        optimizer,
-        spec,
-        wire,
-        ranks=ranks,
-        bucket_bytes=bucket_bytes,
-        all_agree=all_agree,
-        correction=correction,
-        contract=contract,
-    )
-
-
-def assemble_sync(
-    model: nn.Module,
-    named: Mapping[str, nn.Parameter],
-    optimizer: Optimizer,
-    spec: EverySpec,
-    wire: RoundTransport | None,
-    *,
-    ranks: int,
-    bucket_bytes: int,
-    all_agree: AllAgree = decide_alone,
-    correction: LrCorrection | None = None,
-    contract: LoopContract = RECIPE,
-) -> Synchronizer:
-    """Build the synchronizer on an existing transport, for replicas that are already equal. Nothing is sent.
-
-    Args:
-        named: The parameters to synchronize, in the model's order.
-        bucket_bytes: Approximate bucket size in bytes of fp32.
-        all_agree: See `build_local_steps`.
-
-    Raises:
-        ConfigError: If the model has fewer layers than fragments.
-    """
-    fragments = build_fragments(named, spec.every, wire, bucket_bytes=bucket_bytes, all_agree=all_agree)
+    fragments = build_fragments(named, spec.every, wire, bucket_bytes=bucket_bytes, all_agree=replica.on_all_parts)
     local = LocalMode(model, [optimizer], spec, fragments, wire, ranks=ranks, correction=correction)
-    return Synchronizer(local, [optimizer], replica=wire and wire.replica, contract=contract)
+    return Synchronizer(local, [optimizer], replica=replica, contract=contract)
 
 
 def build_for_script(
@@ -166,12 +132,12 @@ def exempt_codec(spec: EverySpec) -> str:
 
 
 def _build_transport(
-    spec: EverySpec, model: nn.Module, group: dist.ProcessGroup, options: SyncOptions
+    spec: EverySpec, model: nn.Module, group: dist.ProcessGroup, options: SyncOptions, replica: Replica
 ) -> RoundTransport:
     matrices = Codec(spec.codec or DENSE_CODEC)
     exempt = Codec(exempt_codec(spec))
     compile_on_one_rank((matrices, exempt), group, tuner=options.tuner, device=codec_device(model, options.residuals))
-    exchange, communicators, network, replica = _connect_ranks(spec.every.exchange, model, group, options)
+    exchange, communicators, network, host = _connect_ranks(spec.every.exchange, model, group, options, replica)
     queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
     placement = StatePlacement(model, options.residuals, exchange, communicators)
@@ -188,19 +154,19 @@ def _build_transport(
         device=device,
         notices=placement.take_notices(),
         offload=offload,
-        replica=replica,
+        replica=host,
         limits=placement.choose_limits(),
     )
 
 
 def _connect_ranks(
-    exchange: str, model: nn.Module, group: dist.ProcessGroup, options: SyncOptions
+    exchange: str, model: nn.Module, group: dist.ProcessGroup, options: SyncOptions, replica: Replica
 ) -> tuple[str, list[Communicator], dict[str, Any], HostReplica | None]:
     """Return the exchange's name, communicators, network details and host replica. Only "auto" uses islands."""
     if exchange == AUTO_EXCHANGE:
-        setup = set_up_exchange(
+        connect = partial(
+            set_up_exchange,
             group,
-            choice=options.islands,
             timeout_s=options.timeout_s,
             meter=None,
             topology=options.topology,
@@ -208,6 +174,7 @@ def _connect_ranks(
             host_replicas=options.host_replicas and not sparse_names(model),
             device=model_device(model),
         )
+        setup = connect_parts(connect, options.islands, replica)
         return setup.exchange, setup.communicators, dict(setup.describe()), setup.replica
     kind = EXCHANGES.get(exchange, field="every.exchange")
     flat = Islands.flat(dist.get_world_size(group))

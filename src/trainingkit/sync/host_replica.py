@@ -11,14 +11,20 @@ and can be converted for any other layout. See docs/design/compression.md.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.device import Event, SideStream, is_gpu, record_stream
-from trainingkit.sync.control import ControlSum, detect_lost_peers, max_over_ranks
+from trainingkit.sync.contract import is_local_steps
+from trainingkit.sync.control import ControlSum, detect_lost_peers
+from trainingkit.sync.host_state import align_host_optimizers, merge_host_states
+from trainingkit.sync.parameters import trainable_by_name
+from trainingkit.sync.replica import Replica
 
 CHUNK_ELEMENTS = 1 << 22
 """Gradients are averaged in fp32 copies of about this size."""
@@ -62,8 +68,8 @@ class PendingMean:
         return total / self._ranks
 
 
-class HostReplica:
-    """The ranks of this host, which must all call each method.
+class HostReplica(Replica):
+    """The ranks of this host, which each hold the whole model.
 
     Args:
         group: A dedicated group of these ranks, for tensors on the host and on `device`.
@@ -71,18 +77,22 @@ class HostReplica:
         owns_shard: Whether this rank sums a shard of the exchange.
 
     Attributes:
-        ranks: The number of ranks on this host.
         backend: The backend that averages their gradients.
     """
 
     def __init__(self, group: dist.ProcessGroup, device: torch.device, *, hosts: int, owns_shard: bool) -> None:
-        self.ranks = group.size()
+        super().__init__([group])
+        self.noun = "host" if self.ranks > 1 else "rank"
         self.hosts = hosts
         self.group = group
         self.backend = "nccl" if is_gpu(device) and "nccl" in dist.get_backend_config(group) else "gloo"
         self._device = device
         self.owns_shard = owns_shard
         self._stream = SideStream(device)
+
+    def count_replicas(self, group: dist.ProcessGroup) -> int:
+        """Return the number of hosts, which may have different numbers of ranks."""
+        return self.hosts
 
     def start_mean(self, flat: Tensor, weight: float, *, may_resend: bool) -> PendingMean:
         """Start averaging flat gradients. Those of a rank with weight zero are ignored, even if NaN.
@@ -127,18 +137,15 @@ class HostReplica:
                 gradient.copy_(mean.view(gradient.shape))
         return total / self.ranks
 
-    def on_any_rank(self, condition: bool) -> bool:
-        """Return whether a condition holds on any of the ranks."""
-        return bool(max_over_ranks(self.group, [condition])[0])
-
-    def all_reduce(self, values: Tensor) -> None:
-        """Sum a tensor over the ranks, in place."""
+    def equalize_state(
+        self, state: dict[str, Any], module: nn.Module, optimizers: Sequence[Optimizer]
+    ) -> dict[str, Any]:
+        """Give the ranks equal optimizer states, and return the state with the mean of their residuals and weights."""
         with detect_lost_peers():
-            work = dist.all_reduce(values, group=self.group, async_op=True)
-            assert work is not None
-            if values.is_cpu:
-                GROUP_SOCKETS.track(work, self.group)
-            GROUP_SOCKETS.wait(work)
+            if is_local_steps(state):
+                for optimizer in optimizers:
+                    align_host_optimizers(optimizer, trainable_by_name(module), self)
+            return merge_host_states(state, self)
 
 
 def _split_into_chunks(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:

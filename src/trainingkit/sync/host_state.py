@@ -6,7 +6,7 @@ Their loaded states differ if each rank was a replica when they were saved, or i
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -17,8 +17,10 @@ from trainingkit.cluster.messages import all_gather_json, broadcast_tensor
 from trainingkit.cluster.transfer import tensor_digest
 from trainingkit.sync.contract import UNSENT
 from trainingkit.sync.gradients.residuals import extract_residuals, fold_owner_residuals
-from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.state import CORRECTION, ENTRIES, GRADIENTS_KEY, Scope
+
+if TYPE_CHECKING:
+    from trainingkit.sync.host_replica import HostReplica
 
 State = dict[str, Any]
 

@@ -24,6 +24,7 @@ from trainingkit.compat.tensors import norms
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange
 from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.replica import SINGLE_RANK, Replica
 from trainingkit.sync.script.steps import ScriptModel
 
 if TYPE_CHECKING:
@@ -124,21 +125,34 @@ class LoopHooks:
         return dict(zip(gradients, values, strict=True)), math.sqrt(plain_sum(norm * norm for norm in values))
 
     @property
+    def replica(self) -> Replica:
+        """The ranks that train one copy of the model together with this one."""
+        return SINGLE_RANK
+
+    @property
     def has_neighbors(self) -> bool:
         """Whether other ranks of this host take the same local and hidden steps (`sync.host_replica`)."""
-        return False
+        return self.replica.exchange_ranks > 1
 
     @property
     def host_group(self) -> ProcessGroup | None:
         """The group of this rank and those neighbors, or None without any."""
-        return None
+        return self.replica.host_group
 
     def average_in_host(self, scale: float = 1.0) -> None:
         """Average the gradients of such a step, which have this loss scale. All ranks of the host must call this."""
 
     def any_in_host(self, condition: bool) -> bool:
-        """Return whether a condition holds on this rank or a neighbor. All ranks of the host must call this."""
-        return condition
+        """Return whether a condition holds on any rank of this replica. All of them must call this."""
+        return self.replica.on_any_rank(condition)
+
+    def mark_gradients(self) -> None:
+        """End the timing of a local step whose gradients were not computed for the parameters of `module`."""
+
+    @property
+    def message_lag(self) -> int:
+        """How many steps late the ranks read a local step's messages. They can be that far apart without waiting."""
+        return 1
 
     def before_unhooked_update(self) -> None:
         """Do the work of the optimizer's step pre-hooks now, for an update that changes weights before they run."""

@@ -26,7 +26,6 @@ from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import ddp_process_group, is_under_join
-from trainingkit.core.errors import StepError
 from trainingkit.core.logging import LOG
 from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.levels import DENSE_STREAM_LEVELS, PLAIN, FormatChoice, Level, LevelChange, is_released
@@ -39,13 +38,11 @@ from trainingkit.sync.driver.hidden_hooks import HiddenHooks
 from trainingkit.sync.driver.local_hooks import LocalHooks
 from trainingkit.sync.every import EverySpec, Hidden, Stream, parse_every
 from trainingkit.sync.gradients.residuals import on_host
-from trainingkit.sync.host_replica import HostReplica
-from trainingkit.sync.host_state import align_host_optimizers, merge_host_states
 from trainingkit.sync.local_steps.fragment import build_fragments, group_into_buckets
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, corrects_lr
-from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merged_entries
-from trainingkit.sync.loop.agreement import agree_on_findings, agree_on_traits
+from trainingkit.sync.loop.agreement import agree_on_findings
 from trainingkit.sync.loop.guard import LoopGuard
+from trainingkit.sync.loop.obstacles import check_mergeable, find_loop_obstacle, find_merge_obstacle
 from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle, read_traits
 from trainingkit.sync.loop_contract import RECIPE, LoopContract
 from trainingkit.sync.modes import Mode
@@ -54,6 +51,7 @@ from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.modes.synchronous import SynchronousMode
 from trainingkit.sync.parameters import parameter_names, trainable_by_name
 from trainingkit.sync.protocols import GradientMessages, RoundMessages
+from trainingkit.sync.replica import SINGLE_RANK, Replica
 from trainingkit.sync.script.steps import ScriptModel
 from trainingkit.sync.script.waits import read_waits
 from trainingkit.sync.state import GRADIENTS_KEY
@@ -70,7 +68,7 @@ class Synchronizer(Sync):
         base_mode: The mode that owns the communicators.
         optimizers: The model's optimizers, if they are known yet (`bind_optimizers`).
         correction_group: A Gloo group that is idle during local steps, if the policy may start `stream`.
-        replica: This host's ranks, if each host is one replica.
+        replica: The ranks that take the same steps as this one.
         contract: What the training loop guarantees, and what it was promised.
 
     Attributes:
@@ -84,7 +82,7 @@ class Synchronizer(Sync):
         base_mode: SynchronousMode | LocalMode,
         optimizers: Sequence[Optimizer] = (),
         correction_group: dist.ProcessGroup | None = None,
-        replica: HostReplica | None = None,
+        replica: Replica = SINGLE_RANK,
         *,
         contract: LoopContract = RECIPE,
     ) -> None:
@@ -114,7 +112,7 @@ class Synchronizer(Sync):
     def _build_guard(self, model: ScriptModel | None) -> LoopGuard:
         module = self.module.module if isinstance(self.module, DistributedDataParallel) else self.module
         model = model or ScriptModel(module, next(iter(self._optimizers), None))
-        guard = LoopGuard(model, self._optimizers, self.contract)
+        guard = LoopGuard(model, self._optimizers, self.contract, self._replica)
         guard.follow(self.local)
         return guard
 
@@ -236,8 +234,9 @@ class Synchronizer(Sync):
     def begin(self) -> None:
         """Choose the step's mode, and start the step."""
         self.guard.reclaim()
+        self.guard.adopt_deferred_writes()
         if self._script is None and self.may_switch:
-            if self._find_unfrozen():
+            if self._has_unfrozen():
                 self.switch_mode(permits_local_steps=False)  # They start again, with those parameters.
             self.switch_mode()  # A journal replay may have advanced the policy.
         if self._hidden is not None and self._active_mode is self._hidden:
@@ -257,25 +256,21 @@ class Synchronizer(Sync):
         """Return the context for one forward and backward pass. Only a synchronous step's `last` one sends."""
         return self._step_mode.micro_batch(last=last)
 
-    @property
-    def has_neighbors(self) -> bool:
-        """Whether this rank forms one replica with other ranks of its host."""
-        return self._replica is not None and self._replica.ranks > 1
+    def mark_gradients(self) -> None:
+        """End the timing of a local step. See `LoopHooks.mark_gradients`."""
+        if self._round_timer is not None:
+            self._round_timer.mark_gradient()
 
     @property
-    def host_group(self) -> dist.ProcessGroup | None:
-        """The Gloo group of this rank and its neighbors, or None without any."""
-        return self._replica.group if self._replica is not None and self.has_neighbors else None
+    def replica(self) -> Replica:
+        """The ranks that train one copy of the model together with this one."""
+        return self._replica
 
     def average_in_host(self, scale: float = 1.0) -> None:
         """Average a local or hidden step's gradients within this host. See `LoopHooks.average_in_host`."""
-        if self._replica is not None and self.has_neighbors:
+        if self.has_neighbors:
             named = self._named if self.contract.agrees_every_step else trainable_by_name(self.module)
             self._host_weight = self._replica.average_gradients(list(named.values()), self.weight, scale)
-
-    def any_in_host(self, condition: bool) -> bool:
-        """Return whether a condition holds on any rank of this replica."""
-        return condition if self._replica is None else self._replica.on_any_rank(condition)
 
     def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
         """Clip the gradients like `Sync.clip`. A script's hidden steps use the same limit for their trial step."""
@@ -375,6 +370,12 @@ class Synchronizer(Sync):
         """Return the steps between exchanges, and the steps until the next point with the fewest rounds pending."""
         return super().sync_period() if self.local is None else self.local.sync_period()
 
+    @property
+    def message_lag(self) -> int:
+        """The delay of `stream`, and otherwise 1. See `LoopHooks.message_lag`."""
+        every = self.local.spec.every if self.local is not None and self.local_steps else None
+        return every.lag if isinstance(every, Stream) else 1
+
     # Switching
 
     def requested_local_steps(self) -> EverySpec | None:
@@ -404,7 +405,7 @@ class Synchronizer(Sync):
             self._named = self.gradients.exchanged_by_name()
         elif self.local is None:
             if not self.gradients.policy.needs_measurements:  # A replay does not call `_refusal_reason`.
-                self._check_mergeable()
+                check_mergeable(self._optimizers, self.gradients.ddp)
             self._cover({*self._named, *trainable_by_name(self.gradients.ddp.module)})
         if self.local is None or str(spec) != str(self.local.spec):
             self._start_local_steps(spec)
@@ -425,6 +426,13 @@ class Synchronizer(Sync):
         trainable = {} if self.local is None else trainable_by_name(self.gradients.ddp.module)
         covered = set(self._named.values())
         return [parameter for parameter in trainable.values() if parameter not in covered]
+
+    def _has_unfrozen(self) -> bool:
+        """Return whether any part of the model has such parameters. Only user code unfreezes any."""
+        is_unchanged = not self._find_unfrozen()
+        if self.local is not None and self.contract.runs_user_code:
+            is_unchanged = self._replica.on_all_parts(is_unchanged)
+        return not is_unchanged
 
     def _end_local_steps(self, *, merges: bool = True) -> None:
         """Exchange gradients from the next step on. All ranks must call this.
@@ -519,36 +527,24 @@ class Synchronizer(Sync):
 
     def _refusal_reason(self) -> str:
         """Return the reason why local steps are not possible, or "". All ranks must call this."""
-        traits = () if self.contract.reports_steps else read_traits(self.gradients.ddp, self._optimizers)
-        if obstacle := find_obstacle(traits, Steps.LOCAL):
+        if obstacle := find_loop_obstacle(self.guard, self.gradients.ddp):
             return NO_LOCAL_STEPS + obstacle
-        if self.contract.runs_user_code:
-            self.guard.inspect_optimizers()
-            agree_on_traits(self.guard, ddp_process_group(self.gradients.ddp))
         if obstacle := find_obstacle(self.guard.agreed_traits, Steps.LOCAL):
             if self._script is None:
                 return NO_LOCAL_STEPS + obstacle
             self._script.fall_back()
             return self._report_fallback()
-        try:
-            self._check_mergeable()
-        except StepError as error:
-            why = f"{error.problem.removesuffix('.')} ({error.field}: {error.found})"
-            return f"{NO_LOCAL_STEPS}the optimizer states could not be merged afterwards. {why}"
-        return ""
-
-    def _check_mergeable(self) -> None:
-        """Raise StepError on all ranks if their optimizer states are incompatible and so cannot be averaged."""
-        with detect_lost_peers():
-            for optimizer in self._optimizers:
-                merged_entries(gather_summaries(optimizer, ddp_process_group(self.gradients.ddp)))
+        obstacle = find_merge_obstacle(self.guard, self.gradients.ddp)
+        return obstacle and NO_LOCAL_STEPS + obstacle
 
     def _build_local(self, spec: EverySpec) -> LocalMode:
         if self._hidden is not None:
             self._hidden.stop_hiding()
         ddp = self.gradients.ddp
         wire = self.gradients.lend_transport(spec.message_codec)
-        fragments = build_fragments(self._named, spec.every, wire, bucket_bytes=int(ddp.bucket_bytes_cap))
+        fragments = build_fragments(
+            self._named, spec.every, wire, bucket_bytes=int(ddp.bucket_bytes_cap), all_agree=self._replica.on_all_parts
+        )
         correction = None if self.local is None else self.local.correction
         if not corrects_lr(spec):
             correction = None
@@ -719,8 +715,7 @@ class Synchronizer(Sync):
             script.fall_back()
 
     def _restore_mode(self, state_dict: dict[str, Any]) -> None:
-        if self._replica is not None:
-            state_dict = self._equalize_in_host(state_dict, self._replica)
+        state_dict = self._replica.equalize_state(state_dict, self.module, self._optimizers)
         if not self.may_switch:
             self._active_mode.restore(state_dict)
             return
@@ -738,13 +733,6 @@ class Synchronizer(Sync):
             self._start_local_steps(parse_every(state_dict["spec"]))
             self._active_mode.restore({name: value for name, value in state_dict.items() if name != GRADIENTS_KEY})
         self.switch_mode()
-
-    def _equalize_in_host(self, state_dict: dict[str, Any], replica: HostReplica) -> dict[str, Any]:
-        with detect_lost_peers():
-            if is_local_steps(state_dict):
-                for optimizer in self._optimizers:
-                    align_host_optimizers(optimizer, trainable_by_name(self.module), replica)
-            return merge_host_states(state_dict, replica)
 
     def salvage(self) -> dict[str, Any]:
         """Close all modes after a rank was lost, and recover their state. See `LoopHooks.salvage`."""

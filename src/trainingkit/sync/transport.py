@@ -63,6 +63,7 @@ from trainingkit.sync.control import max_over_ranks, next_group_key
 from trainingkit.sync.footprint import ISLAND_BYTES, MAX_BUCKET_MB, device_bytes_per_parameter
 from trainingkit.sync.host_replica import HostReplica
 from trainingkit.sync.parameters import trainable_elements
+from trainingkit.sync.replica import Replica
 from trainingkit.sync.section import AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS, RESIDUAL_PLACES, IslandChoice
 from trainingkit.tuning import Tuner
 
@@ -296,6 +297,18 @@ def set_up_exchange(
         peers = communicators[across[0]].world_size
         reserve_open_files(peers if connects_lazily(peers) else 0, f"an exchange between {peers:,} ranks")
     return ExchangeSetup(exchange, communicators, detected.islands, detected.reason, plan)
+
+
+def connect_parts(
+    connect: Callable[[IslandChoice], ExchangeSetup], choice: IslandChoice, replica: Replica
+) -> ExchangeSetup:
+    """Call `set_up_exchange` through `connect`, with the same islands for all parts of a split replica.
+
+    Each part measures its own islands. If they differ, copies of a parameter would be rounded differently.
+    """
+    setup = connect(choice)
+    islands = replica.gather_parts(setup.islands.groups)
+    return setup if all(part == islands[0] for part in islands) else connect(NO_ISLANDS)
 
 
 def can_use_fabric(ddp: nn.Module, group: dist.ProcessGroup) -> bool:

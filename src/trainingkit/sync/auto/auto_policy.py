@@ -48,6 +48,7 @@ from trainingkit.sync.auto.policy_state import (
     Startup,
 )
 from trainingkit.sync.auto.rule import SLACK, Choice, forecast_choice, quality_note
+from trainingkit.sync.auto.shard_traffic import ShardTraffic
 from trainingkit.sync.control import RowExchange
 from trainingkit.sync.loop_contract import LoopContract
 
@@ -91,6 +92,7 @@ class AutoPolicy(Policy):
         rows_exchange: Gathers the measurements of all ranks.
         prepare: Compiles a level's kernels. All ranks call it before the level's first exchange.
         embeddings: The user's setting. With None, embeddings are compressed unless the run began in version 0.1.
+        traffic: Makes the ranks of a split replica decide alike. `load` must then be that of its `model`.
 
     Attributes:
         changes: The decisions in this process, including the initial level. Some may confirm the level in use.
@@ -112,6 +114,7 @@ class AutoPolicy(Policy):
         rows_exchange: RowExchange,
         prepare: Callable[[Level], None],
         embeddings: bool | None = None,
+        traffic: ShardTraffic | None = None,
     ) -> None:
         self.levels = tuple(levels)
         self.slow_link = network.slow_link is not None
@@ -124,6 +127,7 @@ class AutoPolicy(Policy):
         self._rows_exchange = rows_exchange
         self._prepare = prepare
         self._embeddings = embeddings
+        self._traffic = traffic
         self._unprepared: Level | None = None
         self._review = LoopReview(is_awaited=not contract.names_optimizers)
         self._restart()
@@ -214,7 +218,8 @@ class AutoPolicy(Policy):
         Raises:
             RuntimeError: If another rank has failed.
         """
-        self._predict_load = load or self._predict_load
+        if load is not None and self._traffic is None:  # The ranks of a split replica have different buckets.
+            self._predict_load = load
         if self._state.unrecorded:
             self._record(LevelChange(step - 1, self.level, self._state.unrecorded))
             self._state.unrecorded = ""
@@ -223,6 +228,8 @@ class AutoPolicy(Policy):
             return
         measurement = replace(measurement, committed=float(not self._observed.has_skipped_step))
         self._observed.has_skipped_step = False
+        if self._traffic is not None:
+            measurement = self._traffic.combine(measurement)
         waits = self._startup.awaits_first_step
         if waits:
             self._rows_exchange.start(measurement.row())

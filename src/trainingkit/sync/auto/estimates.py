@@ -24,6 +24,7 @@ from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import PLAIN, Level, all_levels
 from trainingkit.sync.control import max_over_ranks
 from trainingkit.sync.parameters import compressed_names, matrix_shapes, trainable_by_name, trainable_elements
+from trainingkit.sync.replica import SINGLE_RANK, Replica
 
 CPU_TOKENS, CORE_FLOPS = 1536, 60e9
 GPU_TOKENS, GPU_FLOPS = 4096, 60e12
@@ -77,6 +78,7 @@ def estimate_costs(
     trial_s: float,
     can_hide: bool,
     finetuning: bool = False,
+    replica: Replica = SINGLE_RANK,
 ) -> JobCosts:
     """Estimate the costs on the slowest rank. All ranks must call this.
 
@@ -85,9 +87,11 @@ def estimate_costs(
         device, codec_device: Where the model and the codec run.
         embeddings: Whether embeddings and the output head are compressed.
         trial_s, can_hide, finetuning: This rank's values for `JobCosts`.
+        replica: The other ranks of a split replica, which `control` does not include.
     """
     own = [estimate_compute_s(model, device), trial_s, GPU_CODEC_SHARE if is_gpu(codec_device) else 1.0, not can_hide]
-    compute_s, trial_s, codec_share, cannot_hide, any_finetunes = max_over_ranks(control, [*own, finetuning])
+    in_replica = replica.max([*own, finetuning])
+    compute_s, trial_s, codec_share, cannot_hide, any_finetunes = max_over_ranks(control, in_replica)
     shapes = _list_compressed_shapes(model, embeddings=embeddings)
     code_s = cache(partial(_code_seconds, shapes, dist.get_world_size(control), codec_share))
     return JobCosts(compute_s, trial_s, code_s, not cannot_hide, bool(any_finetunes))

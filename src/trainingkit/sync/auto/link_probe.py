@@ -41,6 +41,7 @@ class Network:
         plan: The compressed exchange, if each host's link has been measured.
         senders: The ranks that send compressed messages, if each host is one replica.
         ranks_per_link: The number of ranks that each send one shard of their island's message.
+        parts_per_link: The multiple of a rank's bytes that its host sends for a split replica (`shard_traffic`).
     """
 
     hosts: tuple[int, ...] = (0,)
@@ -49,6 +50,7 @@ class Network:
     plan: ExchangePlan | None = None
     senders: tuple[int, ...] = ()
     ranks_per_link: int = 1
+    parts_per_link: float = 1.0
 
     @property
     def replicas(self) -> int:
@@ -72,7 +74,8 @@ class Network:
     def route(self, level: Level, load: ExchangeLoad) -> ExchangeLoad:
         """Return a level's traffic with the delays and the busiest link of its exchange on this network."""
         if self.plan is None:
-            return load if level.codec == PLAIN else replace(load, stretch=self.ranks_per_link * load.stretch)
+            senders = self.parts_per_link * (1 if level.codec == PLAIN else self.ranks_per_link)
+            return load if senders == 1 else replace(load, stretch=senders * load.stretch)
         plan, ring = self.plan, plan_exchange(self.plan.topology, compressed=False)
         if level.codec == PLAIN:
             plan = ring
@@ -121,8 +124,7 @@ def probe_network(
         plan: The compressed exchange. If its topology has rates, they replace the measurement and `known`.
         senders: On the first rank of a host that is one replica, an idle Gloo group of all such ranks.
     """
-    values = RowExchange(control, 1)
-    hosts = tuple(map(int, _gather_scalar(values, zlib.crc32(host_key().encode()))))
+    hosts = gather_hosts(control)
     ranks = len(hosts)
     plain_bytes = ring_bytes(gradient_bytes, ranks)
     if len(set(hosts)) == 1:
@@ -133,12 +135,17 @@ def probe_network(
     if known is not None:
         return Network(hosts, plain_bytes, known)
     if plan is None or not plan.by_host or "nccl" in dist.get_backend_config(group):
-        return Network(hosts, plain_bytes, _measure_link(group, values, gradient_bytes, device))
+        return Network(hosts, plain_bytes, _measure_link(group, RowExchange(control, 1), gradient_bytes, device))
     # A ring of all ranks would include hops inside the hosts, which hide a part of the delay.
     own = Link(0.0) if senders is None else _measure_link(senders, RowExchange(senders, 1), gradient_bytes, device)
     links = RowExchange(control, 2)
     links.start([own.bytes_per_s, own.latency_s])
     return Network(hosts, plain_bytes, Link(*max(links.finish() or ())))
+
+
+def gather_hosts(control: dist.ProcessGroup) -> tuple[int, ...]:
+    """Return an ID of each rank's host. All ranks of this Gloo group must call this."""
+    return tuple(map(int, _gather_scalar(RowExchange(control, 1), zlib.crc32(host_key().encode()))))
 
 
 def _measure_link(group: dist.ProcessGroup, values: RowExchange, gradient_bytes: int, device: torch.device) -> Link:

@@ -396,6 +396,10 @@ class RoundTimer:
         if self._began is None:
             self._began = self._clock.mark()
 
+    def mark_gradient(self) -> None:
+        """Record that a gradient has been computed."""
+        self._last_gradient = self._clock.mark(self._last_gradient)
+
     def add(self, tokens: float, spent_s: float, transfers: Sequence[Transfer]) -> None:
         """Record a finished step.
 
@@ -456,4 +460,4 @@ class RoundTimer:
             call_uncompiled(self.mark_forward)
 
     def _on_gradient(self, _parameter: torch.Tensor) -> None:
-        self._last_gradient = self._clock.mark(self._last_gradient)
+        self.mark_gradient()

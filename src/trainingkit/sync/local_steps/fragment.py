@@ -2,6 +2,9 @@
 
 `every` assigns whole layers round-robin, so that each fragment spans the model's depth. `stream` cuts the model into
 fragments of equal size instead (`slices`). Each fragment is split into buckets.
+
+Several ranks of a split replica may hold copies of a parameter. Those stay equal only if all holders encode the same
+bucket in the same round, so copies never share a bucket with parameters that have other holders.
 """
 
 from __future__ import annotations
@@ -9,12 +12,13 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import chain
 
 from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.core.errors import ConfigError
-from trainingkit.models.parameters import is_tied
+from trainingkit.models.parameters import is_tied, replicated_axes
 from trainingkit.sync.every import Every, Stream
 from trainingkit.sync.footprint import recomputes_rounds
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
@@ -79,13 +83,11 @@ class Fragment:
         self._launched_since = 0
         self._weight_if_dropped = 0.0
         self._received = False
-        # Pipeline stages quantize their copies of a tied parameter identically only if it has a bucket to itself.
-        tied = {key for key, piece in slices.items() if every.embeddings and is_tied(piece.parameter)}
         self._recomputes = recomputes_rounds(every, sum(sizes.values()))
         this = weakref.proxy(self)  # a reference cycle would keep the buckets alive after local steps end
         self.buckets: list[ModelBucket] = []
         held_bytes = 0
-        for names in group_into_buckets(self.names, sizes, bucket_bytes, separate=tied):
+        for names in _assign_buckets(slices, every, wire, bucket_bytes):
             members = {name: slices[name] for name in names}
             if wire is None or not can_overlap(every, wire):
                 self.buckets.append(ModelBucket(members, every, wire, lambda: this.weight, recomputes=self._recomputes))
@@ -245,7 +247,8 @@ def build_fragments(
         ConfigError: If the model has fewer layers than fragments.
     """
     if isinstance(every, Stream) or not named:
-        keys_by_fragment = split_evenly(named, every.fragments)
+        by_holders = [split_evenly(group, every.fragments) for group in group_by_holders(named)]
+        keys_by_fragment = [list(chain.from_iterable(runs)) for runs in zip(*by_holders, strict=True)]
     else:
         tied = {name for name, parameter in named.items() if is_tied(parameter)}
         keys_by_fragment = assign_layers(list(named), every.fragments, tied)
@@ -259,6 +262,31 @@ def build_fragments(
 def named_parameters(fragments: Sequence[Fragment]) -> dict[str, nn.Parameter]:
     """Return the whole parameters of all fragments by name."""
     return {piece.name: piece.parameter for fragment in fragments for piece in fragment.slices()}
+
+
+def group_by_holders(named: Mapping[str, nn.Parameter]) -> list[dict[str, nn.Parameter]]:
+    """Group parameters by the ranks of this replica that hold copies of them. The first group has no copies."""
+    groups: dict[str | tuple[str, ...], dict[str, nn.Parameter]] = {(): {}}
+    for name, parameter in named.items():
+        # Stages may list their tied parameters in different orders, so each of those is a group of its own.
+        holders = name if is_tied(parameter) else replicated_axes(parameter)
+        groups.setdefault(holders, {})[name] = parameter
+    return list(groups.values())
+
+
+def _assign_buckets(
+    slices: Mapping[str, WeightSlice], every: Every, wire: RoundTransport | None, bucket_bytes: int
+) -> list[list[str]]:
+    """Return the keys of each bucket of a fragment."""
+    sizes = {key: piece.values.numel() for key, piece in slices.items()}
+    unique, *copied = group_by_holders({key: piece.parameter for key, piece in slices.items()})
+    if isinstance(every, Stream):  # The holders' `bucket_bytes` may differ, so copies ignore it.
+        return group_into_buckets(list(unique), sizes, bucket_bytes) + [list(group) for group in copied]
+    # The parameters that the codec exempts are rounded element by element, so their copies can share any bucket.
+    compressed = () if wire is None else wire.compressed
+    separate = {key for key, piece in slices.items() if every.embeddings and is_tied(piece.parameter)}
+    separate.update(key for group in copied for key in group if key in compressed)
+    return group_into_buckets(list(slices), sizes, bucket_bytes, separate)
 
 
 def layer_name(name: str) -> str:

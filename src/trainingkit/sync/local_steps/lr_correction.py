@@ -10,7 +10,6 @@ The rate is raised only inside `optimizer.step()`, so schedulers, logs and check
 
 from __future__ import annotations
 
-import math
 import re
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,8 +24,7 @@ from trainingkit.cluster.groups import new_group
 from trainingkit.sync.control import ControlSum
 from trainingkit.sync.every import EverySpec, Stream
 from trainingkit.sync.hooks import before_update_hook, call_uncompiled
-from trainingkit.sync.host_replica import HostReplica
-from trainingkit.sync.parameters import read_norms
+from trainingkit.sync.replica import SINGLE_RANK, Replica
 
 MAX_FACTOR = 2.0
 """The limit on the correction. It also multiplies the noise, which drives the replicas apart between sync rounds."""
@@ -62,7 +60,7 @@ class LrCorrection:
     Args:
         parameters: The parameters that this model's sync rounds cover.
         group: A dedicated Gloo group of the synchronized ranks.
-        replica: This host's ranks, if each host is one replica. They must all report their mean weight.
+        replica: The ranks that take the same steps as this one. They must all report the same weight.
 
     Attributes:
         is_paused: Whether this rank takes steps that no other rank shares, which need no correction.
@@ -75,7 +73,7 @@ class LrCorrection:
         optimizers: Sequence[Optimizer],
         parameters: Iterable[Tensor],
         group: dist.ProcessGroup,
-        replica: HostReplica | None = None,
+        replica: Replica = SINGLE_RANK,
     ) -> None:
         self.is_paused = False
         self._parameters = set(parameters)
@@ -84,8 +82,9 @@ class LrCorrection:
         self._total = ControlSum(group, width=1)
         self._sent_weight: float | None = None
         self._recent_weight = 0.0
-        self._replica_ranks = 1 if replica is None else replica.ranks
-        self._equal_share = 1 / (self._ranks if replica is None else replica.hosts)
+        self._replica = replica
+        self._split_rms = 0.0
+        self._equal_share = 1 / replica.count_replicas(group)
         self._share = self._equal_share
         self._next_share = self._share
         self._reported_factor = 0.0
@@ -111,6 +110,12 @@ class LrCorrection:
             for optimizer in self._optimizers
         }
 
+    def begin_step(self) -> None:
+        """Renew the hooks. A split replica also measures its weights, because its ranks must use the same factor."""
+        self.install()
+        if self._replica.is_split:
+            self._split_rms = self._replica.weight_rms(_list_trained(self._optimizers))
+
     def remove(self) -> None:
         """Remove the hooks."""
         self._installed.discard(self)
@@ -127,7 +132,7 @@ class LrCorrection:
             return
         covered = {parameter for correction in corrections for parameter in correction._parameters}
         groups = [group for group in _normalizing_groups(optimizer) if covered.issuperset(_trained_weights(group))]
-        max_lr = MAX_RELATIVE_LR * _weight_rms(optimizer) if groups else 0.0
+        max_lr = MAX_RELATIVE_LR * self._weight_rms(optimizer) if groups else 0.0
         for group in groups:
             factor = correction_factor(self._share)
             if not _is_muon(optimizer, group) and factor * group["lr"] > max_lr:  # Muon's rate has another unit.
@@ -155,10 +160,9 @@ class LrCorrection:
         is_new = abs(factor - self._reported_factor) > REPORTED_CHANGE * factor
         if is_new and any(map(_normalizing_groups, self._optimizers)):
             self._reported_factor = factor
-            replica = "rank" if self._replica_ranks == 1 else "host"
             notify(
-                f"This {replica} computes {self._share:.0%} of the batch, so its local steps use up to {factor:.2f} "
-                "times the learning rate. Schedules and logs keep their values."
+                f"This {self._replica.noun} computes {self._share:.0%} of the batch, so its local steps use up to "
+                f"{factor:.2f} times the learning rate. Schedules and logs keep their values."
             )
 
     def rescale_second_moments(self) -> None:
@@ -186,12 +190,15 @@ class LrCorrection:
             self._recent_weight = state_dict["weight"]
             self._share, self._next_share = state_dict["shares"]
 
+    def _weight_rms(self, optimizer: Optimizer) -> float:
+        return self._split_rms if self._replica.is_split else self._replica.weight_rms(_list_trained([optimizer]))
+
     def _receive_share(self) -> None:
         if self._sent_weight is not None:
             own = self._sent_weight
             self._sent_weight = None
             (total,) = self._total.finish()
-            self._next_share = self._replica_ranks * own / total if total else self._equal_share
+            self._next_share = self._replica.exchange_ranks * own / total if total else self._equal_share
 
     def _restore_settings(self, *_: object) -> None:
         for group, own in self._own_settings:
@@ -210,7 +217,7 @@ def build_correction(
     parameters: Iterable[Tensor],
     group: dist.ProcessGroup,
     timeout_s: float,
-    replica: HostReplica | None = None,
+    replica: Replica = SINGLE_RANK,
 ) -> LrCorrection | None:
     """Return the correction, if the codec asks for one. All ranks of `group` must call this."""
     if not corrects_lr(spec):
@@ -232,7 +239,6 @@ def _trained_weights(group: Group) -> list[Tensor]:
     return [weight for weight in group["params"] if weight.requires_grad]
 
 
-def _weight_rms(optimizer: Optimizer) -> float:
-    trained = [weight for group in optimizer.param_groups for weight in _trained_weights(group)]
-    elements = sum(weight.numel() for weight in trained)
-    return math.hypot(*read_norms(trained)) / math.sqrt(max(1, elements))
+def _list_trained(optimizers: Sequence[Optimizer]) -> list[Tensor]:
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    return [weight for group in groups for weight in _trained_weights(group)]

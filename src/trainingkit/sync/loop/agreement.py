@@ -13,6 +13,7 @@ import functools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -116,8 +117,7 @@ def find_disagreements(statuses: Sequence[RankStatus]) -> set[Trait]:
 
 def agree_on_traits(guard: LoopGuard, group: dist.ProcessGroup) -> None:
     """Add the traits of all ranks to `guard.agreed_traits`."""
-    with detect_lost_peers():
-        reports = all_gather_json([trait.name for trait in guard.traits], group)
+    reports = _gather_reports([trait.name for trait in guard.traits], guard, group)
     guard.agreed_traits.update(Trait[name] for report in reports for name in report)
 
 
@@ -125,15 +125,24 @@ def agree_on_findings(guard: LoopGuard, group: dist.ProcessGroup) -> set[str]:
     """Unite the ranks' traits. During local steps, also give all ranks what any has written, and return those names."""
     with guard.merging(), detect_lost_peers():
         own = {"written": sorted(guard.written), "traits": [trait.name for trait in guard.traits]}
-        reports = all_gather_json(own, group)
+        reports = _gather_reports(own, guard, group)
         guard.agreed_traits.update(Trait[name] for report in reports for name in report["traits"])
         names = {name for report in reports for name in report["written"]}
         if names and guard.local is not None:
+            guard.local.rest()  # The ranks of a split replica receive a round together, whatever they have written.
             guard.discard_progress((names & guard.parameters.keys()) - guard.written)
-            guard.local.schedule.align(group)
-            align_tensors(guard.find_masks(), group)
+            holders = guard.replica.exchange_group(group)
+            guard.local.schedule.align(holders)
+            align_tensors(guard.find_masks(), holders)
         guard.written.clear()
     return names
+
+
+def _gather_reports(own: Any, guard: LoopGuard, group: dist.ProcessGroup) -> list[Any]:
+    """Return a report from every rank of all replicas, even if `group` has only one rank of each."""
+    with detect_lost_peers():
+        by_replica = all_gather_json(guard.replica.gather_parts(own), guard.replica.exchange_group(group))
+    return [report for reports in by_replica for report in reports]
 
 
 def realign(guard: LoopGuard, group: dist.ProcessGroup, *, weights: bool, optimizers: bool) -> None:

@@ -39,6 +39,7 @@ from trainingkit.sync.loop.writes import StepSizes, Summary, TensorSummary, find
 from trainingkit.sync.loop_contract import LoopContract, WriteRule
 from trainingkit.sync.modes.hidden import BATCH_NORMS
 from trainingkit.sync.modes.local import LocalMode
+from trainingkit.sync.replica import SINGLE_RANK, Replica
 from trainingkit.sync.script.steps import ScriptModel
 
 WATCHED_STEPS = 3
@@ -110,7 +111,14 @@ class LoopGuard:
         steps: The number of steps so far.
     """
 
-    def __init__(self, model: ScriptModel, optimizers: Sequence[Optimizer], contract: LoopContract) -> None:
+    def __init__(
+        self,
+        model: ScriptModel,
+        optimizers: Sequence[Optimizer],
+        contract: LoopContract,
+        replica: Replica = SINGLE_RANK,
+    ) -> None:
+        self.replica = replica
         self.model = model
         self.optimizers = optimizers
         self.contract = contract
@@ -125,6 +133,7 @@ class LoopGuard:
         self._watched: _WatchedTensors | None = None
         self._baseline: _Baseline | None = None
         self._history = _WriteHistory()
+        self._deferred: set[str] = set()
         self._trap = ReadTrap(weak_hook(self.lend))
         self._is_offered = False  # The trap stands in for a loan.
         self._load_hook: RemovableHandle | None = None
@@ -271,6 +280,7 @@ class LoopGuard:
         was_recorded = self._baseline is not None
         if was_lent or not is_checked:
             self.check_writes()
+        self.adopt_deferred_writes()
         with self._pinned(), self._preserving_graphs():
             yield
         if self.local is not None and self.local.is_pulled_apart:
@@ -352,11 +362,28 @@ class LoopGuard:
             self._end_loan(baseline.loan, keeps=replaced)
         if changed or replaced:
             self._note_write(changed | replaced, baseline)
-            self._replace(replaced)
+            if self._defers_writes:
+                self._deferred |= replaced
+            else:
+                self._replace(replaced)
         if baseline.loan is None:
             self._baseline = _Baseline(current, self.steps)
         else:
             self.record_weights()
+
+    def adopt_deferred_writes(self) -> None:
+        """Adopt the writes that `check_writes` has left in the own weights. All ranks of a replica must call this."""
+        if self.local is None or not self._defers_writes:
+            return
+        if self.replica.on_any_rank(bool(self._deferred)):
+            self.local.rest()
+            self._replace(self._deferred)
+            self._deferred = set()
+
+    @property
+    def _defers_writes(self) -> bool:
+        """Whether a write may reach only some ranks of a split replica, which must await its rounds together."""
+        return self.replica.is_split and self.contract.reports_steps and self.contract.runs_user_code
 
     def adopt_alone(self, trained: set[nn.Parameter]) -> None:
         """Treat an update that no other rank shares as a write, on top of the weights that user code has seen."""
@@ -487,14 +514,18 @@ class LoopGuard:
         self.model.before_read()
         with self._preserving_graphs():
             loan = WeightLoan(self.local, parameters)
-        self.model.after_write()
+        self._after_write()
         return loan
 
     def _end_loan(self, loan: WeightLoan, *, keeps: Collection[str] = ()) -> None:
         self.model.before_read()
         with self._preserving_graphs():
             loan.end(keeps=keeps)
+        self._after_write()
+
+    def _after_write(self) -> None:
         self.model.after_write()
+        self.replica.after_write()
 
     def _preserving_graphs(self) -> AbstractContextManager[None]:
         """Return a context for writes. If hooks detect the steps, a graph may still await its backward pass."""

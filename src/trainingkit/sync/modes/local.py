@@ -35,7 +35,7 @@ from trainingkit.sync.contract import SyncStats, is_local_steps, log_detached, w
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec, is_sparse_stream
 from trainingkit.sync.local_steps.bucket import sample_crc32
-from trainingkit.sync.local_steps.fragment import Fragment, named_parameters
+from trainingkit.sync.local_steps.fragment import Fragment, group_by_holders, named_parameters
 from trainingkit.sync.local_steps.lr_correction import LrCorrection
 from trainingkit.sync.local_steps.merge_optimizers import add_residuals, merge_optimizer_states
 from trainingkit.sync.local_steps.rounds import Rounds, StepCosts
@@ -129,7 +129,7 @@ class LocalMode(Mode):
     def begin(self) -> None:
         """Start a step."""
         if self.correction is not None and not self.detached:
-            self.correction.install()
+            self.correction.begin_step()
 
     def end_step(self, *, taken: bool, weight: float = 0.0) -> SyncStats:
         """Count a step and run the sync rounds that are due. `weight` counts only if the step was `taken`."""
@@ -171,10 +171,12 @@ class LocalMode(Mode):
         assert isinstance(self.module, DistributedDataParallel)
         group = ddp_process_group(self.module)
         device = next(self.module.parameters()).device
-        covered = set(named_parameters(self.fragments).values())
+        # A ring's rounding depends on an element's position, which must be the same in all copies of a parameter.
+        by_holders = group_by_holders(named_parameters(self.fragments))
         with detect_lost_peers():
             for optimizer in self.optimizers:
-                merge_optimizer_states(optimizer, group, device, covered)
+                for covered in by_holders:
+                    merge_optimizer_states(optimizer, group, device, set(covered.values()))
             add_residuals(self.schedule.buckets, self.spec.every, self.owner, group, device)
 
     def sync_period(self) -> tuple[int, int]:

@@ -13,14 +13,17 @@ from torch import nn
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.config.rules import AUTO_STAYS_SYNCHRONOUS, Feature, notice
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import print_line
 from trainingkit.core.topology import Topology
 from trainingkit.device import device_clock
 from trainingkit.optim import muon_adamw
 from trainingkit.optim.muon_adamw import MuonAdamW
+from trainingkit.parallel.mesh_replica import MeshReplica
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.precision.build import build_compute, loses_fp16
@@ -36,10 +39,10 @@ from trainingkit.sync.control import detect_lost_peers, max_over_ranks
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
-from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
 from trainingkit.sync.loop_contract import ATTACH
 from trainingkit.sync.options import SyncOptions
-from trainingkit.sync.parameters import parameter_names, trainable_elements
+from trainingkit.sync.parameters import parameter_names, sparse_names, trainable_elements, unsupported_names
+from trainingkit.sync.replica import SINGLE_RANK, Replica
 from trainingkit.sync.section import NO_ISLANDS
 from trainingkit.sync.transport import prefers_host_replicas
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
@@ -199,7 +202,7 @@ def make_replica_sync(
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
-        replicas = make(group=group, all_agree=parallel.all_agree)
+        replicas = make(group=group, replica=MeshReplica(parallel))
         sync = MeshSync(
             parallel,
             replicas,
@@ -219,7 +222,7 @@ def make_sync(
     config: KitConfig,
     *,
     group: dist.ProcessGroup | None,
-    all_agree: AllAgree | None = None,
+    replica: Replica = SINGLE_RANK,
     driver: Driver = RECIPE_DRIVER,
     must_wait: bool = False,
     link: Link | None = None,
@@ -229,9 +232,7 @@ def make_sync(
     """Build the synchronizer for a group. All its ranks call this, because they compare their models' shapes.
 
     Args:
-        all_agree: With model parallelism, reaches agreement among the ranks of one replica; `model` is then this
-            rank's part. Codec "auto" does not use local steps in that case, as these ranks would have to switch
-            together.
+        replica: With model parallelism, the ranks of this replica. `model` is then this rank's part.
         driver: If it runs user code, which may read and write the weights, "auto" does not hide the exchange.
         must_wait: Whether "auto" must not hide the exchange, because a hidden step cannot be repeated.
         shard_two_ranks: See `agree_on_two_rank_exchange`.
@@ -239,11 +240,11 @@ def make_sync(
     section = config.sync
     local_steps = section.setting.local_steps
     is_alone = group is None or dist.get_world_size(group) == 1
-    if local_steps is None and (is_alone or (all_agree is not None and not trainable_elements(model))):
-        return SingleProcess(model)  # also for a part of a model that has nothing to train
+    if local_steps is None and is_alone:
+        return SingleProcess(model)
     # Under a memory budget, the GPU's free memory is not available for residuals.
     residuals = "host" if section.residuals == "auto" and config.memory.budget is not None else section.residuals
-    host_replicas = all_agree is None and prefers_host_replicas(section.setting, section.islands)
+    host_replicas = not replica.is_split and prefers_host_replicas(section.setting, section.islands)
     needs_all_messages = host_replicas and journal_prevents_host_replicas(config)
     options = SyncOptions(
         warmup_steps=section.warmup_steps,
@@ -260,7 +261,7 @@ def make_sync(
         host_replicas=host_replicas,
     )
     contract = driver.contract
-    if not driver.runs_user_code and all_agree is None and (section.setting.chooses_mode or local_steps):
+    if not driver.runs_user_code and (section.setting.chooses_mode or local_steps):
         # A recipe may have callbacks on only some ranks, but the guard's collectives need all of them.
         (any_has_callbacks,) = max_over_ranks(session.control_group, [contract.runs_user_code])
         contract = ATTACH if any_has_callbacks else contract
@@ -273,21 +274,37 @@ def make_sync(
                 options,
                 group=group,
                 bucket_mb=bucket_size_mb(trainable_elements(model), section.bucket_mb),
-                all_agree=all_agree or decide_alone,
+                replica=replica,
                 contract=contract,
             )
         else:
             assert group is not None
+            chooses_together = not replica.is_split or _chooses_together(model, config, session, replica)
+            if replica.is_split and not trainable_elements(model):
+                return SingleProcess(model)
             ddp = wrap_in_ddp(
                 model, group, bucket_mb=section.bucket_mb, kind=StepDDP, bucket_views=not driver.keeps_gradients
             )
             auto = auto_settings(config, session, driver, ranks=group.size(), must_wait=must_wait, link=link)
-            switching = optimizer if all_agree is None else None
-            sync = build_sync(ddp, section.setting, options, optimizer=switching, auto=auto, contract=contract)
+            build = partial(build_sync, ddp, section.setting, options, auto=auto, contract=contract)
+            sync = build(optimizer=optimizer, replica=replica) if chooses_together else build()
     facts = sync.describe()
     if "host_replicas" in facts or (session.world_size >= MIN_RANKS_FOR_ISLANDS and "islands" in facts):
         session.record_decision(0, "islands", facts["islands"], facts["islands_reason"])
     return sync
+
+
+def _chooses_together(part: nn.Module, config: KitConfig, session: Session, replica: Replica) -> bool:
+    """Return whether the ranks of a split replica share one policy of "auto", which local steps need."""
+    setting = config.sync.setting
+    if not setting.is_auto:
+        return False
+    has_policy = trainable_elements(part) > 0 and not (sparse_names(part) or unsupported_names(part))
+    if replica.on_all_parts(has_policy):
+        return True
+    if setting.chooses_mode and session.rank == 0:
+        print_line(notice(AUTO_STAYS_SYNCHRONOUS, {Feature.AUTO_CODEC, Feature.UNTRAINED_PART}))
+    return False
 
 
 def auto_settings(

@@ -40,7 +40,7 @@ from trainingkit.trainer.loop.topology import agree_on_topology, describe_traffi
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
-from trainingkit.trainer.state.control import Collectives, Control, StopRequest, message_lag
+from trainingkit.trainer.state.control import Collectives, Control, StopRequest
 from trainingkit.trainer.state.guard_driver import GuardDriver
 from trainingkit.trainer.state.rng import random_state, set_random_state
 from trainingkit.trainer.state.train_state import TrainState
@@ -157,8 +157,8 @@ class Runtime:
 
     @property
     def lag(self) -> int:
-        """The current `message_lag`. Above 1, the shared weights are noticeably older than each rank's own."""
-        return message_lag(self.sync)
+        """The current `Sync.message_lag`. Above 1, the shared weights are noticeably older than each rank's own."""
+        return self.sync.message_lag
 
     def record_hosts(self, metrics: StepMetrics, control: Control) -> None:
         """Add a step to the summary of the hosts and to the measured speed."""

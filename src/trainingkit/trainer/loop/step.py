@@ -45,7 +45,6 @@ from trainingkit.trainer.state.control import (
     ControlChannel,
     StepReadback,
     StopRequest,
-    message_lag,
 )
 from trainingkit.trainer.state.guard_driver import GuardDriver
 from trainingkit.trainer.state.step_result import Attempt, StepResult
@@ -391,7 +390,7 @@ class StepEngine:
         if self._accumulator.kind.is_local:
             if self._accumulator.is_retry:  # Only this rank repeats the step, and it has sent its values already.
                 return
-            lag = message_lag(self._sync)
+            lag = self._sync.message_lag
             self._control = self._take_control(lag)
         weight = self._accumulator.weighting.total
         loss = 0.0

@@ -22,10 +22,7 @@ from torch.distributed import ProcessGroup
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.device import HostCopy
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import ControlSum, max_over_ranks, round_timings
-from trainingkit.sync.every import Stream
-from trainingkit.sync.synchronizer import Synchronizer
 from trainingkit.trainer.loss import mean_loss
 
 T = TypeVar("T")
@@ -77,12 +74,6 @@ class Control(NamedTuple):
 
 
 _SCALARS = Control._fields.index("speeds")
-
-
-def message_lag(sync: Sync) -> int:
-    """Return how many steps late the ranks read a local step's messages. They can be that far apart without waiting."""
-    local = sync.local if isinstance(sync, Synchronizer) and sync.local_steps else None
-    return local.spec.every.lag if local is not None and isinstance(local.spec.every, Stream) else 1
 
 
 class ControlChannel:
