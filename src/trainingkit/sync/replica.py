@@ -101,6 +101,10 @@ class Replica:
         """Return whether a condition holds for the whole model. Only a split replica sends a message."""
         return not self.on_any_rank(not condition) if self.is_split else condition
 
+    def wait_for_parts(self) -> None:
+        """Wait for the other ranks of a split replica, so that a lost peer interrupts all of them or none."""
+        self.on_all_parts(True)
+
     def gather_parts(self, value: Any) -> list[Any]:
         """Return a JSON value for each part of the model. Only a split replica sends a message."""
         return self.gather(value) if self.is_split else [value]

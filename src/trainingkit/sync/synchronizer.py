@@ -417,6 +417,7 @@ class Synchronizer(Sync):
 
     def _start_local_steps(self, spec: EverySpec) -> None:
         """Take local steps from the next step on, or change their settings. All ranks must call this."""
+        self._replica.wait_for_parts()
         with self.guard.merging(is_checked=self.local is None):
             local = self._build_local(spec) if self.local is None else self._change_local_steps(self.local, spec)
             self._activate_local(local)
@@ -446,6 +447,7 @@ class Synchronizer(Sync):
                 self._merge_replicas(self.local)
             else:
                 self.local.rest()
+            self._replica.wait_for_parts()
             if not self._policy_sees_steps:
                 self.gradients.steps += self.local.steps
             self._drop_local()

@@ -113,7 +113,19 @@ def test_pace_rows_are_compared_with_the_measured_single_host() -> None:
     )
 
 
-@pytest.mark.parametrize("name", ["qlora8b", "qlora8b-recipe-late+vaired", "sdxl-launch-late"])
+def test_sharded_hosts_are_compared_with_whole_replicas() -> None:
+    timed = {"printed": None, "advised": 1.5, "stayed_out": False}
+    stages = {
+        "full500m-recipe-2and2+alone": timed | {"job_s": 160},
+        "full500m-recipe-2and2": timed | {"job_s": 100, "printed": 1.6},
+        "full500m-recipe-sharded+alone": timed | {"job_s": 210},
+        "full500m-recipe-sharded": timed | {"job_s": 150},
+    }
+    failed = failed_checks({"pace": ({"part": "pace"}, stages)})
+    assert failed == pytest.approx({"of_whole@full500m-recipe-sharded": 1.4 / 1.6})
+
+
+@pytest.mark.parametrize("name", ["qlora8b", "qlora8b-recipe-late+vaired", "sdxl-launch-late", "bert-trainer-sharded"])
 def test_an_impossible_row_is_refused(name: str) -> None:
     with pytest.raises(ConfigError, match="--rows"):
         Row(name)

@@ -12,6 +12,7 @@ Examples:
   trainingkit bench scale --parts fixed --networks home-hub --hosts 4,8
   trainingkit bench scale --parts loss
   trainingkit bench scale --parts pace --rows qlora8b-recipe-equal,rank16-trainer-varied+late
+  trainingkit bench scale --parts pace --rows full500m-recipe-2and2,full500m-recipe-sharded
   trainingkit bench scale --parts rehearsal --jobs 70B-1024,13B-8x64
 """
 
@@ -79,8 +80,8 @@ class ScaleSettings(Settings):
     rows: tuple[str, ...] | None = Field(default=None, min_length=1)
     """The rows of the part pace, as JOB-ENTRY-SETUP. Jobs: qlora8b, rank16, rank32, lora1b, full500m, bert, sdxl,
     resnet50, nanogpt, and fullsize, which is qlora8b without scaling. Entries: recipe, trainer, launch. Setups, which +
-    combines: equal, unequal, four, 2and1, 2and2, relay, far, overseas, lossy, late, varied, logs. The setup alone
-    measures a stored single host again. Default: the manual's table."""
+    combines: equal, unequal, four, 2and1, 2and2, sharded, relay, far, overseas, lossy, late, varied, logs. The setup
+    alone measures a stored single host again. Default: the manual's table."""
     job_steps: int | None = Field(default=None, ge=5, le=ENDLESS)
     """The length of each of those jobs. Default: the job's own, usually 200."""
     parallel: int = Field(default=3, ge=1, le=16)

@@ -83,6 +83,7 @@ class Setup:
         is_late: Whether the second host starts after the first one has taken some steps.
         loss: The share of packets that are lost. Only a job at full size shows its cost, which does not scale.
         workers: The GPUs of the first host, and those of each other host.
+        is_sharded: Whether each host shards the model over its GPUs.
         spread: The sigma of the samples' log-normal lengths, which load balancing cannot see.
         log_every: The steps between a script's log entries. For each, a DDP script reduces its loss.
     """
@@ -94,6 +95,7 @@ class Setup:
     is_late: bool = False
     loss: float = 0.0
     workers: tuple[int, int] = (1, 1)
+    is_sharded: bool = False
     spread: float = 0.0
     log_every: int = 10
 
@@ -104,6 +106,7 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "four": ("four hosts, 4 times the batch", {"slowdowns": (1, 1, 1, 1), "route": DIRECT, "batch": 4 * BATCH}),
     "2and1": ("2+1 GPUs", {"workers": (2, 1)}),
     "2and2": ("2+2 GPUs", {"workers": (2, 2)}),
+    "sharded": ("2+2 GPUs, sharded in each host", {"workers": (2, 2), "is_sharded": True}),
     "relay": ("through a relay", {"route": RELAY}),
     "far": ("150 ms", {"round_trip_s": 0.15}),
     "overseas": ("200 ms", {"round_trip_s": 0.2}),
@@ -163,6 +166,18 @@ class Row:
             raise ConfigError(
                 "No host can join late under launch.", field="--rows", found=name, next_step="Remove 'late'."
             )
+        if self.setup.is_sharded and (self.entry != RECIPE_ENTRY or self.setup.workers != (2, 2)):
+            raise ConfigError(
+                "Only a recipe on hosts with two GPUs can be sharded.",
+                field="--rows",
+                found=name,
+                next_step=f"Write {self._job_name}-{RECIPE_ENTRY}-sharded.",
+            )
+
+    @property
+    def unsharded(self) -> str:
+        """The name of the run on the same hosts in which every GPU holds the whole model."""
+        return self.name.replace("sharded", "2and2")
 
     @property
     def baseline(self) -> str:
@@ -171,7 +186,7 @@ class Row:
         if self.setup.batch != BATCH:
             variations.insert(0, "four")
         if self.workers(0) > 1:
-            variations.insert(0, "2and2")
+            variations.insert(0, "sharded" if self.setup.is_sharded else "2and2")
         return f"{self.job.same_alone or self._job_name}-{self.entry}-{'+'.join(variations)}"
 
     def workers(self, host: int) -> int:

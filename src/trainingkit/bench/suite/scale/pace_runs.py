@@ -246,4 +246,6 @@ def _format_recipe(row: Row) -> str:
         "eval": {"every": EVALUATE_EVERY, "samples": HELD_OUT},
         "snapshot": {"every": EVALUATE_EVERY, "keep_best": True},
     }
+    if row.setup.is_sharded:
+        recipe["parallel"] = {"shard": row.workers(0)}
     return toml.dump(recipe)

@@ -41,6 +41,7 @@ NOTES = [
 PACE_NOTES = [
     "speedup is the time of the whole job on the first host alone, divided by job_s.",
     "gain also counts the level's typical extra steps to the same loss, as printed and advised do.",
+    "of_whole is a sharded row's gain, divided by that of the row 2and2, whose GPUs each hold the whole model.",
     "start_s precedes the first pass, and end_s follows the last. pauses_s sums the gaps of 2 s or more between "
     "passes, and waits_s the shorter ones.",
 ]
@@ -129,6 +130,11 @@ def _pace_rows(stages: Stages) -> list[dict[str, Any]]:
             speedup = alone_s / stage["job_s"]
             gain = speedup / (1.0 + stage.get("extra_steps", 0.0))
             rows.append({"run": row.name, "speedup": speedup, "gain": gain, "alone_s": alone_s, **stage})
+    gains = {row["run"]: row["gain"] for row in rows}
+    for row in rows:
+        run = Row(row["run"])
+        if run.setup.is_sharded and run.unsharded in gains:
+            row["of_whole"] = row["gain"] / gains[run.unsharded]
     return rows
 
 
@@ -138,7 +144,9 @@ def _pace_checks(row: dict[str, Any]) -> list[Check]:
     # `launch` can neither balance the hosts nor leave one out.
     if goal := GOALS.get(name, None if Row(name).entry == LAUNCH else NO_SLOWDOWN):
         checks.append(_check(f"speedup@{name}", row["speedup"], f">= {goal}"))
-    if not row["stayed_out"]:
+    if "of_whole" in row:
+        checks.append(_check(f"of_whole@{name}", row["of_whole"], ">= 0.9"))
+    if not row["stayed_out"] and not Row(name).setup.is_sharded:  # Model-parallel runs print no speed.
         checks.append(_check(f"printed_error@{name}", abs((row["printed"] or 0) / row["gain"] - 1), "<= 0.15"))
     checks.append(_check(f"advised_error@{name}", abs((row["advised"] or 1) / row["gain"] - 1), "<= 0.15"))
     return checks
