@@ -99,7 +99,7 @@ class Kit:
         if driver is None:
             driver = ATTACHED_DRIVER if data is None else RECIPE_DRIVER
         callbacks = check_callbacks(callbacks)
-        if not driver.runs_user_code and placed is None and any(map(is_user_code, callbacks)):
+        if not driver.runs_user_code and any(map(is_user_code, callbacks)):
             driver = dataclasses.replace(driver, contract=ATTACH)
         self._on_close = on_close
         self._stop = stop or StopRequest()
