@@ -50,6 +50,7 @@ nav:
       - Data: guides/data.md
       - Run a Trainer or TRL script: guides/scripts.md
       - Run a torchrun script: guides/launch.md
+      - Run a fine-tuning tool: guides/tools.md
       - Share project files: guides/sharing.md
       - Using compress: guides/compress.md
       - Choosing compression: guides/choosing-compression.md

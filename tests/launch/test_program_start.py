@@ -52,7 +52,7 @@ def test_installed_command_gets_its_arguments_and_keeps_its_exit_code(folder):
     ("words", "message"),
     [
         ("-m pack.absent", "no such module"),
-        ("torchrun a.py", "Remove `torchrun`"),
+        ("-m deepspeed a.py", "Remove `deepspeed`"),
         ("trl sft --config a", "after `--`"),
     ],
 )

@@ -44,6 +44,7 @@ from trainingkit.integrations.launched.sharded_replicas import ShardedReplicas
 from trainingkit.integrations.launched.step_records import StepRecorder
 from trainingkit.launch.hosts.last_lines import lines_to_send
 from trainingkit.launch.workers import script_worker
+from trainingkit.launch.workers.hand_over import HandOverError
 from trainingkit.launch.workers.job_reports import UNCOMPRESSED, RankReport, WorkerSettings, write_report
 from trainingkit.launch.workers.program import find_program
 
@@ -153,6 +154,9 @@ class Worker:
         self._write_report()
 
     def _report_error(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        # A refusal kills all workers at once, which must not happen while one of them saves what it has trained.
+        if isinstance(error, HandOverError) and not self._report.steps:
+            refuse(error.problem, found=error.found, next_step=str(error.next_step))
         if isinstance(error, Exception) and os.getpid() == self._pid:
             frames = script_worker.script_frames(error, str(self._script)) or error.__traceback__
             text = "".join(traceback.format_exception(type(error), error, frames))
@@ -174,8 +178,9 @@ def _launched() -> Iterator[None]:
     with contextlib.ExitStack() as undo:
         if Elastic.from_environment() is not None:
             undo.enter_context(script_worker.checking_first_step())
+        program = find_program(sys.argv[1:], Path.cwd())
         try:
-            Worker(find_program(sys.argv[1:], Path.cwd()).path, WorkerSettings.from_environment(), undo)
+            Worker((program.launched or program).path, WorkerSettings.from_environment(), undo)
             yield
         except MissingPatchTarget as error:  # A restart cannot help.
             refuse(error.problem, found=str(error.found), next_step=str(error.next_step))

@@ -38,6 +38,7 @@ from trainingkit.integrations.unchanged.repetition import will_train_again
 from trainingkit.integrations.unchanged.settings import check_arguments, check_trainer, kit_config, open_kit, refusal
 from trainingkit.integrations.unchanged.uploads import Uploads
 from trainingkit.launch.workers import script_worker
+from trainingkit.launch.workers.hand_over import WorkerExit
 from trainingkit.launch.workers.program import find_program
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
@@ -52,7 +53,7 @@ PLAIN_TRAINER_WARNING = (
 def main(script: str, *arguments: str) -> None:
     """Run the script as `__main__`."""
     program = find_program([script, *arguments], Path.cwd())
-    script_worker.main(script, *arguments, around=_supervised(program.path))
+    script_worker.main(script, *arguments, around=_supervised((program.launched or program).path))
 
 
 @contextlib.contextmanager
@@ -184,7 +185,7 @@ class Worker:
                     disable_saving(trainer)
                 raise
         if self._local_rank:  # The first worker of each host runs the rest of the script.
-            raise SystemExit(0)
+            raise WorkerExit(0)
         failpoint("script.trained")
         return result
 
@@ -211,7 +212,7 @@ class Worker:
         self._local_rank = kit.session.place.local_rank  # The first worker may have died.
         if kit.stopped:
             disable_saving(trainer)
-            raise SystemExit(kit.exit_code)
+            raise WorkerExit(kit.exit_code)
 
 
 @contextlib.contextmanager

@@ -34,6 +34,9 @@ def find_code(program: Program) -> tuple[list[Path], list[str]]:
         The script and the modules beside it that it imports, and the installed packages that these import
         unconditionally. Of an installed program, no file is returned.
     """
+    if program.launched is not None:
+        code, imported = find_code(program.launched)
+        return code, sorted({*imported, str(program.package)})
     top = program.import_root
     files: list[Path] = []
     packages: set[str] = set()

@@ -227,7 +227,7 @@ class SentFiles:
         return f"{ABSOLUTE_FOLDER}{path}"
 
     def _name_code(self, file: Path) -> str:
-        import_root = self._program.import_root
+        import_root = (self._program.launched or self._program).import_root
         if any(map(import_root.is_relative_to, (self._root, *self.shared.values()))):
             return self._name(file)
         return f"{OUTSIDE_FOLDER}/{file.relative_to(import_root)}"

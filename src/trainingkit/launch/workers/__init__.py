@@ -7,6 +7,8 @@ elastic                 replace single workers of a run that continues without t
 job, job_monitor        run and watch one host's part of `launch --hosts`
 job_reports, jobfolder  what workers and their launcher tell each other
 script_worker, program  run one rank of a script
+hand_over               follow a command to its trainer, which `child_commands` finds
+descendants             find process groups in the children that are not followed
 saves                   recognize a save in progress
 worker_count            fit the workers to the GPUs
 """

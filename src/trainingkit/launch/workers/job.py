@@ -58,6 +58,7 @@ from trainingkit.launch.workers.job_reports import (
 )
 from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.pool import WorkerPool
+from trainingkit.launch.workers.program import DIRECT_ADVICE
 from trainingkit.launch.workers.script_worker import TRAIN_ADVICE
 from trainingkit.launch.workers.supervisor import Supervisor
 from trainingkit.launch.workload import WorkerCommand
@@ -67,6 +68,10 @@ FIRST_SUMMARY_S = 60.0
 """The training time after which the summary is first printed. Each later interval is four times as long."""
 JOIN_SETTINGS = ("workers", "model.path", "data.path", "data.validation_path", "membership.wait_s")
 STOP_SIGNAL = signal.SIGUSR2
+NO_STEPS = (
+    "Warning: No worker took an optimizer step. If the command has trained in other processes, those were not "
+    f"compressed, and each host may have its own model. {DIRECT_ADVICE}"
+)
 
 
 class JobStopped(SystemExit):
@@ -225,7 +230,11 @@ class Job:
         self._print_summary()
         senders = [monitor.own] if group.index else monitor.reports[1:]
         self._is_delivered = all(report.has_delivered for report in senders)
-        return monitor.judge()
+        verdict = monitor.judge()
+        has_trained = any(rank.steps or rank.uses_attach for host in monitor.reports for rank in host.ranks)
+        if verdict.status == "done" and not has_trained:
+            print_line(NO_STEPS)
+        return verdict
 
     def _record_progress(self, monitor: JobMonitor, group: HostGroup, speed: SpeedReport) -> bool:
         """Store the job's status, and return whether the user has yet to be told about its speed."""

@@ -13,7 +13,7 @@ import re
 import runpy
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from importlib.machinery import PathFinder
 from pathlib import Path
 
@@ -21,8 +21,16 @@ from trainingkit.core.errors import ConfigError
 
 MODULE_OPTION = "-m"
 HASH_SEED_VARIABLE = "PYTHONHASHSEED"
-LAUNCHERS = ("torchrun", "accelerate", "deepspeed", "torch.distributed.run", "torch.distributed.launch")
-"""These run a script in processes of their own, where no worker can reach it."""
+LAUNCHER_COMMANDS = ("torchrun", "accelerate", "accelerate-launch")
+LAUNCHER_MODULES = (
+    "torch.distributed.run",
+    "torch.distributed.launch",
+    "accelerate.commands.launch",
+    "accelerate.commands.accelerate_cli",
+)
+"""These launchers run in the worker, which takes over where they would start processes (see `hand_over`)."""
+REFUSED_LAUNCHER = "deepspeed"
+DIRECT_ADVICE = "Give TrainingKit the command that trains, as SCRIPT, -m MODULE, torchrun or accelerate launch."
 
 
 @dataclass(frozen=True)
@@ -36,15 +44,19 @@ class Program:
         import_root: The folder that Python puts first on its import path.
         package: The top-level package that provides it, if it is installed. Otherwise its code is in `import_root`.
         module, entry_point: What to run instead of the file.
+        is_launcher: Whether it is torchrun or `accelerate launch`.
+        launched: The program that a launcher's arguments seem to name. It only decides which files are sent.
     """
 
     name: str
     path: Path
-    argv: Sequence[str]
+    argv: Sequence[str] = field(hash=False)
     import_root: Path
     package: str | None = None
     module: str | None = None
     entry_point: importlib.metadata.EntryPoint | None = None
+    is_launcher: bool = False
+    launched: Program | None = None
 
     def run(self) -> None:
         """Run the program in this process, with the arguments and the import path that Python would give it."""
@@ -70,6 +82,36 @@ def find_program(command: Sequence[str], folder: Path, import_roots: Sequence[st
     Raises:
         ConfigError: If there is no such program.
     """
+    program = _find_outermost(command, folder, import_roots)
+    if not _is_launcher(program):
+        return program
+    launched = _find_launched(program.argv[1:], folder, import_roots)
+    if launched is None:
+        return replace(program, is_launcher=True)
+    return replace(program, name=launched.name, is_launcher=True, launched=launched)
+
+
+def _is_launcher(program: Program) -> bool:
+    module = program.entry_point.module if program.entry_point else program.module
+    if module == "accelerate.commands.accelerate_cli":
+        return "launch" in program.argv[1:2]
+    return module in LAUNCHER_MODULES
+
+
+def _find_launched(arguments: Sequence[str], folder: Path, import_roots: Sequence[str]) -> Program | None:
+    """Find the script among a launcher's arguments. Its parser cannot be asked, because that imports PyTorch."""
+    is_module = False
+    for index, word in enumerate(arguments):
+        if word in (MODULE_OPTION, "--module"):
+            is_module = True
+        elif is_module or word.endswith(".py"):
+            command = [MODULE_OPTION, *arguments[index:]] if is_module else arguments[index:]
+            with contextlib.suppress(ConfigError):
+                return _find_outermost(command, folder, import_roots)
+    return None
+
+
+def _find_outermost(command: Sequence[str], folder: Path, import_roots: Sequence[str]) -> Program:
     first, *arguments = command
     if first == MODULE_OPTION and arguments:
         return _find_module(arguments[0], arguments[1:], folder, import_roots)
@@ -117,7 +159,8 @@ def _find_module(name: str, arguments: Sequence[str], folder: Path, import_roots
 
 def _find_command(name: str, arguments: Sequence[str]) -> Program | None:
     _refuse_launcher(name)
-    # `trl sft` only starts this script in other processes.
+    # Releases have run this script directly. Following `trl sft` instead would apply each host's own default
+    # configuration of Accelerate, and a repeated command would not find its stored run.
     if name == "trl" and arguments:
         path = _locate_module(f"trl.scripts.{arguments[0]}", sys.path)
         if path is not None:
@@ -144,7 +187,7 @@ def _locate_module(name: str, roots: Sequence[str]) -> Path | None:
 
 
 def _refuse_launcher(name: str) -> None:
-    if name in LAUNCHERS:
+    if name == REFUSED_LAUNCHER:
         raise ConfigError(
             f"`{name}` starts its own workers, and so does TrainingKit.",
             field="SCRIPT",

@@ -31,6 +31,8 @@ from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import detach_from_root_logger, print_line
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.workers.child_commands import refers_to_attach
+from trainingkit.launch.workers.hand_over import HandOver
 from trainingkit.launch.workers.program import find_program
 
 STDERR = 2
@@ -65,14 +67,14 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
         address = Address(place.master_addr, place.master_port)
         if not (elastic and elastic.is_joiner):
             store = connect_store(address, timeout_s=STORE_TIMEOUT_S)
-    program = find_program([script, *arguments], Path.cwd())
+    hand_over = HandOver(find_program([script, *arguments], Path.cwd()), place)
     detach_from_root_logger()
     faulthandler.enable(STDERR)  # A crash in native code would otherwise leave no trace of its cause.
     result = outcome.Outcome(place.rank, "done", exitcodes.DONE, 0)
     try:
         with around or contextlib.nullcontext(), as_on_first_host():
             failpoint("worker.start")
-            program.run()
+            hand_over.run()
         failpoint("script.returned")
     except SystemExit as request:
         code = request.code if isinstance(request.code, int) else int(request.code is not None)
@@ -93,7 +95,7 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
         if folder is None:
             raise
         if not isinstance(error, TrainingKitError):  # the launcher prints those
-            _print_traceback(error, str(program.path))
+            _print_traceback(error, str(hand_over.program.path))
         raise SystemExit(result.exit_code) from None
     finally:
         del store
@@ -109,17 +111,7 @@ def uses_attach(script: Path) -> bool:
         tree = ast.parse(script.read_bytes(), script)
     except (SyntaxError, ValueError):  # Running the script reports the error.
         return False
-    return any(map(_refers_to_attach, ast.walk(tree)))
-
-
-def _refers_to_attach(node: ast.AST) -> bool:
-    match node:
-        case ast.Call(func=ast.Attribute(value=ast.Name(id="tk" | "trainingkit"), attr="attach")):
-            return True
-        case ast.ImportFrom(module=str(module), names=names):
-            return module.startswith("trainingkit") and any(alias.name == "attach" for alias in names)
-        case _:
-            return False
+    return any(map(refers_to_attach, ast.walk(tree)))
 
 
 def script_frames(error: BaseException, script: str) -> TracebackType | None:
