@@ -25,6 +25,13 @@ def test_imports_and_requirements_of_a_project_become_distributions(tmp_path) ->
     assert compare_software(releases, digest_source()) == ([], [])
 
 
+def test_declared_dependencies_of_a_tool_are_compared() -> None:
+    releases = find_releases(["trl"], tool="trl")
+
+    assert releases.keys() >= {"trl", "datasets", "accelerate", "peft", "tokenizers"}
+    assert "pytest" not in releases  # It belongs to an extra.
+
+
 def test_one_command_installs_the_runs_versions_and_keeps_this_pytorch() -> None:
     releases = {"absent": "1.2", "numpy": "0.1", "torch": "1.0+cu99", "--index-url=x": "1", "other": "1 @ file:///x"}
     findings, (advice,) = compare_software(releases, digest_source())

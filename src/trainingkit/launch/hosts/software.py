@@ -25,6 +25,7 @@ UNPUBLISHED = "+source"
 _TORCH_FAMILY = re.compile(r"torch(vision|audio)?|(pytorch-)?triton(-\w+)?|nvidia-.*-cu\d+")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _VERSION = re.compile(r"[0-9][A-Za-z0-9.!+_-]{0,99}")
+_EXTRA = re.compile(r";.*\bextra\s*==")
 _IMPORT = re.compile(r"(?m)^[ \t]*(?:from[ \t]+(\w+)[\w.]*[ \t]+import|import[ \t]+(\w[\w., \t]*))")
 _NOT_OF_THE_JOB = re.compile(r"(^|/)(tests?/|docs/|(test_\w*|conftest|setup)\.py$)")
 
@@ -46,12 +47,15 @@ def digest_source(package: Path = Path(__file__).parents[2]) -> str:
     return digest.hexdigest()[:12]
 
 
-def find_releases(imports: Iterable[str] = RECIPE_PACKAGES, files: Mapping[str, Path] | None = None) -> dict[str, str]:
+def find_releases(
+    imports: Iterable[str] = RECIPE_PACKAGES, files: Mapping[str, Path] | None = None, tool: str | None = None
+) -> dict[str, str]:
     """Return the versions of the installed distributions that a job uses, by name. Import nothing.
 
     Args:
         imports: Top-level names that the job imports.
         files: The files that are sent, by name. Their imports and requirements count too, but not their own packages.
+        tool: The top-level name of the installed program that the job runs. Its declared dependencies count too.
     """
     modules = set(imports)
     names: set[str] = set()
@@ -64,6 +68,10 @@ def find_releases(imports: Iterable[str] = RECIPE_PACKAGES, files: Mapping[str, 
             modules.update(_read_imports(path))
         else:
             names.update(_read_requirements(path))
+    if tool is not None:
+        modules.update(RECIPE_PACKAGES)  # A tool may declare peft only as an extra.
+        for distribution in _find_distributions(tool, sent):
+            names.update(_read_dependencies(distribution))
     for module in modules - sys.stdlib_module_names:
         names.update(_find_distributions(module, sent))
     names = {re.sub(r"[-_.]+", "-", name).lower() for name in names} - {"trainingkit"}
@@ -138,6 +146,14 @@ def _read_imports(path: Path) -> list[str]:
     with contextlib.suppress(OSError):
         statements = _IMPORT.findall(path.read_text(encoding="utf-8", errors="replace"))
         return [name for source, names in statements for name in re.findall(r"(?:^|,)\s*(\w+)", source or names)]
+    return []
+
+
+def _read_dependencies(distribution: str) -> list[str]:
+    """Return the distributions that an installed one requires, without those of its extras."""
+    with contextlib.suppress(ImportError, ValueError):
+        lines = [line for line in importlib.metadata.requires(distribution) or () if not _EXTRA.search(line)]
+        return [match[0] for match in map(_NAME.match, lines) if match]
     return []
 
 

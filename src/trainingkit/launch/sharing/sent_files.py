@@ -127,7 +127,7 @@ class SentFiles:
             settings=settings,
             digests={name: self._digest_part(name) for name in self.parts},
             packages={name: "" for name in self._packages if name not in layout.import_roots},
-            releases=find_releases(self._packages, sources),
+            releases=find_releases(self._packages, sources, (self._program.launched or self._program).package),
             hash_seed=self._record.hash_seed,
             variables={name: self._translate(value) for name, value in self._record.variables.items()},
             layout=replace(layout, project_files=len(self._files[PROJECT])),
