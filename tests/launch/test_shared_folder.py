@@ -212,6 +212,20 @@ def test_both_versions_of_a_file_survive_and_the_ranks_read_the_same(hosts, orde
     assert "'result'" in (first.exchange.warnings + second.exchange.warnings)[0]
 
 
+@pytest.mark.parametrize(("other_name", "is_good"), [("lora_a", True), ("lora_b", False)])
+def test_warning_says_when_the_kept_weights_are_good(hosts, other_name, is_good):
+    import numpy as np
+    from safetensors.numpy import save_file
+
+    first, second = start(hosts)
+    save_file({"lora_a": np.zeros(4)}, first.work / "adapter.safetensors")
+    save_file({other_name: np.ones(4)}, second.work / "adapter.safetensors")
+    for host in (second, first):
+        host.ask("barrier")
+    [warning] = first.exchange.warnings + second.exchange.warnings
+    assert "their own versions" in warning and ("the kept file is good" in warning) == is_good
+
+
 def test_open_file_crosses_a_barrier_but_is_never_replaced(hosts):
     first, second = start(hosts)
     with open(first.work / "metrics.csv", "w", buffering=1) as file:

@@ -275,7 +275,7 @@ class FirstCopy(LocalCopy):
         is_new_folder = change.stamp.kind == "folder" and not path.exists()
         is_output = name in self.manifest.outputs and not self._is_private(name)
         if self.plain_path(name) and (change.needs_backup or not is_output):
-            self._keep(path, name, f"removed/{change.version}")
+            self._keep(path, name, f"removed/{change.version}", winner=contents)
         if self._stamp(name).kind != "absent":
             self.history.keep(change.clock, name, path)
         if change.stamp.kind in ("file", "link") and change.mode != "append" and not LOG.search(name):
@@ -299,7 +299,7 @@ class FirstCopy(LocalCopy):
                 with open(contents, "rb") as source, open(self._aside / label / name, "ab") as file:
                     shutil.copyfileobj(source, file)
             else:
-                self._keep(contents, name, label)
+                self._keep(contents, name, label, winner=self.plain_path(name))
         if change.mode == "update" and change.base_bytes and not is_equal and path not in self._sources:
             raise OSError(f"Several hosts have changed parts of {name!r}. Let each rank write a file of its own.")
         if stored.stamp.kind == "absent" and not change.offset:

@@ -6,6 +6,7 @@ The first host's copy is the original (`first_copy`). The others propose changes
 from __future__ import annotations
 
 import contextlib
+import filecmp
 import os
 import re
 import shutil
@@ -32,6 +33,8 @@ from trainingkit.recovery.journal.rollback import ASIDE
 NATIVELY_READ = (".arrow", ".parquet", ".feather", ".h5", ".hdf5", ".mdb", ".model", "tokenizer.json", ".so")
 """Libraries open these without Python, so they are sent at any size."""
 CHECKPOINTS = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pth.tar", "model.bin", "optimizer.bin")
+MAX_HEADER_BYTES = 100_000_000
+"""The limit of the safetensors format."""
 MAX_WARNINGS = 10
 LOG = re.compile(r"\.log$|tfevents[^/]*$")
 
@@ -282,11 +285,12 @@ class LocalCopy:
         if stored.stamp.kind == "folder":
             sorted_marker(self.scratch, str(self.paths.path(name))).touch()
 
-    def _keep(self, source: Path, name: str, label: str) -> None:
-        """Keep a version that another host's takes the place of."""
+    def _keep(self, source: Path, name: str, label: str, *, winner: Path | None = None) -> None:
+        """Keep a version that another host's takes the place of. `winner` has that one's contents, if they are here."""
         duplicate(source, self._aside, f"{label}/{name}")
         folder = short_path(self._aside / label.partition("/")[0])
-        self._warn(f"Two hosts have their own versions of {name!r}. The other version is in {folder}.")
+        verdict = "" if winner is None else _judge_versions(name, winner, source)
+        self._warn(f"Two hosts have their own versions of {name!r}. The other version is in {folder}.{verdict}")
 
     def _warn(self, text: str) -> None:
         if len(self.warnings) >= MAX_WARNINGS:
@@ -321,3 +325,25 @@ def _update_in_place(path: Path, contents: Path) -> Stamp:
         shutil.copyfileobj(source, file)
         file.truncate()
     return Stamp.of(path)
+
+
+def _judge_versions(name: str, winner: Path, other: Path) -> str:
+    """Return a sentence that says why the kept version of a file is good, or "" if that is unknown."""
+    with contextlib.suppress(OSError):
+        if winner.stat().st_size != other.stat().st_size:
+            return ""
+        if filecmp.cmp(winner, other, shallow=False):
+            return " They are identical, so the kept file is good."
+        if name.endswith(".safetensors") and _read_header(winner) == _read_header(other) != b"":
+            return (
+                " Both have the same tensor names and shapes. If every rank saves its whole replica, the kept file is "
+                "good, and the other can be deleted."
+            )
+    return ""
+
+
+def _read_header(path: Path) -> bytes:
+    """Return the header of a safetensors file, or b"" if it has none."""
+    with open(path, "rb") as file:
+        n_bytes = int.from_bytes(file.read(8), "little")
+        return file.read(n_bytes) if n_bytes <= min(path.stat().st_size, MAX_HEADER_BYTES) else b""
