@@ -5,6 +5,7 @@ A test and the processes of one host share the folder that `RANKS_FAILPOINTS` na
     armed-NAME     The next process to reach NAME, at or after the step in this file, takes the file and waits.
     reached-NAME   It holds the ID of that process, which continues once the test has deleted it.
     slow           While it exists, the steps are so slow that the run cannot end before the test is ready.
+                   They are slower still with fewer workers than the number in this file, which is 2 if it is empty.
     steps          Each step adds a line with its number of workers.
 """
 
@@ -71,7 +72,11 @@ class Failpoints:
             file.write(f"{workers}\n")
         if step < FIRST_SLOW_STEP:
             return
-        end_s = time.monotonic() + (0.6 if workers == 1 else 0.1) + 0.5 * max(0, step - FIRST_CRAWLING_STEP)
+        try:
+            all_workers = int(self.slow.read_text() or 2)
+        except FileNotFoundError:
+            return
+        end_s = time.monotonic() + (0.6 if workers < all_workers else 0.1) + 0.5 * max(0, step - FIRST_CRAWLING_STEP)
         until(
             lambda: time.monotonic() > end_s or not self.slow.exists(),
             deadline_s=DEADLINE_S,

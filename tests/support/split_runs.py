@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import re
 import signal
 import subprocess
@@ -16,8 +17,8 @@ from ranks import failpoints, until
 from support.elastic_runs import DEADLINE_S, Hosts, changes, records_of
 from trainingkit.core.records import StepRecord
 
-STEPS = 40
-SAMPLES = 8
+STEPS = 60
+SAMPLES = 12
 GRACE_S = 4
 SETTINGS = {
     "run.steps": STEPS,
@@ -31,6 +32,11 @@ SETTINGS = {
     "snapshot.every": 10,
     "membership.grace_s": GRACE_S,
     "parallel.micro_batches": 2,
+}
+LAYOUTS = {
+    "shard": {"parallel.shard": 2},
+    "pipeline": {"parallel.pipeline": 2},
+    "tensor": {"parallel.tensor": 2},
 }
 ROUNDING_ERROR = 1e-3
 """The limit on `update_error`. Losing or repeating one of the steps gives more than 0.01."""
@@ -49,9 +55,10 @@ class SplitRun:
         self.ranks = workers * count
         self._settings = SETTINGS | dict(settings)
         self._workers = workers
+        self._replacements: dict[int, int] = {}
         self.points = [failpoints.Failpoints(self._folder(host) / ".failpoints") for host in range(count)]
         for points in self.points:
-            points.slow.touch()
+            points.slow.write_text(str(self.ranks))
 
     def start(self) -> None:
         """Start all hosts. A single one may lose workers instead of hosts."""
@@ -85,15 +92,29 @@ class SplitRun:
         return self.points[host].waiting_pid(name) or 0
 
     def strike(self, host: int, name: str, mishap: str = "crash") -> None:
-        """Kill the worker that waits at an armed failpoint, or "freeze" it for longer than the others wait."""
+        """Strike the worker that waits at an armed failpoint.
+
+        Args:
+            mishap: "crash", "freeze" for longer than the others wait, or "late crash" at some moment after its release.
+        """
         pid = self.wait_at(host, name)
+        self._replacements[host] = self._count_replacements(host)
+        if mishap == "late crash":
+            self.points[host].release(name)
+            self._pass_time(host, random.Random(pid).uniform(0, 0.4))
+            os.kill(pid, signal.SIGKILL)
+            return
         os.kill(pid, signal.SIGKILL if mishap == "crash" else signal.SIGSTOP)
         self.points[host].release(name)
         if mishap == "freeze":
-            with contextlib.suppress(subprocess.TimeoutExpired):  # No check depends on this duration.
-                self.hosts.commands[host].process.wait(GRACE_S + 1.5)
+            self._pass_time(host, GRACE_S + 1.5)
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
+
+    def wait_until_replaced(self, host: int) -> None:
+        """Wait until the replica that was struck last on this host has been replaced, and all replicas train."""
+        self._wait(host, lambda: self._count_replacements(host) > self._replacements[host], "a replacement")
+        self.wait_for_steps(host, ranks=self.ranks)
 
     def crash_one_worker(self, host: int) -> None:
         """Kill a worker as it begins a step."""
@@ -111,7 +132,8 @@ class SplitRun:
         for host in numbers:
             command = self.hosts.commands[host]
             assert not re.search("Traceback|terminate called|Fatal Python", command.stdout() + command.stderr())
-            error = update_error(self.hosts.run(host).root, SAMPLES, STEPS, lr=self._settings["optimizer.lr"])
+            steps = self._settings["run.steps"]
+            error = update_error(self.hosts.run(host).root, SAMPLES, steps, lr=self._settings["optimizer.lr"])
             assert error < tolerance, self.hosts.output()
 
     def world_sizes(self, host: int) -> list[int]:
@@ -123,6 +145,13 @@ class SplitRun:
         records = records_of(self.hosts.run(host), StepRecord)
         attempts = Counter(step for step, _ in {(each.step, each.attempt) for each in records if each.committed})
         return sum(count - 1 for count in attempts.values())
+
+    def _count_replacements(self, host: int) -> int:
+        return self.hosts.commands[host].stdout().count("Starting replacement")
+
+    def _pass_time(self, host: int, seconds: float) -> None:
+        with contextlib.suppress(subprocess.TimeoutExpired):  # No check depends on this duration.
+            self.hosts.commands[host].process.wait(seconds)
 
     def _folder(self, host: int):
         return self.hosts.run(host).root.parents[1]

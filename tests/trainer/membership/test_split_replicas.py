@@ -4,22 +4,15 @@ import signal
 
 import pytest
 
-from support.split_runs import SplitRun
-
-LAYOUTS = {
-    "shard": {"parallel.shard": 2},
-    "pipeline": {"parallel.pipeline": 2},
-    "tensor": {"parallel.tensor": 2},
-}
+from support.split_runs import LAYOUTS, SplitRun
 
 
 def lose_and_replace(run, victim, name="step.begin", mishap="crash"):
     """Strike a worker of one host, and wait until the replacement of its replica trains."""
     run.points[victim].arm(name)
     run.strike(victim, name, mishap)
-    run.hosts.expect(victim, "Starting replacement")
+    run.wait_until_replaced(victim)
     run.hosts.expect(1 - victim, "has joined")
-    run.wait_for_steps(victim, ranks=run.ranks)
 
 
 @pytest.mark.long
@@ -88,3 +81,18 @@ def test_host_leaves_with_its_replica_and_returns(hosts, layout):
     run.wait_for_steps(1, ranks=4)
     run.finish(0, 1)
     assert run.repeated_steps(0) == 0
+
+
+@pytest.mark.slow
+def test_host_that_has_lost_the_rest_of_its_replica_waits_and_ends_with_the_run(hosts):
+    run = SplitRun(hosts, LAYOUTS["shard"], workers=1, count=4)
+    run.start()
+    run.wait_for_steps(3, ranks=4)
+    hosts.commands[3].kill()
+    hosts.expect(2, "Starting replacement")
+    run.wait_for_steps(0, ranks=2)
+    run.hurry()
+    hosts.finish(0, 0, 1, allows_idle=True)
+    run.finish(0)
+    hosts.finish(1, 2, allows_idle=True)
+    assert "The run has ended" in hosts.commands[2].stderr()
