@@ -107,6 +107,8 @@ def _run(benchmark: Benchmark[Any, Any], settings: Settings) -> int:
         notes = [*([] if result.quiet else [TOO_NOISY]), *result.notes, *render.origin_sentences(result)]
         for line in (render.aa_sentence(result), *notes, *([f"Measured: {result.date}"] if result.origins else [])):
             sys.stdout.write(line + "\n")
+    else:
+        sys.stdout.writelines(f"{note}\n" for note in result.notes)
     for label, path in (("Report" if benchmark.writes_report else "Result", settings.json_), ("Page", settings.page)):
         if path is not None:
             sys.stdout.write(f"{label}: {path}\n")

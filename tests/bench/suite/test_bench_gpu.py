@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import math
+import os
+import re
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from ranks import until
 from ranks.cli import CliRun, run_cli, start_cli
 from trainingkit.bench.suite.gpu.checks import STEPS, compare_losses, find_problems
 from trainingkit.bench.suite.gpu.report import CHECKS
+from trainingkit.bench.suite.gpu.streaming_checks import SIZES, RankObservation, judge
 
 COMMAND = ("bench", "gpu", "--quick")
 NO_LIMIT = ("--minutes", "600")
@@ -41,6 +46,25 @@ from trainingkit import cli
 faulty_worker.gpu.run_check = faulty_worker.run_check
 cli.main()
 """
+WITH_FAULTY_JOB = """
+from trainingkit import cli
+from trainingkit.bench.suite.gpu import streaming_checks
+streaming_checks.JOB = "faulty_job"
+cli.main()
+"""
+JOB_IMPORTS = """
+import torch
+from trainingkit.bench.suite.gpu.streamed_job import train_with_ddp
+from trainingkit.device import Workspace
+from trainingkit.sync import transport
+"""
+OFFLOADED = "transport.StatePlacement.choose_for_rounds = lambda _: transport.Placement(torch.device('cuda', 0), True)"
+ON_THE_CPU = "transport.StatePlacement.choose_for_rounds = lambda _: transport.Placement(transport.HOST)"
+PINNED_STATE = "Workspace.new_state = lambda _, elements: torch.empty(elements, pin_memory=True)"
+OVER_GLOO = """
+new_group = transport.new_group
+transport.new_group = lambda *arguments, **options: new_group(*arguments, **options | {"backend": "gloo"})
+"""
 
 
 def read_checks(folder: Path) -> dict[str, Any]:
@@ -57,12 +81,62 @@ def start_with_faults(folder: Path, *options: str, **env: str) -> CliRun:
     return start_cli([*COMMAND, *options], cwd=folder, env=env, command=(sys.executable, "-c", WITH_FAULTY_WORKER))
 
 
+def launch_with(folder: Path, *patches: str, **env: str) -> tuple[int, str]:
+    """Stream under `launch` with patched workers. Return the exit code and the report to paste."""
+    (folder / "faulty_job.py").write_text("\n".join([JOB_IMPORTS, *patches]))
+    env["PYTHONPATH"] = os.pathsep.join([str(folder), os.environ.get("PYTHONPATH", "")])
+    arguments = [*COMMAND, *NO_LIMIT, "--only", "launch-21m"]
+    command = (sys.executable, "-c", WITH_FAULTY_JOB)
+    done = run_cli(arguments, cwd=folder, env=env, command=command, deadline_s=DEADLINE_S)
+    return done.code, done.stdout.split("```")[1]
+
+
+@pytest.mark.gpu(2, simulated=True)
+def test_arithmetic_on_the_cpu_and_gloo_within_a_host_are_reported(tmp_path: Path) -> None:
+    code, report = launch_with(tmp_path, ON_THE_CPU, OVER_GLOO)
+    assert code == 1
+    assert re.search(r"launch-21m FAILED: the GPU waits while the CPU computes [1-9]", report), report
+    assert "average their gradients over Gloo" in report
+
+
+@pytest.mark.gpu(simulated=True)
+@pytest.mark.parametrize("pins_state", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_state_that_needs_pinned_memory_is_reported_where_that_is_limited(tmp_path: Path, pins_state: bool) -> None:
+    patches = [OFFLOADED, PINNED_STATE] if pins_state else [OFFLOADED]
+    code, report = launch_with(tmp_path, *patches, SIMULATED_CUDA_PINNED="1000000")
+    assert code == int(pins_state), report
+    assert re.search("FAILED: .*out of memory" if pins_state else "passed: .*state on cpu", report), report
+
+
+@pytest.mark.parametrize(
+    ("changes", "problem"),
+    [
+        ({}, ""),
+        ({"pinned_bytes": 1_100_000_000}, "which WSL2 may refuse"),
+        ({"cpu_values_per_step": 31e6}, "computes 0.25 values per parameter"),
+        ({"checksum": 2.0}, "the replicas differ"),
+        ({"loss_ratio": math.nan}, "the loss has not fallen"),
+        ({"computes_on": ""}, "only 1 of 2 ranks"),
+    ],
+)
+def test_one_rank_is_enough_to_fail_a_streaming_check(changes: dict[str, Any], problem: str) -> None:
+    healthy = RankObservation("cuda", "cpu", "", 0.1, 30, 40_000_000, 2_000_000_000, loss_ratio=0.1, checksum=1.0)
+    result = judge("launch", [healthy, dataclasses.replace(healthy, **changes)], 2, SIZES["124M"])
+    assert result.status == ("failed" if problem else "passed")
+    assert problem in result.summary
+
+
 @pytest.mark.gpu(2)
 def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
-    done = run_cli([*COMMAND, *NO_LIMIT], cwd=tmp_path, deadline_s=DEADLINE_S)
+    done = run_cli([*COMMAND, *NO_LIMIT, "--all"], cwd=tmp_path, deadline_s=DEADLINE_S)
     print(done.stdout, done.stderr)
     checks = read_checks(tmp_path)
-    assert read_statuses(tmp_path) == ["passed"] * (len(CHECKS) - 1) + ["skipped"], json.dumps(checks, indent=1)
+    expected = ["skipped" if name in ("train-124m", "launch-124m", "finetune") else "passed" for name in CHECKS]
+    assert read_statuses(tmp_path) == expected, json.dumps(checks, indent=1)
+    assert all("NCCL within the host" in checks[name]["summary"] for name in ("train-21m", "launch-21m"))
+    pasted = done.stdout.split("```")[1]
+    assert f"torch {torch.__version__}" in pasted and "launch-21m passed" in pasted and len(pasted.splitlines()) < 15
+    assert "tk1://" not in json.dumps(checks)
     assert done.code == 0
     assert [path.name for path in tmp_path.iterdir()] == ["gpu-report.json"]
     assert "nccl" in checks["steps"]["details"]["backend"]
@@ -115,7 +189,7 @@ def test_ctrl_c_leaves_a_report(tmp_path: Path) -> None:
     until((tmp_path / "hanging").exists, deadline_s=DEADLINE_S, what="the first check")
     run.interrupt()
     assert run.wait(DEADLINE_S).code == 130
-    assert read_statuses(tmp_path) == ["not run"] * len(CHECKS)
+    assert read_statuses(tmp_path) == ["not run" if spec.is_default else "skipped" for spec in CHECKS.values()]
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,15 @@
-"""Check TrainingKit on this machine's GPUs, and write one JSON file to attach to a bug report.
+"""Check TrainingKit on this machine's GPUs, and print a short report to paste into a bug report.
 
-Needs one GPU and uses two if it can. Needs neither root nor a network. Each check runs in its own processes, so the
-others continue if it fails, crashes or hangs. The last one is a short `bench finetune`, which downloads a 270 MB model,
-and is skipped without TRL or access to the Hugging Face Hub.
+Needs one GPU and uses two if it can. Needs neither root nor a network, and aims at five minutes. Each check runs in its
+own processes, so the others continue if it fails, crashes or hangs. Four of them stream between two invited hosts on
+loopback, under `train` and `launch`. The JSON file has all measurements and the workers' output.
+
+--all adds the comparisons of speed. The last one is a short `bench finetune`, which downloads a 270 MB model, and is
+skipped without TRL or access to the Hugging Face Hub.
 
 Examples:
   trainingkit bench gpu
-  trainingkit bench gpu --only kernels,resume --quick
+  trainingkit bench gpu --only kernels,launch-21m --quick
 
 Exits with 1 if a check fails, and with 0 otherwise. A low speed is not a failure.
 """
@@ -24,14 +27,14 @@ from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
 from trainingkit.bench.result import Result, make_result
-from trainingkit.bench.suite.gpu.report import CHECKS, CheckResult, Report
+from trainingkit.bench.suite.gpu.report import CHECKS, OUTPUT_LINES, CheckResult, Report
+from trainingkit.bench.suite.gpu.streaming_checks import QUICK_SIZE, check_streaming
 from trainingkit.bench.workers import GRACE_S, STOPPED, Worker, prepare_call
 from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import capture_output
 from trainingkit.core.status import Status
 
-OUTPUT_LINES = 120
 STACK_DUMP_LEAD_S = 2.0
 """How long before its deadline a worker prints its stacks, so that the report shows where it hung."""
 
@@ -40,8 +43,10 @@ class GpuSettings(Settings):
     """The options of `bench gpu`."""
 
     only: tuple[Annotated[str, one_of(CHECKS)], ...] | None = Field(default=None, min_length=1)
-    """Comma-separated checks: devices, training, precision, kernels, bandwidth, int8, steps, memory, shortage,
-    resume, sharding, compile, scripts, finetune."""
+    """Comma-separated checks: devices, training, precision, kernels, memory, shortage, resume, sharding, train-21m,
+    launch-21m, train-124m, launch-124m, and those of --all."""
+    all: Flag = False
+    """Also run bandwidth, int8, steps, compile, scripts and finetune. This doubles the default time limit."""
     quick: Flag = False
     """Use one codec and tiny tensors. The timings are then meaningless."""
     minutes: float = Field(default=9.0, gt=0, le=24 * 60)
@@ -65,9 +70,19 @@ def measure(settings: GpuSettings, context: Context) -> Report:
     Raises:
         ConfigError: If there is no GPU or the report cannot be written.
     """
-    deadline_s, gpus = time.monotonic() + 60 * settings.minutes, _count_gpus()
-    names = [name for name in CHECKS if name in (settings.only or CHECKS)]
+    if settings.only:
+        settings.refuse_unused({"all": "cannot be combined with --only"})
+    minutes = settings.minutes
+    if settings.all and "minutes" not in settings.model_fields_set:
+        minutes *= 2
+    deadline_s = time.monotonic() + 60 * minutes
+    gpus = _count_gpus()
+    selected = settings.only or [name for name, spec in CHECKS.items() if spec.is_default or settings.all]
+    names = [name for name in CHECKS if name in selected]
     report = Report.start(context.command, names)
+    if not settings.only:  # Earlier releases ran all checks by default, so programs may look any of them up.
+        omitted = CheckResult(status="skipped", summary="needs --all")
+        report.checks = {name: report.checks.get(name, omitted) for name in CHECKS}
     report.write(settings.json_)
     try:
         for index, name in enumerate(names):
@@ -103,6 +118,12 @@ def _launch_check(name: str, gpus: int, quick: bool, limit_s: float) -> CheckRes
     spec, began_s = CHECKS[name], time.monotonic()
     if gpus < spec.min_gpus:
         return CheckResult(status="skipped", summary=f"needs {spec.min_gpus} GPUs")
+    if spec.streams is not None:
+        entry, size = spec.streams
+        if quick and size != "21M":  # It would repeat the smaller check.
+            return CheckResult(status="skipped", summary="not part of --quick")
+        result = check_streaming(entry, QUICK_SIZE if quick else size, gpus, limit_s)
+        return result.model_copy(update={"seconds": round(time.monotonic() - began_s, 1)})
     with prepare_call(run_check, CheckJob(name, quick, began_s + limit_s)) as call:
         ended = launch(
             ("-u", *call.arguments),
@@ -150,7 +171,8 @@ def summarize(settings: GpuSettings, report: Report) -> Result:
         for name, check in report.checks.items()
     ]
     facts = {"title": "GPU checks"} | ({STOPPED: True} if report.interrupted else {})
-    return make_result("gpu", checks=[], rows=rows, facts=facts)
+    notes = ["To report a problem, paste these lines:", "```", *report.format_for_bug_report(), "```"]
+    return make_result("gpu", checks=[], rows=rows, facts=facts, notes=notes)
 
 
 BENCHMARK = Benchmark(

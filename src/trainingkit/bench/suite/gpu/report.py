@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import collections
 import os
+import platform
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -11,7 +13,9 @@ from pydantic import BaseModel
 
 from trainingkit.bench.result import utc_now, write_output
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_machine, describe_versions
+from trainingkit.core.units import format_bytes
 
+OUTPUT_LINES = 120
 INT4 = "all|int4(block=64)"
 VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_SOCKET_IFNAME", "NCCL_P2P_DISABLE", "PYTORCH_ALLOC_CONF", "CC")
 """The only environment variables that the report includes, because it is meant to be shared."""
@@ -26,12 +30,16 @@ class CheckSpec:
         ranks: The number of workers, if there are that many GPUs.
         min_gpus: With fewer GPUs, the check is skipped.
         shares_gpu: Whether its workers may share one GPU if there are no more.
+        is_default: Whether it runs without `--all`. The others mainly compare speeds, and take minutes.
+        streams: For a check on two hosts, its command and the size of its model.
     """
 
     time_share: int
     ranks: int = 1
     min_gpus: int = 1
     shares_gpu: bool = False
+    is_default: bool = True
+    streams: tuple[str, str] | None = None
 
 
 CHECKS = {
@@ -39,16 +47,20 @@ CHECKS = {
     "training": CheckSpec(3),
     "precision": CheckSpec(2),
     "kernels": CheckSpec(5),
-    "bandwidth": CheckSpec(2),
-    "int8": CheckSpec(2),
-    "steps": CheckSpec(4, ranks=2, shares_gpu=True),
+    "bandwidth": CheckSpec(2, is_default=False),
+    "int8": CheckSpec(2, is_default=False),
+    "steps": CheckSpec(4, ranks=2, shares_gpu=True, is_default=False),
     "memory": CheckSpec(2),
     "shortage": CheckSpec(2),
     "resume": CheckSpec(3, ranks=2),
     "sharding": CheckSpec(2, ranks=2, min_gpus=2),
-    "compile": CheckSpec(8),
-    "scripts": CheckSpec(8),
-    "finetune": CheckSpec(6),
+    "train-21m": CheckSpec(6, streams=("train", "21M")),
+    "launch-21m": CheckSpec(6, streams=("launch", "21M")),
+    "train-124m": CheckSpec(8, streams=("train", "124M")),
+    "launch-124m": CheckSpec(8, streams=("launch", "124M")),
+    "compile": CheckSpec(8, is_default=False),
+    "scripts": CheckSpec(8, is_default=False),
+    "finetune": CheckSpec(6, is_default=False),
 }
 
 
@@ -120,6 +132,26 @@ class Report(BaseModel):
             environment={name: os.environ[name] for name in VARIABLES if name in os.environ},
             checks={name: CheckResult(status="not run") for name in names},
         )
+
+    def format_for_bug_report(self) -> list[str]:
+        """Return the versions, the GPUs, the failures and the streaming figures, in a few lines."""
+        versions = ", ".join(f"{name} {version}" for name, version in self.versions.items())
+        lines = [versions, f"{platform.system()} {platform.release()} on {platform.machine()}"]
+        if (devices := self.checks.get("devices")) and devices.details:
+            facts = devices.details
+            gpus = ", ".join(f"{gpu['name']} ({format_bytes(gpu['memory_bytes'])})" for gpu in facts["gpus"])
+            driver = facts["driver"].partition("\n")[0]
+            lines.append(f"{gpus}; CUDA {facts['cuda'] or facts['hip']}; driver {driver}")
+        lines += [f"{name}={value}" for name, value in self.environment.items()]
+        others = collections.defaultdict[str, list[str]](list)
+        for name, check in self.checks.items():
+            if check.status == "failed":
+                lines.append(f"{name} FAILED: {check.summary}")
+            elif check.status == "passed" and CHECKS[name].streams:
+                lines.append(f"{name} passed: {check.summary}")
+            else:
+                others[check.status].append(name)
+        return lines + [f"{status}: {', '.join(names)}" for status, names in others.items()]
 
     def write(self, path: Path | None) -> None:
         """Write the report to `path` atomically, unless `path` is None. Raise `ConfigError` on failure."""
