@@ -101,6 +101,21 @@ def test_low_rank_levels_are_shown_only_if_they_save_bytes(command: Command):
     assert "lowrank" not in advise_at_home(command, "--params 21e6 --step-alone 1.7s --lora")
 
 
+def test_a_described_job_is_told_about_the_download_of_the_base_model(command: Command):
+    assert "downloads the base model" in advise_at_home(command, "--params 21e6 --lora --step-alone 1.7s")
+
+
+def test_streaming_is_charged_for_all_parameters_even_on_an_endless_link():
+    def overhead_s(params: int) -> float:
+        workload = StatedWorkload(params=params, step_s=2.0, ranks=2, link=stated_link("400gbit", "0ms"))
+        rows = forecasts.advise(estimate_inputs(workload).situation).rows
+        return max(row.step_s for row in rows if row.level.streams) - 2.0
+
+    # Each step moves a quarter of the fp32 weights to the host and back, at 10 GB/s.
+    bus_s = 2 * 4 * 500e6 / 4 / 10e9
+    assert bus_s < overhead_s(500_000_000) - overhead_s(1_000_000) < 2 * bus_s
+
+
 def test_numeric_inputs_compile_no_kernel(command: Command, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("trainingkit.codec.Codec.warm", lambda codec: pytest.fail(f"{codec} was compiled"))
     advise_at_home(command, "--params 21e6 --step-alone 1.7s")

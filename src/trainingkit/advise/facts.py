@@ -18,7 +18,7 @@ from pydantic import TypeAdapter
 from trainingkit.advise.codec_time import CodecBenchmark
 from trainingkit.advise.link_rate import STATED
 from trainingkit.sync.auto.advice import JobProfile
-from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, estimate_apply_s
 from trainingkit.sync.auto.levels import Level, all_levels
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.buckets import BucketShape
@@ -90,13 +90,14 @@ def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = N
     loads = []
     for level, load in zip(levels, bench.exchange_loads([shape]), strict=True):
         code_s = scale * bench.code_s(level, [shape], [gradient]) if workload.code_here else 0.0
-        loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s))
+        apply_s = estimate_apply_s(level, workload.params, on_gpu=not workload.code_here)
+        loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s, apply_s=apply_s))
     shared = 1.0 if workload.code_here else 0.0
     window = ComputeWindow(workload.step_s, workload.step_s * workload.backward_share, shared)
     profile = JobProfile(
         workload.ranks, workload.link, window, 0.0, tuple(loads), tuple(levels), alone_s=workload.alone_s
     )
-    codecs = "timed on this CPU" if workload.code_here else "assumed to take no time, as on a GPU"
+    codecs = "timed on this CPU" if workload.code_here else "assumed to run on a GPU"
     return ForecastInputs(
         profile, {"parameters": workload.params, "buckets": buckets, "codecs": codecs, "link": STATED}
     )

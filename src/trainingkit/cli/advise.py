@@ -35,6 +35,10 @@ EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
 COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "extra steps")
 UNPROVEN_MARK = "*"
 BEST, OWN = "best", "recipe's own"
+DOWNLOAD_NOTE = (
+    "A joiner first downloads the base model, if the job has one. That is not counted here, and takes 80 s per GB at "
+    "100 Mbit/s, so download it on each machine beforehand."
+)
 RANKING_NOTE = "The best level reaches the same quality soonest. That counts the extra steps, which are estimates."
 FORMAT = 1
 
@@ -112,7 +116,7 @@ def advise(
     backward_share
         With --params: share of the step that the backward pass takes.
     time_codecs
-        With --params: include the time to compress, measured on this CPU. Default: compression takes no time.
+        With --params: include the time to compress, measured on this CPU. Default: a GPU compresses.
     set_
         Override a setting of the recipe, as section.key=value. May be repeated.
     json_
@@ -415,6 +419,7 @@ def _compresses_embeddings(level: Level, sync: SyncSection) -> bool:
 
 def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> None:
     """Print the answer, the measurements, a table of compression levels, and the recommended changes to `sync`."""
+    from trainingkit.advise.link_rate import STATED
     from trainingkit.report.tables import Table
 
     sys.stdout.write(f"{advice.answer}\n\n")
@@ -428,7 +433,10 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     options = []
     if not advice.keeps_own:
         options = ["\nTo set the best level yourself:", script_line(level, sync), train_options_line(level, sync)]
-    sys.stdout.write("\n".join([RANKING_NOTE, *advice.sentences, *options]) + "\n")
+    sentences = [RANKING_NOTE, *advice.sentences]
+    if notes["link"] == STATED:  # Hosts that have measured their link have the model already.
+        sentences.append(DOWNLOAD_NOTE)
+    sys.stdout.write("\n".join([*sentences, *options]) + "\n")
 
 
 def _list_distinct_rows(advice: Advice) -> list[LevelForecast]:

@@ -372,6 +372,7 @@ class _CompressionBuilder:
             clock=StageClock(),
             weight=float,
             shapes=matrix_shapes(model),
+            rounds_on_gpu=is_gpu(codec_device(model, self.options.residuals)),
         )
         return buckets, [BucketShape(tuple(each), each, element_bytes) for each in sizes]
 

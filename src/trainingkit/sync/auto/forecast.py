@@ -46,6 +46,10 @@ FIT_SHARE = 0.9
 """The fraction of a mean step that a hidden exchange can count on, since some batches are shorter."""
 DRAINED_SHARE = 0.1
 """The assumed fraction of hidden exchanges that are exposed: the last, and those before snapshots or evaluations."""
+CPU_ROUND_S_PER_ELEMENT = 5e-9
+GPU_ROUND_S_PER_ELEMENT = 1e-9
+GPU_ROUND_LAUNCHES_S = 0.04
+"""What a sync round takes from training, apart from its wait for the link (docs/design/auto.md)."""
 
 
 @dataclass(frozen=True)
@@ -148,6 +152,15 @@ class Forecast:
     def fits(self) -> bool:
         """Whether the exchange fits into a step: the wait is at most `FIT_SHARE * DRAINED_SHARE` of compute time."""
         return self.exposed_s <= FIT_SHARE * DRAINED_SHARE * (self.step_s - self.exposed_s)
+
+
+def estimate_apply_s(level: Level, elements: int, *, on_gpu: bool) -> float:
+    """Return `ExchangeLoad.apply_s` for a model with this many trainable elements."""
+    if not level.local_steps:
+        return 0.0
+    if on_gpu:
+        return GPU_ROUND_LAUNCHES_S + GPU_ROUND_S_PER_ELEMENT * elements
+    return CPU_ROUND_S_PER_ELEMENT * elements
 
 
 def forecast(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:

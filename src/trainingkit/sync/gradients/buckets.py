@@ -27,7 +27,7 @@ from trainingkit.exchange.parts import HOST, Layout, Part
 from trainingkit.exchange.registry import EXCHANGES, Replayable, Role, Round
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketId
-from trainingkit.sync.auto.forecast import ExchangeLoad, PredictLoad
+from trainingkit.sync.auto.forecast import ExchangeLoad, PredictLoad, estimate_apply_s
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import Policy
@@ -45,9 +45,6 @@ from trainingkit.sync.gradients.residuals import (
     to_gradient_units,
 )
 from trainingkit.sync.protocols import BucketMessages
-
-APPLY_S_PER_ELEMENT = 5e-9
-"""Seconds per element that a sync round takes on the training thread (docs/design/auto.md)."""
 
 
 @dataclass(frozen=True)
@@ -171,6 +168,7 @@ class Buckets:
         weight: Returns this rank's weight in the mean.
         normalise: Whether any level normalizes gradients by their second moment.
         shapes: The shapes of the matrices (`sync.parameters.matrix_shapes`), which low-rank codecs need.
+        rounds_on_gpu: Whether `loads` assumes that a GPU computes sync rounds. Unlike `device`, all ranks agree on it.
 
     Attributes:
         device: Where the codec runs. It is the host until `move_to` is called.
@@ -187,7 +185,9 @@ class Buckets:
         weight: Callable[[], float],
         normalise: bool = False,
         shapes: Mapping[str, tuple[int, int]] | None = None,
+        rounds_on_gpu: bool = False,
     ) -> None:
+        self._rounds_on_gpu = rounds_on_gpu
         self.device = HOST
         self._offload = False
         self._shapes = {} if shapes is None else shapes
@@ -303,7 +303,8 @@ class Buckets:
         sent = tuple(float(copies * self._message_bytes(shape, level, scheme)) for shape in shapes)
         if not level.local_steps:
             return ExchangeLoad(sent, scheme.role.trips, 0.0)
-        apply_s = APPLY_S_PER_ELEMENT * sum(sum(shape.sizes.values()) for shape in shapes)
+        elements = sum(sum(shape.sizes.values()) for shape in shapes)
+        apply_s = estimate_apply_s(level, elements, on_gpu=self._rounds_on_gpu)
         return ExchangeLoad(sent, scheme.role.trips, 0.0, every=level.every, lag=level.tau, apply_s=apply_s)
 
     def _message_bytes(self, shape: BucketShape, level: Level, scheme: _Scheme) -> int:

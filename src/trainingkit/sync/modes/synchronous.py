@@ -26,7 +26,7 @@ from trainingkit.compat.ddp import GradBucket, after_backward, before_ddp_waits,
 from trainingkit.compat.tensors import current_backward
 from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.core.ring import ring_bytes
-from trainingkit.device import device_clock
+from trainingkit.device import device_clock, is_gpu
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.queue import STAGES, OrderedQueue
 from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
@@ -56,7 +56,7 @@ from trainingkit.sync.protocols import BucketMessages, BucketTap, GradientMessag
 from trainingkit.sync.script.loop_checks import ExchangeCheck, UnfreezeWatcher, check_exchanged, check_weight
 from trainingkit.sync.script.steps import GradientTracker, ScriptModel, StepTracker
 from trainingkit.sync.script.waits import read_waits
-from trainingkit.sync.transport import RoundTransport, StatePlacement, model_device
+from trainingkit.sync.transport import RoundTransport, StatePlacement, codec_device, model_device
 
 
 @dataclass
@@ -187,6 +187,7 @@ class SynchronousMode(Mode):
             weight=lambda: self._compressed_buckets.encoded_weight,
             normalise=normalise,
             shapes=self._shapes,
+            rounds_on_gpu=is_gpu(codec_device(ddp, residuals)),
         )
         self._plain = PlainBuckets(ddp_process_group(ddp), self._buckets, self.timer)
         self.level = policy.at(0)
