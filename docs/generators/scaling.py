@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from generators.results import RESULTS, load
 from generators.tables import table
@@ -123,9 +123,19 @@ def pace() -> str:
         advised = f"{stored['advised']:.1f}" if stored["advised"] else "-"
         figures = f"{stored['job_s']:.0f} s", f"{stored['speedup']:.2f}", f"{stored['gain']:.2f}", printed, advised
         outcome = "The joiner stays out" if stored["stayed_out"] else f"`{stored['level']}`"
-        lines.append((row.job.title, ENTRIES[row.entry], row.setup_title, *figures, outcome))
+        setup = row.setup_title if "own_work_s" in stored else f"{row.setup_title} (earlier method)"
+        lines.append((row.job.title, ENTRIES[row.entry], setup, *figures, outcome))
     header = ("Job", "Entry point", "Setup", "Time", "Speedup", "To the same loss", "Printed", "Advised", "Level")
-    return f"{table(header, lines)}\n\n{_summarize_checks(result.checks, _describe_pace_row)}"
+    first_runs = [_describe_first_run(stored) for stored in result.rows if "cold_loss" in stored]
+    return "\n\n".join([table(header, lines), *first_runs, _summarize_checks(result.checks, _describe_pace_row)])
+
+
+def _describe_first_run(stored: Mapping[str, Any]) -> str:
+    return (
+        f"For {_describe_pace_row(stored['run'])}, the longest pause outside evaluations is "
+        f"{stored['longest_pause_s']:.1f} s with empty caches. The speedup is {1 - stored['cold_loss']:.0%} of that "
+        "with compiled kernels."
+    )
 
 
 def rehearsal() -> str:

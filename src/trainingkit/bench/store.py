@@ -98,7 +98,14 @@ class MeasurementStore:
         )
 
     def begin(
-        self, case: str, work: dict[str, Any], data: str, *, packages: tuple[str, ...] = (), same_code: bool = False
+        self,
+        case: str,
+        work: dict[str, Any],
+        data: str,
+        *,
+        packages: tuple[str, ...] = (),
+        same_code: bool = False,
+        same_cpu: bool = True,
     ) -> None:
         """Start to measure a case. Drop its earlier measurements if they cannot be compared with new ones.
 
@@ -108,10 +115,13 @@ class MeasurementStore:
             data: The digest of the case's data.
             packages: The rivals' packages, whose versions are recorded too.
             same_code: Whether a change of the code also makes measurements incomparable.
+            same_cpu: Whether another model of CPU does.
         """
         self._data[case], self._packages, earlier = data, packages, self.cases.setdefault(case, {})
         changed = {name: self.work.get(case, work).get(name) != value for name, value in work.items()}
-        changed["cpu"] = not all(_is_this_cpu(self._origins[key].machine) for key in self._origin_keys(case))
+        changed["cpu"] = same_cpu and not all(
+            _is_this_cpu(self._origins[key].machine) for key in self._origin_keys(case)
+        )
         changed["code"] = same_code and not all(self.is_current(case, name) for name in earlier)
         if earlier and (reasons := ", ".join(name for name, differs in changed.items() if differs)):
             logger.warning("Measuring %s afresh, because the stored measurements differ in: %s.", case, reasons)

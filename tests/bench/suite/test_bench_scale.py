@@ -12,6 +12,7 @@ from ranks.cli import run_cli
 from trainingkit.bench.result import read, write
 from trainingkit.bench.suite.scale.job import MESSAGE_BYTES, WEAK_HOSTS, Job
 from trainingkit.bench.suite.scale.pace_jobs import Row
+from trainingkit.bench.suite.scale.pace_runs import find_longest_pause
 from trainingkit.bench.suite.scale.stand_in import LEARNING_RATE, StandIn
 from trainingkit.bench.suite.scale.summary import summarize_runs
 from trainingkit.core.errors import ConfigError
@@ -113,6 +114,19 @@ def test_pace_rows_are_compared_with_the_measured_single_host() -> None:
     )
 
 
+def test_a_first_run_is_checked_for_its_pause_and_against_its_warm_twin() -> None:
+    passes = [(0, 1), (1.5, 1), (8.5, 1), (20, 1)]
+    pause_s = find_longest_pause(passes, evaluations=[(10, 5)])
+    shared = {"printed": 1.7, "advised": 1.7, "stayed_out": False, "longest_pause_s": pause_s}
+    stages = {
+        "qlora8b-recipe-alone": {"job_s": 360},
+        "rank16-recipe-late": {"job_s": 220, "is_cold": True, **shared},
+        "rank16-recipe-late+warm": {"job_s": 198, "is_cold": False, **shared},
+    }
+    expected = {"join_pause@rank16-recipe-late": 6, "cold_loss@rank16-recipe-late": 0.1}
+    assert failed_checks({"pace": ({"part": "pace"}, stages)}) == pytest.approx(expected)
+
+
 def test_sharded_hosts_are_compared_with_whole_replicas() -> None:
     timed = {"printed": None, "advised": 1.5, "stayed_out": False}
     stages = {
@@ -147,10 +161,30 @@ def test_the_stand_in_learns_from_noisy_gradients(monkeypatch: pytest.MonkeyPatc
     assert 0 < torch.corrcoef(torch.stack(gradients))[0, 1:].mean() < 0.5
 
 
+def test_each_step_on_several_hosts_is_charged_our_work_at_full_size(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("time.sleep", lambda _: None)
+
+    def time_steps(name: str) -> float:
+        passes = tmp_path / name
+        model = StandIn(Row(name), host=0, passes=passes)
+        optimizer = torch.optim.SGD(model.parameters(), 0.0)
+        for _step in range(3):
+            for samples in torch.arange(4).split(2):
+                model(samples)
+            optimizer.step()
+        return sum(float(line.split()[1]) for line in passes.read_text().splitlines())
+
+    charged_s = time_steps("lora1b-trainer-equal") - time_steps("lora1b-trainer-alone")
+    assert charged_s == pytest.approx(3 * Row("lora1b-trainer-equal").own_work_s)
+    assert Row("full500m-trainer-equal").own_work_s > Row("nanogpt-launch-equal").own_work_s > charged_s / 3 > 0
+
+
 @pytest.mark.long
 @pytest.mark.usefixtures("can_lab")
-def test_a_pace_row_is_measured_beside_its_single_host(tmp_path: Path) -> None:
-    options = "--parts pace --rows lora1b-launch-equal --job-steps 70 --json pace.json"  # enough to repay a join
+@pytest.mark.parametrize("setup", ["equal+warm", pytest.param("equal", marks=pytest.mark.slow)])
+def test_a_pace_row_is_measured_beside_its_single_host(tmp_path: Path, setup: str) -> None:
+    options = f"--parts pace --rows lora1b-launch-{setup} --job-steps 70 --json pace.json"  # enough to repay a join
     run_cli(["bench", "scale", *options.split()], cwd=tmp_path, deadline_s=600)
     (row,) = read(tmp_path / "pace.json").rows
     assert row["speedup"] > 0 and row["advised"] > 1 and row["level"] and not row["stayed_out"]
+    assert row["is_cold"] == ("warm" not in setup)

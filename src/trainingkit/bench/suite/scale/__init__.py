@@ -80,8 +80,9 @@ class ScaleSettings(Settings):
     rows: tuple[str, ...] | None = Field(default=None, min_length=1)
     """The rows of the part pace, as JOB-ENTRY-SETUP. Jobs: qlora8b, rank16, rank32, lora1b, full500m, bert, sdxl,
     resnet50, nanogpt, and fullsize, which is qlora8b without scaling. Entries: recipe, trainer, launch. Setups, which +
-    combines: equal, unequal, four, 2and1, 2and2, sharded, relay, far, overseas, lossy, late, varied, logs. The setup
-    alone measures a stored single host again. Default: the manual's table."""
+    combines: equal, unequal, four, 2and1, 2and2, sharded, relay, far, overseas, lossy, late, varied, logs, and warm,
+    whose hosts find compiled kernels. The setup alone measures a stored single host again. Default: the manual's
+    table."""
     job_steps: int | None = Field(default=None, ge=5, le=ENDLESS)
     """The length of each of those jobs. Default: the job's own, usually 200."""
     parallel: int = Field(default=3, ge=1, le=16)
@@ -251,7 +252,8 @@ def _measure_pace(settings: ScaleSettings, context: Context, machines: Machines)
     from trainingkit.bench.suite.scale.pace_runs import open_row
 
     store = context.store
-    store.begin(PACE, {"part": PACE, "job_steps": settings.job_steps or "default"}, "")
+    # The stand-ins sleep for their steps, so a single host's time hardly depends on the CPU.
+    store.begin(PACE, {"part": PACE, "job_steps": settings.job_steps or "default"}, "", same_cpu=False)
     selected = [Row(name) for name in dict.fromkeys(settings.rows or GOALS)]
     rows = [row.name for row in selected if row.hosts > 1]
     stored = {name for name, stage in store.cases[PACE].items() if "job_s" in stage}

@@ -1,7 +1,8 @@
 """The rows of `bench scale --parts pace`: whole GPU jobs with default settings on home links.
 
 A stand-in has fewer parameters than its job. The links and the buckets shrink by the same factor, so that a message
-takes the same fraction of a step. docs/benchmarks/scale.md gives the sources of the step times.
+takes the same fraction of a step. TrainingKit's own work would shrink too, so each step is charged its cost at full
+size. docs/benchmarks/scale.md gives the sources of the step times.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.netlab import LabSpec
 
 RECIPE_ENTRY, TRAINER, LAUNCH = ENTRIES = ("recipe", "trainer", "launch")
+WARM = "warm"
 BATCH = 16
 EVALUATE_EVERY = 50
 """The steps between evaluations and between checkpoints, as in the recipe `finetune`."""
@@ -27,6 +29,7 @@ STEPS_VARIABLE = "TRAININGKIT_PACE_STEPS"
 FOLDER_VARIABLE = "TRAININGKIT_PACE_FOLDER"
 START_FILE = "start"
 PASSES_FILE = "passes"
+EVALUATIONS_FILE = "evaluations"
 
 
 @dataclass(frozen=True)
@@ -86,6 +89,7 @@ class Setup:
         is_sharded: Whether each host shards the model over its GPUs.
         spread: The sigma of the samples' log-normal lengths, which load balancing cannot see.
         log_every: The steps between a script's log entries. For each, a DDP script reduces its loss.
+        is_cold: Whether each host starts without compiled kernels, as after an installation.
     """
 
     slowdowns: tuple[int, ...] = (1, 1)
@@ -98,6 +102,7 @@ class Setup:
     is_sharded: bool = False
     spread: float = 0.0
     log_every: int = 10
+    is_cold: bool = True
 
 
 SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
@@ -114,6 +119,7 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "late": ("a late join", {"is_late": True}),
     "varied": ("unequal lengths", {"spread": 0.6}),
     "logs": ("a log in every step", {"log_every": 1}),
+    WARM: ("compiled kernels", {"is_cold": False}),
     "alone": ("one host", {"slowdowns": (1,), "route": HUB}),
 }
 """The title of each variation, and the fields of `Setup` that it changes. A row may combine several with "+"."""
@@ -123,6 +129,7 @@ GOALS = {
     "qlora8b-recipe-varied+late": 1.55,
     "qlora8b-trainer-varied+logs": 1.55,
     "rank16-recipe-varied+late": 1.5,
+    "rank16-recipe-varied+late+warm": 1.5,
     "rank32-trainer-varied+late+logs": 1.3,
     "qlora8b-recipe-unequal": 1.15,
     "qlora8b-recipe-2and1": 1.35,
@@ -133,6 +140,8 @@ GOALS = {
     "lora1b-launch-overseas+logs": None,
 }
 """The default rows, with the speedup that each should reach."""
+GAIN_GOALS = {"full500m-trainer-equal": 1.25, "nanogpt-launch-equal": 1.7}
+"""The speedups to the same loss that the two largest jobs should reach."""
 
 
 class Row:
@@ -188,6 +197,17 @@ class Row:
         if self.workers(0) > 1:
             variations.insert(0, "sharded" if self.setup.is_sharded else "2and2")
         return f"{self.job.same_alone or self._job_name}-{self.entry}-{'+'.join(variations)}"
+
+    @property
+    def own_work_s(self) -> float:
+        """The seconds that each step is charged for streaming the job's full size on a GPU."""
+        from trainingkit.sync.auto.forecast import estimate_apply_s
+        from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
+
+        if self.hosts == 1:
+            return 0.0
+        level = LOCAL_STEP_LEVELS[0]
+        return estimate_apply_s(level, self.job.parameters, on_gpu=True) / level.every
 
     def workers(self, host: int) -> int:
         """Return the number of a host's GPUs."""

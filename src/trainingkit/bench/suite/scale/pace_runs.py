@@ -1,6 +1,7 @@
 """Run one row of `pace_jobs` with the commands that a user would type, and time the whole job.
 
 The clock starts when the hosts that are present have built their models, and stops when the first host's command exits.
+Each host starts with empty caches. Numba compiles its kernels, and stands in for the Triton of a GPU host.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from trainingkit.bench.suite.scale.job import HOME_UP_BPS
 from trainingkit.bench.suite.scale.pace_jobs import (
     BATCH,
     EVALUATE_EVERY,
+    EVALUATIONS_FILE,
     FOLDER_VARIABLE,
     HELD_OUT,
     LAUNCH,
@@ -32,6 +34,7 @@ from trainingkit.bench.suite.scale.pace_jobs import (
     Row,
 )
 from trainingkit.bench.suite.scale.runs import Machines, ObservedRun, read_cpu_ticks
+from trainingkit.codec.precompile import NO_PRECOMPILE_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.records import EvalRecord, StartRecord
 from trainingkit.core.runfolder import RunFolder
@@ -94,6 +97,9 @@ class PaceRun(ObservedRun):
     def __init__(self, lab: Lab, folder: Path, row: Row, machines: Machines, recipe: Sequence[str]) -> None:
         env = {**machines.env, ROW_VARIABLE: row.name, FOLDER_VARIABLE: str(folder), "HF_HUB_OFFLINE": "1"}
         env[STEPS_VARIABLE] = str(row.steps)
+        self._is_cold = row.setup.is_cold and not recipe  # A fork already has its kernels.
+        if self._is_cold:
+            env.pop(NO_PRECOMPILE_VARIABLE, None)
         super().__init__(lab, folder, row.setup.route, env)
         self.alive = {0}
         self._row = row
@@ -101,11 +107,18 @@ class PaceRun(ObservedRun):
         self._wrap = machines.fork if recipe else list
         self._machines = machines
 
+    def start(self, host: int, argv: Sequence[str], *, invited: bool = False, stdin: int | None = None) -> None:
+        """Start a command on a host, which in a cold run cannot use this machine's compiled kernels."""
+        if self._is_cold:
+            argv = ["env", f"NUMBA_CACHE_DIR={self._kernel_cache(host)}", *argv]
+        super().start(host, argv, invited=invited, stdin=stdin)
+
     def measure(self, starting: contextlib.AbstractContextManager[Any]) -> dict[str, Any]:
         """Return the measurements, or the reason for a failure.
 
         Args:
-            starting: A lock that is held until training has begun, because two starts would compete for the CPU.
+            starting: A lock that is held until the hosts train and have compiled, because two starts would compete
+                for the CPU.
         """
         row = self._row
         limit_s = self._machines.limit_s + MAX_SLOWDOWN * row.steps * row.job.step_s * row.setup.batch / BATCH
@@ -113,7 +126,8 @@ class PaceRun(ObservedRun):
             with starting:
                 advised = _ask_for_advice(row) if row.hosts > 1 else None
                 began_s = self._start_hosts()
-            ticks = read_cpu_ticks()
+                ticks = read_cpu_ticks()
+                self.until(self._has_compiled, "compiled kernels", deadline_s=limit_s)
             self.until(lambda: self.processes[0].poll() == 0, "end of the job", deadline_s=limit_s)
         except Hang as error:
             return {"failure": str(error)}
@@ -135,12 +149,25 @@ class PaceRun(ObservedRun):
             "pauses_s": sum(gap for gap in gaps if gap >= MIN_PAUSE_S),
             "end_s": ended_s - sum(passes[-1]),
             "sent_bytes": round(self.lab.counters(0).sent_bytes * row.job.shrink),
+            "is_cold": self._is_cold,
+            "own_work_s": row.own_work_s,
+            "longest_pause_s": find_longest_pause(passes, self._read_passes(EVALUATIONS_FILE)),
             "cpu": busy / max(1, total),
         }
 
     def read_final_loss(self) -> float:
         """Return the last validation loss of a finished job."""
         return self._of_kind(EvalRecord)[-1].metrics["loss"]
+
+    def _kernel_cache(self, host: int) -> Path:
+        return self.lab.disk(host).home / ".cache" / "numba"
+
+    def _has_compiled(self) -> bool:
+        """Return whether no host is compiling kernels any more."""
+        if not self._is_cold or self._row.hosts == 1 or self.processes[0].poll() is not None:
+            return True
+        compiling = [host for host in self.alive if not any(self._kernel_cache(host).glob("*.done"))]
+        return all(self.processes[host].poll() is not None for host in compiling)
 
     def _shrink_bursts(self) -> None:
         """Scale the bytes that an uplink lets pass at once. Whole messages would otherwise take no time."""
@@ -198,9 +225,9 @@ class PaceRun(ObservedRun):
             self.start(host, self._wrap([*TRAININGKIT, "join", "--allow-code", "--workers", workers]), invited=True)
             self.alive.add(host)
 
-    def _read_passes(self) -> list[list[float]]:
-        """Return the start and the duration of each training pass of the first worker."""
-        path = self._folder / PASSES_FILE
+    def _read_passes(self, name: str = PASSES_FILE) -> list[list[float]]:
+        """Return the start and the duration of each of the first worker's passes, by default those of training."""
+        path = self._folder / name
         lines = path.read_text(encoding="ascii").splitlines() if path.exists() else []
         return [list(map(float, line.split())) for line in lines]
 
@@ -213,6 +240,15 @@ class PaceRun(ObservedRun):
             return level, sum(map(row.workers, range(row.hosts)))
         members = self._of_kind(StartRecord)[-1].world_size
         return str(self.level) if members > 1 else "none", members
+
+
+def find_longest_pause(passes: Sequence[Sequence[float]], evaluations: Sequence[Sequence[float]]) -> float:
+    """Return the longest gap between training passes that holds no evaluation, such as a join or a change of level."""
+    longest_s = 0.0
+    for (start_s, seconds), (next_s, _) in itertools.pairwise(passes):
+        if not any(start_s < evaluation_s < next_s for evaluation_s, _ in evaluations):
+            longest_s = max(longest_s, next_s - start_s - seconds)
+    return longest_s
 
 
 def _find_extra_steps(level: str) -> float:

@@ -13,10 +13,12 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from trainingkit.bench.suite.scale.pace_jobs import (
     BATCH,
     EVALUATE_EVERY,
+    EVALUATIONS_FILE,
     FOLDER_VARIABLE,
     HELD_OUT,
     PASSES_FILE,
@@ -44,7 +46,7 @@ class StandIn(nn.Module):
     between ranks and steps, and the loss falls slowly. The model sleeps until deadlines, which absorbs its CPU time.
 
     Args:
-        passes: A file that receives the start and the duration of each training pass.
+        passes: A file that receives the start and the duration of each training pass. Evaluations go beside it.
     """
 
     def __init__(self, row: Row, host: int, passes: Path | None = None) -> None:
@@ -59,15 +61,30 @@ class StandIn(nn.Module):
         self._spectrum = torch.arange(1.0, columns + 1).rsqrt()[randn(columns).argsort()]
         lengths = np.random.default_rng(0).lognormal(0, row.setup.spread, SAMPLES)
         self._sample_seconds = lengths / lengths.mean() * job.step_s * row.setup.slowdowns[host] / BATCH
+        self._own_work_s = row.own_work_s
+        self._is_charged = False
+        register_optimizer_step_post_hook(self._end_step)
         self._passes = passes
         self._returns_tuple = row.entry == TRAINER
+
+    def _end_step(self, *_: object) -> None:
+        self._is_charged = False
+
+    def _take_own_work_s(self) -> float:
+        """Return TrainingKit's own work in the first pass of a step, and nothing in its other passes."""
+        seconds = 0.0 if self._is_charged else self._own_work_s
+        self._is_charged = True
+        return seconds
 
     def forward(self, labels: Tensor) -> Tensor | tuple[Tensor]:
         """Return the mean loss of the samples with the numbers `labels`."""
         began_s = time.monotonic()
         seconds = float(self._sample_seconds[labels.numpy()].sum())
         if torch.is_grad_enabled():
+            seconds += self._take_own_work_s()
             record_pass(self._passes, began_s, seconds)
+        elif self._passes is not None:
+            record_pass(self._passes.with_name(EVALUATIONS_FILE), began_s, seconds)
 
         def sleep_until(share: float, _gradient: Tensor | None = None) -> None:
             time.sleep(max(0.0, began_s + share * seconds - time.monotonic()))
@@ -104,7 +121,7 @@ def find_passes_file() -> Path | None:
 
 
 def record_pass(passes: Path | None, began_s: float, seconds: float) -> None:
-    """Append the start and the duration of a training pass to a file, if there is one."""
+    """Append the start and the duration of a pass to a file, if there is one."""
     if passes is not None:
         with passes.open("a", encoding="ascii") as file:
             file.write(f"{began_s} {seconds}\n")

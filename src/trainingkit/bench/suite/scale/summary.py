@@ -19,7 +19,7 @@ from trainingkit.bench.suite.scale.job import (
     WEAK_HOSTS,
     Job,
 )
-from trainingkit.bench.suite.scale.pace_jobs import GOALS, LAUNCH, Row
+from trainingkit.bench.suite.scale.pace_jobs import GAIN_GOALS, GOALS, LAUNCH, WARM, Row
 from trainingkit.bench.suite.scale.rehearsal import summary as rehearsal
 from trainingkit.codec import parse
 from trainingkit.codec.size import matrix_bytes
@@ -44,6 +44,9 @@ PACE_NOTES = [
     "of_whole is a sharded row's gain, divided by that of the row 2and2, whose GPUs each hold the whole model.",
     "start_s precedes the first pass, and end_s follows the last. pauses_s sums the gaps of 2 s or more between "
     "passes, and waits_s the shorter ones.",
+    "With is_cold, the hosts started without compiled kernels. own_work_s is added to each of their steps.",
+    "longest_pause_s is the longest gap without an evaluation, which is usually the join. cold_loss is the share of "
+    "the speedup that the row loses against the same row with compiled kernels.",
 ]
 NO_SLOWDOWN = 0.95
 
@@ -130,6 +133,8 @@ def _pace_rows(stages: Stages) -> list[dict[str, Any]]:
             speedup = alone_s / stage["job_s"]
             gain = speedup / (1.0 + stage.get("extra_steps", 0.0))
             rows.append({"run": row.name, "speedup": speedup, "gain": gain, "alone_s": alone_s, **stage})
+            if warm := jobs.get(f"{row.name}+{WARM}"):
+                rows[-1]["cold_loss"] = 1.0 - warm["job_s"] / stage["job_s"]
     gains = {row["run"]: row["gain"] for row in rows}
     for row in rows:
         run = Row(row["run"])
@@ -144,6 +149,12 @@ def _pace_checks(row: dict[str, Any]) -> list[Check]:
     # `launch` can neither balance the hosts nor leave one out.
     if goal := GOALS.get(name, None if Row(name).entry == LAUNCH else NO_SLOWDOWN):
         checks.append(_check(f"speedup@{name}", row["speedup"], f">= {goal}"))
+    if row.get("is_cold") and name in GAIN_GOALS:
+        checks.append(_check(f"gain@{name}", row["gain"], f">= {GAIN_GOALS[name]}"))
+    if row.get("is_cold") and Row(name).setup.is_late:
+        checks.append(_check(f"join_pause@{name}", row["longest_pause_s"], "<= 4", "s"))
+    if "cold_loss" in row:
+        checks.append(_check(f"cold_loss@{name}", row["cold_loss"], "<= 0.05"))
     if "of_whole" in row:
         checks.append(_check(f"of_whole@{name}", row["of_whole"], ">= 0.9"))
     if not row["stayed_out"] and not Row(name).setup.is_sharded:  # Model-parallel runs print no speed.
