@@ -10,7 +10,7 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import nn
@@ -212,5 +212,5 @@ def read_recipe_codec(section: SyncSection) -> RecipeCodec | None:
     every, codec = spec.every, DENSE_CODEC if spec.codec is None else str(spec.codec)
     level = Level(codec, every=every.steps, tau=every.lag * every.fragments)
     if section.setting.streams:
-        level = Level(codec, every=every.steps, tau=every.lag, streams=True, keep=every.kept_fraction)
+        level = replace(Level.from_local_steps(spec), codec=codec)
     return RecipeCodec(section.codec, level, spec, section.compresses_embeddings) if level.local_steps else None

@@ -474,8 +474,7 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
 def _level_json(level: Level) -> dict[str, Any]:
     """Convert a compression level to a dict for `--json`. Key names are kept for backward compatibility."""
     rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
-    rounds |= {"streams": True} if level.streams else {}
-    rounds |= {"keep": level.keep} if level.keep else {}
+    rounds |= level.stream_settings
     rounds |= {"accumulate": level.accumulate, "lookahead": level.lookahead} if level.accumulate > 1 else {}
     return {"rung": level.codec, "normalise": level.normalise, **rounds, **({"hidden": True} if level.hidden else {})}
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 
 import torch
@@ -32,6 +32,9 @@ HEADER_BYTES = 8
 _HEADER_LAYOUT = "<B3xf"
 BATCH_ELEMENTS = 1 << 23
 """The most elements that several parts may have to share GPU kernels. It bounds the memory of their stacked copies."""
+
+MeanScale = Callable[[Sequence[float]], float]
+"""Returns a factor on the mean, given each rank's share of the total weight."""
 
 
 def write_header(message: torch.Tensor, *, finite: bool, weight: float) -> None:
@@ -55,6 +58,11 @@ def _read_each_header(messages: torch.Tensor) -> list[tuple[bool, float]]:
 def total_bytes(parts: Sequence[Part]) -> int:
     """Return the size of a message in bytes."""
     return HEADER_BYTES + sum(part.message_bytes for part in parts)
+
+
+def reply_parts(parts: Sequence[Part]) -> list[Part]:
+    """Return the parts as an owner's reply encodes them."""
+    return [part.as_reply() for part in parts]
 
 
 def new_messages(parts: Sequence[Part], count: int) -> torch.Tensor:
@@ -102,6 +110,7 @@ def mean(
     out: Sequence[Sequence[Piece]],
     *,
     summed_ranks: int = 1,
+    rate: float = 1.0,
 ) -> None:
     """Decode the messages and write their weighted mean to `out`.
 
@@ -111,8 +120,9 @@ def mean(
         received: [ranks, bytes] uint8, in rank order.
         out: The output pieces of each part, which total [shard] fp32. Overwritten.
         summed_ranks: Number of ranks already summed in each message. N includes all of them.
+        rate: A further factor on the mean.
     """
-    scale = 1.0 / (summed_ranks * len(factors))
+    scale = rate / (summed_ranks * len(factors))
     host_codes = dict(_split_by_part(parts, received))
     codes = dict(_split_by_part(parts, _upload(parts, received)))
     pieces = dict(zip(parts, out, strict=True))
@@ -132,12 +142,19 @@ def mean(
                     decode_batch([decoding(part, piece)])
 
 
-def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *, summed_ranks: int = 1) -> list[float]:
+def reduce(
+    parts: Sequence[Part],
+    received: torch.Tensor,
+    reply: torch.Tensor,
+    *,
+    summed_ranks: int = 1,
+    scale_mean: MeanScale | None = None,
+) -> list[float]:
     """Average the messages for this rank's shard, and re-encode the mean with the owner's residual.
 
     Args:
         received: [ranks, bytes] uint8, in rank order.
-        reply: [bytes] uint8, overwritten.
+        reply: [bytes] uint8, with the size of a message of `reply_parts`. Overwritten.
         summed_ranks: Number of ranks already summed in each message.
 
     Returns:
@@ -145,10 +162,13 @@ def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *
     """
     finite, factors = read_headers(received)
     sums = [part.workspace.new_scratch(part.shard) for part in parts]
-    mean(parts, received, factors, [[Piece(0, total)] for total in sums], summed_ranks=summed_ranks)
+    rate = 1.0
+    if scale_mean is not None:
+        rate = scale_mean([factor / (summed_ranks * len(factors)) for factor in factors] * summed_ranks)
+    mean(parts, received, factors, [[Piece(0, total)] for total in sums], summed_ranks=summed_ranks, rate=rate)
     skipped = float(0.0 in factors)
     with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=skipped) as (packed, non_finite):
-        for (part, code), total in zip(_split_by_part(parts, packed), sums, strict=True):
+        for (part, code), total in zip(_split_by_part(reply_parts(parts), packed), sums, strict=True):
             part.encode_reply(total, code[0], non_finite)
     return factors
 
@@ -162,6 +182,7 @@ def decode(parts: Sequence[Part], replies: torch.Tensor) -> bool:
     Returns:
         Whether every owner found all values finite.
     """
+    parts = reply_parts(parts)
     with _damage_check(parts) as damaged:
         for part, code in _split_by_part(parts, _upload(parts, replies)):
             part.decode(code.contiguous().view(-1), damaged[part])

@@ -134,10 +134,18 @@ class Part:
         message_bytes: The encoded size of one shard.
         workspace: Where the codec runs. By default, it is the residuals' device. If the workspace offloads, the
             residuals and any pieces of the values are on the host, and the codec takes one window at a time.
+        reply_codec: The codec with which an owner encodes the mean, or None to use the same one.
     """
 
     def __init__(
-        self, codec: Codec, layout: Layout, values: Values, residuals: Residuals, workspace: Workspace | None = None
+        self,
+        codec: Codec,
+        layout: Layout,
+        values: Values,
+        residuals: Residuals,
+        workspace: Workspace | None = None,
+        *,
+        reply_codec: Codec | None = None,
     ) -> None:
         assert layout.granule % codec.granule == 0
         self.codec = codec
@@ -148,6 +156,17 @@ class Part:
         self.workspace = workspace or Workspace(residuals.own.device)
         self.device = self.workspace.device
         self.message_bytes = codec.message_bytes(layout.shard)
+        self.reply_codec = reply_codec
+
+    def with_reply(self, codec: Codec | None) -> Part:
+        """Return the same elements, whose mean an owner encodes with `codec`."""
+        return Part(self.codec, self.layout, self.values, self.residuals, self.workspace, reply_codec=codec)
+
+    def as_reply(self) -> Part:
+        """Return the same elements, with the codec of an owner's reply."""
+        if self.reply_codec is None:
+            return self
+        return Part(self.reply_codec, self.layout, self.values, self.residuals, self.workspace)
 
     def windows(self, elements: int) -> list[slice]:
         """Divide a length into ranges that the codec takes one after the other."""

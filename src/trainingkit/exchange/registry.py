@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from trainingkit.cluster.islands import Islands
     from trainingkit.device import Event
     from trainingkit.exchange.communicator import Communicator
+    from trainingkit.exchange.messages import MeanScale
     from trainingkit.exchange.parts import Part
     from trainingkit.exchange.timing import StageClock
 
@@ -54,6 +55,8 @@ class Round:
         finite: After the last stage, whether all ranks that counted in the mean had finite values. Equal on all ranks.
         counted: After the last stage, whether this rank counted in the mean. It is False if this rank's weight was zero
             and another rank's was not.
+        scale_mean: If it is set before the first stage, an owner scales the mean of its shard. Only the owner needs to
+            know the factor, so all ranks and a replay still get the same bits. An exchange without owners ignores it.
     """
 
     @staticmethod
@@ -83,6 +86,7 @@ class Round:
         self.parts = parts
         self.finite = True
         self.counted = True
+        self.scale_mean: MeanScale | None = None
         self._communicators = communicators
         self._weight = weight
         self._clock = clock

@@ -217,7 +217,7 @@ class _CompressionBuilder:
     contract: LoopContract
     replica: Replica
     _codecs: dict[str, Codec] = field(default_factory=dict)
-    _compiled: set[tuple[str, bool]] = field(default_factory=set)
+    _compiled: set[tuple[str, bool, float]] = field(default_factory=set)
 
     @property
     def always_hides(self) -> bool:
@@ -323,13 +323,15 @@ class _CompressionBuilder:
 
     def _compile(self, level: Level) -> None:
         """Compile the kernels that a level needs, unless that was done before. All ranks must call this."""
-        if level.codec == PLAIN or (level.codec, level.normalise) in self._compiled:
+        if level.codec == PLAIN or (level.codec, level.normalise, level.reply) in self._compiled:
             return
-        self._compiled.add((level.codec, level.normalise))
+        self._compiled.add((level.codec, level.normalise, level.reply))
         levels = [level, Level(START_CODEC)] if level.normalise and self.setting.is_auto else [level]  # its warm-up
         codecs = [self._codecs[name] for name in self._codec_names(levels)]
         if level.keep and level.density < 1.0:
             codecs.append(Codec(FINAL_CODEC))
+        if level.reply:
+            codecs.append(Codec(level.reply_codec))
         if trainable_by_name(self.ddp).keys() - compressed_names(
             self.ddp, with_embeddings=bool(self.options.embeddings)
         ):

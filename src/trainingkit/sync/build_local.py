@@ -22,7 +22,7 @@ from trainingkit.exchange.queue import STAGES, OrderedQueue
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every import AUTO_EXCHANGE, EverySpec, Stream, parse_every
+from trainingkit.sync.every import AUTO_EXCHANGE, EverySpec, Stream, parse_every, reply_codec
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.host_replica import HostReplica
@@ -136,7 +136,10 @@ def _build_transport(
 ) -> RoundTransport:
     matrices = Codec(spec.codec or DENSE_CODEC)
     exempt = Codec(exempt_codec(spec))
-    compile_on_one_rank((matrices, exempt), group, tuner=options.tuner, device=codec_device(model, options.residuals))
+    codecs = [matrices, exempt]
+    if reply := reply_codec(spec.every, spec.codec):
+        codecs.append(Codec(reply))
+    compile_on_one_rank(codecs, group, tuner=options.tuner, device=codec_device(model, options.residuals))
     exchange, communicators, network, host = _connect_ranks(spec.every.exchange, model, group, options, replica)
     queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)

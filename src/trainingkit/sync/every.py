@@ -17,9 +17,9 @@ from typing import Literal, NoReturn, Self, TypeVar
 from pydantic import Field, model_validator
 
 from trainingkit.codec import Spec, parse
-from trainingkit.codec.selections import SELECTIONS
+from trainingkit.codec.selections import SELECTIONS, TopK
 from trainingkit.codec.size import is_low_rank
-from trainingkit.codec.spec import bind_arguments, split_part
+from trainingkit.codec.spec import bind_arguments, format_part, split_part
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.registry import Registry
@@ -126,12 +126,18 @@ class StreamArguments(Section):
         correct_lr: Raise the learning rate of Adam and Muon for the rank's smaller batch (`local_steps.lr_correction`).
         tau: Steps between sending a fragment and applying its mean. The ranks may be this many steps apart.
         keep: The fraction of the progress that the codec did not send which stays in the rank's weights.
+        reply: The density of an owner's reply, if it differs from that of the top-k codec. Two ranks add their
+            messages exactly, and need no reply.
+        scale_mean: Above four replicas, multiply the mean by what the limit on `correct_lr` withholds
+            (`local_steps.lr_correction.outer_rate`).
     """
 
     steps: int = Field(ge=1, le=1024)
     correct_lr: bool = True
     tau: int = Field(default=1, ge=1)
     keep: float = Field(default=0.0, ge=0, le=1)
+    reply: float | None = Field(default=None, gt=0, le=1)
+    scale_mean: bool = False
 
 
 class Stream(Every):
@@ -144,6 +150,8 @@ class Stream(Every):
     tau: int = 1
     correct_lr: bool = True
     keep: float = 0.0
+    reply: float | None = None
+    scale_mean: bool = False
 
     @property
     def kept_fraction(self) -> float:
@@ -282,6 +290,7 @@ def parse_every(text: str | EverySpec, *, field: str = "codec") -> EverySpec:
             expected=f"all or topk after {name}(...)",
             next_step=f"Remove {name}(...), or use a codec such as '{name}(8)|all|int2'.",
         )
+    reply_codec(every, codec, field=field)  # refuses a density that the codec cannot have
     return EverySpec(every, codec)
 
 
@@ -295,7 +304,38 @@ def _parse_stream(text: str, field: str) -> Stream:
             expected=f"at most {given.steps}, the period",
             next_step="Lower tau, or raise the period.",
         )
+    if given.scale_mean and not given.correct_lr:
+        raise ConfigError(
+            "scale_mean continues the learning-rate correction, which is turned off.",
+            field=f"{field}.{STREAM}.scale_mean",
+            found="true, with correct_lr=false",
+            next_step="Remove one of the two settings.",
+        )
     return Stream(fragments=given.steps, embeddings=True, **given.model_dump())
+
+
+def reply_codec(every: Every, codec: Spec | None, *, field: str = "codec") -> Spec | None:
+    """Return the codec of an owner's reply, or None if the settings name no density for it.
+
+    >>> spec = parse_every("stream(4, reply=1)|topk(0.03125)|int2")
+    >>> str(reply_codec(spec.every, spec.codec))
+    'all|int2(block=64)'
+
+    Raises:
+        ConfigError: If they name one for a codec without top-k selection.
+    """
+    if not isinstance(every, Stream) or every.reply is None:
+        return None
+    if codec is None or not isinstance(codec.selection, TopK):
+        raise ConfigError(
+            "Only a top-k codec can have a reply with another density.",
+            field=f"{field}.{STREAM}.reply",
+            found=f"{every.reply}, with {str(codec or DENSE)!r}",
+            expected="for example 'stream(4, reply=0.125)|topk(0.03125)|int2'",
+            next_step="Remove reply, or name such a codec.",
+        )
+    selection = "all" if every.reply == 1 else f"topk(density={every.reply}, chunk={codec.selection.chunk})"
+    return parse(f"{selection}|{format_part(codec.names[1], codec.quantiser)}", field=f"{field}.{STREAM}.reply")
 
 
 def is_sparse_stream(every: Every, codec: Spec | None) -> bool:

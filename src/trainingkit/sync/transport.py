@@ -200,6 +200,11 @@ class RoundTransport:
         return self.exchange, str(self.matrices.spec), str(self.exempt.spec)
 
     @property
+    def has_replies(self) -> bool:
+        """Whether owners encode the mean again, instead of every rank adding all messages itself."""
+        return EXCHANGES.get(self.exchange).role(self.communicators).trips > 1
+
+    @property
     def owner(self) -> int:
         """The index of the shard whose mean this rank re-encodes."""
         return EXCHANGES.get(self.exchange).role(self.communicators).owned or 0

@@ -31,7 +31,14 @@ from trainingkit.cluster.islands import Islands
 from trainingkit.device import Event, is_gpu
 from trainingkit.exchange.communicator import Communicator, PendingWork
 from trainingkit.exchange.fabric import collecting_requests
-from trainingkit.exchange.messages import HEADER_BYTES, mean_factors, new_messages, read_header, write_header
+from trainingkit.exchange.messages import (
+    HEADER_BYTES,
+    mean_factors,
+    new_messages,
+    read_header,
+    reply_parts,
+    write_header,
+)
 from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values, device_of
 from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Grouping, Replayable, Role, Round, pick_exchange
 
@@ -152,6 +159,7 @@ class HierarchicalRound(Round):
             for part, cross_part, inherited in zip(self.parts, self._cross_island_parts, self._inherited, strict=True):
                 inherited.settle(counted=factors[self._communicators[0].rank] != 0)
                 _view_range(cross_part.residuals, part.residuals, _span(part, self._communicators[0]))
+        self._cross_island.scale_mean = self.scale_mean
         with self._bind_shard(shard):
             self._cross_island.stages[0]()  # this waits for the stream, so `received` can be freed afterwards
 
@@ -179,7 +187,8 @@ class HierarchicalRound(Round):
         self.counted = self._cross_island.counted
         assert isinstance(self._cross_island, Replayable)
         island, own = self._communicators[-1], self._cross_island.result_messages
-        self._received = new_messages(self._cross_island_parts, island.world_size * len(own)).view(-1, *own.shape)
+        parts = reply_parts(self._cross_island_parts)
+        self._received = new_messages(parts, island.world_size * len(own)).view(-1, *own.shape)
         self._pending = PendingWork(island.all_gather(self._received.flatten(1), own.view(-1)))
 
     def _decode_messages(self) -> None:
@@ -288,7 +297,7 @@ def _cross_island_part(part: Part, communicators: Sequence[Communicator]) -> Par
     own = Layout(shards * layout.shard, shards, layout.granule, layout.owners_reply)
     residuals = Residuals(part.residuals.own, part.residuals.own_next, None, None)
     _view_range(residuals, part.residuals, _span(part, communicators[0]))
-    return Part(part.codec, own, Values(), residuals, part.workspace)
+    return Part(part.codec, own, Values(), residuals, part.workspace, reply_codec=part.reply_codec)
 
 
 def _view_range(view: Residuals, whole: Residuals, span: slice) -> None:

@@ -7,6 +7,8 @@
 If all N ranks own a shard, each sends 2 (N-1)/N times the bucket's message size. Among invited hosts, only K ranks may
 own one (`core.exchange_plan`). The others then send and receive one message, and a single owner is a summing hub.
 
+The sum of N sparse messages has up to N times their values, so a part may name a denser codec for the reply.
+
 The sequence of all-to-all, fp32 sum and all-gather, with residuals on both sides, follows the compressed all-reduce of
 1-bit Adam (Tang et al., ICML 2021).
 """
@@ -49,7 +51,7 @@ class ShardedRound(Round):
         self._is_collective = len(self._owners) == first.world_size
         self._has_weight = True
         self._received: torch.Tensor | None = None
-        self._replies = messages.new_messages(self.parts, 0)
+        self._replies = self._new_replies(0)
         self._sending: PendingWork | None = None
         self._replying: PendingWork | None = None
 
@@ -62,7 +64,7 @@ class ShardedRound(Round):
 
     def release(self) -> None:
         """Free the received messages."""
-        self._replies = messages.new_messages(self.parts, 0)
+        self._replies = self._new_replies(0)
 
     @property
     def result_messages(self) -> torch.Tensor:
@@ -73,6 +75,9 @@ class ShardedRound(Round):
         """Decode result messages into the parts' values."""
         self.finite = messages.decode(self.parts, rows)
         self.counted = self._has_weight or not messages.read_header(rows[0])[1]
+
+    def _new_replies(self, count: int) -> torch.Tensor:
+        return messages.new_messages(messages.reply_parts(self.parts), count)
 
     def _encode(self) -> torch.Tensor:
         with self._clock.stage("encode"):
@@ -93,7 +98,8 @@ class ShardedRound(Round):
 
     def _send_to_owners(self) -> None:
         """Send this rank's shards, and ask for the replies at once, so that the meter times the whole round trip."""
-        sent, self._replies = self._encode(), messages.new_messages(self.parts, len(self._owners))
+        sent = self._encode()
+        self._replies = self._new_replies(len(self._owners))
         self._sending = PendingWork(self._communicators[0].send_and_receive(self._by_owner(sent), ()))
         incoming = self._by_owner(self._replies)
         self._replying = PendingWork(self._communicators[1].send_and_receive((), incoming, timed_bytes=sent.numel()))
@@ -107,9 +113,11 @@ class ShardedRound(Round):
         assert self._received is not None
         self._wait_until_sent()
         with self._clock.stage("encode"):
-            self._replies = replies = messages.new_messages(self.parts, len(self._owners))
+            self._replies = replies = self._new_replies(len(self._owners))
             reply = replies[self._owned]
-            messages.reduce(self.parts, self._received, reply, summed_ranks=self._summed_ranks)
+            messages.reduce(
+                self.parts, self._received, reply, summed_ranks=self._summed_ranks, scale_mean=self.scale_mean
+            )
             self._received = None
         communicator = self._communicators[1]
         if self._is_collective:

@@ -9,7 +9,7 @@ torch, so that planning can use it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -27,6 +27,7 @@ from trainingkit.sync.every import (
     Stream,
     is_sparse_stream,
     parse_every,
+    reply_codec,
     split_hidden,
 )
 
@@ -39,6 +40,13 @@ MAX_EVERY = 32
 """The default limit on local steps."""
 MIN_ACCURATE_RANK = 48
 """The lowest rank that kept 99% of the loss improvement in docs/benchmarks/quality.md."""
+
+STREAM_FIELDS = ("streams", "keep", "reply", "scale_mean")
+"""The fields of a `Level` that describe streaming, in the order of a stored row."""
+MIN_REPLICAS_FOR_REPLIES = 3
+MIN_REPLICAS_FOR_SCALING = 5
+REPLY_DENSITIES = (1.0, 0.125)
+"""The densities that "auto" considers for a reply. Their codecs are also those of other levels."""
 
 LEVEL_KEY = "rung"
 """The key for a compression level in stored files and states."""
@@ -63,6 +71,8 @@ class Level:
         accumulate, lookahead: The settings of a hidden exchange (`sync.every.Hidden`).
         streams: Send one `every`-th of the weights in each step, instead of all of them once per period.
         keep: The fraction of unsent progress that streaming leaves in a rank's weights.
+        reply: The density of the owners' replies, or 0 if they use `codec`.
+        scale_mean: See `sync.every.StreamArguments`.
     """
 
     codec: str
@@ -74,15 +84,17 @@ class Level:
     lookahead: Lookahead = "trial"
     streams: bool = False
     keep: float = 0.0
+    reply: float = 0.0
+    scale_mean: bool = False
 
     @staticmethod
     def from_local_steps(spec: EverySpec) -> Level:
         """Return the level of an `every` or `stream` codec."""
         every = spec.every
-        streams = isinstance(every, Stream)
-        return Level(
-            str(spec.codec or PLAIN), every=every.steps, tau=every.lag, streams=streams, keep=every.kept_fraction
-        )
+        level = Level(str(spec.codec or PLAIN), every=every.steps, tau=every.lag)
+        if not isinstance(every, Stream):
+            return level
+        return replace(level, streams=True, keep=every.keep, reply=every.reply or 0.0, scale_mean=every.scale_mean)
 
     @staticmethod
     def from_codec(text: str, *, normalise: bool = False) -> Level:
@@ -95,7 +107,9 @@ class Level:
         if self.streams:
             delay = f", tau={self.tau}" if self.tau > 1 else ""
             keep = f", keep={self.keep}" if self.keep else ""
-            return f"stream({self.every}{delay}{keep})|{self.codec}"
+            reply = f", reply={self.reply}" if self.reply else ""
+            scale = ", scale_mean=true" if self.scale_mean else ""
+            return f"stream({self.every}{delay}{keep}{reply}{scale})|{self.codec}"
         if self.local_steps:
             delay = f", tau={self.tau}" if self.tau else ""
             return f"every({self.every}{delay})|{self.codec}"
@@ -149,6 +163,29 @@ class Level:
     def bits_per_step(self) -> float:
         """The bits that a rank encodes per value and step."""
         return 32.0 / self.ratio / self.period
+
+    @cached_property
+    def reply_codec(self) -> str:
+        """The codec string of the owners' replies."""
+        if not self.reply:
+            return self.codec
+        spec = parse_every(str(self))
+        return str(reply_codec(spec.every, spec.codec))
+
+    @cached_property
+    def reply_size(self) -> float:
+        """The size of a reply, as a multiple of an upload."""
+        return self.ratio / Level(self.reply_codec).ratio if self.reply else 1.0
+
+    @property
+    def base(self) -> Level:
+        """The level of two replicas that uploads the same messages."""
+        return replace(self, reply=0.0, scale_mean=False) if self.reply or self.scale_mean else self
+
+    @property
+    def stream_settings(self) -> dict[str, Any]:
+        """The fields of streaming that differ from their defaults, for JSON records."""
+        return {name: getattr(self, name) for name in STREAM_FIELDS if getattr(self, name)}
 
     @property
     def final_bytes_per_value(self) -> float:
@@ -309,9 +346,27 @@ def all_levels(
     return tuple(level for level in (*LEVELS, *local_steps) if level.every <= (max_every or MAX_EVERY))
 
 
+def adapt_levels(levels: Iterable[Level], replicas: int) -> tuple[Level, ...]:
+    """Return the forms that the levels of "auto" take with this many replicas, least lossy first.
+
+    Three replicas may reply more densely than they upload, and five also scale the mean.
+    """
+    adapted: list[Level] = []
+    for level in dict.fromkeys(each.base for each in levels):
+        if not level.keep or replicas < MIN_REPLICAS_FOR_REPLIES:
+            adapted.append(level)
+            continue
+        scaled = replace(level, scale_mean=replicas >= MIN_REPLICAS_FOR_SCALING)
+        adapted += [replace(scaled, reply=density) for density in REPLY_DENSITIES if density > level.density]
+        adapted.append(scaled)
+    return tuple(adapted)
+
+
 def stored_levels(max_every: int | None = None) -> tuple[Level, ...]:
     """Return the levels with a period of at most `max_every` that a state of version 2 or later may name."""
-    levels = (*all_levels(is_lockstep=True), *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS, *RETIRED_LEVELS)
+    offered = all_levels(is_lockstep=True)
+    adapted = (*adapt_levels(offered, MIN_REPLICAS_FOR_REPLIES), *adapt_levels(offered, MIN_REPLICAS_FOR_SCALING))
+    levels = dict.fromkeys((*offered, *adapted, *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS, *RETIRED_LEVELS))
     return tuple(level for level in levels if level.every <= (max_every or MAX_EVERY))
 
 
@@ -389,8 +444,7 @@ def write_change(path: Path, change: LevelChange) -> None:
     """Append a level change to the decision log."""
     level = change.level
     local_steps = {"every": level.every, "tau": level.tau} if level.local_steps else {}
-    local_steps |= {"streams": True} if level.streams else {}
-    local_steps |= {"keep": level.keep} if level.keep else {}
+    local_steps |= level.stream_settings
     flags = {name: True for name in ("embeddings", "slow_link") if getattr(change, name)}
     hidden = {"hidden": True, **level.prefix.model_dump(exclude_defaults=True)} if level.hidden else {}
     value = {"codec": level.codec, "normalise": level.normalise, **local_steps, **hidden, **flags}
@@ -442,7 +496,8 @@ def _parse_change(row: dict[str, Any], path: Path) -> LevelChange:
         level = Level(str(value["codec"]), bool(value["normalise"]), every, tau, hidden=bool(value.get("hidden")))
         prefix = Hidden(**{key: value[key] for key in Hidden.model_fields if key in value})
         level = replace(level, accumulate=prefix.steps, lookahead=prefix.lookahead, streams=bool(value.get("streams")))
-        level = replace(level, keep=float(value.get("keep", 0.0)))
+        level = replace(level, keep=float(value.get("keep", 0.0)), reply=float(value.get("reply", 0.0)))
+        level = replace(level, scale_mean=bool(value.get("scale_mean")))
         embeddings, slow_link = bool(value.get("embeddings")), bool(value.get("slow_link"))
         return LevelChange(int(row["step"]), level, str(row.get("reason", "")), embeddings, slow_link)
     except (KeyError, TypeError, ValueError) as error:
@@ -485,7 +540,8 @@ class LevelSchedule:
             [step, level.codec, level.normalise, level.every, level.tau, level.hidden]
             + ([level.accumulate, level.lookahead] if level.prefix != Hidden() or level.streams else [])
             + ([True] if level.streams else [])
-            + ([level.keep] if level.keep else [])
+            + ([level.keep] if level.keep or level != level.base else [])
+            + ([level.reply, level.scale_mean] if level != level.base else [])
             for step, level in self._changes[begin:]
         ]
 
@@ -507,10 +563,8 @@ def _parse_level(row: Sequence[Any]) -> Level:
     """Parse a row from `LevelSchedule.state`. Older rows lack the fields for local steps and overlapped exchange."""
     every, tau = row[3:5] or (1, 0)
     accumulate, lookahead = row[6:8] or (1, "trial")
-    (streams,) = row[8:9] or (False,)
-    (keep,) = row[9:10] or (0.0,)
     level = Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), accumulate, lookahead)
-    return replace(level, streams=streams, keep=keep)
+    return replace(level, **dict(zip(STREAM_FIELDS, row[8:], strict=False)))
 
 
 def is_watched(level: Level) -> bool:

@@ -27,12 +27,12 @@ import torch
 from trainingkit.codec import Codec
 from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.device import Workspace, is_gpu, to_device
-from trainingkit.exchange.messages import total_bytes
+from trainingkit.exchange.messages import MeanScale, reply_parts, total_bytes
 from trainingkit.exchange.parts import HOST, Part
 from trainingkit.exchange.queue import first_stage
 from trainingkit.exchange.registry import EXCHANGES, Replayable, Round
 from trainingkit.kernels import new_flag
-from trainingkit.sync.every import FINAL_CODEC, SINGLE_STEP_CODEC, Every, Stream, is_sparse_stream
+from trainingkit.sync.every import FINAL_CODEC, SINGLE_STEP_CODEC, Every, Stream, is_sparse_stream, reply_codec
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
 from trainingkit.sync.local_steps.slices import (
@@ -171,18 +171,22 @@ class ModelBucket:
         if self.delta is not None:
             self.delta.zero_()
 
-    def launch(self, *, is_final: bool = False, is_single_step: bool = False) -> None:
+    def launch(
+        self, *, is_final: bool = False, is_single_step: bool = False, scale_mean: MeanScale | None = None
+    ) -> None:
         """Start averaging the update in the background.
 
         Args:
             is_final: Whether the rank keeps no progress afterwards. Such a round drops a sparse codec's residuals.
             is_single_step: Whether this final round follows another one, whose rounding errors it then sends too.
+            scale_mean: See `Round`.
         """
         if self._wire is None:
             return
         self._round = self._usual_round
         if is_final:
             self._round = self._single_step_round if is_single_step else self._final_round
+        self._round.scale_mean = scale_mean
         self._kept_fraction = 0.0 if is_final else self._every.kept_fraction
         if self._wire.exchange == HIERARCHICAL:  # Its residuals are those of a whole island's sum.
             self._kept_fraction /= self._wire.communicators[0].world_size
@@ -521,7 +525,7 @@ class ModelBucket:
 
     def _find_round(self, message_bytes: int) -> Round:
         for round_ in (self._usual_round, self._final_round):
-            if total_bytes(round_.parts) == message_bytes:
+            if total_bytes(reply_parts(round_.parts)) == message_bytes:
                 return round_
         return self._single_step_round
 
@@ -549,6 +553,8 @@ class ModelBucket:
         compressed = set(self.slices) if isinstance(self._every, Stream) else wire.compressed
         segments = split_bucket(list(self.slices), self.sizes, compressed)
         final_codec = Codec(FINAL_CODEC) if is_sparse_stream(self._every, wire.matrices.spec) else None
+        reply_spec = reply_codec(self._every, wire.matrices.spec) if wire.has_replies else None
+        reply = Codec(reply_spec) if reply_spec else None
         coded: list[Part] = []
         for codec, members in zip((wire.matrices, wire.exempt), segments, strict=True):
             if any(each.elements for each in members):
@@ -556,14 +562,14 @@ class ModelBucket:
                 part = BucketPart(
                     members,
                     owners=role.shards,
-                    granule=math.lcm(codec.granule, (final_codec or codec).granule),
+                    granule=math.lcm(*(each.granule for each in (codec, final_codec, reply) if each)),
                     owners_reply=owners_reply,
                     device=wire.device,
                     offload=wire.offload,
                     window_elements=wire.workspace.window_elements,
                 )
                 self.parts.append(part)
-                coded.append(part.with_codec(codec))
+                coded.append(part.with_codec(codec).with_reply(reply))
         return kind(coded, wire.communicators, self._weight, wire.clock)
 
     def _build_dense_round(self, codec: str) -> Round:
@@ -573,8 +579,12 @@ class ModelBucket:
         if not is_sparse_stream(self._every, wire.matrices.spec):
             return self._usual_round
         dense = [part.with_codec(Codec(codec)) for part in self.parts]
-        if total_bytes(dense) <= total_bytes(self._usual_round.parts):
-            return self._usual_round
+        usual = self._usual_round.parts
+        if total_bytes(dense) <= total_bytes(reply_parts(usual)):
+            if total_bytes(dense) <= total_bytes(usual):
+                return self._usual_round
+            # A replay tells rounds apart by the size of their replies, so equal sizes must mean equal codecs.
+            dense = [part.with_reply(other.reply_codec) for part, other in zip(dense, usual, strict=True)]
         return EXCHANGES.get(wire.exchange)(dense, wire.communicators, self._weight, wire.clock)
 
 

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.core.errors import ConfigError
+from trainingkit.exchange.messages import MeanScale
 from trainingkit.models.parameters import is_tied, replicated_axes
 from trainingkit.sync.every import Every, Stream
 from trainingkit.sync.footprint import recomputes_rounds
@@ -134,7 +135,14 @@ class Fragment:
         if self._every.kept_fraction:
             self.count(self.weight)
 
-    def launch(self, meter: PullMeter, *, is_final: bool = False, is_single_step: bool = False) -> bool:
+    def launch(
+        self,
+        meter: PullMeter,
+        *,
+        is_final: bool = False,
+        is_single_step: bool = False,
+        scale_mean: MeanScale | None = None,
+    ) -> bool:
         """Start a sync round. See `ModelBucket.launch` for the options.
 
         Returns:
@@ -155,7 +163,7 @@ class Fragment:
         self._received = False
         self.loaded = False
         for bucket in self.buckets:
-            bucket.launch(is_final=is_final, is_single_step=is_single_step)
+            bucket.launch(is_final=is_final, is_single_step=is_single_step, scale_mean=scale_mean)
         meter.evaluate()
         return finite
 

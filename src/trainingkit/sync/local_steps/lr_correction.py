@@ -6,13 +6,18 @@ by 1 / sqrt(s) restores that. This is the square-root scaling rule (Malladi et a
 normalizes its update too. SGD does not, and needs no correction.
 
 The rate is raised only inside `optimizer.step()`, so schedulers, logs and checkpoints see the script's own values.
+
+The factor is limited, so more than four replicas still fall short. With `scale_mean`, the outer step makes up for that
+(`outer_rate`). The best outer rate also grows with the replicas in Charles et al., 2025, arXiv:2503.09799.
 """
 
 from __future__ import annotations
 
+import math
 import re
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, ClassVar
 
 import torch.distributed as dist
@@ -21,6 +26,8 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from trainingkit.cluster.groups import new_group
+from trainingkit.core.plainsum import plain_sum
+from trainingkit.exchange.messages import MeanScale
 from trainingkit.sync.control import ControlSum
 from trainingkit.sync.every import EverySpec, Stream
 from trainingkit.sync.hooks import before_update_hook, call_uncompiled
@@ -28,11 +35,15 @@ from trainingkit.sync.replica import SINGLE_RANK, Replica
 
 MAX_FACTOR = 2.0
 """The limit on the correction. It also multiplies the noise, which drives the replicas apart between sync rounds."""
+MAX_CORRECTED_REPLICAS = 4
+"""Up to this many equal replicas, the correction stays within `MAX_FACTOR`."""
 MAX_RELATIVE_LR = 0.2
 """Adam moves a weight by about its rate. The correction never lifts that above this fraction of the weights' RMS."""
 SHARE_DECAY = 0.9
 """Shares are averaged over about ten steps, because the number of tokens varies from batch to batch."""
 REPORTED_CHANGE = 0.15
+PEAK_RATES = ("lr", "initial_lr", "max_lr")
+"""The keys of a parameter group that show how high its rate goes. PyTorch's schedulers add the last two."""
 SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
 DECOUPLED_DECAY = re.compile("adamw|lion|muon", re.IGNORECASE)
 """Matches the classes of optimizers that multiply their weight decay by the learning rate."""
@@ -47,6 +58,20 @@ def correction_factor(share: float) -> float:
     (1.41, 2.0)
     """
     return max(share, MAX_FACTOR**-2) ** -0.5
+
+
+def outer_rate(shares: Sequence[float], limit: float = math.inf) -> float:
+    """Return the factor on the mean of replicas with these shares of the batch that restores DDP's progress.
+
+    For N equal replicas, it is sqrt(N) / 2. Replicas with small shares count little.
+
+    >>> outer_rate([1 / 16] * 16), outer_rate([1.0] + [0.0] * 15), outer_rate([1 / 16] * 16, limit=1.5)
+    (2.0, 1.0, 1.5)
+    """
+    if len(shares) <= MAX_CORRECTED_REPLICAS:
+        return 1.0
+    progress = plain_sum(share * min(1.0, MAX_FACTOR * math.sqrt(share)) for share in shares)
+    return max(1.0, min(limit, 1.0 / progress))
 
 
 class LrCorrection:
@@ -88,6 +113,8 @@ class LrCorrection:
         self._share = self._equal_share
         self._next_share = self._share
         self._reported_factor = 0.0
+        self._peak_lr = 0.0
+        self._corrects_all_groups = False
         self._own_settings: list[tuple[Group, Group]] = []
         self._pre_hooks: list[RemovableHandle] = []
         self._post_hooks: dict[Optimizer, RemovableHandle] = {}
@@ -110,11 +137,17 @@ class LrCorrection:
             for optimizer in self._optimizers
         }
 
-    def begin_step(self) -> None:
-        """Renew the hooks. A split replica also measures its weights, because its ranks must use the same factor."""
+    def begin_step(self, *, scales_mean: bool = False) -> None:
+        """Renew the hooks. A split replica also measures its weights, because its ranks must use the same factor.
+
+        Args:
+            scales_mean: Whether `find_mean_scale` follows the step.
+        """
         self.install()
         if self._replica.is_split:
             self._split_rms = self._replica.weight_rms(_list_trained(self._optimizers))
+            if scales_mean:
+                self._observe_rates()
 
     def remove(self) -> None:
         """Remove the hooks."""
@@ -165,6 +198,21 @@ class LrCorrection:
                 f"{factor:.2f} times the learning rate. Schedules and logs keep their values."
             )
 
+    def find_mean_scale(self) -> MeanScale | None:
+        """Return the `outer_rate` for the round that starts now, or None if an optimizer needs no correction.
+
+        Together with the correction, it obeys `MAX_RELATIVE_LR` at the highest rate so far. Comparing with the current
+        rate would let the factor grow while the schedule decays, which undoes the decay.
+        """
+        if not self._replica.is_split:  # A split replica has done this in `begin_step`.
+            self._observe_rates()
+        if not self._corrects_all_groups:
+            return None
+        if not self._peak_lr:
+            return outer_rate
+        max_lr = MAX_RELATIVE_LR * min(map(self._weight_rms, self._optimizers))
+        return partial(outer_rate, limit=max_lr / (MAX_FACTOR * self._peak_lr))
+
     def rescale_second_moments(self) -> None:
         """Shrink Adam's merged second moments after the ranks have pulled apart, equally on all ranks.
 
@@ -181,14 +229,33 @@ class LrCorrection:
     def state_dict(self) -> dict[str, Any]:
         """Wait for the sum in flight, and return this rank's measurements."""
         self._receive_share()
-        return {"ranks": self._ranks, "weight": self._recent_weight, "shares": [self._share, self._next_share]}
+        state = {"ranks": self._ranks, "weight": self._recent_weight, "shares": [self._share, self._next_share]}
+        if self._peak_lr:
+            state["peak_lr"] = self._peak_lr
+        return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restore the measurements, unless there are none or the number of ranks has changed."""
         self._receive_share()
+        self._peak_lr = state_dict.get("peak_lr", 0.0)
         if state_dict.get("ranks") == self._ranks:
             self._recent_weight = state_dict["weight"]
             self._share, self._next_share = state_dict["shares"]
+
+    def _observe_rates(self) -> None:
+        """Record Adam's highest rate so far, and whether all parameter groups need the correction."""
+        rates = [self._peak_lr]
+        has_other_groups = False
+        for optimizer in self._optimizers:
+            groups = _normalizing_groups(optimizer)
+            has_other_groups |= len(groups) < len(optimizer.param_groups)
+            adam_groups = [group for group in groups if not _is_muon(optimizer, group)]
+            rates += [float(group.get(key) or 0.0) for group in adam_groups for key in PEAK_RATES]
+        observed = [max(rates), float(has_other_groups)]
+        if self._replica.is_split:  # Its parts may have different groups, but copies of a parameter must stay equal.
+            observed = self._replica.max(observed)
+        self._peak_lr = observed[0]
+        self._corrects_all_groups = not observed[1]
 
     def _weight_rms(self, optimizer: Optimizer) -> float:
         return self._split_rms if self._replica.is_split else self._replica.weight_rms(_list_trained([optimizer]))
@@ -209,6 +276,11 @@ class LrCorrection:
 def corrects_lr(spec: EverySpec) -> bool:
     """Return whether a codec asks for the correction."""
     return isinstance(spec.every, Stream) and spec.every.correct_lr
+
+
+def scales_mean(spec: EverySpec) -> bool:
+    """Return whether a codec asks for the `outer_rate`."""
+    return isinstance(spec.every, Stream) and spec.every.scale_mean
 
 
 def build_correction(

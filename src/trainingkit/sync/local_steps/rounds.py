@@ -20,13 +20,17 @@ from torch.optim import Optimizer
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import send_tensors, tensor_digest
 from trainingkit.core.errors import PeerLost, StepError
+from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
+from trainingkit.exchange.messages import MeanScale
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.every import EverySpec
 from trainingkit.sync.gradients.bucket_parts import BucketPart
 from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.local_steps.lr_correction import MAX_CORRECTED_REPLICAS, scales_mean
 from trainingkit.sync.local_steps.pull import PullMeter
 from trainingkit.sync.parameters import ignored_parameters
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
@@ -88,15 +92,15 @@ class Rounds:
         for fragment in self.fragments:
             fragment.count(weight)
 
-    def step_done(self, steps: int) -> None:
-        """Apply and start the sync rounds that are due after `steps` counted steps."""
+    def step_done(self, steps: int, scale_mean: MeanScale | None = None) -> None:
+        """Apply and start the sync rounds that are due after `steps` counted steps. See `Round` for `scale_mean`."""
         if not self._is_streaming:
             return
         for fragment in self.fragments:
             if fragment.is_due:
                 self._wait_and_apply(fragment)
             if fragment.starts_after(steps):
-                self._launch_round(fragment)
+                self._launch_round(fragment, scale_mean=scale_mean)
             if fragment.is_due:
                 self._wait_and_apply(fragment)
 
@@ -212,7 +216,7 @@ class Rounds:
                 "The learning rate may be too high."
             )
 
-    def _launch_round(self, fragment: Fragment, *, is_final: bool = False) -> None:
+    def _launch_round(self, fragment: Fragment, *, is_final: bool = False, scale_mean: MeanScale | None = None) -> None:
         if self._module is not None:
             covered = [parameter for other in self.fragments for parameter in other.parameters()]
             for optimizer in self._optimizers:
@@ -221,7 +225,8 @@ class Rounds:
         if self.observer is not None:
             self.observer.before_launch(fragment)
         self.started += 1
-        if not fragment.launch(self.pull, is_final=is_final, is_single_step=not self._is_streaming):
+        is_single_step = not self._is_streaming
+        if not fragment.launch(self.pull, is_final=is_final, is_single_step=is_single_step, scale_mean=scale_mean):
             self._report_reset(fragment, since)
 
     def _wait_and_apply(self, fragment: Fragment) -> None:
@@ -288,6 +293,14 @@ class StepCosts:
         """Add a message to the step's events, and log it for scripts, which do not read events."""
         LOG.warning("%s", text)
         self._events.append(text)
+
+    def report_unused_settings(self, spec: EverySpec, ranks: int) -> None:
+        """Say if the codec asks owners to scale the mean of many ranks, but two islands exchange without owners."""
+        wire = self._wire
+        if wire is None or wire.exchange != HIERARCHICAL or wire.has_replies:
+            return
+        if scales_mean(spec) and ranks > MAX_CORRECTED_REPLICAS:
+            self.report("scale_mean has no effect between two islands. To use it, set sync.islands = 'off'.")
 
     @contextlib.contextmanager
     def time_network_wait(self) -> Iterator[None]:

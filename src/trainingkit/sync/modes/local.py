@@ -36,7 +36,7 @@ from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec, is_sparse_stream
 from trainingkit.sync.local_steps.bucket import sample_crc32
 from trainingkit.sync.local_steps.fragment import Fragment, group_by_holders, named_parameters
-from trainingkit.sync.local_steps.lr_correction import LrCorrection
+from trainingkit.sync.local_steps.lr_correction import LrCorrection, scales_mean
 from trainingkit.sync.local_steps.merge_optimizers import add_residuals, merge_optimizer_states
 from trainingkit.sync.local_steps.rounds import Rounds, StepCosts
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY, check_model, collect_state_views, load_fragments
@@ -91,6 +91,7 @@ class LocalMode(Mode):
         self._wire = wire
         self._costs = StepCosts(wire)
         self.schedule = Rounds(fragments, None if is_bypassed else module, optimizers, self._costs)
+        self._costs.report_unused_settings(spec, ranks)
         self.detached = False
         self.last_stats = SyncStats()
         if not is_bypassed:
@@ -129,7 +130,7 @@ class LocalMode(Mode):
     def begin(self) -> None:
         """Start a step."""
         if self.correction is not None and not self.detached:
-            self.correction.begin_step()
+            self.correction.begin_step(scales_mean=scales_mean(self.spec))
 
     def end_step(self, *, taken: bool, weight: float = 0.0) -> SyncStats:
         """Count a step and run the sync rounds that are due. `weight` counts only if the step was `taken`."""
@@ -145,7 +146,8 @@ class LocalMode(Mode):
         if self.correction is not None:  # Its small message goes ahead of the fragment.
             with self._costs.time_network_wait():
                 self.correction.step_done(weight, self._costs.report, exchanges=self.steps % self.spec.every.lag == 0)
-        self.schedule.step_done(self.steps)
+        scale_mean = self.correction.find_mean_scale() if self.correction and scales_mean(self.spec) else None
+        self.schedule.step_done(self.steps, scale_mean)
         self.last_stats = self._costs.close_step(alone=not taken)
         return self.last_stats
 
