@@ -9,7 +9,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from trainingkit.netlab import LabSpec
     from trainingkit.sync.auto.advice import Advice, LevelForecast
     from trainingkit.sync.auto.forecast import Link
+    from trainingkit.sync.auto.host_advice import NetworkKind
     from trainingkit.sync.auto.levels import Level
     from trainingkit.sync.section import SyncSection
 
@@ -41,6 +42,12 @@ DOWNLOAD_NOTE = (
 )
 RANKING_NOTE = "The best level reaches the same quality soonest. That counts the extra steps, which are estimates."
 FORMAT = 1
+INTERNET_DELAY_S = 0.01
+"""Hosts with at least this one-way delay are assumed to be homes behind NAT."""
+NETWORK_NOTES = {
+    "nat": "only the first host is reachable, so its uplink serves all others (see --network)",
+    "relay": "all traffic passes through a relay on a link of 1 Gbit/s",
+}
 
 
 def advise(
@@ -53,6 +60,7 @@ def advise(
     link: str | None = None,
     delay: str = "0ms",
     ping: str | None = None,
+    network: Literal["direct", "nat", "relay"] | None = None,
     lab: int | None = None,
     params: float | None = None,
     step_alone: Annotated[list[str] | None, Parameter(negative="", consume_multiple=True)] = None,
@@ -70,7 +78,8 @@ def advise(
     ranks, in about half a minute. Start it with torchrun or srun to measure several hosts. Or give the numbers
     yourself: with --params nothing is measured.
 
-    The first line of the output says what several workers gain over one.
+    The first line of the output says what several workers gain over one. It also names a smaller number of hosts, or
+    a relay, if that would be faster.
     It recommends what sync.codec = "auto" would choose: the level that reaches the same quality soonest.
     If that level takes local or hidden steps, it also forecasts "auto+synchronous", which takes neither.
     Embeddings and the output head are compressed too, unless sync.embeddings is false. The last line of the output has
@@ -100,6 +109,9 @@ def advise(
         One-way network delay between two hosts.
     ping
         Round-trip time between two hosts, as `ping` prints it. Replaces --delay.
+    network
+        With --link: whether all hosts reach each other (direct), or only the first host (nat), or only a relay on a
+        link of 1 Gbit/s (relay). Default: nat from a ping of 20 ms, and otherwise direct.
     lab
         Measure on this many simulated hosts, whose links have the bandwidth of --link (see `trainingkit netlab`).
     params
@@ -135,6 +147,7 @@ def advise(
         time_codecs=time_codecs,
         lora=lora,
         ping=ping,
+        network=network,
         step_alone=tuple(step_alone or ()),
     )
     options.check()
@@ -143,7 +156,7 @@ def advise(
     if params is not None:
         from trainingkit.advise.facts import estimate_inputs
 
-        return _report_advice(estimate_inputs(options.stated_workload()), None, json_, steps)
+        return _report_advice(estimate_inputs(options.stated_workload()), None, json_, steps, options.network_kind())
     from trainingkit.config.recipe import load_recipe
 
     settings = [*(set_ or []), *workers_overrides(workers)]  # here --workers takes precedence over --set
@@ -151,7 +164,7 @@ def advise(
     loaded = load_recipe(name, recipe_overrides(name, model=model, data=data, settings=settings))
     loaded.model_section().download()
     inputs = _run_measurements(loaded, options)
-    return 0 if inputs is None else _report_advice(inputs, loaded, json_, steps)
+    return 0 if inputs is None else _report_advice(inputs, loaded, json_, steps, options.network_kind())
 
 
 def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs | None:
@@ -176,7 +189,9 @@ def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs 
     return inputs if place.rank == 0 else None
 
 
-def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Path | None, steps: int | None) -> int:
+def _report_advice(
+    inputs: ForecastInputs, recipe: Recipe | None, json_path: Path | None, steps: int | None, network: NetworkKind
+) -> int:
     from trainingkit.sync.auto.advice import advise as advice_of
     from trainingkit.sync.section import SyncSection
 
@@ -190,10 +205,12 @@ def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Pat
         synchronous=section.setting.synchronous,
         pretraining=None if recipe is None else recipe.describe_pretraining(inputs.situation.ranks),
         steps=steps,
+        network=network,
     )
-    print_advice(advice, inputs.notes, section)
+    notes = inputs.notes | {"network": network}
+    print_advice(advice, notes, section)
     if json_path is not None:
-        write_json_file(json_path, json.dumps(to_table(advice, inputs.notes, section), indent=1) + "\n")
+        write_json_file(json_path, json.dumps(to_table(advice, notes, section), indent=1) + "\n")
         sys.stdout.write(f"Written: {json_path}\n")
     return 0
 
@@ -215,6 +232,7 @@ class AdviseOptions:
     lora: bool = False
     ping: str | None = None
     step_alone: tuple[str, ...] = ()
+    network: NetworkKind | None = None
 
     def check(self) -> None:
         """Raise `ConfigError` if options are missing or conflict."""
@@ -222,6 +240,9 @@ class AdviseOptions:
         self._check_stated_workload()
         self._check_ping()
         self._check_lab()
+        if self.network is not None and (self.link is None or self.lab is not None):
+            found = "--network with a measured network"
+            raise _option_error("network", found, "--link without --lab", "Describe the link, or remove --network.")
         if self.ranks is not None and self.ranks < 2:
             raise _option_error(
                 "ranks", self.ranks, "2 or more", "One rank sends nothing; leave --ranks out, or raise it."
@@ -278,6 +299,13 @@ class AdviseOptions:
                 "link", repr(self.link), "a rate, for example 25mbit", "Name the rate, or leave --link out."
             )
         return link if self.ping is None else replace(link, latency_s=self._delay_s())
+
+    def network_kind(self) -> NetworkKind:
+        """Return how the hosts reach each other. Ranks that measure their link do so directly."""
+        if self.network is not None:
+            return self.network
+        is_stated = self.link is not None and self.lab is None
+        return "nat" if is_stated and self._delay_s() >= INTERNET_DELAY_S else "direct"
 
     def lab_spec(self) -> LabSpec:
         """Return the settings of the requested network lab."""
@@ -482,11 +510,13 @@ def _level_json(level: Level) -> dict[str, Any]:
 def _measurement_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
     situation, window, link = advice.situation, advice.situation.window, advice.situation.link
     parameters = format_count(notes["parameters"])
+    network = NETWORK_NOTES.get(notes.get("network", "")) if situation.ranks > 2 else None
     return [
         f"model   {parameters} parameters in {notes['buckets']} buckets, {situation.ranks} ranks",
         f"step    {format_seconds(situation.none_s)} for a rank's share, without communication; "
         f"gradients are ready over the last {format_seconds(window.hide_s)} of it",
         f"link    {_describe_link(link, notes)}",
+        *([f"network {network}"] if network else []),
         f"rho     {advice.rho:.3g}: sending fp32 gradients takes {advice.rho:.3g} times as long as computing a step",
     ]
 

@@ -55,12 +55,14 @@ class ExchangePlan:
         algorithm: `RING` for DDP's all-reduce, or the registered name of an exchange.
         owners: The ranks that each sum one shard, in the order of the shards. It is empty for `RING` and `GATHER`.
         by_host: Whether each host is one replica, whose first rank sends its compressed message. N then counts hosts.
+        reply_size: The size of the owners' replies, as a multiple of the uploads that they answer.
     """
 
     topology: Topology
     algorithm: str
     owners: tuple[int, ...] = ()
     by_host: bool = False
+    reply_size: float = 1.0
 
     @cached_property
     def senders(self) -> Topology:
@@ -85,8 +87,14 @@ class ExchangePlan:
         if self.algorithm == GATHER:
             return ranks - 1.0
         if self.algorithm == HIERARCHICAL:
-            return 2 * (sum(bool(host.ranks) for host in self.topology.hosts) - 1) / ranks
-        return 1.0 if self.has_few_owners else 2 * (ranks - 1) / ranks
+            return (1 + self._reply_size) * (len(self.topology.training_hosts) - 1) / ranks
+        return 1.0 if self.has_few_owners else (1 + self._reply_size) * (ranks - 1) / ranks
+
+    @property
+    def _reply_size(self) -> float:
+        """The `reply_size` in effect. Two islands gather their messages, which takes as long as an equal reply."""
+        is_gathered = self.algorithm == HIERARCHICAL and len(self.topology.training_hosts) == 2
+        return 1.0 if is_gathered else self.reply_size
 
     @cached_property
     def link_loads(self) -> list[LinkLoad]:
@@ -119,16 +127,17 @@ class ExchangePlan:
             return [_ring_loads(topology, 2 * (ranks - 1) / ranks)]
         if self.algorithm == GATHER:
             return [_all_gather_loads(topology, 1.0)]
+        reply = self._reply_size
         if self.algorithm == HIERARCHICAL:  # each host sends one message, like a single rank
             senders = [min(1, len(host.ranks)) for host in topology.hosts]
             inward = _to_owners_loads(topology, senders, senders)
-            return [inward, inward]
+            return [inward, [LinkLoad(reply * each.upload, reply * each.download) for each in inward]]
         owners = set(self.owners)
         owned = [len(owners.intersection(host.ranks)) for host in topology.hosts]
         inward = _to_owners_loads(topology, [len(host.ranks) for host in topology.hosts], owned)
         if self.has_few_owners:
-            return [inward, [LinkLoad(each.download, each.upload) for each in inward]]
-        return [inward, _all_gather_loads(topology, 1 / ranks)]
+            return [inward, [LinkLoad(reply * each.download, reply * each.upload) for each in inward]]
+        return [inward, _all_gather_loads(topology, reply / ranks)]
 
 
 def plan_exchange(
@@ -215,6 +224,13 @@ class Traffic:
         )
         return replace(self, plan=plan)
 
+    def plan_compressed(self, topology: Topology) -> ExchangePlan:
+        """Return the plan with which this run would exchange compressed messages on a topology, at any level."""
+        has_islands = self.plan.algorithm == HIERARCHICAL
+        return plan_exchange(
+            topology, has_islands=has_islands, by_host=self.plan.by_host, choose_owners=self.choose_owners
+        )
+
     def to_table(self) -> dict[str, Any]:
         """Convert to the JSON values that `from_table` reads."""
         plan = self.plan
@@ -231,7 +247,7 @@ class Traffic:
 def _choose_owners(all_own: ExchangePlan) -> ExchangePlan:
     """Try the K reachable hosts with the best links as owners, for each K, and return the fastest plan."""
     topology, rates = all_own.topology, all_own.topology.rates()
-    training = [index for index, host in enumerate(topology.hosts) if host.ranks]
+    training = topology.training_hosts
     reachable = sorted((each for each in training if topology.hosts[each].is_reachable), key=lambda i: -min(rates[i]))
     plans = [
         replace(all_own, owners=tuple(sorted(topology.hosts[each].ranks[0] for each in reachable[:count])))

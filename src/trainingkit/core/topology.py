@@ -7,7 +7,7 @@ them is reachable. Otherwise the hub forwards their traffic, which then also cro
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -70,17 +70,35 @@ class Topology:
         """Return the index of a rank's host."""
         return next(index for index, host in enumerate(self.hosts) if rank in host.ranks)
 
-    def without(self, index: int) -> Topology:
-        """Return the topology after a host's ranks have left, with the others renumbered. A hub keeps forwarding."""
-        remaining = sorted(rank for number, host in enumerate(self.hosts) if number != index for rank in host.ranks)
+    @property
+    def training_hosts(self) -> list[int]:
+        """The indices of the hosts that have ranks."""
+        return [index for index, host in enumerate(self.hosts) if host.ranks]
+
+    def keeping(self, indices: Collection[int]) -> Topology:
+        """Return the topology in which only these hosts train, with their ranks renumbered. A hub keeps forwarding."""
+        remaining = sorted(rank for index in indices for rank in self.hosts[index].ranks)
         new_rank = {old: new for new, old in enumerate(remaining)}
+        kept = [index for index in range(len(self.hosts)) if index in indices or index == self.hub]
         hosts = tuple(
             replace(host, ranks=tuple(new_rank[rank] for rank in host.ranks if rank in new_rank))
-            for number, host in enumerate(self.hosts)
-            if number != index or number == self.hub
+            for host in (self.hosts[index] for index in kept)
         )
-        hub = self.hub - 1 if self.hub is not None and index < self.hub else self.hub
-        return replace(self, hosts=hosts, hub=hub)
+        return replace(self, hosts=hosts, hub=None if self.hub is None else kept.index(self.hub))
+
+    def without(self, index: int) -> Topology:
+        """Return the topology after one host's ranks have left. See `keeping`."""
+        return self.keeping(set(range(len(self.hosts))) - {index})
+
+    def scaled(self, factor: float) -> Topology:
+        """Return the topology whose known links are `factor` times as fast."""
+        hosts = tuple(
+            replace(
+                host, upload=host.upload and factor * host.upload, download=host.download and factor * host.download
+            )
+            for host in self.hosts
+        )
+        return replace(self, hosts=hosts)
 
     def with_host(self, host: Host) -> Topology:
         """Return the topology after a host has joined. Only the number of its ranks is used."""

@@ -12,9 +12,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 
+from trainingkit.core.exchange_plan import plan_exchange, plan_flat_exchange
 from trainingkit.core.ring import ring_bytes
+from trainingkit.core.topology import Topology
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.sync.auto.decision import (
     Decision,
@@ -27,8 +29,10 @@ from trainingkit.sync.auto.decision import (
 )
 from trainingkit.sync.auto.extra_steps import Pretraining, typical_extra_steps
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_level
+from trainingkit.sync.auto.host_advice import JobLength, NetworkKind, advise_on_hosts, describe_links
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level, within_limits
 from trainingkit.sync.auto.rule import quality_note
+from trainingkit.sync.auto.traffic import Links, adapt_loads, add_reply, count_messages, route_loads
 from trainingkit.sync.codec_setting import SYNCHRONOUS_AUTO
 
 MIN_SPEEDUP = 0.03
@@ -153,6 +157,7 @@ def advise(
     synchronous: bool = False,
     pretraining: Pretraining | None = None,
     steps: int | None = None,
+    network: NetworkKind = "direct",
 ) -> Advice:
     """Forecast all compression levels and recommend one.
 
@@ -163,24 +168,26 @@ def advise(
         synchronous: Whether the recipe's codec is "auto+synchronous".
         pretraining: Describes the run if it is known to start from random weights.
         steps: The length of the job. With it, the answer counts the join and the end too.
+        network: How the ranks reach each other, if each has its own host.
     """
-    plain, own = profile.plain, profile.own
-    assert plain is not None and profile.ranks > 1
-    plain_s = forecast(profile.window, profile.link, plain).step_s + profile.rest_s
+    assert profile.plain is not None and profile.ranks > 1
+    values = profile.plain.sent_bytes / ring_bytes(4, profile.ranks)
+    rho = profile.plain.sent_bytes / profile.link.bytes_per_s / profile.none_s
     allowed = partial(within_limits, max_ratio=max_ratio, min_density=min_density)
-    extra_steps = typical_extra_steps
+    offered = {level: load for level, load in _list_auto_loads(profile).items() if allowed(level)}
+    auto_loads = cache(partial(_resize_loads, offered, profile.ranks))
+    links = describe_links(profile.link, profile.ranks, network)
+    profile = _adapt_profile(profile, links)
+    assert profile.plain is not None
+    plain_s = forecast(profile.window, profile.link, profile.plain).step_s + profile.rest_s
+    extra_steps = partial(typical_extra_steps, replicas=profile.ranks)
     if pretraining is not None:
         extra_steps = partial(pretraining.extra_steps, loads=dict(zip(profile.levels, profile.loads, strict=True)))
     forecast_row = partial(_forecast_level, profile, plain_s=plain_s, extra_steps=extra_steps)
-    pairs = list(zip(profile.levels, profile.loads, strict=True))
-    rows = [forecast_row(level, load, allowed=allowed(level)) for level, load in pairs]
-    if own is not None:
-        rows[own.index] = replace(rows[own.index], own=own.text, allowed=own.added or rows[own.index].allowed)
-    added = rows.pop() if own is not None and own.added else None
-    loads = {level: load for level, load in pairs[: len(rows)] if allowed(level)}
+    rows, added = _list_rows(profile, lambda level, load: forecast_row(level, load, allowed=allowed(level)))
     window = profile.window
     job = Job(
-        lambda _ranks: loads,
+        auto_loads,
         update_s=profile.rest_s,
         can_hide=can_hide,
         overlap=window.hide_s / window.compute_s,
@@ -189,36 +196,50 @@ def advise(
         pretraining=pretraining,
         prefers_local_steps=prefers_local_steps,
     )
-    gradient_loads = {level: load for level, load in loads.items() if not level.local_steps}
-    synchronous_job = replace(job, loads=lambda _ranks: gradient_loads, can_hide=False)
+    gradient_loads = {level: load for level, load in offered.items() if not level.local_steps}
+    synchronous_job = replace(job, loads=partial(_resize_loads, gradient_loads, profile.ranks), can_hide=False)
     if synchronous:
         job = synchronous_job
     hosts = profile.alone_s or [profile.ranks * window.compute_s] * profile.ranks
-    decision = forecast_hosts(job, hosts, profile.link)
+    decision = forecast_hosts(job, hosts, links)
     level = decision.choice.level
     verdict = _compare_with_one_rank(decision, hosts)
     best = profile.levels.index(level.synchronous)
     if level.hidden:
+        hidden_row = forecast_row(level, profile.loads[best], allowed=True)
         best += 1
-        rows.insert(best, forecast_row(level, loads[level.synchronous], allowed=True))
+        rows.insert(best, hidden_row)
     keeps_own = added is not None and _prefers_recipe_codec(added, rows[best])
     if added and keeps_own:
         text = [_advise_keeping_codec(added, rows[best])]
     else:
         text = _explain_advice(rows, best, profile, verdict, SYNCHRONOUS_NOTE if synchronous else AUTO_NOTE)
-    rho = plain.sent_bytes / profile.link.bytes_per_s / profile.none_s
-    values = plain.sent_bytes / ring_bytes(4, profile.ranks)
-    gain_of = partial(_job_gain, values=values, link=profile.link, steps=steps)
+    length = JobLength(values, steps)
+    gain_of = partial(length.gain, links=links)
     codec = f'"{SYNCHRONOUS_AUTO}"' if synchronous else "the default compression"
-    answer = _state_answer(job, hosts, profile.link, decision, gain_of, codec)
+    alternatives = advise_on_hosts(job, hosts, profile.link, network, length)
+    answer = _state_answer(job, hosts, links, decision, gain_of, codec, alternatives)
     if level.local_steps or level.hidden:
-        text.append(_describe_synchronous(forecast_hosts(synchronous_job, hosts, profile.link), rows))
+        text.append(_describe_synchronous(forecast_hosts(synchronous_job, hosts, links), rows))
     if steps is not None and gain_of(decision) > 1.0:
-        overhead = format_seconds(job_overhead_s(values, level, profile.link))
+        overhead = format_seconds(job_overhead_s(values, level, links))
         text.append(f"The first line also counts about {overhead} for the join, the snapshots and the end.")
-    if warning := _describe_blocking_script(job, hosts, profile.link, gain_of):
+    if warning := _describe_blocking_script(job, hosts, links, gain_of):
         text.append(warning)
     return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text), answer)
+
+
+def _list_rows(
+    profile: JobProfile, forecast_row: Callable[[Level, ExchangeLoad], LevelForecast]
+) -> tuple[list[LevelForecast], LevelForecast | None]:
+    """Return the forecasts for the levels of "auto", and the one for a codec that only the recipe names."""
+    rows = list(map(forecast_row, profile.levels, profile.loads))
+    own = profile.own
+    if own is None:
+        return rows, None
+    rows[own.index] = replace(rows[own.index], own=own.text, allowed=own.added or rows[own.index].allowed)
+    added = rows.pop() if own.added else None
+    return rows, added
 
 
 def _describe_synchronous(decision: Decision, rows: Sequence[LevelForecast]) -> str:
@@ -229,14 +250,51 @@ def _describe_synchronous(decision: Decision, rows: Sequence[LevelForecast]) -> 
     )
 
 
-def _job_gain(decision: Decision, *, values: float, link: Link, steps: int | None) -> float:
-    if steps is None:
-        return decision.gain
-    return decision.job_gain(steps, job_overhead_s(values, decision.choice.level, link))
+def _list_auto_loads(profile: JobProfile) -> dict[Level, ExchangeLoad]:
+    """Return the profile's loads, without that of a codec which only the recipe names."""
+    pairs = list(zip(profile.levels, profile.loads, strict=True))
+    return dict(pairs[:-1] if profile.own is not None and profile.own.added else pairs)
+
+
+def _resize_loads(loads: dict[Level, ExchangeLoad], ranks: int, new_ranks: int) -> dict[Level, ExchangeLoad]:
+    """Return the loads of "auto" for `new_ranks`, given those of the base levels for `ranks`."""
+    if new_ranks == ranks:
+        return adapt_loads(loads, ranks)
+    resized = {}
+    for level, load in loads.items():
+        trips = min(load.trips, plan_flat_exchange(new_ranks).trips)
+        factor = count_messages(level, new_ranks) / count_messages(level, ranks)
+        resized[level] = replace(load.scaled(factor), trips=trips)
+    return adapt_loads(resized, new_ranks)
+
+
+def _adapt_profile(profile: JobProfile, links: Links) -> JobProfile:
+    """Return the profile with the levels that "auto" has for its ranks, and with their loads on these links."""
+
+    def on_links(loads: dict[Level, ExchangeLoad]) -> list[tuple[Level, ExchangeLoad]]:
+        return list((route_loads(loads, plan_exchange(links)) if isinstance(links, Topology) else loads).items())
+
+    loads = adapt_loads(_list_auto_loads(profile), profile.ranks)
+    pairs = on_links(loads)
+    own = profile.own
+    if own is not None:
+        level = profile.levels[own.index]
+        if own.added or level not in loads:
+            pairs += on_links({level: add_reply(level, profile.loads[own.index], profile.ranks)})
+            own = replace(own, index=len(loads), added=True)
+        else:
+            own = replace(own, index=list(loads).index(level))
+    return replace(profile, levels=tuple(level for level, _ in pairs), loads=tuple(load for _, load in pairs), own=own)
 
 
 def _state_answer(
-    job: Job, hosts: Sequence[float], link: Link, decision: Decision, gain_of: Callable[[Decision], float], codec: str
+    job: Job,
+    hosts: Sequence[float],
+    links: Links,
+    decision: Decision,
+    gain_of: Callable[[Decision], float],
+    codec: str,
+    alternatives: Sequence[str],
 ) -> str:
     """Say whether these hosts are worth using with `codec`. `decision` is the forecast for all of them."""
     helps = decision.gain > 1.0 + MIN_SPEEDUP
@@ -244,7 +302,7 @@ def _state_answer(
     gain = f"about {gain_of(decision):.1f} times as fast as {'one' if are_equal else 'the fastest'} alone"
     if len(hosts) == 2:
         # Admission counts a joiner as being as fast as the first host.
-        admission = decide(without_watched_levels(job), [min(hosts)] * 2, link)
+        admission = decide(without_watched_levels(job), [min(hosts)] * 2, links)
         if len(admission.hosts) == 1 and helps:
             return (
                 f"A second worker helps only with {decision.choice.level}, which may cost quality: {gain}. "
@@ -253,26 +311,28 @@ def _state_answer(
         if len(admission.hosts) == 1:
             return f"A second worker would not help, so `train --invite` keeps it out by default. {admission.remedy}."
     if not helps:
-        return f"Together, {len(hosts)} workers would be no faster than one. {find_remedy(job, hosts, link)}."
+        remedies = alternatives or [f"{find_remedy(job, hosts, links)}."]
+        return " ".join([f"Together, {len(hosts)} workers would be no faster than one.", *remedies])
     if gain_of(decision) <= 1.0:
-        return f"This job is too short to repay a join and a final merge. A long one would gain {decision.gain:.1f}x."
-    answer = f"With {codec}, {len(hosts)} workers reach the same loss {gain}."
-    if are_equal:
-        return answer
-    unbalanced = forecast_hosts(replace(job, shares=[1.0] * len(hosts)), hosts, link)
-    return f"{answer} Under `launch`, which cannot balance the batch, expect {gain_of(unbalanced):.1f}."
+        answer = f"This job is too short to repay a join and a final merge. A long one would gain {decision.gain:.1f}x."
+        return " ".join([answer, *alternatives])
+    sentences = [f"With {codec}, {len(hosts)} workers reach the same loss {gain}."]
+    if not are_equal:
+        unbalanced = forecast_hosts(replace(job, shares=[1.0] * len(hosts)), hosts, links)
+        sentences.append(f"Under `launch`, which cannot balance the batch, expect {gain_of(unbalanced):.1f}.")
+    return " ".join([*sentences, *alternatives])
 
 
 def _describe_blocking_script(
-    job: Job, hosts: Sequence[float], link: Link, gain_of: Callable[[Decision], float]
+    job: Job, hosts: Sequence[float], links: Links, gain_of: Callable[[Decision], float]
 ) -> str:
     """Return what a script gains if it waits for one round trip per step, or "" if that changes little."""
-    round_trip_s = 2 * link.latency_s
+    round_trip_s = 2 * links.latency_s
     unbalanced = replace(job, shares=[1.0] * len(hosts))
-    unblocked = forecast_hosts(unbalanced, hosts, link)
+    unblocked = forecast_hosts(unbalanced, hosts, links)
     if gain_of(unblocked) <= 1.0 or round_trip_s <= TOLERABLE_SHARE * unblocked.step_s:
         return ""
-    blocked = forecast_hosts(replace(unbalanced, blocked_s=round_trip_s), hosts, link)
+    blocked = forecast_hosts(replace(unbalanced, blocked_s=round_trip_s), hosts, links)
     return (
         f"Under `launch`, a script that reduces its loss in every step is only {gain_of(blocked):.1f} times as fast "
         f"as one worker, because it waits for the round trip. Log less often to reach {gain_of(unblocked):.1f}."

@@ -29,6 +29,7 @@ from trainingkit.sync.auto.levels import (
     Level,
     LevelChange,
     LevelSchedule,
+    adapt_levels,
     all_levels,
     released_levels,
     stored_levels,
@@ -268,6 +269,7 @@ class AutoPolicy(Policy):
             saves_shared_weights=not self._contract.shares_between_steps,
             is_lockstep=self._contract.agrees_every_step,
         )
+        levels = adapt_levels(levels, self._network.replicas)
         levels = [level for level in levels if level in self.levels and self._state.floor.allows(level)]
         return [level for level in levels if within_limits(level, **limits)]
 

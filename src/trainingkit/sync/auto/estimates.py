@@ -21,7 +21,8 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.device import is_gpu
 from trainingkit.sync.auto.decision import Job
 from trainingkit.sync.auto.forecast import ExchangeLoad
-from trainingkit.sync.auto.levels import PLAIN, Level, all_levels
+from trainingkit.sync.auto.levels import PLAIN, Level, adapt_levels, all_levels
+from trainingkit.sync.auto.traffic import count_messages
 from trainingkit.sync.control import max_over_ranks
 from trainingkit.sync.parameters import compressed_names, matrix_shapes, trainable_by_name, trainable_elements
 from trainingkit.sync.replica import SINGLE_RANK, Replica
@@ -101,7 +102,7 @@ def describe_job(model: nn.Module, levels: Sequence[Level] | None = None, *, emb
     """Return a model's traffic on direct links, without a process group. The other fields keep their defaults.
 
     Args:
-        levels: The allowed levels, mildest first. The default is all levels of "auto".
+        levels: The allowed levels of "auto", mildest first, or one named level. The default is all levels of "auto".
         embeddings: Whether embeddings and the output head are compressed.
     """
     levels = levels or all_levels(embeddings=embeddings)
@@ -119,12 +120,17 @@ def describe_job(model: nn.Module, levels: Sequence[Level] | None = None, *, emb
     def load(level: Level, ranks: int) -> ExchangeLoad:
         plan = plan_flat_exchange(ranks, low_rank=level.low_rank)
         is_plain = level.codec == PLAIN
-        sent = ring_bytes(plain_bytes, ranks) if is_plain else plan.messages_per_rank * message_bytes(level.codec)
+        sent = ring_bytes(plain_bytes, ranks) if is_plain else count_messages(level, ranks) * message_bytes(level.codec)
         buckets = (sent / ASSUMED_BUCKETS,) * ASSUMED_BUCKETS
         code_s = _code_seconds(shapes, ranks, codec_share, level)
         return ExchangeLoad(buckets, plan.trips, code_s, every=level.every, lag=level.tau)
 
-    return Job(cache(lambda ranks: {level: load(level, ranks) for level in levels}))
+    @cache
+    def loads(ranks: int) -> dict[Level, ExchangeLoad]:
+        offered = levels if len(levels) == 1 else adapt_levels(levels, ranks)
+        return {level: load(level, ranks) for level in offered}
+
+    return Job(loads)
 
 
 def _list_compressed_shapes(model: nn.Module, *, embeddings: bool) -> list[tuple[int, int]]:

@@ -2,38 +2,60 @@
 
 `Pretraining` covers recipes that are known to start from random weights, and `typical_extra_steps` all other jobs.
 The constants are rough fits to short runs of small models (docs/benchmarks/quality.md).
-Only sums and products are used, so that all ranks get the same bits.
+Only sums, products and square roots are used, so that all ranks get the same bits.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from trainingkit.sync.auto.forecast import DRAINED_SHARE, ExchangeLoad
-from trainingkit.sync.auto.levels import MAX_EVERY, MIN_ACCURATE_RANK, START_CODEC, Level
+from trainingkit.sync.auto.levels import (
+    MAX_EVERY,
+    MIN_ACCURATE_RANK,
+    MIN_REPLICAS_FOR_REPLIES,
+    MIN_REPLICAS_FOR_SCALING,
+    START_CODEC,
+    Level,
+)
 
 
 class StreamingCost(NamedTuple):
-    """The extra steps of streaming with at least `bits` per value and step, for the median and the worst task."""
+    """The extra steps of streaming with at least `bits` per value and step.
+
+    Attributes:
+        median, worst: Those of the median and the worst task on two replicas.
+        crowding: With replies of this size, N > 4 replicas need 1 + crowding x (sqrt(N) / 2 - 1) times the steps.
+    """
 
     bits: float
     median: float
     worst: float
+    crowding: float
 
 
 STREAMING_COSTS = (
-    StreamingCost(1.0, 0.05, 0.26),
-    StreamingCost(0.5, 0.07, 0.30),
-    StreamingCost(0.2, 0.12, 0.34),
-    StreamingCost(0.12, 0.16, 0.345),
-    StreamingCost(0.07, 0.20, 0.35),
-    StreamingCost(0.06, 0.23, 0.40),
-    StreamingCost(0.0, 0.35, 0.60),
+    StreamingCost(1.0, 0.05, 0.26, 0.4),
+    StreamingCost(0.5, 0.07, 0.30, 0.4),
+    StreamingCost(0.2, 0.12, 0.34, 0.4),
+    StreamingCost(0.12, 0.16, 0.345, 0.8),
+    StreamingCost(0.07, 0.20, 0.35, 1.45),
+    StreamingCost(0.06, 0.23, 0.40, 1.45),
+    StreamingCost(0.0, 0.35, 0.60, 1.45),
 )
-"""`trainingkit bench streaming` has measured the rows for 0.2 and 0.07 bits. The others are estimated from them."""
+"""`trainingkit bench streaming` has measured the rows for 0.2 and 0.07 bits. The others are estimated from them.
+
+Crowding is fitted to simulations of four small tasks on 8 and 16 replicas. It follows their mean for replies of 0.2
+bits and more. It follows the worst task for the sparsest replies, with which the tasks differ most.
+"""
+UNSCALED_CROWDING = 0.7
+"""The lowest crowding of a level that does not scale its mean."""
+REPLY_WEIGHT = 2 / 3
+"""The share of a level's cost that depends on the size of its replies, and not on that of its uploads."""
 SHORT_DELAY_SAVING = 0.04
 """The table is for a delay of three steps. A delay of one step saves the median task this much."""
 LOW_RANK = 0.05
@@ -67,7 +89,7 @@ PERIODS = (2, 3, 4, 6, 8, 12, 16)
 
 
 @functools.cache
-def typical_extra_steps(level: Level) -> float:
+def typical_extra_steps(level: Level, replicas: int = 2) -> float:
     """Return the additional steps as a fraction of plain DDP's, for a job whose weights may be pretrained.
 
     >>> typical_extra_steps(Level(START_CODEC)), typical_extra_steps(Level(START_CODEC, every=4))
@@ -76,7 +98,7 @@ def typical_extra_steps(level: Level) -> float:
     if level.low_rank:
         return LOW_RANK * MIN_ACCURATE_RANK / level.rank if level.rank < MIN_ACCURATE_RANK else 0.0
     if level.streams:
-        return _streaming_cost(level).median - (SHORT_DELAY_SAVING if level.keep and level.tau == 1 else 0.0)
+        return _streaming_extra_steps(level, replicas)
     compression = max(1.0, level.ratio / Level(START_CODEC).ratio)
     is_sparse_gradient = level.density < 1.0 and not level.local_steps
     return (PER_SPARSE_HALVING if is_sparse_gradient else PER_HALVING) * _log2(level.every * compression)
@@ -111,7 +133,7 @@ class Pretraining:
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
         if level.streams:  # It is charged like the worst task. Four ranks lose over twice as much as two.
-            return max(1, self.ranks - 1) * _streaming_cost(level).worst
+            return max(1, self.ranks - 1) * _streaming_cost(level.bits_per_step).worst
         staleness = 0.0
         if level.is_stale:
             staleness = self._hiding_cost(level)
@@ -145,8 +167,21 @@ class Pretraining:
         return loads[int4].sent_bytes / own.sent_bytes * self.ranks / 2  # Factors are gathered instead of reduced.
 
 
-def _streaming_cost(level: Level) -> StreamingCost:
-    return next(cost for cost in STREAMING_COSTS if level.bits_per_step >= cost.bits)
+def _streaming_extra_steps(level: Level, replicas: int) -> float:
+    reply = _streaming_cost(level.bits_per_step * level.reply_size)
+    extra_steps = _streaming_cost(level.bits_per_step).median
+    if replicas >= MIN_REPLICAS_FOR_REPLIES:
+        extra_steps += REPLY_WEIGHT * (reply.median - extra_steps)
+    if level.keep and level.tau == 1:
+        extra_steps -= SHORT_DELAY_SAVING
+    if replicas < MIN_REPLICAS_FOR_SCALING:
+        return extra_steps
+    crowding = reply.crowding if level.scale_mean else max(reply.crowding, UNSCALED_CROWDING)
+    return (1.0 + extra_steps) * (1.0 + crowding * (math.sqrt(replicas) / 2 - 1.0)) - 1.0
+
+
+def _streaming_cost(bits: float) -> StreamingCost:
+    return next(cost for cost in STREAMING_COSTS if bits >= cost.bits)
 
 
 def _log2(value: float) -> float:

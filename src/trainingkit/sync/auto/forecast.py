@@ -103,6 +103,10 @@ class ExchangeLoad:
         """The mean bytes sent per step."""
         return self.sent_bytes / self.every
 
+    def scaled(self, factor: float) -> ExchangeLoad:
+        """Return the load that sends `factor` times the bytes."""
+        return replace(self, bucket_bytes=tuple(factor * sent for sent in self.bucket_bytes))
+
     def wire_s(self, link: Link) -> float:
         """Return the seconds that the link needs for one exchange."""
         return self.trips * link.latency_s + self.transfer_s(link)

@@ -18,10 +18,11 @@ import torch.distributed as dist
 
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.probe.collectives import measure_growing_all_reduces
-from trainingkit.core.exchange_plan import HIERARCHICAL, ExchangePlan, plan_exchange
+from trainingkit.core.exchange_plan import ExchangePlan, plan_exchange
 from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.auto.forecast import ExchangeLoad, Link
 from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.auto.traffic import find_stretch, plan_level, route
 from trainingkit.sync.control import RowExchange
 
 MAX_PROBE_BYTES = 16 << 20
@@ -72,17 +73,15 @@ class Network:
         return bytes_per_s < FAST_RATE and self.plain_bytes > SLOW_EXCHANGE_S * bytes_per_s
 
     def route(self, level: Level, load: ExchangeLoad) -> ExchangeLoad:
-        """Return a level's traffic with the delays and the busiest link of its exchange on this network."""
+        """Return a level's traffic with its replies, and the delays and the busiest link of its exchange."""
         if self.plan is None:
+            if level.reply and load.trips > 1:  # An owner sends as many replies as uploads.
+                load = load.scaled((1.0 + level.reply_size) / 2)
             senders = self.parts_per_link * (1 if level.codec == PLAIN else self.ranks_per_link)
             return load if senders == 1 else replace(load, stretch=senders * load.stretch)
-        plan, ring = self.plan, plan_exchange(self.plan.topology, compressed=False)
-        if level.codec == PLAIN:
-            plan = ring
-        elif level.low_rank and plan.algorithm != HIERARCHICAL:
-            plan = plan_exchange(plan.topology, low_rank=True, by_host=plan.by_host)
-        stretch = _stretch(plan, len(load.bucket_bytes))
-        return replace(load, trips=plan.trips, stretch=stretch, ddp_trips=ring.trips)
+        messages = plan_level(level.base, self.plan).messages_per_rank
+        routed = route(load, plan_level(level, self.plan), messages=messages)
+        return replace(routed, ddp_trips=plan_level(Level(PLAIN), self.plan).trips)
 
     def link_rate(self, load: ExchangeLoad, measured: float) -> float:
         """Convert the rate at which a rank has sent a routed `load` into the rate of the link."""
@@ -130,7 +129,7 @@ def probe_network(
     if len(set(hosts)) == 1:
         return Network(hosts, plain_bytes)
     if plan is not None and (rate := plan.topology.slowest_upload):
-        stretch = _stretch(plan_exchange(plan.topology, compressed=False), 1)
+        stretch = find_stretch(plan_exchange(plan.topology, compressed=False), 1)
         return Network(hosts, stretch * plain_bytes, Link(rate, plan.topology.latency_s), plan)
     if known is not None:
         return Network(hosts, plain_bytes, known)
@@ -154,11 +153,6 @@ def _measure_link(group: dist.ProcessGroup, values: RowExchange, gradient_bytes:
         group, min(gradient_bytes, MAX_PROBE_BYTES), device, lambda own_s: min(_gather_scalar(values, own_s))
     )
     return Link(ring_bytes(size, ranks) / seconds, latency_s / (ranks - 1) / 2)
-
-
-def _stretch(plan: ExchangePlan, buckets: int) -> float:
-    """Return how many times as long an exchange takes as one rank's bytes need on the slowest uplink."""
-    return plan.transfer_s(1.0, buckets) * (plan.topology.slowest_upload or 1.0) / plan.messages_per_rank
 
 
 def _gather_scalar(exchange: RowExchange, value: float) -> list[float]:

@@ -73,6 +73,7 @@ def choose_level(
     current: Level | None = None,
     finetuning: bool = False,
     pretraining: Pretraining | None = None,
+    replicas: int = 2,
 ) -> Choice:
     """Return the mildest compression level that reaches the same quality about as soon as any other.
 
@@ -86,10 +87,12 @@ def choose_level(
         finetuning: Whether the weights are pretrained. Hiding then costs no measurable loss, so it ends only if
             that saves time. The same holds for a change between formats of 4 bits and more.
         pretraining: Describes the run if it is known to start from random weights.
+        replicas: The number of ranks or hosts that would take local steps independently.
     """
     if pretraining is not None:
         window = replace(window, drained=pretraining.drained_share)
     options = list_choices(loads, link, window, trial_s)
+    options = [replace(each, extra_steps=typical_extra_steps(each.level, replicas)) for each in options]
     if options[0].level.codec == PLAIN and options[0].step_s <= window.compute_s + MIN_WAIT_S:
         return options[0]
     if any(each.level == _HIDDEN_INT8 for each in options):
@@ -130,11 +133,9 @@ def choose_level(
 
 
 def forecast_choice(level: Level, load: ExchangeLoad, link: Link, window: ComputeWindow, trial_s: float) -> Choice:
-    """Forecast one level. `load` is that of its synchronous form."""
+    """Forecast one level's times, without its extra steps. `load` is that of its synchronous form."""
     path = link if level.codec == PLAIN else replace(link, bytes_per_s=min(link.bytes_per_s, HOST_RATE))
-    return Choice(
-        level, forecast_level(level, window, path, load, trial_s), load.wire_s(path), typical_extra_steps(level)
-    )
+    return Choice(level, forecast_level(level, window, path, load, trial_s), load.wire_s(path))
 
 
 def list_choices(

@@ -46,6 +46,7 @@ class LoopTimer:
         self.waited_s = 0.0
         self._parameters = parameters
         self._ranks = ranks
+        self._replicas = ranks // host_ranks
         self._clock: WaitClock | None = None
         self._stepped_at_s = 0.0
         self._clock_s = 0.0
@@ -66,7 +67,8 @@ class LoopTimer:
             self._clock_s += waited_s
             self.waited_s += waited_s
             times = StepTimes(seconds, seconds - waited_s, samples=1, all_samples=self._ranks)
-            self.meter.add(times, self.level, self.level.steps_per_message, typical_extra_steps(self.level))
+            extra_steps = typical_extra_steps(self.level, self._replicas)
+            self.meter.add(times, self.level, self.level.steps_per_message, extra_steps)
         self._stepped_at_s = now_s
 
 

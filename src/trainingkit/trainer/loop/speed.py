@@ -67,7 +67,7 @@ class SpeedNotices:
         times = StepTimes(metrics.seconds, compute_s, metrics.phases.get("update", 0.0), *samples)
         level = sync.current_level
         decided = sync.policy.extra_steps if isinstance(sync.policy, AutoPolicy) else 0.0
-        self._meter.add(times, level, level.steps_per_message, decided or typical_extra_steps(level))
+        self._meter.add(times, level, level.steps_per_message, decided or typical_extra_steps(level, self._hosts))
         self._uncounted_s += metrics.seconds
         self._uncounted_steps += 1
         if solo_speeds == self._solo_speeds or (speedup := find_speedup(solo_speeds)) is None:

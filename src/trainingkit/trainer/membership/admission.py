@@ -6,16 +6,19 @@ correct that assumption later. These functions are pure.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from trainingkit.cluster.membership.roster import Spare
+from trainingkit.core.exchange_plan import MIN_HOSTS_FOR_OWNERS, Traffic
+from trainingkit.core.topology import Host, Topology
 from trainingkit.core.units import format_rate, format_seconds
 from trainingkit.sync.auto.decision import Job, decide, forecast_hosts, without_watched_levels
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import START_CODEC, Level
-from trainingkit.trainer.membership.spares import MAX_SLOWDOWN, with_remedy
+from trainingkit.sync.auto.traffic import Links
+from trainingkit.trainer.membership.spares import with_remedy
 
 MAX_TRIAL_S = 2.0
 """A host whose link carries the whole state in this time is simply tried, which also shows its speed."""
@@ -47,6 +50,7 @@ class RunSpeed(NamedTuple):
         remaining_s: The time until the run ends, if that is known.
         is_fixed: Whether the number of samples per step stays the same if a host joins.
         link: The fields of the members' `Link`, or None on a single host.
+        traffic: The table of the members' `Traffic`, if several hosts know their topology.
     """
 
     hosts: int
@@ -57,6 +61,7 @@ class RunSpeed(NamedTuple):
     remaining_s: float | None
     is_fixed: bool = True
     link: Sequence[float] | None = None
+    traffic: Mapping[str, Any] | None = None
 
 
 class StreamStart(NamedTuple):
@@ -71,18 +76,58 @@ class StreamStart(NamedTuple):
     hosts: int
 
 
-def plan_streaming(job: Job, run: RunSpeed, link: Link) -> StreamStart | None:
+class JoinedRun(NamedTuple):
+    """The arguments of a forecast for the members and an average joiner, who is the last host.
+
+    Attributes:
+        hosts: Each host's seconds for a whole batch.
+        members_links: The links without the joiner.
+    """
+
+    job: Job
+    hosts: list[float]
+    links: Links
+    members_links: Links
+
+
+def plan_streaming(job: Job, run: RunSpeed, link: Link, *, is_direct: bool = True) -> StreamStart | None:
     """Return how the run would stream with one more host, or None if it would exchange gradients."""
-    hosts, ranks = _with_joiner(run)
-    level = forecast_hosts(replace(job, update_s=run.update_s), hosts, link, ranks=sum(ranks)).choice.level
+    joined = _add_joiner(job, run, link, is_direct=is_direct)
+    level = forecast_hosts(joined.job, joined.hosts, joined.links).choice.level
     return StreamStart(str(level), run.passes_s, run.hosts) if level.streams else None
 
 
-def _with_joiner(run: RunSpeed) -> tuple[list[float], list[int]]:
-    """Return each host's seconds for a whole batch and its ranks, after an average host has joined."""
+def _add_joiner(job: Job, run: RunSpeed, link: Link, *, is_direct: bool) -> JoinedRun:
+    """Describe the run after a join. Without a topology, each host is one replica on a direct link."""
     count = run.hosts + 1
-    batch_s = run.passes_s * (run.hosts if run.is_fixed else count)
-    return [batch_s] * count, [round(run.workers / run.hosts)] * count
+    hosts = [run.passes_s * (run.hosts if run.is_fixed else count)] * count
+    job = replace(job, update_s=run.update_s)
+    if run.link is None:
+        return JoinedRun(job, hosts, link, link)
+    members_link = Link(*run.link)
+    download = LINK_MARGIN * link.bytes_per_s
+    upload = min(download, members_link.bytes_per_s)
+    traffic = None if run.traffic is None else Traffic.from_table(run.traffic)
+    if traffic is None or len(traffic.plan.topology.training_hosts) != run.hosts:
+        return JoinedRun(job, hosts, replace(link, bytes_per_s=upload), members_link)
+    members = traffic.plan.topology
+    if run.hosts < MIN_HOSTS_FOR_OWNERS:
+        members = _complete_two_hosts(members, link, is_direct=is_direct)
+    joiner = Host("the joiner", tuple(range(round(run.workers / run.hosts))), upload, download, is_direct)
+    return JoinedRun(replace(job, plan=traffic.plan_compressed), hosts, members.with_host(joiner), members)
+
+
+def _complete_two_hosts(topology: Topology, link: Link, *, is_direct: bool) -> Topology:
+    """Add what a joiner has found to the topology of two hosts, which have measured only the slower of their ends."""
+    hosts = []
+    for index, host in enumerate(topology.hosts):
+        if index != topology.hub:
+            hosts.append(replace(host, is_reachable=host.is_reachable and is_direct))
+        elif host.upload is not None and host.upload < link.bytes_per_s:
+            hosts.append(replace(host, upload=link.bytes_per_s, download=link.bytes_per_s))
+        else:
+            hosts.append(host)
+    return replace(topology, hosts=tuple(hosts))
 
 
 def may_join_untimed(job: Job, link: Link, estimated_step_s: float) -> bool:
@@ -101,26 +146,24 @@ def prefers_late_join(job: Job, ping_s: float, trainable: int, estimated_step_s:
     return may_stream and estimated_step_s <= MAX_STEP_ALONE_S
 
 
-def judge_joiner(job: Job, run: RunSpeed, link: Link, pause_s: float) -> Spare | None:
+def judge_joiner(job: Job, run: RunSpeed, link: Link, pause_s: float, *, is_direct: bool = True) -> Spare | None:
     """Return why a joiner is a spare, or None if it should be admitted.
 
     Args:
         link: What the joiner has measured.
         pause_s: What the join would cost the members, including the final merge of streaming.
+        is_direct: Whether the joiner reaches all members without the hub.
     """
-    job = replace(job, update_s=run.update_s)
-    measured = f"its link carries about {format_rate(link.bytes_per_s)}"
-    members_link = link
     if run.link is None:
         job = without_watched_levels(job)  # If the floor withdrew the level, the pause would be wasted.
-    else:
-        members_link = Link(*run.link)
-        link = replace(link, bytes_per_s=min(LINK_MARGIN * link.bytes_per_s, members_link.bytes_per_s))
-    hosts, ranks = _with_joiner(run)
-    before = forecast_hosts(job, [run.passes_s * run.hosts] * run.hosts, members_link, ranks=run.workers)
-    gain = forecast_hosts(job, hosts, link, ranks=sum(ranks)).gain / before.gain
-    decision = decide(job, hosts, link, ranks=ranks)
-    if len(decision.hosts) == 1 or gain * MAX_SLOWDOWN < 1.0:
+    job, hosts, links, members_links = _add_joiner(job, run, link, is_direct=is_direct)
+    before = forecast_hosts(job, [run.passes_s * run.hosts] * run.hosts, members_links)
+    gain = forecast_hosts(job, hosts, links).gain / before.gain
+    decision = decide(job, hosts, links)
+    if len(decision.hosts) == 1 or gain < 1.0:
+        measured = f"its link carries about {format_rate(link.bytes_per_s)}"
+        if isinstance(links, Topology) and job.plan(links).bottleneck.host == links.hub:
+            measured = "the link of the first host or relay must serve all hosts"
         reason = f"{measured}, so the run would have {gain:.2f} times its speed with this host"
         return Spare(with_remedy(reason, decision), run.workers, run.sample_s / gain)
     if run.remaining_s is not None and pause_s > max(MAX_TRIAL_S, TRUSTED_SAVING * run.remaining_s * (1 - 1 / gain)):

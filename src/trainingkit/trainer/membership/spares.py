@@ -22,9 +22,12 @@ from typing import NamedTuple
 
 from trainingkit.cluster.membership.roster import Spare
 from trainingkit.core.exchange_plan import Traffic
+from trainingkit.core.topology import Topology
 from trainingkit.core.units import format_plural
 from trainingkit.sync.auto.decision import Decision, Job, decide, forecast_hosts
-from trainingkit.sync.auto.traffic import equivalent_link, forecast_step_s
+from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.auto.traffic import count_messages, read_level
 
 MAX_SLOWDOWN = 1.05
 FIRST_REVIEW = 16
@@ -141,8 +144,8 @@ def find_surplus(workers: int, max_workers: int | None) -> SpareChoice | None:
 def choose_spares(reports: Sequence[WorkerReport], load: Load, now: Pace, before: Pace | None) -> SpareChoice | None:
     """Choose the hosts that do not help.
 
-    These are the hosts without samples, or else one with a slow link, or else those that `decide` leaves out, or else
-    the weakest new host of a run that has become slower.
+    These are the hosts without samples, or else those that `decide` leaves out, or else the weakest new host of a run
+    that has become slower.
 
     Args:
         before: The pace before the new hosts joined, if it is known.
@@ -157,17 +160,17 @@ def choose_spares(reports: Sequence[WorkerReport], load: Load, now: Pace, before
     if idle_hosts:
         idle = [rank for ranks in idle_hosts for rank in ranks]
         return choose(idle, "no share of the batch for it would shorten a step", IDLE_RECALL * now.sample_s)
-    for ranks in free:
-        delay = _link_delay(ranks, reports, load)
-        if delay > MAX_SLOWDOWN:
-            reason = f"the run would take about {delay - 1:.0%} longer with its slow link"
-            return choose(ranks, reason, now.sample_s)
     decision = _find_fewer_hosts(reports, load)
     if decision is not None:
-        dropped = [ranks for host, ranks in enumerate(_ranks_by_host(reports)) if host not in decision.hosts]
-        if all(ranks in free for ranks in dropped):
-            reason = f"the run takes {_slowdown(reports, load, decision) - 1:.0%} longer with its speed and link"
-            return choose([rank for ranks in dropped for rank in ranks], with_remedy(reason, decision), now.sample_s)
+        hosts = _ranks_by_host(reports)
+        dropped = [host for host in range(len(hosts)) if host not in decision.hosts]
+        if all(hosts[host] in free for host in dropped):
+            delay = _slowdown(reports, load, decision) - 1
+            reason = f"the run takes {delay:.0%} longer with its speed and link"
+            if load.traffic is not None and set(dropped) <= _find_slow_links(load.traffic.plan.topology):
+                reason = f"the run would take about {delay:.0%} longer with its slow link"
+            ranks = [rank for host in dropped for rank in hosts[host]]
+            return choose(ranks, with_remedy(reason, decision), now.sample_s)
     new = [ranks for ranks in free if all(reports[rank].is_new for rank in ranks)]
     if not new or before is None or (load.is_settling and decision is None):
         return None
@@ -225,59 +228,59 @@ def _update_s(reports: Sequence[WorkerReport]) -> float:
 
 def _find_fewer_hosts(reports: Sequence[WorkerReport], load: Load) -> Decision | None:
     """Return the decision for these hosts, if it clearly beats both the forecast and the measured steps of all."""
-    link = load.traffic and equivalent_link(load.traffic)
+    traffic = load.traffic
     hosts = _batch_seconds(reports)
-    if load.job is None or link is None or math.inf in hosts:
+    if traffic is None or math.inf in hosts or len(hosts) < 2:
         return None
-    job = replace(load.job, update_s=_update_s(reports))
-    decision = decide(job, hosts, link, ranks=[len(ranks) for ranks in _ranks_by_host(reports)])
-    predicted = decision.gain / forecast_hosts(job, hosts, link, ranks=len(reports)).gain
+    topology = traffic.plan.topology
+    if topology.slowest_upload is None or len(topology.training_hosts) != len(hosts):
+        return None
+    job = load.job
+    required: set[int] = set()
+    if job is None:
+        # The user has chosen this codec for these hosts, so only a link that is slower than the others' counts.
+        job = _describe_named_codec(traffic)
+        required = set(range(len(hosts))) - _find_slow_links(topology)
+    job = replace(job, update_s=_update_s(reports), plan=traffic.plan_compressed, has_fixed_batch=load.is_fixed)
+    decision = decide(job, hosts, topology, required=required)
+    predicted = decision.gain / forecast_hosts(job, hosts, topology).gain
     return decision if min(predicted, _slowdown(reports, load, decision)) > MAX_SLOWDOWN else None
+
+
+def _describe_named_codec(traffic: Traffic) -> Job:
+    """Return the job whose only level is the one in use."""
+    level = read_level(traffic)
+
+    def loads(ranks: int) -> dict[Level, ExchangeLoad]:
+        bucket_bytes = count_messages(level, ranks) * traffic.message_bytes / traffic.buckets
+        return {level: ExchangeLoad((bucket_bytes,) * traffic.buckets, 1, 0.0, every=level.every, lag=level.tau)}
+
+    return Job(loads)
+
+
+def _find_slow_links(topology: Topology) -> set[int]:
+    """Return the positions among the training hosts of those whose link is much slower than the others'."""
+    all_rates = topology.rates()
+    rates = [all_rates[index] for index in topology.training_hosts]
+    slow = set()
+    for host, own in enumerate(rates):
+        others = rates[:host] + rates[host + 1 :]
+        usual = [statistics.median_low(direction) for direction in zip(*others, strict=True)]
+        if any(rate < SLOW_LINK_SHARE * typical < math.inf for rate, typical in zip(own, usual, strict=True)):
+            slow.add(host)
+    return slow
 
 
 def _slowdown(reports: Sequence[WorkerReport], load: Load, decision: Decision) -> float:
     """Return the measured time to the same quality, relative to the one that a decision predicts."""
-    return reports[0].step_s * (1.0 + load.extra_steps) * decision.gain / decision.alone_s
-
-
-def _forecast_s(traffic: Traffic, job: Job | None, compute_s: float) -> float:
-    """Predict the seconds per step. With a `job`, that is at the best level, and includes its extra steps."""
-    link = equivalent_link(traffic)
-    if job is None or link is None:
-        return forecast_step_s(traffic, compute_s)
-    ranks = traffic.plan.senders.ranks
-    decision = forecast_hosts(job, [ranks * compute_s] * ranks, link)
-    return decision.alone_s / decision.gain
+    # The pace charges a named codec no extra steps, so its forecast must not either.
+    gain = decision.speedup if load.job is None else decision.gain
+    return reports[0].step_s * (1.0 + load.extra_steps) * gain / decision.alone_s
 
 
 def _count_work(reports: Sequence[WorkerReport]) -> list[float]:
     """Return each worker's tokens per step, or equal amounts if tokens are not counted."""
     return [each.tokens for each in reports] if any(each.tokens for each in reports) else [1.0] * len(reports)
-
-
-def _link_delay(ranks: Sequence[int], reports: Sequence[WorkerReport], load: Load) -> float:
-    """Predict the factor by which the host of `ranks` lengthens the run. Return 1 unless its link is slow."""
-    traffic = load.traffic
-    if traffic is None or traffic.plan.topology.slowest_upload is None:
-        return 1.0
-    topology = traffic.plan.topology
-    index = topology.host_of(ranks[0])
-    rates = topology.rates()
-    others = [rates[n] for n, host in enumerate(topology.hosts) if host.ranks and n != index]
-    usual = [statistics.median_low(direction) for direction in zip(*others, strict=True)]
-    if not any(own < SLOW_LINK_SHARE * rate < math.inf for own, rate in zip(rates[index], usual, strict=False)):
-        return 1.0
-    work = _count_work(reports)
-    others_share = math.fsum(each for rank, each in enumerate(work) if rank not in ranks) / math.fsum(work)
-    if not others_share:
-        return 1.0
-    compute_s = max(each.busy_s for each in reports)
-    without = traffic.on(topology.without(index))
-    if load.is_fixed:
-        without_s = _forecast_s(without, load.job, compute_s / others_share)
-    else:
-        without_s = _forecast_s(without, load.job, compute_s) / others_share
-    return _forecast_s(traffic, load.job, compute_s) / without_s
 
 
 def choose_recalls(spares: Sequence[Spare], workers: int, pace: Pace | None) -> list[int]:

@@ -178,15 +178,18 @@ class Standby:
             hello = incoming.hello(needs_steps=needs_steps)
         speed = admission.RunSpeed(*hello["speed"])
         section = state.config.sync
+        # On a LAN, direct links may only be established after the admission.
+        is_near = 2 * link.latency_s < admission.INTERNET_PING_S
+        is_direct = is_near or not find_routes(self._membership.running_members(), self._membership.member)[1]
         has_own_levels = section.replay or section.max_ratio or section.min_density
         if hello["has_plain_moments"] and not has_own_levels:
-            self.stream_start = admission.plan_streaming(job, speed, incoming.shared_link())
+            self.stream_start = admission.plan_streaming(job, speed, incoming.shared_link(), is_direct=is_direct)
         if self.stream_start is None:
             pause_s = hello["rounded_bytes"] / link.bytes_per_s + admission.REGROUP_TRIPS * link.latency_s
         else:
             level = Level.from_local_steps(parse_every(self.stream_start.level))
             pause_s = job_overhead_s(trainable_elements(state.model), level, link, hello["step"] * speed.passes_s)
-        self.spare = admission.judge_joiner(job, speed, link, pause_s)
+        self.spare = admission.judge_joiner(job, speed, link, pause_s, is_direct=is_direct)
         self.check_work(hello)
         return hello
 
@@ -361,6 +364,7 @@ class Standby:
         step_s = statistics.median(each.seconds for each in steps)
         policy = self._loop.runtime.sync.policy
         link = policy and policy.measured_link
+        traffic = self._loop.runtime.traffic() if link else None
         return admission.RunSpeed(
             hosts=len({each.host_id for each in members}),
             workers=len(members),
@@ -370,6 +374,7 @@ class Standby:
             remaining_s=state.config.run.steps and step_s * (state.config.run.steps - state.step),
             is_fixed=self._max_workers is not None,
             link=link and astuple(link),
+            traffic=traffic and traffic.to_table(),
         )
 
     def _report(self) -> WorkerReport:

@@ -142,7 +142,7 @@ class PaceRun(ObservedRun):
             "printed": next(map(float, reversed(PRINTED.findall(output))), None),
             "advised": advised,
             "level": level,
-            "extra_steps": _find_extra_steps(level),
+            "extra_steps": _find_extra_steps(level, row.hosts),
             "stayed_out": row.hosts > 1 and members <= row.workers(0),
             "start_s": passes[0][0] - began_s,
             "waits_s": sum(gap for gap in gaps if gap < MIN_PAUSE_S),
@@ -251,10 +251,10 @@ def find_longest_pause(passes: Sequence[Sequence[float]], evaluations: Sequence[
     return longest_s
 
 
-def _find_extra_steps(level: str) -> float:
+def _find_extra_steps(level: str, hosts: int) -> float:
     """Return the extra steps that the table charges a streaming level, which a sleeping model cannot show."""
     spec = STREAM.search(level)
-    return typical_extra_steps(Level.from_local_steps(parse_every(spec[0]))) if spec else 0.0
+    return typical_extra_steps(Level.from_local_steps(parse_every(spec[0])), hosts) if spec else 0.0
 
 
 def _ask_for_advice(row: Row) -> float | None:
