@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from trainingkit.bench.suite.streaming import BENCHMARK, StreamingSettings, interpolate_worth
+from trainingkit.bench.suite.streaming import BENCHMARK, StreamingSettings, default_level, interpolate_worth
 from trainingkit.bench.suite.streaming.runs import find_last_local_step
 from trainingkit.core.errors import ConfigError
 
@@ -15,7 +15,10 @@ def test_worth_inverts_a_power_law(steps):
     assert interpolate_worth(metric, short_ddp, ddp) is None
 
 
-@pytest.mark.parametrize("options", [{"tasks": "chat"}, {"model": "gpt2"}, {"method": ["strem(4)"]}, {"tasks": "x"}])
+@pytest.mark.parametrize(
+    "options",
+    [{"tasks": "chat"}, {"model": "gpt2"}, {"method": ["strem(4)"]}, {"tasks": "x"}, {"tasks": "classes", "hosts": 3}],
+)
 def test_invalid_options_are_refused(options):
     with pytest.raises(ConfigError):
         StreamingSettings.from_options(options)
@@ -24,6 +27,25 @@ def test_invalid_options_are_refused(options):
 @pytest.mark.parametrize(("norms", "step"), [([1, 1, 1, 1], None), ([1, 2, 1, 2], None), ([1, 2, 2, 1], 3)])
 def test_streaming_has_ended_if_gradients_agree_again(norms, step):
     assert find_last_local_step(torch.ones(4), torch.tensor(norms)) == step
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected"),
+    [
+        (2, "stream(4, tau=3, keep=0.5)|topk(density=0.125,"),
+        (4, "stream(4, tau=3, keep=0.5, reply=0.125)|topk(density=0.03125,"),
+        (8, "stream(4, tau=3, keep=0.5, reply=0.125, scale_mean=true)|topk(density=0.03125,"),
+    ],
+)
+def test_default_level_depends_on_the_number_of_hosts(hosts, expected):
+    assert default_level("chat", hosts).startswith(expected)
+
+
+@pytest.mark.slow
+def test_three_hosts_are_compared_with_ddp_on_three():
+    (row,) = BENCHMARK.run(StreamingSettings(tasks=("field",), seeds=1, hosts=3)).rows
+    assert row["hosts"] == 3 and "reply=" in row["method"]
+    assert row["ddp"] != row["metric"] < 5
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Measure what a step of streaming is worth, on small tasks and two CPU ranks.
+"""Measure what a step of streaming is worth, on small tasks and two or more CPU ranks.
 
 A run's worth is the share of its steps with which DDP ends equally well. It is interpolated between complete DDP runs
 with all of the steps and with 75% of them. Unchanged scripts train under `trainingkit launch`, or under
@@ -11,6 +11,7 @@ The default takes about 20 minutes. With --json, the same command resumes, and o
 Examples:
   trainingkit bench streaming --json streaming.json
   trainingkit bench streaming --tasks classes,languages
+  trainingkit bench streaming --tasks lora,gpt --hosts 8 --json eight-hosts.json
   trainingkit bench streaming --tasks gpt,finetune --method 'stream(16)' --method powersgd --seeds 1
   trainingkit bench streaming --tasks chat --model EleutherAI/pythia-14m --data chats.jsonl
 """
@@ -38,13 +39,14 @@ from trainingkit.bench.suite.streaming.settings import (
     StreamingSettings,
 )
 from trainingkit.core.status import Status
-from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, SHORT_DELAY_LEVELS
+from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, SHORT_DELAY_LEVELS, adapt_levels
 
 BENCH = "streaming"
 GOAL_BITS = 0.25
-LAUNCH_LEVEL = next(str(level) for level in SHORT_DELAY_LEVELS if level.bits_per_step <= GOAL_BITS)
-TRAINER_LEVEL = next(str(level) for level in LOCAL_STEP_LEVELS if level.bits_per_step <= GOAL_BITS)
-"""The levels that "auto" takes for a budget of `GOAL_BITS` per value and step."""
+UPLOAD_BITS = 0.1
+"""The budgets per value and step. More than two hosts upload `UPLOAD_BITS`, and reply with `GOAL_BITS`."""
+CHAT_GOALS = {2: ">= 0.95", 4: ">= 0.95", 8: ">= 0.9", 16: ">= 0.75"}
+"""The worth of LoRA on chats, by the number of hosts. The other goals are for two hosts."""
 NOTES = [
     "Metrics are means over the seeds, and lower is better. The lowest and highest worth are those of single seeds.",
     "A worth below 0.75 or above 1 is extrapolated. It is missing if DDP's longer run ended no better.",
@@ -64,7 +66,8 @@ def measure(settings: StreamingSettings, context: Context) -> MeasurementStore:
     for case in cases:
         work = runs.describe_work(case, settings)
         store.begin(case.name, work, data=work.get("data", ""))
-    methods = list(dict.fromkeys((DDP, SHORT_DDP, *(settings.method or map(_default_level, settings.tasks)))))
+    codecs = settings.method or [default_level(task, settings.hosts) for task in settings.tasks]
+    methods = list(dict.fromkeys((DDP, SHORT_DDP, *codecs)))
     for number, method in enumerate(methods):
         missing = [case for case in cases if not _is_stored(store, case.name, method)]
         context.show(Status("training", number / len(methods), text=f"{len(missing)} runs with {method}"))
@@ -73,8 +76,12 @@ def measure(settings: StreamingSettings, context: Context) -> MeasurementStore:
     return store
 
 
-def _default_level(task: str) -> str:
-    return TRAINER_LEVEL if task in TRAINER_TASKS else LAUNCH_LEVEL
+def default_level(task: str, hosts: int) -> str:
+    """Return the mildest level of "auto" within the budgets."""
+    levels = adapt_levels(LOCAL_STEP_LEVELS if task in TRAINER_TASKS else SHORT_DELAY_LEVELS, hosts)
+    upload_bits = GOAL_BITS if hosts == 2 else UPLOAD_BITS
+    levels = [level for level in levels if level.bits_per_step <= upload_bits]
+    return next(str(level) for level in levels if level.bits_per_step * level.reply_size <= GOAL_BITS)
 
 
 def _is_stored(store: MeasurementStore, case: str, method: str) -> bool:
@@ -104,25 +111,27 @@ def interpolate_worth(metric: float, ddp: float, short_ddp: float) -> float | No
 
 
 def summarize(_settings: StreamingSettings, store: MeasurementStore) -> Result:
-    """Return one row per task and method."""
-    grouped: dict[tuple[str, str], list[Mapping[str, Outcome]]] = {}
+    """Return one row per task, method and number of hosts."""
+    grouped: dict[tuple[int, str, str], list[Mapping[str, Outcome]]] = {}
     facts: dict[str, Any] = {"work": store.work, "runs": {}, "ended_at": {}}
     for case, outcomes in store.cases.items():
         facts["runs"][case] = {method: run.metric for method, run in outcomes.items()}
         facts["ended_at"][case] = {method: run.ended_at for method, run in outcomes.items() if method not in RIVALS}
         for method in outcomes.keys() - {DDP, SHORT_DDP}:
-            grouped.setdefault((method, store.work[case]["task"]), []).append(outcomes)
-    rows = [_compare_with_ddp(task, method, seeds) for (method, task), seeds in sorted(grouped.items())]
+            work = store.work[case]
+            grouped.setdefault((work.get("hosts", 2), method, work["task"]), []).append(outcomes)
+    rows = [_compare_with_ddp(task, method, hosts, seeds) for (hosts, method, task), seeds in sorted(grouped.items())]
     return make_result(BENCH, checks=_check_goals(rows), rows=rows, facts=facts, notes=NOTES, command=store.commands())
 
 
-def _compare_with_ddp(task: str, method: str, seeds: list[Mapping[str, Outcome]]) -> Row:
+def _compare_with_ddp(task: str, method: str, hosts: int, seeds: list[Mapping[str, Outcome]]) -> Row:
     metric, ddp, short_ddp = (fmean(seed[name].metric for seed in seeds) for name in (method, DDP, SHORT_DDP))
     ratios = [seed[method].metric / seed[DDP].metric for seed in seeds]
     endings = [seed[method].ended_at for seed in seeds if seed[method].ended_at is not None]
     return {
         "task": task,
         "method": method,
+        "hosts": hosts,
         "seeds": len(seeds),
         "metric": metric,
         "ddp": ddp,
@@ -136,11 +145,15 @@ def _compare_with_ddp(task: str, method: str, seeds: list[Mapping[str, Outcome]]
 
 
 def _check_goals(rows: list[Row]) -> list[Check]:
-    rows = [row for row in rows if row["method"] == _default_level(row["task"])]
-    worths = {row["task"]: row["worth"] for row in rows if row["worth"] is not None}
+    rows = [row for row in rows if row["method"] == default_level(row["task"], row["hosts"])]
+    scored = [row for row in rows if row["worth"] is not None]
+    worths = {row["task"]: row["worth"] for row in scored if row["hosts"] == 2}
     goals = [(f"{task}_worth", worths.pop(task), ">= 0.75") for task in SPLIT_TASKS if task in worths]
     if CHAT in worths:
-        goals.append(("chat_worth", worths.pop(CHAT), ">= 0.95"))
+        goals.append(("chat_worth", worths.pop(CHAT), CHAT_GOALS[2]))
+    for row in scored:
+        if row["task"] == CHAT and row["hosts"] > 2 and row["hosts"] in CHAT_GOALS:
+            goals.append((f"chat_worth_on_{row['hosts']}_hosts", row["worth"], CHAT_GOALS[row["hosts"]]))
     if FULL_CHAT in worths:
         goals.append(("full_chat_worth", worths.pop(FULL_CHAT), ">= 0.8"))
     if worths:

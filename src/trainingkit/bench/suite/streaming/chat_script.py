@@ -64,6 +64,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--length", type=float, default=1.0, help="multiplies the steps")
     parser.add_argument("--lr-scale", type=float, default=1.0)
+    parser.add_argument("--batch", type=int, default=BATCH, help="the samples of a step, which the workers divide")
     parser.add_argument("--full", action="store_true", help="train all weights")
     options = parser.parse_args()
     set_seed(options.seed)
@@ -74,7 +75,7 @@ def main() -> None:
     arguments = TrainingArguments(
         "output",
         max_steps=round(options.length * (FULL_STEPS if options.full else LORA_STEPS)),
-        per_device_train_batch_size=BATCH,
+        per_device_train_batch_size=options.batch,
         learning_rate=options.lr_scale * (FULL_LR if options.full else LORA_LR),
         seed=options.seed,
         save_strategy="no",

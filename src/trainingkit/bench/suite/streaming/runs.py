@@ -57,6 +57,8 @@ def check_datasets(tasks: Iterable[str]) -> None:
 def describe_work(case: Case, settings: StreamingSettings) -> dict[str, Any]:
     """Return what the runs of a case must share to be compared."""
     work: dict[str, Any] = {"task": case.task, "lr_scale": settings.lr_scale}
+    if settings.hosts != 2:  # Earlier results have no such key.
+        work["hosts"] = settings.hosts
     if case.task in TRAINER_TASKS and settings.data is not None:
         if not settings.data.is_file():
             raise ConfigError(
@@ -74,16 +76,17 @@ def train(cases: Sequence[Case], method: str, settings: StreamingSettings) -> It
     if method == POWERSGD:
         options.append("--powersgd")
     if launched := [case for case in cases if case.task not in TRAINER_TASKS]:
-        yield from _launch(launched, codec, options)
+        yield from _launch(launched, codec, options, settings.hosts)
     for case in cases:
         if case.task in TRAINER_TASKS:
             yield case, _train_chat(case, codec, options, settings)
 
 
-def _launch(cases: Sequence[Case], codec: str, options: Sequence[str]) -> Iterator[tuple[Case, Outcome]]:
+def _launch(cases: Sequence[Case], codec: str, options: Sequence[str], hosts: int) -> Iterator[tuple[Case, Outcome]]:
     with tempfile.TemporaryDirectory() as folder:
         names = [case.name for case in cases]
-        _run(["launch", "--nproc-per-node=2", f"--codec={codec}", "--", ddp_script.__file__, *options, *names], folder)
+        command = ["launch", f"--nproc-per-node={hosts}", f"--codec={codec}"]
+        _run([*command, "--", ddp_script.__file__, *options, *names], folder)
         for case in cases:
             task = TASKS[case.task]()
             task.saved_model.load_state_dict(torch.load(Path(folder, case.name), weights_only=True))
@@ -107,11 +110,11 @@ def _train_chat(case: Case, codec: str, options: Sequence[str], settings: Stream
     model = str(Path(settings.model).absolute()) if Path(settings.model).is_dir() else settings.model
     data = settings.data.absolute()
     is_full = case.task == FULL_CHAT
-    options = [*options, f"--seed={case.seed}"]
+    options = [*options, f"--seed={case.seed}", f"--batch={max(chat_script.BATCH, settings.hosts)}"]
     if is_full:
         options.append("--full")
     with tempfile.TemporaryDirectory() as folder:
-        command = ["train", chat_script.__file__, "--workers=2", "--set", f"sync.codec={codec!r}"]
+        command = ["train", chat_script.__file__, f"--workers={settings.hosts}", "--set", f"sync.codec={codec!r}"]
         _run([*command, "--", model, str(data), *options], folder)
         metric = chat_script.evaluate(model, data, Path(folder, chat_script.SAVED), is_full=is_full)
         return Outcome(metric, _find_reported_pull(Path(folder)))

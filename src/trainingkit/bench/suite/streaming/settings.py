@@ -40,7 +40,9 @@ class StreamingSettings(Settings):
     """The tasks. The chat tasks use a Trainer script, and need --data: `chat` trains LoRA, `chat-full` all weights."""
     method: list[str] | None = None
     """A codec to compare with DDP, or `powersgd` for PyTorch's hook with rank 8. May be repeated. Default: the level
-    of "auto" for 0.25 bits per value and step."""
+    of "auto" for 0.25 bits per value and step, which more than two hosts spend on their replies."""
+    hosts: int = Field(default=2, ge=2, le=64)
+    """Number of simulated hosts, which are CPU ranks on this machine. DDP runs on as many."""
     seeds: int = Field(default=3, ge=1)
     """Number of seeds, starting at seed 0."""
     lr_scale: float = Field(default=1.0, gt=0)
@@ -54,6 +56,9 @@ class StreamingSettings(Settings):
     def _check_combination(self) -> Self:
         for codec in set(self.method or ()) - set(RIVALS):
             check(SyncSection, {"codec": codec})
+        if self.hosts > 2 and not set(self.tasks).isdisjoint(SPLIT_TASKS):
+            problem = "The tasks `classes` and `languages` have data for only two hosts."
+            raise ConfigError(problem, field="--hosts", found=self.hosts, next_step="Remove --hosts, or these tasks.")
         if set(self.tasks).isdisjoint(TRAINER_TASKS):
             self.refuse_unused(dict.fromkeys(("model", "data"), "needs --tasks chat"))
         elif self.data is None:
