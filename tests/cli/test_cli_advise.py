@@ -68,6 +68,22 @@ def test_first_line_says_what_would_help_if_the_defaults_gain_nothing(command: C
     assert verdict in answer and remedy in answer
 
 
+def test_many_homes_are_told_the_best_number_and_following_that_advice_gives_its_gain(command: Command):
+    def answer(options: str) -> str:
+        return advise_at_home(command, f"--params 21e6 --lora --step-alone 1.7s {options}").splitlines()[0]
+
+    def gain(text: str) -> float:
+        return float(re.search(r"about ([\d.]+) times", text)[1])
+
+    eight = answer("--ranks 8")
+    assert gain(eight) < 1.7 / (7 * 165e3 / 2.5e6), "the first host uploads seven replies of at least 165 kB per step"
+    count, best = re.search(r"best number of hosts is (\d+), which would be ([\d.]+) times", eight).groups()
+    assert gain(answer(f"--ranks {count}")) == pytest.approx(float(best), abs=0.11)
+    count, relayed = re.search(r"With a relay.*, (\d+) hosts would be ([\d.]+) times", eight).groups()
+    assert gain(answer(f"--ranks {count} --network relay")) == float(relayed) > float(best) > gain(eight)
+    assert gain(answer("--ranks 8 --network direct")) > gain(eight)
+
+
 def test_local_steps_come_with_a_forecast_for_the_synchronous_option(command: Command):
     job = [*NUMBERS, "--link"]
     named = re.search(r'"auto\+synchronous"\. It would choose (.+), with', command("advise", *job, "20mbit").stdout)
@@ -177,6 +193,7 @@ def test_under_torchrun_rank_0_prints_what_the_ranks_measured(tmp_path: Path):
         ({"params": 1e9, "step_alone": ["1s", "0s"], "link": "1gbit"}, "--step-alone", "'0s'", "--step-alone 2.5s"),
         ({"ping": "60ms"}, "--link", "--ping without --link", "--link 25mbit"),
         ({"ping": "60ms", "delay": "30ms"}, "--ping", "--delay, too", "half of the ping"),
+        ({"network": "nat"}, "--network", "--network with a measured network", "remove --network"),
         ({"lab": 1}, "--lab", "1", "one host sends nothing"),
         ({"lab": 2, "workers": 2}, "--lab", "--workers or --ranks, too", "one rank on each host"),
         ({"link": "25mbps"}, "--link", "'25mbps'", "kbit, mbit or gbit"),

@@ -15,7 +15,7 @@ from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.decision import decide, forecast_hosts
 from trainingkit.sync.auto.estimates import describe_job
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, stream_level, write_change
+from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, START_CODEC, Level, LevelChange, stream_level, write_change
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.auto.quality_floor import ErrorMeter
 from trainingkit.sync.build import build_sync
@@ -150,6 +150,42 @@ def change_period_often(context):
     sync.settle()
     sync.close()
     return oldest_step
+
+
+def change_replies(context):
+    sparse = LOCAL_STEP_LEVELS[4]
+    levels = [
+        Level(START_CODEC),
+        sparse,
+        replace(sparse, reply=1.0, scale_mean=True),
+        replace(sparse, reply=0.125),
+        sparse,
+    ]
+    replay = context.tmp / f"decisions-{context.rank}.jsonl"
+    for number, level in enumerate(levels):
+        write_change(replay, LevelChange(5 * number, level, "recorded", embeddings=True))
+    torch.manual_seed(0)
+    model = nn.Linear(64, 64)
+    optimizer = torch.optim.Adam(model.parameters())
+    sync = build_sync(DistributedDataParallel(model), "auto", optimizer=optimizer, auto=AutoSettings(replay=replay))
+    torch.manual_seed(context.rank)
+    replies = []
+    for _ in range(25):
+        sync.begin()
+        optimizer.zero_grad()
+        sync.module(torch.randn(8, 64)).square().mean().backward()
+        optimizer.step()
+        replies.append(sync.current_level.reply)
+        sync.commit()
+    sync.settle()
+    sync.close()
+    return digest(list(model.parameters())), replies[2::5]
+
+
+@pytest.mark.long
+def test_ranks_stay_equal_while_the_density_of_the_reply_changes(pool):
+    results = pool.run(change_replies, 3)
+    assert results == [(results[0][0], [0.0, 0.0, 1.0, 0.125, 0.0])] * 3
 
 
 def test_frequent_changes_of_the_period_leave_no_weights_unsent(pool):

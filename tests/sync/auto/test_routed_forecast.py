@@ -2,13 +2,28 @@
 
 from __future__ import annotations
 
+import json
+from dataclasses import replace
+
 import pytest
 
 from trainingkit.core.exchange_plan import plan_exchange
 from trainingkit.core.topology import Host, Topology
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
-from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
+from trainingkit.sync.auto.levels import (
+    LOCAL_STEP_LEVELS,
+    PLAIN,
+    START_CODEC,
+    Level,
+    LevelChange,
+    LevelSchedule,
+    adapt_levels,
+    read_changes,
+    stored_levels,
+    write_change,
+)
 from trainingkit.sync.auto.link_probe import Network
+from trainingkit.sync.every import parse_every
 
 RATE, MESSAGE, RANKS = 2.5e6, 1e6, 8
 LOW_RANK = Level("lowrank(rank=48)|int4(block=64)")
@@ -31,6 +46,27 @@ def test_exchange_takes_as_long_as_the_hub_uploads(level: Level, own_messages: f
     network = homes()
     load = network.route(level, ExchangeLoad((own_messages * MESSAGE,), 1, 0.0))
     assert load.wire_s(network.link) == pytest.approx(messages_in_turn * MESSAGE / RATE)
+
+
+def test_a_denser_reply_loads_only_the_uplink_of_the_hub() -> None:
+    network = homes()
+    level = replace(LOCAL_STEP_LEVELS[4], reply=1.0)
+    reply_bytes = MESSAGE * 2.03 / (4 * level.bits_per_step)  # Dense int2 has 2.03 bits per value.
+    load = network.route(level, ExchangeLoad((MESSAGE,), 2, 0.0))
+    assert load.sent_bytes == MESSAGE
+    assert load.wire_s(network.link) == pytest.approx((MESSAGE + (RANKS - 1) * reply_bytes) / RATE, rel=0.01)
+
+
+@pytest.mark.parametrize("replicas", [3, 5])
+def test_levels_of_many_replicas_survive_the_state_the_log_and_their_codec_string(replicas, tmp_path) -> None:
+    levels = adapt_levels(LOCAL_STEP_LEVELS, replicas)
+    assert adapt_levels(levels, 2) == LOCAL_STEP_LEVELS and set(levels) <= set(stored_levels())
+    for step, level in enumerate(levels):
+        schedule = LevelSchedule(Level(PLAIN))
+        schedule.load(json.loads(json.dumps(LevelSchedule(level).state())), Level(PLAIN))
+        assert schedule.latest == level == replace(Level.from_local_steps(parse_every(str(level))), codec=level.codec)
+        write_change(tmp_path / "log", LevelChange(step, level, ""))
+    assert tuple(change.level for change in read_changes(tmp_path / "log")) == levels
 
 
 def test_a_synchronous_step_waits_for_the_ring_of_ddp_however_small_its_messages_are() -> None:

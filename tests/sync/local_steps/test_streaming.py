@@ -30,7 +30,14 @@ def adamw(model, lr=LR):
 
 
 @pytest.mark.parametrize(
-    "text", ["stream(6)", "stream(4, correct_lr=false)|all|int8", "stream(1)|none", "stream(4, tau=3, keep=0.5)"]
+    "text",
+    [
+        "stream(6)",
+        "stream(4, correct_lr=false)|all|int8",
+        "stream(1)|none",
+        "stream(4, tau=3, keep=0.5)",
+        "stream(4, reply=0.5, scale_mean=true)|topk(density=0.25, chunk=256)|int2",
+    ],
 )
 def test_codec_string_round_trips(text):
     spec = parse_every(text)
@@ -40,7 +47,17 @@ def test_codec_string_round_trips(text):
 
 @pytest.mark.parametrize(
     "text",
-    ["stream", "stream(0)", "stream(4, tau=5)", "stream(4, keep=2)", "stream(4, delay=1)", "stream(4)|lowrank(8)|int4"],
+    [
+        "stream",
+        "stream(0)",
+        "stream(4, tau=5)",
+        "stream(4, keep=2)",
+        "stream(4, delay=1)",
+        "stream(4)|lowrank(8)|int4",
+        "stream(4, reply=0.5)|all|int2",
+        "stream(4, reply=2)|topk|int2",
+        "stream(4, correct_lr=false, scale_mean=true)",
+    ],
 )
 def test_invalid_settings_are_refused(text):
     with pytest.raises(ConfigError, match="stream"):
@@ -165,6 +182,15 @@ def test_cut_parameters_resume_and_replay_bitwise(pool, ranks, codec):
     assert all(pool.run(resume_and_replay, ranks, codec))
 
 
+@pytest.mark.parametrize(
+    ("ranks", "settings"),
+    [(3, "reply=1"), (2, "reply=1"), pytest.param(5, "reply=0.125, scale_mean=true", marks=pytest.mark.long)],
+)
+def test_denser_replies_resume_and_replay_bitwise(pool, ranks, settings):
+    codec = f"stream(4, tau=3, keep=0.5, {settings})|topk(0.0625)|int2(block=256)"
+    assert all(pool.run(resume_and_replay, ranks, codec))
+
+
 def convert_and_write(context):
     model = new_model()
     optimizer = adamw(model)
@@ -246,6 +272,60 @@ def test_kept_progress_equals_plain_pytorch(pool):
     shares = (0.75, 0.25)
     results = pool.run(keep_progress, 2, EXACT_TOPK, shares, 14)
     torch.testing.assert_close(torch.stack([own for own, *_ in results]), simulate_kept_progress(shares, 14))
+
+
+def test_dense_reply_keeps_the_selections_of_all_ranks(pool):
+    shares = (0.5, 0.25, 0.25)
+    results = pool.run(keep_progress, 3, EXACT_TOPK.replace("keep=0.5", "keep=0.5, reply=1"), shares, 14)
+    torch.testing.assert_close(torch.stack([own for own, *_ in results]), simulate_kept_progress(shares, 14))
+    assert all(torch.equal(settled, results[0][1]) for _, settled, *_ in results)
+
+
+def measure_outer_rates(context):
+    """Return the first round's change of the shared weights, divided by the mean progress of the ranks."""
+    cases = {
+        "equal": (torch.optim.Adam, 1e-3, 1.0),
+        "one busy rank": (torch.optim.Adam, 1e-3, float(context.rank == 0)),
+        "high rate": (torch.optim.Adam, 0.5, 1.0),
+        "sgd": (torch.optim.SGD, 1e-3, 1.0),
+    }
+    rates = {}
+    for name, (kind, lr, weight) in cases.items():
+        model = nn.ParameterList([torch.ones(VALUES)])
+        optimizer = kind(model.parameters(), lr)
+        with local_steps(context, model, optimizer, "stream(1, scale_mean=true)|none") as sync:
+            sync.weight = weight
+            move(sync, optimizer, torch.ones(VALUES))
+            progress = flat(model) - 1
+            move(sync, optimizer, torch.ones(VALUES))
+            shared = sync.state_dict()["agreed"]["parameters"]["0"]
+        rates[name] = float(((shared - 1) / progress).mean())
+    return rates
+
+
+@pytest.mark.long
+def test_outer_rate_grows_with_the_busy_replicas_unless_the_rate_needs_no_correction(pool):
+    expected = {"equal": math.sqrt(5) / 2, "one busy rank": 1.0, "high rate": 1.0, "sgd": 1.0}
+    assert pool.run(measure_outer_rates, 5) == [pytest.approx(expected, rel=1e-3)] * 5
+
+
+def merge_between_islands(context, islands):
+    model = nn.ParameterList([torch.ones(VALUES)])
+    optimizer = torch.optim.Adam(model.parameters(), 1e-3)
+    codec = "stream(2, keep=0.5, reply=1, scale_mean=true)|topk(0.0625, chunk=256)|int2"
+    with local_steps(context, model, optimizer, codec, islands=islands) as sync:
+        events = sync.commit().events
+        for step in range(6):
+            move(sync, optimizer, change(context.rank, step))
+        sync.settle()
+    return flat(model), any("scale_mean has no effect" in event for event in events)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("islands", [[[0, 1], [2, 3], [4, 5]], [[0, 1, 2], [3, 4, 5]]], ids=["three", "two"])
+def test_islands_agree_on_denser_replies_and_two_of_them_report_the_unused_setting(pool, islands):
+    results = pool.run(merge_between_islands, 6, islands)
+    assert all(torch.equal(weights, results[0][0]) and is_told == (len(islands) == 2) for weights, is_told in results)
 
 
 @pytest.mark.parametrize("ranks", [2, 3])

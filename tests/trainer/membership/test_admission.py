@@ -1,5 +1,7 @@
 """The forecast keeps a host out before its download, or sends it away later, unless the run gains from it."""
 
+from dataclasses import astuple, replace
+
 import pytest
 from torch import nn
 
@@ -61,6 +63,50 @@ def test_a_fifth_host_is_a_spare_only_if_its_link_would_slow_the_others():
     assert judge_joiner(LORA, run, Link(2e6, 0.03), pause_s=12) is None
     spare = judge_joiner(LORA, run, Link(5e4, 0.03), pause_s=0)
     assert spare and spare.workers == 4 and spare.sample_s > run.sample_s and "its link carries" in spare.reason
+
+
+def behind_nat(hosts, hub_rate=HOME.bytes_per_s):
+    """Return the traffic of homes that reach only the first host. Two hosts know neither that nor the hub's rate."""
+    homes = [Host(f"h{rank}", (rank,), HOME.bytes_per_s, HOME.bytes_per_s, hosts == 2) for rank in range(1, hosts)]
+    hub = Host("h0", (0,), hub_rate, hub_rate if hosts == 2 else 5 * hub_rate)
+    return Traffic(plan_exchange(Topology((hub, *homes), 0, HOME.latency_s)), 1)
+
+
+def judge_next_home(job, hosts, alone_s, link=HOME, **options):
+    run = RunSpeed(hosts, hosts, alone_s / hosts, 0.0, 0.1, None, True, astuple(HOME), behind_nat(hosts).to_table())
+    received = RunSpeed(*jsonstate.loads(jsonstate.dumps(list(run), where="hello"), where="hello"))
+    return judge_joiner(job, received, link, pause_s=0, **options)
+
+
+def test_a_third_home_stays_out_if_the_first_hosts_uplink_is_full():
+    """The smallest message has 0.8 MB, which takes 0.33 s. Two hosts compute for 0.35 s."""
+    spare = judge_next_home(BERT, 2, 0.7, is_direct=False)
+    assert spare and "first host or relay must serve all hosts" in spare.reason
+    assert judge_next_home(BERT, 2, 3.0, is_direct=False) is None
+
+
+def test_a_third_home_joins_if_its_probe_shows_a_fast_first_host():
+    assert judge_next_home(BERT, 2, 1.0, is_direct=False) is not None
+    assert judge_next_home(BERT, 2, 1.0, Link(10 * HOME.bytes_per_s, HOME.latency_s), is_direct=False) is None
+
+
+def test_homes_are_admitted_only_while_the_first_host_can_reply_to_all():
+    """Five replies of 165 kB take 0.33 s, and six hosts would compute for 0.28 s."""
+    admitted = [judge_next_home(LORA, hosts, 1.7, is_direct=False) is None for hosts in (2, 3, 5, 7)]
+    assert admitted == [True, True, False, False]
+
+
+@pytest.mark.parametrize(("hub_rate", "spares"), [(HOME.bytes_per_s, 3), (100 * HOME.bytes_per_s, 0)])
+def test_review_sends_away_the_homes_that_the_first_host_cannot_serve(hub_rate, spares):
+    work = {"tokens": 2, "step_s": 0.5}
+    passes = [0.215] + [0.212] * 7  # The hub stays, although it is the slowest.
+    reports = [WorkerReport(f"h{n}", not n, busy_s=each, passes_s=each, **work) for n, each in enumerate(passes)]
+    traffic = behind_nat(8, hub_rate)
+    if not spares:  # These homes can also download a denser reply.
+        hosts = tuple(replace(host, download=5 * host.upload) for host in traffic.plan.topology.hosts)
+        traffic = traffic.on(replace(traffic.plan.topology, hosts=hosts))
+    choice = choose_spares(reports, Load(True, traffic, LORA, extra_steps=0.9), Pace(0.5), before=None)
+    assert len(choice.ranks if choice else []) == spares
 
 
 def review(job, passes, step_s, *, has_hub=True, is_settling=False):

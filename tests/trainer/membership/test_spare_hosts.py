@@ -59,7 +59,8 @@ def test_review_chooses_idle_hosts_and_new_hosts_that_slow_the_run(reports, now,
 def test_review_chooses_a_host_whose_link_costs_more_than_its_work_gains(rate, message_bytes, expected):
     hosts = [Host(f"h{rank}", (rank,), rate if rank == 2 else 1e7, 1e7, rank == 0) for rank in range(4)]
     traffic = Traffic(plan_exchange(Topology(tuple(hosts), hub=0)), round(message_bytes))
-    reports = [WorkerReport(f"h{rank}", must_stay=rank == 0, busy_s=2.0, tokens=100) for rank in range(4)]
+    work = {"busy_s": 2.0, "passes_s": 2.0, "tokens": 100, "step_s": 2.0 + message_bytes / rate}
+    reports = [WorkerReport(f"h{rank}", must_stay=rank == 0, **work) for rank in range(4)]
     choice = choose_spares(reports, Load(True, traffic), Pace(1.0), before=None)
     assert (choice.ranks if choice else []) == expected
 

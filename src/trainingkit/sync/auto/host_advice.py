@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Literal
 
 from trainingkit.core.topology import Host, Topology
 from trainingkit.sync.auto.decision import USEFUL_GAIN, Decision, Job, choose_candidate, job_overhead_s, list_candidates
 from trainingkit.sync.auto.forecast import Link
+from trainingkit.sync.auto.rule import SLACK
 from trainingkit.sync.auto.traffic import Links
 
 MAX_COMPARED_HOSTS = 64
@@ -56,18 +58,21 @@ def advise_on_hosts(job: Job, hosts: Sequence[float], link: Link, network: Netwo
 
     def find_best(kind: NetworkKind) -> tuple[int, float]:
         links = describe_links(link, len(hosts), kind)
+        gain_of = partial(length.gain, links=links)
         candidates = list_candidates(job, hosts, links)
-        best = choose_candidate(candidates, lambda candidate: length.gain(candidate, links))
-        return len(best.hosts), length.gain(best, links)
+        best = choose_candidate(candidates, gain_of)
+        if gain_of(best) <= (1.0 + SLACK) * gain_of(candidates[-1]):  # That is no reason to leave a host out.
+            best = candidates[-1]
+        return len(best.hosts), gain_of(best)
 
     sentences = []
     count, gain = find_best(network)
     if 1 < count < len(hosts):
-        sentences.append(f"The best number is {count} of them, which would be {gain:.1f} times as fast.")
+        sentences.append(f"The best number of hosts is {count}, which would be {gain:.1f} times as fast.")
     if network == "nat":
         relayed_count, relayed_gain = find_best("relay")
-        if relayed_gain >= USEFUL_GAIN * gain:
+        if relayed_gain >= USEFUL_GAIN * max(1.0, gain):
             sentences.append(
-                f"With a relay on a link of 1 Gbit/s, {relayed_count} would be {relayed_gain:.1f} times as fast."
+                f"With a relay on a link of 1 Gbit/s, {relayed_count} hosts would be {relayed_gain:.1f} times as fast."
             )
     return sentences
