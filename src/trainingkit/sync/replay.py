@@ -98,7 +98,7 @@ def apply_round(
             cast(OrderedQueue, None),
         )
         bucket = ModelBucket({key: find_slice(parameters, key) for key in keys}, every, wire, float)
-        flats = {"parameters": bucket.global_weights, "momentum": bucket.momentum}
+        flats = {"parameters": bucket.global_weights, "momentum": bucket.outer.momentum}
         pairs = [
             (flat[span], select(agreed[kind], key))
             for kind, flat in flats.items()

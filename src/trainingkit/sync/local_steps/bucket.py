@@ -15,7 +15,6 @@ back (`device.offload`). Otherwise such a loop runs once, in place. `overlapped`
 
 from __future__ import annotations
 
-import contextlib
 import math
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -35,6 +34,7 @@ from trainingkit.kernels import new_flag
 from trainingkit.sync.every import FINAL_CODEC, SINGLE_STEP_CODEC, Every, Stream, is_sparse_stream, reply_codec
 from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
+from trainingkit.sync.local_steps.outer import OuterOptimizer
 from trainingkit.sync.local_steps.slices import (
     WeightSlice,
     Window,
@@ -69,7 +69,7 @@ class ModelBucket:
             between rounds, and whenever it can be recomputed.
         launched: The local weights when a delayed round started, or None if there is no such round in flight. Once the
             round has been received, they exclude the progress that the rank keeps.
-        momentum: The outer optimizer's momentum, or None.
+        outer: The outer optimizer of the shared weights.
         parts: The elements grouped by codec, with their residuals.
     """
 
@@ -97,7 +97,7 @@ class ModelBucket:
         self.global_weights = self.workspace.new_state(elements)
         self.delta: torch.Tensor | None = None
         self.launched: torch.Tensor | None = None
-        self.momentum = torch.zeros_like(self.global_weights) if every.outer_momentum else None
+        self.outer = OuterOptimizer.for_weights(every, self.global_weights)
         self._decayed = torch.zeros((), dtype=torch.float64, device=self.workspace.device)
         self._dtypes: DtypeRuns = []  # of the round in flight
         self._mean_is_finite = True
@@ -311,8 +311,7 @@ class ModelBucket:
         self.global_weights[span] = self.slices[name].values.flatten()
         if self.launched is not None:
             self.launched[span] = self.global_weights[span]
-        if self.momentum is not None:
-            self.momentum[span] = 0.0
+        self.outer.reset(span)
         self._zero_pending_update(name)
 
     def shift_local(self, name: str, moved: torch.Tensor) -> None:
@@ -356,12 +355,8 @@ class ModelBucket:
 
     def _take_outer_step(self, mean: torch.Tensor, window: slice) -> torch.Tensor:
         """Update a window of the shared weights, and return it. This overwrites `mean`, which covers that window."""
-        with contextlib.ExitStack() as stack:
-            shared = stack.enter_context(self.workspace.editing(self.global_weights[window]))
-            momentum = None
-            if self.momentum is not None:
-                momentum = stack.enter_context(self.workspace.editing(self.momentum[window]))
-            outer_step(shared, mean, momentum, self._every)
+        with self.workspace.editing(self.global_weights[window]) as shared:
+            self.outer.step(shared, mean, window)
         return shared
 
     def find_written(self) -> torch.Tensor:
@@ -617,28 +612,6 @@ def _add_to_weights(window: Window, change: torch.Tensor) -> None:
             parameter.add_(moved)
         else:
             parameter.copy_(parameter.float() + moved)
-
-
-def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor | None, every: Every) -> None:
-    """Update the shared weights and the momentum in place, overwriting `mean`. All tensors are flat fp32.
-
-    The outer optimizer updates the shared weights x from the mean d of global - local over all ranks:
-
-        b = mu b + d        b is the momentum
-        g = d + mu b        with Nesterov, otherwise g = b
-        x = x - lr g
-
-    This is the arithmetic of torch.optim.SGD without fused multiply-add, so that different CPUs get the same bits.
-    """
-    if momentum is not None:
-        momentum.mul_(every.outer_momentum).add_(mean)
-        if every.nesterov:
-            mean.add_(momentum * every.outer_momentum)
-        else:
-            mean.copy_(momentum)
-    if every.outer_lr != 1.0:
-        mean.mul_(every.outer_lr)
-    weights.sub_(mean)
 
 
 def all_finite(parameters: Iterable[torch.Tensor]) -> bool:

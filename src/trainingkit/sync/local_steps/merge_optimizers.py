@@ -31,6 +31,7 @@ from trainingkit.sync.alignment import same_on_all_ranks
 from trainingkit.sync.every import Every
 from trainingkit.sync.gradients.residuals import on_host, residual_views
 from trainingkit.sync.local_steps.bucket import ModelBucket
+from trainingkit.sync.local_steps.outer import OuterSettings
 
 PIECE_ELEMENTS = 1 << 22
 SCALAR_TYPES = (bool, int, float, str)
@@ -293,7 +294,7 @@ def add_residuals(
         device: The device for the group's collectives.
     """
     ranks = dist.get_world_size(group)
-    rate = every.outer_lr * (1.0 + every.outer_momentum if every.nesterov else 1.0)
+    rate = OuterSettings.from_every(every).first_step_rate
     for bucket in buckets:
         residuals = _residuals(bucket, ranks, owner)
         average([residuals], group, device)

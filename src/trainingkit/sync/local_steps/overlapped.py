@@ -30,10 +30,10 @@ from trainingkit.sync.every import Every
 from trainingkit.sync.local_steps.bucket import (
     ModelBucket,
     Sampler,
-    outer_step,
     select_elements,
     subtract_from_rounded,
 )
+from trainingkit.sync.local_steps.outer import OuterOptimizer
 from trainingkit.sync.local_steps.slices import WeightSlice
 from trainingkit.sync.transport import RoundTransport
 
@@ -53,7 +53,7 @@ class Outcome:
     """
 
     global_weights: Tensor
-    momentum: Tensor | None
+    outer: OuterOptimizer
     change: Tensor
     launched: Tensor | None = None
     residuals: Tensor | None = None
@@ -111,7 +111,7 @@ class OverlappedBucket(ModelBucket):
             sample(self, partial(select_elements, self.mean()))
         self.release()
         self.global_weights = outcome.global_weights
-        self.momentum = outcome.momentum
+        self.outer = outcome.outer
         self.add_to_local(outcome.change)
 
     def release(self) -> None:
@@ -209,11 +209,8 @@ class OverlappedBucket(ModelBucket):
         for window in workspace.windows(len(mean)):
             shared = workspace.load(self.global_weights[window])
             launched = self._compute_launched(outcome, shared, window)
-            momentum = None if self.momentum is None else workspace.load(self.momentum[window])
-            outer_step(shared, workspace.load(mean[window]).clone(), momentum, self._every)
+            self.outer.step(shared, workspace.load(mean[window]).clone(), window, into=outcome.outer)
             workspace.store(shared, outcome.global_weights[window])
-            if momentum is not None and outcome.momentum is not None:
-                workspace.store(momentum, outcome.momentum[window])
             workspace.store(shared - launched, outcome.change[window])
         Event(workspace.device).synchronize()  # The training thread reads the change in its own stream.
         self._outcome = outcome
@@ -222,7 +219,7 @@ class OverlappedBucket(ModelBucket):
         like = self.global_weights
         outcome = Outcome(
             global_weights=torch.empty_like(like),
-            momentum=None if self.momentum is None else torch.empty_like(like),
+            outer=self.outer.new_empty(),
             change=torch.empty_like(like) if self._held is None else self._held,
         )
         if self._kept_fraction and self.parts:

@@ -360,7 +360,7 @@ def _copy_replaced(places: Mapping[str, tuple[ModelBucket, slice]], source: int,
     tensors = [
         flat[span]
         for bucket, span in places.values()
-        for flat in (bucket.global_weights, bucket.momentum)
+        for flat in (bucket.global_weights, bucket.outer.momentum)
         if flat is not None
     ]
     n_bytes = send_tensors(tensors, group, source=source, label="Copying loaded weights")

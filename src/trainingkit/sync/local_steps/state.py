@@ -21,7 +21,6 @@ reached it become residuals, or are applied in one last outer step.
 
 from __future__ import annotations
 
-import operator
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -43,8 +42,9 @@ from trainingkit.sync.gradients.residuals import (
     residual_views,
     sum_pending_error,
 )
-from trainingkit.sync.local_steps.bucket import ModelBucket, outer_step
+from trainingkit.sync.local_steps.bucket import ModelBucket
 from trainingkit.sync.local_steps.fragment import Fragment, named_parameters
+from trainingkit.sync.local_steps.outer import OuterOptimizer, OuterSettings
 from trainingkit.sync.local_steps.slices import (
     WeightSlice,
     join_slices,
@@ -79,7 +79,7 @@ def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: in
         "launched": join_slices(launched, lambda name: global_weights[name].clone()),
         "agreed": {
             "parameters": global_weights,
-            "momentum": _by_key((bucket, bucket.momentum) for bucket in buckets),
+            "momentum": _by_key((bucket, bucket.outer.momentum) for bucket in buckets),
             "mean": join_slices(_by_key((bucket, bucket.mean()) for bucket in in_flight), zeros),
         },
     }
@@ -88,8 +88,8 @@ def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: in
 def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> None:
     """Load a state. If its fragments, period or outer optimizer differ, pending sync rounds are applied immediately."""
     same = fragments[0].all_agree(_has_same_schedule(state, fragments, spec.every))
-    outer_settings = operator.attrgetter("outer_lr", "outer_momentum", "nesterov")
-    if not same or outer_settings(parse_every(state["spec"]).every) != outer_settings(spec.every):
+    saved_settings = OuterSettings.from_every(parse_every(state["spec"]).every)
+    if not same or saved_settings != OuterSettings.from_every(spec.every):
         if any(each["flying"] for each in state["fragments"]):
             LOG.info("the snapshot used different settings (%s), so its pending rounds are applied now", state["spec"])
         state = apply_pending_rounds(state)
@@ -114,13 +114,12 @@ def apply_pending_rounds(state: Mapping[str, Any]) -> dict[str, Any]:
     local = dict(state["local"])
     for name, mean in agreed["mean"].items():
         parameter = agreed["parameters"][name].clone()
-        momentum = agreed["momentum"].get(name)
-        momentum = momentum.clone() if momentum is not None else None
-        outer_step(parameter, mean.clone(), momentum, every)
+        outer = OuterOptimizer.from_stored(every, agreed["momentum"].get(name))
+        outer.step(parameter, mean.clone())
         local[name] = (local[name].float() + (parameter - state["launched"][name])).to(local[name].dtype)
         agreed["parameters"][name] = parameter
-        if momentum is not None:
-            agreed["momentum"][name] = momentum
+        if outer.momentum is not None:
+            agreed["momentum"][name] = outer.momentum
     counts = [{**each, "flying": False} for each in state["fragments"]]
     return {**state, "fragments": counts, "local": local, "launched": {}, "agreed": {**agreed, "mean": {}}}
 
@@ -232,7 +231,7 @@ def final_model(states: Sequence[SavedState]) -> Tensors:
     for name, mean in outstanding_updates(states).items():
         model[name] = agreed["parameters"][name].clone()
         momentum = agreed["momentum"].get(name) if not was_detached(states[0]) else None
-        outer_step(model[name], mean.float(), momentum.clone() if momentum is not None else None, every)
+        OuterOptimizer.from_stored(every, momentum).step(model[name], mean.float())
     return model
 
 
@@ -274,7 +273,7 @@ def _load_bucket_state(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
     agreed = state["agreed"]
     for flat, tensors in (
         (bucket.global_weights, agreed["parameters"]),
-        (bucket.momentum, agreed["momentum"]),
+        (bucket.outer.momentum, agreed["momentum"]),
         (bucket.delta, agreed["mean"]),
         (bucket.launched, state["launched"]),
     ):
