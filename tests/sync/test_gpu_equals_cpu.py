@@ -24,6 +24,7 @@ from trainingkit.sync.auto.levels import PLAIN, Level, LevelChange, write_change
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.loop_contract import COMPRESS
 
+DENSE_REPLIES = "stream(4, tau=3, keep=0.5, reply=1)|topk(0.125, chunk=256)|int2"
 ISLANDS = [[0, 1], [2, 3]]
 DILOCO = f"every(2, tau=1, outer_lr=0.7, outer_momentum=0.9, decay=0.5)|{INT4}"
 
@@ -86,6 +87,8 @@ def test_compressed_sync_matches_on_gpu_and_cpu(pool: Pool, ranks: int, codec: s
     [
         case("three-islands", 6, INT4, islands=[*ISLANDS, [4, 5]]),
         case("adaptive", 2, INT4, normalise=True, adaptive=True),
+        case("dense replies", 3, DENSE_REPLIES),
+        case("dense replies between islands", 6, DENSE_REPLIES, islands=[*ISLANDS, [4, 5]]),
     ],
 )
 def test_compressed_sync_matches_on_gpu_and_cpu_for_larger_configurations(

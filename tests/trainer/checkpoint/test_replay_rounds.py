@@ -57,6 +57,7 @@ def read_event_texts(folder: Path, kind: str) -> list[str]:
         ("every(3, delay=1)|none", 2),
         ("stream(3)", 2),
         ("stream(4, tau=3, keep=0.5)|topk(0.125, chunk=32)|int2", 2),
+        ("stream(4, tau=3, keep=0.5, reply=1, scale_mean=true)|topk(0.125, chunk=32)|int2", 3),
     ],
 )
 @pytest.mark.long_variants

@@ -75,6 +75,7 @@ def train(context: Context, folder: str, codec: str, steps: int = TOTAL, ends_at
         (3, f"every(4, tau=2, fragments=2, decay=0.9, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|{INT4}"),
         (2, "stream(3)"),
         (2, "stream(4, tau=3, keep=0.5)|topk(0.125, chunk=32)|int2"),
+        (3, "stream(4, tau=3, keep=0.5, reply=1, scale_mean=true)|topk(0.125, chunk=32)|int2"),
         pytest.param(2, f"every(3)|{INT4}", marks=pytest.mark.slow),
         pytest.param(3, f"every(3, decay=0.9)|{TOPK}", marks=pytest.mark.slow),
     ],

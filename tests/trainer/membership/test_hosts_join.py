@@ -186,6 +186,16 @@ def test_a_host_joins_under_local_steps(hosts, every):
 
 
 @pytest.mark.slow
+def test_a_host_leaves_and_returns_while_owners_reply_densely(hosts):
+    codec = "stream(4, tau=3, keep=0.5, reply=1, scale_mean=true)|topk(0.125, chunk=32)|int2"
+    hosts.train("1:3", *ENDLESS, f"sync.codec={codec}", strikes={1: "forward:6:SIGKILL"})
+    hosts.finish(1, 1)
+    hosts.join(1, via=0)
+    stop(hosts, 0, 2, 1)
+    check_replicas([hosts.run(host) for host in range(3)])
+
+
+@pytest.mark.slow
 def test_joining_host_catches_up_under_automatically_selected_local_steps(hosts, tmp_path):
     levels = [{"codec": INT4, "normalise": False, "embeddings": True, "every": every} for every in (1, 2)]
     for step, level in zip((0, 2), levels, strict=True):
