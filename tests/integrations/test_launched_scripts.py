@@ -92,6 +92,8 @@ def test_module_with_nccl_groups_runs_on_unequal_hosts(job):
     layouts = [[0, 2, 0, 2, 0, 0], [1, 2, 0, 2, 1, 0], [0, 1, 1, 2, 2, 0]]
     assert job.finish() == [[*each, "shared", "--workers", "7"] for each in layouts]
     assert "Invited hosts use Gloo" in job.output(1)
+    # The first host has two of the three workers, and only it reports the larger batch.
+    assert [job.output(host).count("a step has 1.5 times the samples") for host in (0, 1)] == [1, 0]
 
 
 @pytest.mark.parametrize(

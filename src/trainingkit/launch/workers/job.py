@@ -164,6 +164,8 @@ class Job:
             print_line("The job is already training. This host starts alone, catches up, and is then admitted.")
         else:
             group.announce_ranks(host_of_rank)
+        if offer.kind == "job" and offer.attempt == 0 and group.index == 0 and len(group.names) > 1:
+            print_line(describe_larger_batch(len(host_of_rank) / script.workers))
         self._status = JobStatus("starting", hosts=len(group.names), workers=len(host_of_rank))
         names = [group.names[host] or "this host" for host in host_of_rank]
         records = "" if offer.kind == "range" else str(self.run.root)  # A kit keeps its own records.
@@ -320,6 +322,15 @@ def _compare_files(group: HostGroup, exchange: FileExchange | None, edited: Sequ
     if not names:
         return None
     return Verdict(PREEMPTED, REJOINING, f"The files are sent again, because these have changed: {names}.")
+
+
+def describe_larger_batch(factor: float) -> str:
+    """Say that several hosts multiply a script's batch by `factor`, and how to keep its number of updates."""
+    return (
+        f"Note: Each worker adds its own batch, so a step has {factor:.3g} times the samples of this host alone, and "
+        "an epoch has fewer updates. The speed that is printed later refers to this larger batch. To keep the updates, "
+        f"divide the script's batch size or gradient accumulation by {factor:.3g}, unless it does so itself."
+    )
 
 
 def _describe_outputs(script: ScriptWorkload, group: HostGroup, *, is_delivered: bool) -> str:
