@@ -49,7 +49,7 @@ STREAMING_COSTS = (
 )
 """`trainingkit bench streaming` has measured the rows for 0.2 and 0.07 bits. The others are estimated from them.
 
-Crowding is fitted to simulations of four small tasks on 8 and 16 replicas. It follows their mean for replies of 0.2
+Crowding is a rough fit to simulations of small tasks on 8 and 16 replicas. It follows their mean for replies of 0.2
 bits and more. It follows the worst task for the sparsest replies, with which the tasks differ most.
 """
 UNSCALED_CROWDING = 0.7
