@@ -72,11 +72,11 @@ class Clamp(Callback):
                 parameter.detach().zero_()
 
 
-def fit(context: Context, folder: Path, recipe: str, writes: tuple[int, ...]) -> list[dict[str, Any]]:
+def fit(context: Context, folder: Path, recipe: str, writes: tuple[int, ...], replicas: int) -> list[dict[str, Any]]:
     """Train with each replica on a host of its own, behind a slow link. Return what this rank holds after each step."""
     steps = []
     commit = MeshSync.commit
-    replica_ranks = context.world_size // 2
+    replica_ranks = context.world_size // replicas
 
     def record(sync: MeshSync) -> Any:
         level = str(sync.current_level)
@@ -98,16 +98,19 @@ def fit(context: Context, folder: Path, recipe: str, writes: tuple[int, ...]) ->
     return steps
 
 
-def train(pool: Pool, folder: Path, ranks: int, settings: dict[str, Any], *writes: int) -> list[list[dict[str, Any]]]:
+def train(
+    pool: Pool, folder: Path, ranks: int, settings: dict[str, Any], *writes: int, replicas: int = 2
+) -> list[list[dict[str, Any]]]:
     """Call `fit` with eight samples per step."""
     data_ranks = ranks // settings.get("parallel.tensor", 1) // settings.get("parallel.pipeline", 1)
     layout_settings = {"workers": ranks, "batch.size": 8 // data_ranks, "balance": "off"}
-    return pool.run(fit, ranks, folder, write_recipe(folder.parent, layout_settings | settings), writes)
+    return pool.run(fit, ranks, folder, write_recipe(folder.parent, layout_settings | settings), writes, replicas)
 
 
-def check_copies_are_equal(by_rank: list[list[dict[str, Any]]]) -> None:
-    half = len(by_rank) // 2
-    for replica in (by_rank[:half], by_rank[half:]):
+def check_copies_are_equal(by_rank: list[list[dict[str, Any]]], replicas: int = 2) -> None:
+    size = len(by_rank) // replicas
+    for first in range(0, len(by_rank), size):
+        replica = by_rank[first : first + size]
         for number, step in enumerate(zip(*replica, strict=True)):
             digests = defaultdict(list)
             for rank in step:
@@ -166,6 +169,25 @@ def test_corrected_learning_rate_matches_whole_replicas(pool: Pool, tmp_path: Pa
 def test_copies_within_a_replica_stay_equal(pool: Pool, tmp_path: Path, mesh: dict[str, Any], codec: str) -> None:
     settings = model_for(mesh) | {"run.steps": 6, "sync.codec": codec}
     check_copies_are_equal(train(pool, tmp_path / "run", 4, settings | mesh))
+
+
+@pytest.mark.long
+def test_copies_stay_equal_with_denser_replies(pool: Pool, tmp_path: Path) -> None:
+    codec = SPARSE.replace("keep=0.5", "keep=0.5, reply=1")
+    settings = model_for(PIPELINE) | PIPELINE | {"run.steps": 6, "sync.codec": codec}
+    check_copies_are_equal(train(pool, tmp_path / "run", 6, settings, replicas=3), replicas=3)
+
+
+@pytest.mark.slow
+def test_scaled_mean_matches_whole_replicas(pool: Pool, tmp_path: Path) -> None:
+    adam = {"optimizer.kind": "adamw", "optimizer.lr": 1e-3, "optimizer.momentum": None, "optimizer.eps": 1e-3}
+    unscaled = adam | {"run.steps": 4, "batch.size": 2, "sync.codec": "stream(1)|none"}
+    scaled = unscaled | {"sync.codec": "stream(1, scale_mean=true)|none"}
+    train(pool, tmp_path / "unscaled", 5, unscaled, replicas=5)
+    train(pool, tmp_path / "whole", 5, scaled, replicas=5)
+    train(pool, tmp_path / "split", 10, scaled | PIPELINE, replicas=5)
+    whole = model_of(tmp_path / "whole")
+    assert max_error(whole, model_of(tmp_path / "split")) < max_error(whole, model_of(tmp_path / "unscaled")) / 5
 
 
 @pytest.mark.long
