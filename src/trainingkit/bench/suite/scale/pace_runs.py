@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from trainingkit.bench.launcher import RECIPE, RELAY, RUN_FOLDER, TRAININGKIT, Hang
+from trainingkit.bench.launcher import DIRECT, RECIPE, RELAY, RUN_FOLDER, TRAININGKIT, Hang
 from trainingkit.bench.suite.scale import stand_in
 from trainingkit.bench.suite.scale.job import HOME_UP_BPS
 from trainingkit.bench.suite.scale.pace_jobs import (
@@ -265,6 +265,8 @@ def _ask_for_advice(row: Row) -> float | None:
     command += ["--link", f"{HOME_UP_BPS:.0f}bit", "--ping", f"{row.setup.round_trip_s}s", "--steps", str(row.steps)]
     if row.job.is_lora:
         command.append("--lora")
+    if row.setup.route == DIRECT:
+        command += ["--network", "direct"]
     answer = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     gain = ADVISED.search(answer.partition("\n")[0])
     if row.entry == LAUNCH and row.setup.log_every == 1:
