@@ -178,18 +178,6 @@ def test_copies_stay_equal_with_denser_replies(pool: Pool, tmp_path: Path) -> No
     check_copies_are_equal(train(pool, tmp_path / "run", 6, settings, replicas=3), replicas=3)
 
 
-@pytest.mark.slow
-def test_scaled_mean_matches_whole_replicas(pool: Pool, tmp_path: Path) -> None:
-    adam = {"optimizer.kind": "adamw", "optimizer.lr": 1e-3, "optimizer.momentum": None, "optimizer.eps": 1e-3}
-    unscaled = adam | {"run.steps": 4, "batch.size": 2, "sync.codec": "stream(1)|none"}
-    scaled = unscaled | {"sync.codec": "stream(1, scale_mean=true)|none"}
-    train(pool, tmp_path / "unscaled", 5, unscaled, replicas=5)
-    train(pool, tmp_path / "whole", 5, scaled, replicas=5)
-    train(pool, tmp_path / "split", 10, scaled | PIPELINE, replicas=5)
-    whole = model_of(tmp_path / "whole")
-    assert max_error(whole, model_of(tmp_path / "split")) < max_error(whole, model_of(tmp_path / "unscaled")) / 5
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("mesh", [SHARD, PIPELINE], ids=str)
 def test_streamed_run_resumes_evaluates_and_exports(pool: Pool, tmp_path: Path, mesh: dict[str, Any]) -> None:

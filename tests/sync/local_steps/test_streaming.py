@@ -13,9 +13,11 @@ from support.local_step_runs import local_step, local_steps, new_model, run_step
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.gradients.residuals import on_host
+from trainingkit.sync.local_steps.lr_correction import LrCorrection
 from trainingkit.sync.local_steps.slices import find_slice, split_evenly
 from trainingkit.sync.local_steps.state import apply_pending_rounds, final_model, redistribute
 from trainingkit.sync.replay import apply_round
+from trainingkit.sync.replica import SplitReplica
 
 H, STEPS, LR, DECAY = 3, 8, 1e-3, 0.5
 SPARSE = "stream(4, tau=3, keep=0.5)|topk(0.0625)|int2"
@@ -307,6 +309,26 @@ def measure_outer_rates(context):
 def test_outer_rate_grows_with_the_busy_replicas_unless_the_rate_needs_no_correction(pool):
     expected = {"equal": math.sqrt(5) / 2, "one busy rank": 1.0, "high rate": 1.0, "sgd": 1.0}
     assert pool.run(measure_outer_rates, 5) == [pytest.approx(expected, rel=1e-3)] * 5
+
+
+def scale_as_one_replica(context):
+    """Return the outer rate for 16 replicas, if the second part of a replica has a higher rate, or uses SGD."""
+    world = torch.distributed.group.WORLD
+    rates = []
+    for kind, lr in ((torch.optim.Adam, 0.08), (torch.optim.SGD, 1e-3)):
+        weights = [nn.Parameter(torch.ones(VALUES))]
+        optimizer = kind(weights, lr) if context.rank else torch.optim.Adam(weights, 1e-3)
+        correction = LrCorrection([optimizer], weights, world, SplitReplica([world]))
+        correction.begin_step(scales_mean=True)
+        scale = correction.find_mean_scale()
+        rates.append(scale([1 / 16] * 16) if scale else 1.0)
+        correction.remove()
+    return rates
+
+
+def test_parts_of_a_split_replica_use_the_same_outer_rate(pool):
+    # Twice the rate of 0.08, times 1.25, is a fifth of the weights' RMS.
+    assert pool.run(scale_as_one_replica, 2) == [pytest.approx([1.25, 1.0])] * 2
 
 
 def merge_between_islands(context, islands):
