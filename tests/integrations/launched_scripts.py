@@ -434,6 +434,20 @@ show(float((flat(model).cpu() - flat(oracle)).norm() / (flat(oracle) - initial).
 dist.destroy_process_group()
 """
 
+STREAMS_ON_GPUS = """
+device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl")
+torch.manual_seed(0)
+model = DDP(nn.Linear(64, 64).to(device), device_ids=[device.index])
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(10):
+    optimizer.zero_grad()
+    model(torch.full((4, 64), 0.1 * RANK, device=device)).square().mean().backward()
+    optimizer.step()
+backend = model.launched_replica.target.sync.local.stats().get("host_backend")
+show([backend, os.environ.get("NCCL_SOCKET_IFNAME"), model.module.weight.sum().item()])
+dist.destroy_process_group()
+"""
 GROUPS_ON_GPUS = """
 assert accelerator.device.type == args.device.type == fabric.device.type == "cuda"
 for ranks, backend, expected in [([0, 1], None, "nccl"), ([0, 1], "gloo", "gloo"), ([0, 2], "nccl", "gloo")]:

@@ -180,6 +180,17 @@ def test_frameworks_train_and_evaluate_on_gpus(job):
     assert "asks Lightning for one device, but `launch` runs it as DDP on 3 ranks" in job.output(0)
 
 
+@pytest.mark.gpu(2)
+@pytest.mark.timeout(DEADLINE_S)
+def test_gpus_of_one_host_average_over_nccl_on_loopback(job):
+    job.put("train.py", scripts.HEADER + scripts.STREAMS_ON_GPUS)
+    words = ["--workers", "2", "--codec", "stream(2)", "train.py"]
+    job.launch_script(words, [list, lambda argv: [*argv, "--workers", "1"]])
+    first, neighbor, alone = job.finish()
+    assert first == neighbor == ["nccl", "=lo", alone[2]]
+    assert alone[0] is None
+
+
 @pytest.mark.slow
 @pytest.mark.gpu
 def test_sync_batch_norm_and_compression_work_on_gpus(job):

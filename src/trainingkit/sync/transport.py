@@ -287,7 +287,7 @@ def set_up_exchange(
     for number, grouping in enumerate(groups):
         is_island_sum = exchange == HIERARCHICAL and number == 0
         has_nccl = is_island_sum or (on_fabric and grouping not in fabrics)
-        subgroup = _new_subgroup(group, grouping, timeout_s, on_device=has_nccl)
+        subgroup = _new_subgroup(group, grouping, timeout_s, device, on_device=has_nccl)
         fabrics.setdefault(grouping, subgroup)
         communicator = Communicator(
             subgroup,
@@ -414,13 +414,13 @@ def _connect_hosts(
     for number in range(len(kind.groups(Islands.flat(len(senders))))):
         link = None
         if local_rank == 0:
-            between = _new_subgroup(group, [senders], timeout_s, on_device=on_fabric and number == 0)
+            between = _new_subgroup(group, [senders], timeout_s, device, on_device=on_fabric and number == 0)
             if on_fabric and number == 0:
                 fabric = between
             link = Communicator(between, meter, gathers=number == 0 or not plan.has_few_owners, fabric=fabric)
-        neighbors = Communicator(_new_subgroup(group, hosts.groups, timeout_s, on_device=False), gathers=False)
+        neighbors = Communicator(_new_subgroup(group, hosts.groups, timeout_s, device, on_device=False), gathers=False)
         communicators.append(HostCommunicator(link, neighbors, host=host, hosts=len(senders), owners=owners))
-    inside = _new_subgroup(group, hosts.groups, timeout_s, on_device=len(hosts.groups[host]) > 1)
+    inside = _new_subgroup(group, hosts.groups, timeout_s, device, on_device=len(hosts.groups[host]) > 1)
     replica = HostReplica(inside, device, hosts=len(senders), owns_shard=kind.role(communicators).owned is not None)
     reason = "the ranks of each host average their gradients exactly, and send one message"
     return ExchangeSetup(plan.algorithm, communicators, hosts, reason, plan, replica, between)
@@ -439,21 +439,27 @@ def _require_flat_topology(group: dist.ProcessGroup, choice: IslandChoice) -> De
 
 
 def _new_subgroup(
-    group: dist.ProcessGroup, grouping: Sequence[Sequence[int]], timeout_s: float, *, on_device: bool
+    group: dist.ProcessGroup,
+    grouping: Sequence[Sequence[int]],
+    timeout_s: float,
+    device: torch.device,
+    *,
+    on_device: bool,
 ) -> dist.ProcessGroup:
     """Create the process group for the entry of `grouping` that contains this rank.
 
     Args:
-        on_device: Whether the group carries tensors of the model's device. It then has NCCL where that is allowed.
+        on_device: Whether the group carries tensors of the model's `device`. It then has NCCL where that is allowed.
     """
     members = dist.get_process_group_ranks(group)
     own = [members[rank] for rank in next(ranks for ranks in grouping if dist.get_rank(group) in ranks)]
-    job = backends_in_use()
+    job = backends_in_use() if is_gpu(device) else None  # A launched script may leave its GPUs unused.
     has_nccl = "nccl" in dist.get_backend_config(group) or (job is not None and job.of_group(own) == WITH_NCCL)
     subgroup = new_group(own, timeout_s, backend=WITH_NCCL if on_device and has_nccl else GLOO)
     is_first_use = job is not None and job.default == GLOO != job.of_group(own) and not is_reconnecting()
     if on_device and is_first_use and len(own) > 1:
-        check_nccl(subgroup, timeout_s)
+        with torch.accelerator.device_index(device.index):  # A script need not have selected its GPU.
+            check_nccl(subgroup, timeout_s)
     return subgroup
 
 

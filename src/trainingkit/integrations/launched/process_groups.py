@@ -2,12 +2,13 @@
 
 Between invited hosts, only Gloo and the launcher's store can be reached. Every group therefore meets in that
 store, whichever address the script has asked for. A group that spans hosts uses Gloo behind `nccl_adapter`, and a group
-within one host keeps NCCL.
+within one host keeps NCCL. So does the group in which a host's GPUs average their gradients.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import inspect
 import multiprocessing.spawn
 import os
@@ -19,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 
-from trainingkit.cluster.backends import GLOO, WITH_NCCL
+from trainingkit.cluster.backends import GLOO, WITH_NCCL, HostSoftware, choose_backends
 from trainingkit.cluster.groups import OWN_GROUP_PREFIX
 from trainingkit.cluster.interface import NCCL_VARIABLE
 from trainingkit.cluster.network import Address, connect_store
@@ -69,6 +70,17 @@ class TunneledGroups:
         original(**_with_gloo(given))
         assert dist.group.WORLD is not None
         adapt_to_nccl(dist.group.WORLD)
+        wants_nccl = "nccl" in str(self._default_backend).lower()
+        if wants_nccl and place.local_world_size > 1 and torch.accelerator.is_available():
+            self._use_nccl_within_host()
+
+    def _use_nccl_within_host(self) -> None:
+        """Register the backends of an invited job. NCCL never leaves this host, so the others need not be asked."""
+        _keep_nccl_on_loopback()
+        own = HostSoftware.of_this_host(torch.device("cuda"))
+        other = dataclasses.replace(own, key="another host")
+        hosts = [own if self._are_local([rank]) else other for rank in range(self._place.world_size)]
+        choose_backends(hosts, "auto", is_invited=True, links=()).use()
 
     def _create_group(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         given = _bind(original, arguments, keywords)
@@ -76,7 +88,7 @@ class TunneledGroups:
         if given.get("ranks") is not None:
             given["ranks"] = list(given["ranks"])
             if wants_nccl and torch.accelerator.is_available() and self._are_local(given["ranks"]):
-                os.environ[NCCL_VARIABLE] = "=lo"  # NCCL's listeners are not authenticated.
+                _keep_nccl_on_loopback()
                 return original(**given | {"backend": WITH_NCCL})
         group = original(**_with_gloo(given))
         if isinstance(group, dist.ProcessGroup) and not group.group_name.startswith(OWN_GROUP_PREFIX):
@@ -86,6 +98,10 @@ class TunneledGroups:
     def _are_local(self, ranks: list[int]) -> bool:
         first_rank = self._place.rank - self._place.local_rank
         return all(first_rank <= rank < first_rank + self._place.local_world_size for rank in ranks)
+
+
+def _keep_nccl_on_loopback() -> None:
+    os.environ[NCCL_VARIABLE] = "=lo"  # NCCL's listeners are not authenticated.
 
 
 def _bind(function: Callable[..., Any], arguments: Any, keywords: dict[str, Any]) -> dict[str, Any]:
