@@ -13,6 +13,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 from ranks import Context, Pool
 from simulated_cuda import kernel_argument, mark, trace
+from simulated_cuda.library import native
 from trainingkit.device.gpus import deterministic_algorithms
 
 pytestmark = pytest.mark.gpu(simulated=True)
@@ -151,3 +152,28 @@ def test_simulated_4_bit_kernels_match_cpu_and_allocate_only_outputs() -> None:
     restored = dequantize_4bit(*quantize_4bit(weight, quant_type="nf4"))
     assert torch.cuda.max_memory_allocated() - before < 1.2 * weight.nbytes
     assert restored.cpu().equal(dequantize_4bit(*quantize_4bit(weight.cpu(), quant_type="nf4")))
+
+
+def test_cached_blocks_are_reserved_until_the_cache_is_emptied(monkeypatch: pytest.MonkeyPatch) -> None:
+    gc.collect()
+    before = torch.cuda.memory_reserved()
+    monkeypatch.setenv("SIMULATED_CUDA_MEMORY", str(before + 1000))
+    monkeypatch.setenv("SIMULATED_CUDA_CACHE", "1")
+    for _ in range(2):  # The second tensor takes the cached block.
+        torch.empty(250, device="cuda")
+    assert (torch.cuda.memory_allocated(), torch.cuda.memory_reserved()) == (before, before + 1000)
+    assert torch.cuda.mem_get_info()[0] == 0
+    torch.cuda.empty_cache()
+    assert torch.cuda.mem_get_info()[0] == 1000
+
+
+def test_pinned_memory_is_rounded_up_cached_and_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    gc.collect()
+    native().release_idle_pinned_blocks()
+    before = torch.cuda.host_memory_stats()["allocated_bytes.current"]
+    monkeypatch.setenv("SIMULATED_CUDA_PINNED", str(before + 1500))
+    for size in (600, 1024):
+        torch.empty(size, dtype=torch.uint8, pin_memory=True)
+    assert torch.cuda.host_memory_stats()["allocated_bytes.current"] == before + 1024
+    with pytest.raises(RuntimeError, match="CUDA error: out of memory"):
+        torch.empty(300, dtype=torch.uint8, pin_memory=True)
