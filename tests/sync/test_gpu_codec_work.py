@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 import torch
+from torch.utils._pytree import tree_leaves
 
 from simulated_cuda import trace
 from support.compressed_models import INT4, digest
@@ -11,8 +12,10 @@ from support.gpu_sync_runs import Run, device_of
 from trainingkit.codec import Codec
 from trainingkit.device import allocated_bytes
 from trainingkit.exchange import messages
+from trainingkit.exchange.communicator import Communicator
 from trainingkit.sync import transport
 from trainingkit.sync.gradients.bucket_parts import BucketPart, Segment
+from trainingkit.sync.gradients.residuals import residual_views
 
 pytestmark = pytest.mark.gpu
 
@@ -88,11 +91,57 @@ def train_with_shrinking_memory(context, kind, residuals, free_bytes):
 
 @pytest.mark.gpu(3)
 @pytest.mark.parametrize(("ranks", "residuals", "place"), [(2, "auto", "cuda"), (3, transport.SPARE_GPU, "cpu")])
-def test_codec_leaves_a_filling_gpu_with_equal_results(pool, ranks, residuals, place):
+def test_state_leaves_a_filling_gpu_with_equal_results(pool, ranks, residuals, place):
     free_bytes = [10**7, 10**7, 10**7, 10**4, 10**7]
     weights, steps = pool.run(train_with_shrinking_memory, ranks, "cuda", residuals, free_bytes)[0]
     assert weights == pool.run(train_with_shrinking_memory, ranks, "cpu", residuals, free_bytes)[0][0]
-    _, notice = steps.pop(3)
-    assert steps == [(place, "")] * 3 + [("cpu", "")]
-    assert "runs on the CPU" in notice
+    assert steps == [(place, "")] * 3 + [("cpu", "")] * 2
+
+
+def factorize_on_a_filling_gpu(context, residuals):
+    """Return the codec's device and the notices of a low-rank step with room, one without, and a quantized one."""
+    device = device_of(context, "cuda")
+    model = torch.nn.Linear(256, 256, device=device)
+    placement = transport.StatePlacement(model, residuals, "gather", [Communicator(context.group)])
+    steps = []
+    for free, low_rank in ((10**7, True), (10**4, True), (10**4, False)):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(transport, "unreserved_bytes", lambda _, free=free: free)
+            patch.setattr(transport, "reserved_bytes", lambda _: allocated_bytes(device))
+            workspace = placement.before_exchange(normalise=False, low_rank=low_rank)
+        steps.append((workspace.device.type, "".join(placement.take_notices())))
+    return steps
+
+
+@pytest.mark.gpu(2)
+@pytest.mark.parametrize("residuals", ["auto", transport.SPARE_GPU])
+def test_only_a_matrix_without_room_is_factorized_on_the_cpu(pool, residuals):
+    roomy, (place, notice), quantized = pool.run(factorize_on_a_filling_gpu, 2, residuals)[0]
+    assert roomy == quantized == ("cuda", "")
+    assert place == "cpu" and "runs on the CPU" in notice
     assert ("sync.residuals" in notice) == (residuals == "auto")
+
+
+@pytest.mark.gpu(simulated=True)
+@pytest.mark.parametrize("normalise", [False, True])
+def test_an_offloaded_part_needs_only_windows_of_gpu_memory(normalise):
+    elements = 1 << 18
+    gradients = torch.randn(2, elements, dtype=torch.bfloat16)
+    segments = [Segment("a", 0, 0, 70), Segment("b", 75, 70, elements - 75)]
+    results = []
+    for device in (torch.device("cuda", 0), torch.device("cpu")):
+        options = {"device": device, "offload": device.type == "cuda", "window_elements": 2048}
+        part = BucketPart(segments, owners=1, granule=64, normalise=normalise, **options)
+        coded = [part.with_codec(Codec(INT4))]
+        buckets = gradients.to(device, copy=True)
+        for bucket in buckets:  # The last step counts, because the first one checks the kernels.
+            torch.cuda.reset_peak_memory_stats()
+            before = torch.cuda.memory_allocated()
+            part.take(bucket, 0.25)
+            decode(coded, encode(coded), [1.0])
+            part.put(bucket, 4.0)
+            part.commit(counted=True, rank=0)
+            extra_bytes = torch.cuda.max_memory_allocated() - before
+        assert extra_bytes < 2 * elements, "an fp32 copy of the bucket would take twice as much"
+        results.append(digest([buckets.cpu(), *tree_leaves(residual_views([part], 0))]))
+    assert results[0] == results[1]

@@ -68,6 +68,9 @@ def case(name: str, ranks: int, codec: str, **options: Any) -> Any:
         case("normalised", 3, INT4, normalise=True),
         case("bf16", 2, INT4, dtype=torch.bfloat16),
         case("one-rank-on-host", 2, INT4, residuals="host"),
+        case("windows", 2, INT4, residuals=transport.BUDGETED),
+        case("windows-bf16-topk", 3, TOPK, dtype=torch.bfloat16, residuals=transport.BUDGETED),
+        case("windows-normalised", 3, INT4, normalise=True, residuals=transport.BUDGETED),
         case("islands", 4, INT4, islands=ISLANDS),
         case("one-island-on-host", 4, INT4, islands=ISLANDS, residuals="host"),
         case("local-steps", 3, DILOCO),
@@ -95,6 +98,20 @@ def test_compressed_sync_matches_on_gpu_and_cpu_for_larger_configurations(
     pool: Pool, ranks: int, codec: str, options: dict[str, Any]
 ) -> None:
     assert len(set(pool.run(check_gpu_matches_cpu, ranks, codec, options))) == 1
+
+
+def check_islands_with_stored_state(context: Context, room_for_rows: bool) -> str:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(transport, "unreserved_bytes", lambda _: 400_000 if room_for_rows else 0)
+        with closing(Run(context, "cuda", INT4, islands=ISLANDS)) as run:
+            assert ("runs on the CPU" in "".join(run.step(0).events)) != room_for_rows
+        return check_gpu_matches_cpu(context, INT4, {"islands": ISLANDS, "normalise": True})
+
+
+@pytest.mark.gpu(4, simulated=True)
+@pytest.mark.parametrize("room_for_rows", [True, False])
+def test_islands_compute_on_the_gpu_unless_their_rows_do_not_fit(pool: Pool, room_for_rows: bool) -> None:
+    assert len(set(pool.run(check_islands_with_stored_state, 4, room_for_rows))) == 1
 
 
 def load_on_one_rank(context: Context, kind: str) -> list[str]:
@@ -162,12 +179,7 @@ def test_state_moves_to_the_host_when_memory_is_short(pool: Pool, codec: str) ->
     (short, notices), (roomy, no_notices) = pool.run(train_with_low_gpu_memory, 2, codec)
     assert short < 13, "only weights, gradients and DDP's buckets"
     assert roomy > short + 8
-    assert not no_notices
-    if codec == INT4:  # An exchange of gradients needs room for a whole bucket, but a sync round does not.
-        (notice,) = notices
-        assert "Compression runs on the CPU" in notice and "sync.residuals" in notice
-    else:
-        assert not notices
+    assert notices == no_notices == []
 
 
 def test_unknown_residual_location_is_refused() -> None:

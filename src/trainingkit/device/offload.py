@@ -16,13 +16,16 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from trainingkit.device.streams import Event, is_gpu, pinned_buffer
+
+T = TypeVar("T")
 
 BUFFER_BYTES = 4 << 20
 POOL_PAIRS = 4
@@ -151,11 +154,13 @@ class Workspace:
         """Allocate an uninitialized flat fp32 tensor where the state is stored."""
         return torch.empty(elements, dtype=torch.float32, device=self.storage)
 
+    def scratch_device(self, elements: int) -> torch.device:
+        """Return the place for an intermediate result. It is the device, unless the result is too large."""
+        return self.storage if elements > SCRATCH_WINDOWS * self.window_elements else self.device
+
     def new_scratch(self, elements: int) -> Tensor:
-        """Allocate an uninitialized flat fp32 tensor for a short time. It is on the device, unless it is too large."""
-        if elements > SCRATCH_WINDOWS * self.window_elements:
-            return self.new_state(elements)
-        return torch.empty(elements, dtype=torch.float32, device=self.device)
+        """Allocate an uninitialized flat fp32 tensor for an intermediate result."""
+        return torch.empty(elements, dtype=torch.float32, device=self.scratch_device(elements))
 
     def windows(self, elements: int, granule: int = 1) -> list[slice]:
         """Divide a length at multiples of `granule`. Without offloading, there is a single window."""
@@ -181,6 +186,11 @@ class Workspace:
             transfer(values, stored)
 
     @contextlib.contextmanager
+    def reading(self, stored: Tensor) -> Iterator[Tensor]:
+        """Yield a tensor's values on the device, for a caller that does not need them afterwards."""
+        yield self.load(stored)
+
+    @contextlib.contextmanager
     def editing(self, stored: Tensor) -> Iterator[Tensor]:
         """Yield a tensor's values on the device, and store them afterwards."""
         values = self.load(stored)
@@ -193,3 +203,14 @@ class Workspace:
         values = self.output(stored)
         yield values
         self.store(values, stored)
+
+
+def clip_spans(spans: Iterable[tuple[slice, T]], window: slice) -> list[tuple[slice, T]]:
+    """Return the parts of some labeled ranges that lie in a window, with positions in that window."""
+    clipped = []
+    for span, label in spans:
+        first = max(span.start, window.start) - window.start
+        stop = min(span.stop, window.stop) - window.start
+        if first < stop:
+            clipped.append((slice(first, stop), label))
+    return clipped

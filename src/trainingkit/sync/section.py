@@ -95,8 +95,8 @@ class SyncSection(Section):
     )
     residuals: ResidualPlace = Field(
         default="auto",
-        description="on a GPU: where residuals are kept and the codec runs; 'auto': on the GPU if they fit and there "
-        "is no memory.budget",
+        description="on a GPU: where residuals are kept; 'auto': on the GPU if they fit and there is no memory.budget; "
+        "'host' also runs the codec on the CPU",
     )
     timeout_s: float = Field(default=300.0, gt=0, description="timeout of one collective, in seconds")
     join_s: float = Field(default=120.0, gt=0, description="how long to wait for all ranks at the start")

@@ -6,8 +6,8 @@ One rank per host compiles the codecs, and the others load the result from the d
 store, because compiling can outlast a collective's timeout.
 
 The codec runs on the model's GPU. Its state is there too if it fits, and is otherwise stored on the host
-(`device.offload`). Sync rounds then need room only for some windows. An exchange of gradients needs room for a whole
-bucket, and islands for all of them, or else their codec runs on the host. All places decode the same bits, so ranks may
+(`device.offload`). The GPU then needs room only for some windows. A low-rank codec and an island cannot work in
+windows, so the CPU is their last resort before running out of memory. All places decode the same bits, so ranks may
 differ, except that the codecs of one island run on the same kind of device.
 """
 
@@ -87,15 +87,17 @@ MEMORY_SHARE_TO_SPARE_GPU = 0.01
 MEMORY_SHARE_OF_ROOMY_GPU = 0.125
 ROOMY_GPU_SHARE = 0.25
 """Such a script's sync rounds may take the larger share if its steps have left this fraction of the GPU free."""
-AUTOMATIC_PLACES = ("auto", SPARE_GPU)
+BUDGETED = "budgeted"
+"""The placement under `memory.budget`, which treats the GPU as full, because its free memory is for other programs."""
+AUTOMATIC_PLACES = ("auto", SPARE_GPU, BUDGETED)
 WORKING_BYTES = 8
 """GPU bytes per element of a bucket, while one bucket is encoded and another is decoded."""
 OFFLOADED_WORKING_BYTES = 24
-"""The same if their state is copied from the host."""
+"""The same for a low-rank codec whose state is copied from the host."""
 BATCH_BYTES = 16
 """Further bytes per element of the matrices that a low-rank codec stacks."""
 WINDOW_BYTES = 256
-"""Free GPU bytes per element of a window. The threads of a sync round together use about half of them."""
+"""Free GPU bytes per element of a window. The exchange threads together use about half of them."""
 SHORT_WINDOW_ELEMENTS = 1 << 18
 MAX_SHORT_WINDOWS = 64
 """On a full GPU, windows stop shrinking at that size or at this number per model, because each one launches kernels."""
@@ -539,7 +541,7 @@ class StatePlacement:
     """Chooses whether a model's residuals and other synchronizer state are kept on the GPU or the host.
 
     Args:
-        setting: The value of `sync.residuals`, or `SPARE_GPU`.
+        setting: The value of `sync.residuals`, `SPARE_GPU` or `BUDGETED`.
         exchange: The registered name of the exchange algorithm.
     """
 
@@ -550,7 +552,8 @@ class StatePlacement:
         role = EXCHANGES.get(exchange).role(communicators)
         self._owners = role.shards if role.owned is not None else None
         self._after_a_step = False
-        self._current: Placement | None = None
+        self._current: Workspace | None = None
+        self._factorizes_on_cpu = False
         self._bucket_elements = _largest_bucket(model)
         self._notices: tuple[str, ...] = ()
 
@@ -565,9 +568,7 @@ class StatePlacement:
 
     def choose_for_rounds(self) -> Placement:
         """Return the placement for sync rounds. All ranks must call this, between two exchanges."""
-        device = model_device(self._model)
-        has_room = self._island is None or _free_bytes(device) >= ISLAND_BYTES * trainable_elements(self._model)
-        return self._place(normalise=False, local_steps=True, may_offload=has_room)
+        return self._place(normalise=False, local_steps=True)
 
     def choose_limits(self) -> OffloadLimits:
         """Return the memory that sync rounds may use if their state is offloaded."""
@@ -575,10 +576,8 @@ class StatePlacement:
         if not is_gpu(device):
             return OffloadLimits()
         elements = trainable_elements(self._model)
-        # Rounds run during the next step, so only the cached blocks that its peak leaves idle are free for them.
-        free = unreserved_bytes(device) + max(0, reserved_bytes(device) - peak_allocated_bytes(device))
-        window = max(free // WINDOW_BYTES, min(SHORT_WINDOW_ELEMENTS, elements // MAX_SHORT_WINDOWS), 1)
-        window = min(MAX_WINDOW_ELEMENTS, 1 << (window.bit_length() - 1))
+        free = self._idle_bytes(device)
+        window = self._choose_window(device)
         held_bytes = int(self._room_for_state(device, local_steps=True))
         if not self._is_roomy(device) and self._setting == SPARE_GPU:
             held_bytes = 0
@@ -588,42 +587,66 @@ class StatePlacement:
             held_bytes=max(0, min(held_bytes, free - WINDOW_BYTES * window)),
         )
 
-    def before_exchange(self, *, normalise: bool) -> Placement:
-        """Return the placement for the next exchange of gradients. All ranks must call this.
+    def before_exchange(self, *, normalise: bool, low_rank: bool) -> Workspace:
+        """Return the workspace for the next exchange of gradients. All ranks must call this.
 
-        Whenever the GPU lacks the memory for an exchange, the state leaves it for good, and then the codec if needed.
+        Whenever the GPU lacks the memory for an exchange, the state leaves it for good, or the windows shrink.
         An island keeps its first placement, because its ranks would have to agree again.
         """
-        can_move = self._island is None and self._setting in AUTOMATIC_PLACES
         if self._current is None:
-            self._current = self._place(normalise=normalise, local_steps=False, may_offload=can_move)
-        device = self._current.device
-        if not (can_move and is_gpu(device)):
-            return self._current
-        free = _free_bytes(device)
-        if free >= self._working_bytes(offload=self._current.offload):
-            return self._current
+            device, offload = self._place(normalise=normalise, local_steps=False)
+            self._current = self._offloaded(device) if offload else Workspace(device)
+        current = self._current
+        if self._island is not None or self._setting not in AUTOMATIC_PLACES or not is_gpu(current.device):
+            return current
+        free = self._free_bytes(current.device)
+        if not current.offload:
+            if free >= self._working_bytes(offload=False):
+                return current
+            self._current = self._offloaded(current.device)
+            free += int(self._state_bytes(normalise=False, local_steps=False))
+        elif free < WINDOW_BYTES // 2 * current.window_elements:
+            self._current = self._offloaded(current.device)
         needed = self._working_bytes(offload=True)
-        state_bytes = self._state_bytes(normalise=False, local_steps=False)
-        if not self._current.offload and free + state_bytes >= needed:
-            self._current = Placement(device, offload=True)
-        else:
-            self._current = self._use_cpu(f"it needs {format_bytes(needed)} and the GPU has {format_bytes(free)} free")
-        return self._current
+        if low_rank and free < needed and not self._factorizes_on_cpu:
+            self._factorizes_on_cpu = True
+            self._use_cpu(f"its low-rank codec needs {format_bytes(needed)} and the GPU can spare {format_bytes(free)}")
+        return Workspace(HOST) if low_rank and self._factorizes_on_cpu else self._current
 
-    def _place(self, *, normalise: bool, local_steps: bool, may_offload: bool) -> Placement:
+    def _place(self, *, normalise: bool, local_steps: bool) -> Placement:
         if not is_gpu(model_device(self._model)):
             return Placement(HOST)
         device = codec_device(self._model, self._setting)
         needed = self._state_bytes(normalise=normalise, local_steps=local_steps)
-        room = self._room_for_state(device, local_steps=local_steps)
-        too_large = self._setting in AUTOMATIC_PLACES and needed > room
-        has_no_room = too_large and not may_offload
+        too_large = self._setting in AUTOMATIC_PLACES and needed > self._room_for_state(device, local_steps=local_steps)
+        rows_bytes = 0 if self._island is None else ISLAND_BYTES * trainable_elements(self._model)
+        free = self._free_bytes(device)
+        has_no_room = too_large and rows_bytes > free
         if not max_over_ranks(self._island, [has_no_room or device == HOST])[0] or device == HOST:
             return Placement(device, offload=too_large and device != HOST)
         if not has_no_room:
             return self._use_cpu("another rank of this island does so")
-        return self._use_cpu(f"its state needs {format_bytes(needed)} and the GPU can spare {format_bytes(room)}")
+        return self._use_cpu(f"its island needs {format_bytes(rows_bytes)} and the GPU can spare {format_bytes(free)}")
+
+    def _offloaded(self, device: torch.device) -> Workspace:
+        return Workspace(device, offload=True, window_elements=self._choose_window(device))
+
+    def _choose_window(self, device: torch.device) -> int:
+        shortest = min(SHORT_WINDOW_ELEMENTS, trainable_elements(self._model) // MAX_SHORT_WINDOWS)
+        window = max(self._idle_bytes(device) // WINDOW_BYTES, shortest, 1)
+        return min(MAX_WINDOW_ELEMENTS, 1 << (window.bit_length() - 1))
+
+    def _free_bytes(self, device: torch.device) -> int:
+        """Return the GPU memory that no tensor occupies now, including the blocks that PyTorch has cached."""
+        if self._setting == BUDGETED:
+            return 0
+        return unreserved_bytes(device) + reserved_bytes(device) - allocated_bytes(device)
+
+    def _idle_bytes(self, device: torch.device) -> int:
+        """Return the GPU memory that is free even at a step's peak, during which an exchange may run."""
+        if self._setting == BUDGETED:
+            return 0
+        return unreserved_bytes(device) + max(0, reserved_bytes(device) - peak_allocated_bytes(device))
 
     def _state_bytes(self, *, normalise: bool, local_steps: bool) -> float:
         per_parameter = device_bytes_per_parameter(
@@ -640,6 +663,8 @@ class StatePlacement:
 
     def _room_for_state(self, device: torch.device, *, local_steps: bool) -> float:
         """Return the bytes that may stay on the GPU. The cached blocks do not count, because each step needs them."""
+        if self._setting == BUDGETED:
+            return 0
         reserve = ADAM_BYTES if self._after_a_step else UPDATE_BYTES
         spare = max(0, unreserved_bytes(device) - reserve * trainable_elements(self._model))
         if self._setting == SPARE_GPU and local_steps and self._is_roomy(device):
@@ -663,8 +688,3 @@ def _largest_bucket(model: nn.Module) -> int:
     limit_bytes = getattr(model, "bucket_bytes_cap", MAX_BUCKET_MB * 2**20)
     bounds = (int(limit_bytes) // parameter.element_size() + parameter.numel() for parameter in trainable)
     return min(max(bounds, default=0), trainable_elements(model))
-
-
-def _free_bytes(device: torch.device) -> int:
-    """Return the GPU memory that no tensor occupies now, including the blocks that PyTorch has cached."""
-    return unreserved_bytes(device) + reserved_bytes(device) - allocated_bytes(device)

@@ -6,6 +6,8 @@ its random bits from a counter-based hash.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import torch
 from torch import Tensor
 from torch.nn import functional as F
@@ -91,12 +93,21 @@ def sum_of_roots(square: Tensor) -> float:
 
 def sum_of_roots_async(square: Tensor) -> Tensor:
     """Return `sum_of_roots` as a zero-dimensional tensor, without synchronizing with the host."""
+    return sum_of_roots_in_windows([square])
+
+
+def sum_of_roots_in_windows(windows: Iterable[Tensor]) -> Tensor:
+    """Return `sum_of_roots_async` of the concatenated windows. All but the last must consist of whole tiles."""
+    return _sum_by_halving(torch.cat([_sum_roots_by_tile(square) for square in windows]))
+
+
+def _sum_roots_by_tile(square: Tensor) -> Tensor:
     roots = exact_sqrt(square)
     tiles = F.pad(roots, (0, -roots.numel() % TILE)).view(-1, TILE)
     while tiles.shape[1] > 1:
         half = tiles.shape[1] // 2
         tiles = tiles[:, :half] + tiles[:, half:]
-    return _sum_by_halving(tiles.flatten())
+    return tiles.flatten()
 
 
 def _sum_by_halving(values: Tensor) -> Tensor:

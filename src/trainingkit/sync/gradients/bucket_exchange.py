@@ -175,7 +175,8 @@ class CompressedBuckets:
             for part in in_flight.bucket.parts:
                 part.take(in_flight.buffer, 1.0 / in_flight.scale())
                 if part.matrix is not None and (meter := self.error_meter) is not None:
-                    meter.add(part.residuals.own, in_flight.buffer[part.segments[0].bucket_slice], in_flight.scale())
+                    error = part.workspace.load(part.residuals.own)
+                    meter.add(error, in_flight.buffer[part.segments[0].bucket_slice], in_flight.scale())
 
     def _after_encode(self, in_flight: _InFlightBucket) -> None:
         for part in in_flight.bucket.parts:
@@ -400,6 +401,7 @@ def _add_residuals(
         scale: The loss scale of the gradients. Residuals are stored unscaled.
         factor: This rank's weight divided by the mean weight. Must not be zero.
     """
+    part.finish_commit()
     _add(bucket, part, part.residuals.own, first=0, times=scale)
     if part.residuals.reply is not None:
         first = rank * part.layout.shard
@@ -413,8 +415,9 @@ def _add(bucket: torch.Tensor, part: BucketPart, residuals: torch.Tensor, *, fir
         end = min(segment.in_part + segment.elements, first + residuals.numel())
         if begin >= end:
             continue
-        values = residuals[begin - first : end - first]
-        if part.moment is not None:
-            values = values * part.moment.unit[begin:end]
-        at = segment.in_bucket + begin - segment.in_part
-        bucket[at : at + end - begin].add_(values.to(bucket.device), alpha=times)
+        gradients = bucket.narrow(0, segment.in_bucket + begin - segment.in_part, end - begin)
+        for window in part.workspace.windows(end - begin):
+            values = part.workspace.load(residuals[begin - first : end - first][window])
+            if part.moment is not None:
+                values = values * part.workspace.load(part.moment.unit[begin:end][window])
+            gradients[window].add_(values.to(bucket.device), alpha=times)

@@ -23,10 +23,14 @@ IEEE 754 rounds uniquely (no fused multiply-add), and sum in a fixed order (`ker
 from __future__ import annotations
 
 import bisect
+import contextlib
 import itertools
 import math
-from collections.abc import Container, Mapping, Sequence
+import threading
+from collections import deque
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 
@@ -34,10 +38,10 @@ from trainingkit.codec import Codec
 from trainingkit.codec.low_rank import matrix_codec
 from trainingkit.compat.tensors import copy_all, multiply
 from trainingkit.device import Workspace
-from trainingkit.device.offload import MAX_WINDOW_ELEMENTS
-from trainingkit.exchange.parts import HOST, Layout, Part, Piece, Residuals, Values, new_state
+from trainingkit.device.offload import MAX_WINDOW_ELEMENTS, clip_spans
+from trainingkit.exchange.parts import HOST, Layout, Part, Piece, Residuals, Values
 from trainingkit.kernels.moments import fastest
-from trainingkit.kernels.reference.bits import exact_sqrt, sum_of_roots
+from trainingkit.kernels.reference.bits import TILE, exact_sqrt, sum_of_roots, sum_of_roots_in_windows
 
 MOMENT_DECAY = 0.95
 UNIT_FLOOR = 0.05
@@ -76,6 +80,7 @@ class BucketPart:
     Long segments are encoded in place. Short segments and partial granules go through a staging buffer, as does the
     whole part if the bucket is scaled, normalized, not fp32 or on another device. Staging exists only while the part
     is encoded or decoded, except with normalization, where it holds the proposed second moment until the commit.
+    With `offload`, a large staging buffer is on the host too, and the GPU takes one window of it at a time.
 
     Args:
         segments: One segment per parameter, in order.
@@ -91,6 +96,7 @@ class BucketPart:
         joined: The segments, with neighbors in the bucket merged.
         values: Views of the elements, valid from `take` or `stage` until `release`.
         moment: The second moment, or None without normalization.
+        workspace: Where the part computes, and where it stores its state.
     """
 
     def __init__(
@@ -116,11 +122,10 @@ class BucketPart:
         whole = [_whole_granules(each, granule) for each in self.joined]
         self._direct = [each for each in whole if each.elements >= direct_elements]
         self.moment: SecondMoment | None = None
-        self._device = device if offload else self.residuals.own.device
-        self._offload = offload
-        self._workspace = Workspace(self._device, offload, window_elements)
+        self.workspace = Workspace(device if offload else self.residuals.own.device, offload, window_elements)
         self._proposed: torch.Tensor | None = None
-        self._staged: list[tuple[Segment, torch.Tensor]] = []
+        self._staging: list[Piece] = []
+        self._staged: list[Segment] = []
         if normalise:
             self.set_normalise(on=True, rank=0)
 
@@ -137,10 +142,11 @@ class BucketPart:
             return
         if on:
             spans = [each.part_slice for each in self.segments]
-            self.moment = SecondMoment(spans, self.layout.padded, self._device, offload=self._offload)
-            self._proposed = new_state(self.layout.padded, self._device, offload=self._offload)
+            self.moment = SecondMoment(spans, self.layout.padded, self.workspace)
+            self._proposed = self.workspace.new_state(self.layout.padded).zero_()
             return
         assert self.moment is not None
+        self.moment.finish_commit()
         self.residuals.own.mul_(self.moment.unit)
         if self.residuals.reply is not None:
             first = rank * self.layout.shard
@@ -149,51 +155,66 @@ class BucketPart:
 
     def with_codec(self, codec: Codec) -> Part:
         """Return this part as the input of an exchange that uses `codec`."""
-        return Part(matrix_codec(codec, self.matrix), self.layout, self.values, self.residuals, self._workspace)
+        return Part(matrix_codec(codec, self.matrix), self.layout, self.values, self.residuals, self.workspace)
 
     def stage(self, bucket: torch.Tensor, scale: float) -> None:
         """Point `values` at the bucket where possible, and at uninitialized staging buffers elsewhere."""
-        is_reachable = bucket.device in (self._device, self._workspace.storage)
+        self.finish_commit()
+        is_reachable = bucket.device in (self.workspace.device, self.workspace.storage)
         in_place = bucket.dtype == torch.float32 and is_reachable and scale == 1.0
         direct = self._direct if in_place and self.moment is None else []
-        self.values.pieces = pieces = self._split_into_pieces(bucket, direct)
-        self._staged = []
-        for each in _remainder(self.joined, direct):
-            piece = pieces[bisect.bisect(pieces, each.in_part, key=lambda piece: piece.start) - 1]
-            self._staged.append((each, piece.tensor.narrow(0, each.in_part - piece.start, each.elements)))
+        self._staged = _remainder(self.joined, direct)
+        self._staging = [Piece(gap.start, self._get_staging_buffer(gap.stop - gap.start)) for gap in self._gaps(direct)]
+        views = [Piece(each.in_part, bucket[each.bucket_slice]) for each in direct]
+        self.values.pieces = tuple(sorted([*self._staging, *views], key=lambda piece: piece.start))
 
     def take(self, bucket: torch.Tensor, scale: float) -> None:
         """Read this part's elements from a bucket, scale and normalize them, and zero the padding."""
         self.stage(bucket, scale)
-        copy_all([bucket[segment.bucket_slice] for segment, _ in self._staged], [copy for _, copy in self._staged])
-        last = self.values.pieces[-1].tensor  # With a scale or a unit, it is the only piece.
-        if self.layout.padded > self.layout.elements:
-            last[self.layout.elements - self.layout.padded :].zero_()
-        if scale != 1.0:
-            last[: self.layout.elements].mul_(scale)
-        if self.moment is not None:
-            last.div_(self._workspace.load(self.moment.unit))
+        for pieces in self._visit_staging(self.workspace.writing):
+            gradients, copies = self._pair_with_bucket(pieces, bucket)
+            copy_all(gradients, copies)
+            start, last = pieces[-1]  # With a scale or a unit, it is the only piece.
+            unpadded = max(0, self.layout.elements - start)
+            if unpadded < len(last):
+                last[unpadded:].zero_()
+            if scale != 1.0:
+                last[:unpadded].mul_(scale)
+            if self.moment is not None:
+                last.div_(self.workspace.load(self.moment.unit[start : start + len(last)]))
 
     def put(self, bucket: torch.Tensor, scale: float) -> None:
         """Write the values times `scale` to `bucket`, compute the pending second moment, and free the buffers."""
-        means = [copy for _, copy in self._staged]
         if self.moment is not None:
-            whole = self.values.pieces[0].tensor.mul_(self._workspace.load(self.moment.unit))
-            if scale != 1.0:
-                scaled = whole * scale  # The second moment needs the unscaled mean.
-                means = [scaled[segment.part_slice] for segment, _ in self._staged]
-        elif scale != 1.0:
-            multiply(means, [scale] * len(means))
-        copy_all(means, [bucket[segment.bucket_slice] for segment, _ in self._staged])
-        if self.moment is not None and self._proposed is not None:
-            self.moment.propose(self.values.pieces[0].tensor)
-            if self._offload:
-                self._workspace.store(self.values.pieces[0].tensor, self._proposed)
+            self._put_normalized(bucket, scale, self.moment)
+        else:
+            for pieces in self._visit_staging(self.workspace.reading):
+                gradients, means = self._pair_with_bucket(pieces, bucket)
+                if scale != 1.0:
+                    multiply(means, [scale] * len(means))
+                copy_all(means, gradients)
         self.release()
+
+    def _put_normalized(self, bucket: torch.Tensor, scale: float, moment: SecondMoment) -> None:
+        for ((start, mean),) in self._visit_staging(self.workspace.editing):
+            mean.mul_(self.workspace.load(moment.unit[start : start + len(mean)]))
+            scaled = mean if scale == 1.0 else mean * scale  # The second moment needs the unscaled mean.
+            gradients, means = self._pair_with_bucket([Piece(start, scaled)], bucket)
+            copy_all(means, gradients)
+        assert self._proposed is not None
+        (whole,) = self._staging
+        moment.propose(whole.tensor)
+        self.workspace.store(whole.tensor, self._proposed)
 
     def release(self) -> None:
         """Free the staging buffers and the views of the bucket."""
-        self.values.pieces, self._staged = (), []
+        self.values.pieces = ()
+        self._staging = []
+
+    def finish_commit(self) -> None:
+        """Bring the residuals and the unit up to date. Call it before reading either outside an exchange."""
+        if self.moment is not None:
+            self.moment.finish_commit()
 
     def commit(self, *, counted: bool, rank: int, unapplied: Container[str] = (), is_spike: bool = False) -> None:
         """Keep the new residuals, and convert them to the updated normalization unit.
@@ -228,22 +249,48 @@ class BucketPart:
         if residuals.reply is not None and residuals.reply_next is not None and low < high:
             residuals.reply_next[low - first : high - first] = residuals.reply[low - first : high - first]
 
-    def _split_into_pieces(self, bucket: torch.Tensor, in_place: Sequence[Segment]) -> tuple[Piece, ...]:
-        pieces: list[Piece] = []
-        done = 0
-        for each in in_place:
-            if each.in_part > done:
-                pieces.append(Piece(done, self._get_staging_buffer(each.in_part - done)))
-            pieces.append(Piece(each.in_part, bucket[each.bucket_slice]))
-            done = each.in_part + each.elements
-        if done < self.layout.padded:
-            pieces.append(Piece(done, self._get_staging_buffer(self.layout.padded - done)))
-        return tuple(pieces)
+    def _gaps(self, direct: Sequence[Segment]) -> list[slice]:
+        """Return the ranges of the padded part that these segments do not cover."""
+        starts = [0, *(each.part_slice.stop for each in direct)]
+        stops = [*(each.in_part for each in direct), self.layout.padded]
+        return [slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop]
 
     def _get_staging_buffer(self, elements: int) -> torch.Tensor:
-        if self._proposed is not None and not self._offload:
+        # A low-rank codec needs its whole matrix on the device anyway.
+        device = self.workspace.scratch_device(elements) if self.matrix is None else self.workspace.device
+        if self._proposed is not None and self._proposed.device == device:
             return self._proposed
-        return torch.empty(elements, dtype=torch.float32, device=self._device)
+        return torch.empty(elements, dtype=torch.float32, device=device)
+
+    def _visit_staging(
+        self, access: Callable[[torch.Tensor], contextlib.AbstractContextManager[torch.Tensor]]
+    ) -> Iterator[list[Piece]]:
+        """Yield the staging buffers that are on the device together, and then each window of the others."""
+        device = self.workspace.device
+        if on_device := [piece for piece in self._staging if piece.tensor.device == device]:
+            yield on_device
+        for start, stored in self._staging:
+            if stored.device == device:
+                continue
+            for window in self.workspace.windows(len(stored)):
+                with access(stored[window]) as values:
+                    yield [Piece(start + window.start, values)]
+
+    def _pair_with_bucket(
+        self, pieces: Sequence[Piece], bucket: torch.Tensor
+    ) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        """Return views of the staged elements that some pieces cover: those in the bucket, and those in the pieces."""
+        in_bucket = []
+        in_pieces = []
+        for each in self._staged:
+            # No segment spans two of the pieces.
+            start, values = pieces[max(0, bisect.bisect(pieces, each.in_part, key=lambda piece: piece.start) - 1)]
+            first = max(each.in_part, start)
+            length = min(each.part_slice.stop, start + len(values)) - first
+            if length > 0:
+                in_bucket.append(bucket.narrow(0, each.in_bucket + first - each.in_part, length))
+                in_pieces.append(values.narrow(0, first - start, length))
+        return in_bucket, in_pieces
 
 
 class SecondMoment:
@@ -252,28 +299,40 @@ class SecondMoment:
     Args:
         spans: The position of each parameter in the part.
         padded: Length of the part including its padding, whose unit stays 1.
-        offload: Keep the tensors on the host, where `commit` then runs.
+        workspace: Where it computes, and where it stores its tensors. The default is the CPU.
 
     Attributes:
         square: [padded] fp32, the second moment v. It is zero until the first update.
         unit: [padded] fp32, the divisor u.
     """
 
-    def __init__(
-        self, spans: Sequence[slice], padded: int, device: torch.device = HOST, *, offload: bool = False
-    ) -> None:
-        self.square = new_state(padded, device, offload=offload)
-        self.unit = new_state(padded, device, offload=offload).fill_(1.0)
+    def __init__(self, spans: Sequence[slice], padded: int, workspace: Workspace | None = None) -> None:
+        self._workspace = workspace or Workspace(HOST)
+        self.square = self._workspace.new_state(padded).zero_()
+        self.unit = self._workspace.new_state(padded).fill_(1.0)
         self._spans = tuple(spans)
         self._update_rates = [1.0] * len(self._spans)
         self._sums = [0.0] * len(self._spans)
-        self._follow = fastest(device).follow_spans
-        self._settle = fastest(self.square.device).settle_spans
+        self._kernel = fastest(self._workspace.device)
+        self._postponed: deque[Callable[[], None]] = deque()
+        self._lock = threading.Condition()
 
     def propose(self, mean: torch.Tensor) -> None:
         """Overwrite a [padded] fp32 mean gradient with the next second moment, which takes effect at `commit`."""
-        square = Workspace(mean.device).load(self.square)
-        self._sums = self._follow(mean, square, self._spans, self._update_rates).tolist()
+        if mean.device == self._workspace.device:
+            square = self._workspace.load(self.square)
+            sums = self._kernel.follow_spans(mean, square, self._spans, self._update_rates)
+        else:
+            pairs = zip(self._spans, self._update_rates, strict=True)
+            sums = torch.stack([sum_of_roots_in_windows(self._follow_stored(mean, span, rate)) for span, rate in pairs])
+        self._sums = sums.tolist()
+
+    def _follow_stored(self, mean: torch.Tensor, span: slice, rate: float) -> Iterator[torch.Tensor]:
+        """Do the same for one parameter of a mean that is on the host. Yield each window of the result."""
+        for window in self._workspace.windows(span.stop - span.start, TILE):
+            with self._workspace.editing(mean[span][window]) as values:
+                self._kernel.follow_async(values, self._workspace.load(self.square[span][window]), rate)
+                yield values
 
     def commit(
         self,
@@ -284,6 +343,9 @@ class SecondMoment:
         unchanged: Container[int] = (),
     ) -> torch.Tensor:
         """Make the second moment from `propose` current, and renormalize the residuals in place to match.
+
+        If they are stored on the host, that crosses the bus. It is then left to `finish_commit`, which an exchange
+        thread calls during the next backward pass.
 
         Args:
             proposed: The tensor that `propose` wrote. This object takes ownership of it.
@@ -309,13 +371,21 @@ class SecondMoment:
                     inside.append((slice(part.start - first, part.stop - first), floor))
                 else:
                     outside.append((part, floor))
+        settle = partial(_settle_in_windows, self._workspace)
         if outside:
-            spans, floors = zip(*outside, strict=True)
-            self._settle(self.square, self.unit, (own,), spans, floors)
+            self._postponed.append(partial(settle, self.square, self.unit, (own,), outside))
         if inside and answer is not None:
-            spans, floors = zip(*inside, strict=True)
-            self._settle(self.square[shard], self.unit[shard], (own[shard], answer), spans, floors)
+            residuals = (own[shard], answer)
+            self._postponed.append(partial(settle, self.square[shard], self.unit[shard], residuals, inside))
+        if not self._workspace.offload:
+            self.finish_commit()
         return free
+
+    def finish_commit(self) -> None:
+        """Update the unit and renormalize the residuals, if `commit` has postponed that."""
+        with self._lock:
+            while self._postponed:
+                self._postponed.popleft()()
 
     def load(self, index: int, square: torch.Tensor) -> None:
         """Restore one parameter's flat fp32 second moment, and recompute its normalization divisor exactly."""
@@ -332,6 +402,24 @@ class SecondMoment:
         if floor is None:
             self.square[span].zero_()
         return 1.0 if floor is None else floor
+
+
+def _settle_in_windows(
+    workspace: Workspace,
+    square: torch.Tensor,
+    unit: torch.Tensor,
+    residuals: Sequence[torch.Tensor],
+    floors: Sequence[tuple[slice, float]],
+) -> None:
+    """Run `MomentKernel.settle` on each span with its floor, wherever the tensors are stored."""
+    for window in workspace.windows(len(square)):
+        clipped = clip_spans(floors, window)
+        if not clipped:
+            continue
+        spans, bounds = zip(*clipped, strict=True)
+        with contextlib.ExitStack() as stack:
+            units, *errors = (stack.enter_context(workspace.editing(each[window])) for each in (unit, *residuals))
+            fastest(workspace.device).settle_spans(workspace.load(square[window]), units, tuple(errors), spans, bounds)
 
 
 def normalization_unit(square: torch.Tensor) -> torch.Tensor:

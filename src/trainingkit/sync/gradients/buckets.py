@@ -21,6 +21,7 @@ from trainingkit.compat.ddp import GradBucket
 from trainingkit.core.exchange_plan import HIERARCHICAL, plan_flat_exchange
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
+from trainingkit.device import Workspace
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.exchange.parts import HOST, Layout, Part
@@ -171,7 +172,6 @@ class Buckets:
         rounds_on_gpu: Whether `loads` assumes that a GPU computes sync rounds. Unlike `device`, all ranks agree on it.
 
     Attributes:
-        device: Where the codec runs. It is the host until `move_to` is called.
         owner: The index of the shard whose mean this rank re-encodes.
     """
 
@@ -188,8 +188,7 @@ class Buckets:
         rounds_on_gpu: bool = False,
     ) -> None:
         self._rounds_on_gpu = rounds_on_gpu
-        self.device = HOST
-        self._offload = False
+        self._workspace = Workspace(HOST)
         self._shapes = {} if shapes is None else shapes
         self._codecs = codecs
         self._communicators = communicators
@@ -203,12 +202,16 @@ class Buckets:
         self._buckets: dict[tuple[str, ...], Bucket] = {}
         self._unassigned = ResidualState(own={}, answer={})
 
-    def move_to(self, device: torch.device, offload: bool = False) -> None:
-        """Run the codec on `device` from now on (see `BucketPart`). No exchange may be in progress."""
-        if (device, offload) != (self.device, self._offload):
+    @property
+    def device(self) -> torch.device:
+        """Where the codec runs. It is the host until `move_to` is called."""
+        return self._workspace.device
+
+    def move_to(self, workspace: Workspace) -> None:
+        """Compute and store as `workspace` says from now on. No exchange may be in progress."""
+        if workspace != self._workspace:
             self.release()
-            self.device = device
-            self._offload = offload
+            self._workspace = workspace
 
     def use(self, level: Level) -> None:
         """Arrange the buckets for a level's codec, keeping their residuals. No exchange may be in progress."""
@@ -344,7 +347,8 @@ class Buckets:
                 owners_reply=self._scheme.role.owned is not None,
                 normalise=any(segment.name in moments(self._unassigned) for segment in plan.segments),
                 device=self.device,
-                offload=self._offload,
+                offload=self._workspace.offload,
+                window_elements=self._workspace.window_elements,
                 matrix=plan.matrix,
             )
             for plan in plans

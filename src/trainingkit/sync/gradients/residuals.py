@@ -45,6 +45,7 @@ def residual_views(parts: Iterable[BucketPart], rank: int) -> ResidualState:
     answer: dict[str, Pieces] = {}
     moment: dict[str, torch.Tensor] = {}
     for part in parts:
+        part.finish_commit()
         for segment in part.segments:
             own[segment.name] = part.residuals.own[segment.part_slice]
             if part.moment is not None:

@@ -26,6 +26,7 @@ import torch
 from trainingkit.codec import Codec
 from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.device import Workspace, is_gpu, to_device
+from trainingkit.device.offload import clip_spans
 from trainingkit.exchange.messages import MeanScale, reply_parts, total_bytes
 from trainingkit.exchange.parts import HOST, Part
 from trainingkit.exchange.queue import first_stage
@@ -254,7 +255,7 @@ class ModelBucket:
     def _take_kept(self, unsent: torch.Tensor, window: slice) -> torch.Tensor:
         """Subtract the kept progress from a window of the new residuals, and return it."""
         kept = unsent * self._kept_fraction
-        for span, dtype in clip_runs(self._dtypes, window):
+        for span, dtype in clip_spans(self._dtypes, window):
             if dtype != torch.float32:  # What the weights cannot represent must stay in the residuals.
                 shared = self.workspace.load(self.global_weights[window][span])
                 kept[span] = shared.to(dtype).float() - (shared - kept[span]).to(dtype).float()
@@ -449,7 +450,7 @@ class ModelBucket:
 
     def _subtract_from_global(self, local: torch.Tensor, window: slice, dtypes: DtypeRuns) -> None:
         """Overwrite a window of the weights with its difference from the shared ones."""
-        subtract_from_rounded(self.workspace.load(self.global_weights[window]), local, clip_runs(dtypes, window))
+        subtract_from_rounded(self.workspace.load(self.global_weights[window]), local, clip_spans(dtypes, window))
 
     def _restore_update(self) -> torch.Tensor:
         """Return the update of the round in flight, and compute it if it was not stored."""
@@ -581,17 +582,6 @@ class ModelBucket:
             # A replay tells rounds apart by the size of their replies, so equal sizes must mean equal codecs.
             dense = [part.with_reply(other.reply_codec) for part, other in zip(dense, usual, strict=True)]
         return EXCHANGES.get(wire.exchange)(dense, wire.communicators, self._weight, wire.clock)
-
-
-def clip_runs(runs: DtypeRuns, window: slice) -> DtypeRuns:
-    """Return the parts of some runs that lie in a window, with positions in that window."""
-    clipped = []
-    for span, dtype in runs:
-        first = max(span.start, window.start) - window.start
-        stop = min(span.stop, window.stop) - window.start
-        if first < stop:
-            clipped.append((slice(first, stop), dtype))
-    return clipped
 
 
 def subtract_from_rounded(shared: torch.Tensor, local: torch.Tensor, runs: DtypeRuns) -> None:

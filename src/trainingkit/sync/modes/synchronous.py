@@ -569,7 +569,7 @@ class SynchronousMode(Mode):
     def _choose_device(self) -> None:
         """Place the codec and its state just before a compressed exchange, when least memory is free."""
         normalise = any(level.normalise for level in self.policy.levels)
-        self._buckets.move_to(*self._placement.before_exchange(normalise=normalise))
+        self._buckets.move_to(self._placement.before_exchange(normalise=normalise, low_rank=self.level.low_rank))
 
     def read_scale(self) -> float:
         """Return the loss scale. This can block on the GPU, so call it from an exchange thread if possible."""

@@ -44,7 +44,7 @@ from trainingkit.sync.options import SyncOptions
 from trainingkit.sync.parameters import parameter_names, sparse_names, trainable_elements, unsupported_names
 from trainingkit.sync.replica import SINGLE_RANK, Replica
 from trainingkit.sync.section import NO_ISLANDS
-from trainingkit.sync.transport import prefers_host_replicas
+from trainingkit.sync.transport import BUDGETED, prefers_host_replicas
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
@@ -242,8 +242,7 @@ def make_sync(
     is_alone = group is None or dist.get_world_size(group) == 1
     if local_steps is None and is_alone:
         return SingleProcess(model)
-    # Under a memory budget, the GPU's free memory is not available for residuals.
-    residuals = "host" if section.residuals == "auto" and config.memory.budget is not None else section.residuals
+    residuals = BUDGETED if section.residuals == "auto" and config.memory.budget is not None else section.residuals
     host_replicas = not replica.is_split and prefers_host_replicas(section.setting, section.islands)
     needs_all_messages = host_replicas and journal_prevents_host_replicas(config)
     options = SyncOptions(

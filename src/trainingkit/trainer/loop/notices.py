@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.device import is_gpu
 from trainingkit.precision.build import write_formats
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.policies import FormatChange
@@ -22,14 +21,8 @@ from trainingkit.sync.auto.levels import (
 from trainingkit.sync.build import unused_codec_notice
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.protocols import PolicyHooks
-from trainingkit.sync.transport import model_device
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.state.train_state import TrainState
-
-CODEC_ON_HOST = (
-    "With memory.budget, compression runs on the CPU, which is slower. "
-    'Set sync.residuals = "device" to use the GPU anyway.'
-)
 
 
 def report_start(state: TrainState, sync: Sync, events: Dispatcher, *, resumed: bool) -> None:
@@ -44,9 +37,6 @@ def report_start(state: TrainState, sync: Sync, events: Dispatcher, *, resumed: 
     watch_compression(sync, events, resumed=resumed)
     if text := unused_codec_notice(sync, state.model):
         events.notify("codec", text)
-    budget_decides = state.config.memory.budget is not None and state.config.sync.residuals == "auto"
-    if budget_decides and sync.compresses and is_gpu(model_device(state.local_model)):
-        events.notify("codec", CODEC_ON_HOST)
     if text := _short_run_notice(sync, total):
         events.notify("sync", text)
 
