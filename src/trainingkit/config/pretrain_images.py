@@ -36,6 +36,8 @@ DEFAULT_SIZES = (300_000, 11_000_000)
 BATCH_SIZES = (32, 1024)
 STEPS_PER_EPOCH = 400
 """The batch is chosen to give about this many steps, within `BATCH_SIZES`."""
+MESH_MICRO_BATCH = 32
+"""A split model does not size its micro-batches by memory, and the general default is too small for BatchNorm."""
 MIN_PATCHES_PER_SIDE = 4
 MAX_EVALUATIONS = 10
 MAX_EVAL_SAMPLES = 2048
@@ -89,6 +91,8 @@ def expand_for_images(own: toml.Table, given: Recipe, config: dict[str, Any] | N
     model["config"] = json.dumps(fitted)
     expanded = toml.overlay(derived, own | {"model": model, "data": data})
     expanded.setdefault("batch", {})["global"] = batch  # `batch.size` only limits the micro-batches.
+    if given.parallel.spreads:
+        expanded["batch"].setdefault("size", MESH_MICRO_BATCH)
     return expanded
 
 
