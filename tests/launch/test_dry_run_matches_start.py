@@ -58,6 +58,11 @@ CASES = [
     ("llama", "parallel.tensor=2 model.kv_heads=1", "parallel.tensor"),
     ("llama", "parallel.pipeline=2 balance=[1,2,3]", "balance"),
     ("own", "balance=[1,2,3]", "balance"),
+    ("own", "balance=absent.toml", "balance"),
+    ("own", "model.args.width=3", "model.args"),
+    ("own", "model.ref=absent.py:Chain", "model.ref"),
+    ("llama", "sync.codec=every(200,fragments=99)|all|int4", "every.fragments"),
+    ("llama", "sync.codec=every(2,exchange=hierarchical)|all|int4", "every.exchange"),
     ("own", "precision.compute=fp8", "precision.compute"),
     ("own", "sync.codec=auto sync.normalise=true", "sync.normalise"),
     ("own", "sync.codec=auto sync.normalise=true parallel.shard=2", None),
@@ -120,3 +125,15 @@ def test_dry_run_of_a_plan_assumes_its_hosts(tmp_path: Path) -> None:
     assert dry.code == 0, dry.stderr
     assert "one of the plan's 128 hosts" in dry.stdout
     assert "256 samples per step over 256 workers" in dry.stdout
+
+
+def test_advice_for_a_mesh_larger_than_this_host_can_be_followed(tmp_path: Path) -> None:
+    recipe = str(write_recipe(tmp_path, steps=1))
+    command = ["train", recipe, "--set", "parallel.shard=2", "--set", "parallel.tensor=2", "--dry-run"]
+    refused = run_cli(command, cwd=tmp_path, deadline_s=110)
+    assert refused.code == 2
+    assert "--workers 4 on one host, or --hosts N with --workers for each host" in " ".join(refused.stderr.split())
+    for options in (["--workers", "4"], ["--hosts", "2", "--workers", "2"]):
+        dry = run_cli([*command, *options], cwd=tmp_path, deadline_s=110)
+        assert dry.code == 0, dry.stderr
+        assert "over 4 workers" in dry.stdout

@@ -45,6 +45,7 @@ from trainingkit.trainer.worker_memory import PROCESS_BYTES
 if TYPE_CHECKING:
     from trainingkit.report import RunData, StepTable
 
+AUTO_LAYOUT_LINE = "# layout:   chosen when the workers have measured their devices and links"
 MIN_FREE_BYTES = 100_000
 """A disk with less free space is reported as full."""
 MAX_RANKS_FOR_PAGE = 1024
@@ -234,6 +235,7 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_
         + (f", {'up to ' * info.variable_length}{samples * info.seq_len} tokens" if info.seq_len else ""),
         f"# length:   {steps} steps = {steps * samples / max(1, info.train_samples):.3g} epochs",
         *_memory_lines(recipe, info, parameters, world_size),
+        *([AUTO_LAYOUT_LINE] if recipe.parallel.auto and world_size > 1 else []),
         f"# threads:  {threads_per_worker(recipe.workers, wanted=recipe.run.threads)} per worker",
         *(f"# note:     {warning}" for warning in info.warnings),
         "# Nothing was started. Without --dry-run this recipe trains.",

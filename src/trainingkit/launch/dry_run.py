@@ -5,6 +5,7 @@ The launcher's own checks are in `checks.py`. This module calls the workers' che
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import torch
@@ -12,9 +13,11 @@ from torch import nn
 
 from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import Recipe
+from trainingkit.config.sections import AUTO_BALANCE, is_adaptive_split
 from trainingkit.config.shares import check_shares
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
+from trainingkit.models.kinds.python import PythonSection
 from trainingkit.parallel.blocks import outline_model
 from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.splitting import check_cuts
@@ -24,9 +27,14 @@ from trainingkit.precision.matmuls import check_fp8
 from trainingkit.sync.auto.bucket_formats import check_adaptive
 from trainingkit.sync.auto.levels import read_changes
 from trainingkit.sync.auto.policy import AutoSettings, check_auto_settings
+from trainingkit.sync.build_local import flat_exchange_groups
+from trainingkit.sync.every import AUTO_EXCHANGE, Stream
+from trainingkit.sync.local_steps.fragment import assign_layers
 from trainingkit.sync.options import SyncOptions
+from trainingkit.sync.parameters import trainable_by_name
 from trainingkit.sync.section import SyncSection
 from trainingkit.sync.transport import check_islands
+from trainingkit.trainer.balance.known_speeds import check_probed_device, probed_speeds
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss
 from trainingkit.trainer.memory.check import host_memory
@@ -49,18 +57,27 @@ def check_worker_setup(recipe: Recipe, world_size: int, *, is_new: bool) -> None
     """
     degrees = recipe.degrees(world_size)
     corpus = open_data(recipe)
-    # A model of the user's own is built only for a mesh, because its code may not work without real weights.
-    if recipe.parallel.spreads or recipe.model["kind"] != "python":
+    device = torch.device("cuda", 0) if host_memory(recipe).gpus else torch.device("cpu")
+    section = recipe.model_section()
+    if isinstance(section, PythonSection) and not recipe.parallel.spreads:
+        section.bind(corpus.info)  # The user's function is not called, because it may download or need real weights.
+    else:
         model = build_on_meta(lambda: recipe.build_model(corpus.info, weights=False))
         check_compatibility(recipe, world_size=world_size, observed=model_features(model))
         find_parallel_plans(model, degrees)
         if degrees.pipeline > 1:
             _check_pipeline(recipe, corpus, model)
+        local_steps = recipe.sync.setting.local_steps
+        if local_steps is not None and not isinstance(local_steps.every, Stream):
+            assign_layers(list(trainable_by_name(model)), local_steps.every.fragments)
     if recipe.precision.compute == "fp8" and not recipe.precision.emulate:
-        check_fp8(torch.device("cuda", 0) if host_memory(recipe).gpus else torch.device("cpu"))
+        check_fp8(device)
     _check_sync(recipe.sync, degrees)
     if is_new and (recipe.parallel.spreads or not recipe.data_section().per_host):
         check_shares(recipe.balance, degrees)
+        if degrees.replicate > 1 and is_adaptive_split(recipe.balance) and recipe.balance != AUTO_BALANCE:
+            check_probed_device(device.type)
+            probed_speeds(Path(str(recipe.balance)), [socket.gethostname()])
 
 
 def _check_pipeline(recipe: Recipe, corpus: Corpus, meta_model: nn.Module) -> None:
@@ -92,5 +109,8 @@ def _check_sync(section: SyncSection, degrees: Degrees) -> None:
             read_changes(replay)
         if section.adaptive and not setting.is_auto:
             check_adaptive(setting.message_codec, normalise=section.normalise)
+    elif setting.local_steps.every.exchange != AUTO_EXCHANGE:
+        flat_exchange_groups(setting.local_steps.every.exchange, degrees.replicate)
+        return  # A named exchange ignores the islands.
     if not isinstance(section.islands, str):
         check_islands(section.islands, degrees.replicate)

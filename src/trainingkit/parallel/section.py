@@ -212,10 +212,16 @@ def _invalid_mesh_error(
 ) -> ConfigError:
     meshes = [other for other in possible_meshes(ranks, expert=requested.expert) if fits(other)]
     nearest = sorted(meshes, key=lambda other: mesh_distance(requested, other))[:MAX_SUGGESTIONS]
+    advice = "Try one of: " + "; ".join(map(str, nearest)) + "." if nearest else "Change the number of workers."
+    if requested.ranks > ranks and _experts_fit(requested):  # The degrees may be meant for a larger job.
+        advice += (
+            f" Or start {requested.ranks} ranks: --workers {requested.ranks} on one host, or --hosts N with "
+            "--workers for each host. A dry run takes the same options."
+        )
     return ConfigError(
         "The parallel degrees do not form a valid mesh.",
         field="parallel",
         found=found,
         expected=expected,
-        next_step="Try one of: " + "; ".join(map(str, nearest)) + "." if nearest else "Change the number of workers.",
+        next_step=advice,
     )

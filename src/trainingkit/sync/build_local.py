@@ -179,8 +179,15 @@ def _connect_ranks(
         )
         setup = connect_parts(connect, options.islands, replica)
         return setup.exchange, setup.communicators, dict(setup.describe()), setup.replica
+    groups = flat_exchange_groups(exchange, dist.get_world_size(group))
+    ranks = dist.get_process_group_ranks(group)
+    return exchange, [Communicator(new_group(ranks, options.timeout_s)) for _ in range(groups)], {}, None
+
+
+def flat_exchange_groups(exchange: str, ranks: int) -> int:
+    """Return how many process groups the named exchange uses. Raise ConfigError if it needs islands."""
     kind = EXCHANGES.get(exchange, field="every.exchange")
-    flat = Islands.flat(dist.get_world_size(group))
+    flat = Islands.flat(ranks)
     if not kind.fits(flat):
         raise ConfigError(
             "This exchange needs islands.",
@@ -189,8 +196,7 @@ def _connect_ranks(
             expected=f"{AUTO_EXCHANGE!r}, which selects it if there are islands, or a flat exchange",
             next_step="Remove exchange= from the codec string.",
         )
-    ranks = dist.get_process_group_ranks(group)
-    return exchange, [Communicator(new_group(ranks, options.timeout_s)) for _ in kind.groups(flat)], {}, None
+    return len(kind.groups(flat))
 
 
 def _check_arguments(model: nn.Module, optimizer: Optimizer | None, spec: EverySpec, options: SyncOptions) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,10 +39,8 @@ class PythonSection(ModelSection):
         )
         return {"ref": f"{folder / 'pairs.py'}:Pairs"}
 
-    def build(self, info: DataInfo) -> nn.Module:
-        """Call the user's function, passing `info` if it has a parameter with that name."""
-        from torch import nn
-
+    def bind(self, info: DataInfo) -> Callable[[], object]:
+        """Return the user's function with its arguments, which include `info` if it has a parameter with that name."""
         function = load_ref(self.ref, field="model.ref")
         arguments = dict(self.args)
         try:
@@ -56,7 +56,13 @@ class PythonSection(ModelSection):
                 expected=f"the keyword arguments of {self.ref}",
                 next_step="Change model.args, or the function.",
             ) from error
-        module = function(**arguments)
+        return functools.partial(function, **arguments)
+
+    def build(self, info: DataInfo) -> nn.Module:
+        """Call the user's function."""
+        from torch import nn
+
+        module = self.bind(info)()
         if not isinstance(module, nn.Module):
             raise ModelError(
                 "The model function must return a torch module.",

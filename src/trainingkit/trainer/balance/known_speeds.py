@@ -61,14 +61,8 @@ def known_speeds(
     Raises:
         ConfigError: If a cluster file lacks one of the hosts, or is used with GPUs.
     """
-    if setting != AUTO_BALANCE and session.device.type != "cpu":
-        raise ConfigError(
-            "The shares of `balance` cannot be used.",
-            field="balance",
-            found=f"a file of `trainingkit probe`, and {session.device.type} devices",
-            expected="'auto': the probe measures only CPUs",
-            next_step="Set it to 'auto'; the next run starts balanced.",
-        )
+    if setting != AUTO_BALANCE:
+        check_probed_device(session.device.type)
 
     def look_up() -> KnownSpeeds | ConfigError | None:
         if session.rank != 0:
@@ -84,6 +78,18 @@ def known_speeds(
     if isinstance(result, ConfigError):
         raise result
     return result
+
+
+def check_probed_device(device_type: str) -> None:
+    """Raise ConfigError unless a cluster file can give the speeds of this kind of device."""
+    if device_type != "cpu":
+        raise ConfigError(
+            "The shares of `balance` cannot be used.",
+            field="balance",
+            found=f"a file of `trainingkit probe`, and {device_type} devices",
+            expected="'auto': the probe measures only CPUs",
+            next_step="Set it to 'auto'; the next run starts balanced.",
+        )
 
 
 def gather_rank_hardware(session: Session) -> list[tuple[str, str]]:
