@@ -138,7 +138,7 @@ def train_with_group(
     report_changes(run, hosts[0].changes, record=order[0] == group.index)  # the other disks get a copy of rank 0's
     announce_folder(run)
     group.announce_ranks(host_of_rank)
-    _announce_start(recipe, group, order)
+    _announce_start(recipe, group, order, has_host_range=offer.min_hosts > 0)
     restarts = max(host.restarts for host in hosts)
     if offer.min_hosts and not continues_in_process(recipe, host_of_rank):  # each lost host costs a restart
         restarts += offer.max_hosts - offer.min_hosts
@@ -190,9 +190,10 @@ def join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Of
     return supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, restarts=0, offer=offer, access=access))
 
 
-def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int]) -> None:
+def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int], *, has_host_range: bool) -> None:
     print_line("The workers load the model and compile uncached kernels, which can take a minute.")
     if recipe.trackers and order[0] != group.index:
         print_line(f"Note: This host's trackers are not used. Set them on {group.names[order[0]]}, which has rank 0.")
-    if recipe.run.min_workers is not None:
-        print_line("Note: run.min_workers has no effect with --hosts. A restart replaces the lost workers.")
+    # A range of hosts sets no minimum of workers, which is what `min_workers = 1` asks for.
+    if recipe.run.min_workers is not None and not (has_host_range and recipe.run.min_workers == 1):
+        print_line("Note: run.min_workers has no effect with --hosts. Use --hosts MIN:MAX to set the fewest hosts.")

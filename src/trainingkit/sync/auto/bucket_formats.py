@@ -72,7 +72,7 @@ DECODED_SPREADS = {
 """The spreads of the reference distributions after decoding, which rounds small values to zero."""
 CANDIDATES = DENSE_CANDIDATES
 """The dense codecs that a bucket can use, smallest first."""
-TOP_K_ERRORS = dict(zip(TOP_K_FORMATS, (0.045, 0.026, 0.0048, 1.5e-5), strict=True))
+TOP_K_ERRORS: dict[str, float] = dict(zip(TOP_K_FORMATS, (0.045, 0.026, 0.0048, 1.5e-5), strict=True))
 """The relative mean squared error of the selected values. It lies between those of normal and Laplace distributions."""
 MIN_GAIN = 0.03
 """Formats change only if that reduces the expected error by at least this fraction."""
