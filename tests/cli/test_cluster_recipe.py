@@ -31,7 +31,6 @@ MODELS = {
 EVERYTHING_ON = (
     "a slow link streams.",
     "Batch shares: by each replica's measured speed.",
-    "Journal: records",
     "After a failure: the other replicas continue.",
 )
 
