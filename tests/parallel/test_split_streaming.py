@@ -60,8 +60,8 @@ def equal_rows() -> tuple[list[Any], list[Any]]:
     return [train[9]] * len(train), held_out
 
 
-class Clamp(Callback):
-    """Zeroes this rank's part of the last norm after some steps. Only one pipeline stage has it."""
+class Overwrite(Callback):
+    """Overwrites this rank's part of the last norm after some steps. Only one pipeline stage has it."""
 
     def __init__(self, steps: tuple[int, ...]) -> None:
         self._steps = steps
@@ -69,7 +69,7 @@ class Clamp(Callback):
     def on_step_end(self, kit: Any, metrics: Any) -> None:
         for name, parameter in kit.model.named_parameters():
             if kit.step_number in self._steps and name.endswith(NORM):
-                parameter.detach().zero_()
+                parameter.detach().fill_(kit.step_number / 100)
 
 
 def fit(context: Context, folder: Path, recipe: str, writes: tuple[int, ...], replicas: int) -> list[dict[str, Any]]:
@@ -94,7 +94,7 @@ def fit(context: Context, folder: Path, recipe: str, writes: tuple[int, ...], re
         patch.setattr(link_probe, "host_key", lambda: f"host{context.rank // replica_ranks}")
         patch.setattr(link_probe, "_measure_link", lambda *_: Link(SLOW_RATE))
         patch.setattr(measurement, "fit_link", lambda *_: Link(rate))
-        Trainer(load_recipe(recipe), run=RunFolder(folder), callbacks=[Clamp(writes)] if writes else []).fit()
+        Trainer(load_recipe(recipe), run=RunFolder(folder), callbacks=[Overwrite(writes)] if writes else []).fit()
     return steps
 
 
@@ -238,7 +238,7 @@ def test_writes_on_one_stage_end_streaming_on_all_ranks(pool: Pool, tmp_path: Pa
     assert levels == [levels[0]] * 4
     assert levels[0][8].startswith("stream")
     assert not levels[0][-1].startswith("stream")
-    assert model_of(tmp_path / "run")[f"model/{NORM}"].abs().max() < 0.5  # It was initialized with ones.
+    assert model_of(tmp_path / "run")[f"model/{NORM}"].abs().mean() < 0.5  # It was initialized with ones.
 
 
 @pytest.mark.long

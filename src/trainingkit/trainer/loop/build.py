@@ -195,10 +195,19 @@ def make_replica_sync(
     parallel = state.parallel
     if islands is not None:
         config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
-    make = partial(make_sync, model, optimizer, session, config, shard_two_ranks=state.shard_two_ranks)
+    make = partial(
+        make_sync,
+        model,
+        optimizer,
+        session,
+        config,
+        driver=state.driver,
+        link=link,
+        shard_two_ranks=state.shard_two_ranks,
+    )
     if parallel is None:
         must_wait = needs_fp32_retries(config, session, has_loss_scale=state.scaler is not None)
-        sync = make(group=session.group, must_wait=must_wait, driver=state.driver, link=link, topology=topology)
+        sync = make(group=session.group, must_wait=must_wait, topology=topology)
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
