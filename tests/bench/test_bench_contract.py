@@ -30,7 +30,7 @@ NEEDS: dict[str, str] = {"advise": "can_lab", "gpu": "has_gpu", "precision": "ha
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
 NEEDS |= {"auto": "tiny_default_model_and_lab", "changes": "can_lab", "network": "can_lab"}
 NEEDS |= {"tunnel": "can_lab_with_nat", "efficiency": "can_lab_with_cpu_limits", "layouts": "can_lab_with_cpu_limits"}
-NEEDS |= {"headline": "cached_scratch_curve", "scale": "can_lab"}
+NEEDS |= {"headline": "cached_scratch_curve", "scale": "can_lab", "cluster": "can_lab_with_cpu_limits"}
 """The fixture that provides what a benchmark's smallest run needs, or skips it."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
 

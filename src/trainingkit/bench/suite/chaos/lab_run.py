@@ -14,6 +14,7 @@ import shutil
 import signal
 import statistics
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -100,6 +101,18 @@ class History:
             if start is not None and (hosts is None or start.host in hosts):
                 steps.setdefault((attempt, number), Step(attempt, number, record.time_s, start.world_size))
         return list(steps.values())
+
+    def pid(self, attempt: int, rank: int) -> int:
+        """Return the process ID of a rank on its host."""
+        return self._starts[attempt, rank].pid
+
+    def tokens_by_host(self, attempt: int) -> Counter[str]:
+        """Return the tokens that each host has processed in an attempt."""
+        tokens: Counter[str] = Counter()
+        for (own, _, rank), record in self._steps.items():
+            if own == attempt:
+                tokens[self._starts[attempt, rank].host] += record.tokens
+        return tokens
 
     def leads_after(self, attempt: int, host: str) -> bool:
         """Return whether `host` has completed a step as rank 0 in an attempt later than `attempt`."""
@@ -221,6 +234,10 @@ class LabRun(LabLauncher):
         self.lab.signal_host(host, signal.SIGKILL)
         self.alive.discard(host)
         return time_s
+
+    def kill_worker(self, host: int, attempt: int, *, rank: int) -> None:
+        """Kill one worker of a host, whose launcher keeps running."""
+        self.lab.wait([self.lab.run(host, ["sh", "-c", f"kill -9 {self.history.pid(attempt, rank)}"])])
 
     def ask_to_leave(self, host: int) -> float:
         """Send SIGTERM to a host's command, as a preemption does, and return the time."""
