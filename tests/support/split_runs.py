@@ -9,12 +9,13 @@ import re
 import signal
 import subprocess
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from parallel.replica_runs import update_error, write_recipe
 from ranks import failpoints, until
 from support.elastic_runs import DEADLINE_S, Hosts, changes, records_of
+from support.open_runs import INVITATION
 from trainingkit.core.records import StepRecord
 
 STEPS = 60
@@ -74,6 +75,12 @@ class SplitRun:
         for host in range(1, count):
             self._join(host, address)
             self.hosts.expect(0, rf"(?s)( is ready\..*){{{host}}}")
+
+    def start_invited(self, route: Sequence[str]) -> None:
+        """Start two hosts with an invitation. `route` has the options that make the first one reachable."""
+        recipe = write_recipe(self._folder(0), self._settings)
+        self._start(0, "train", recipe, "--workers", str(self._workers), "--hosts", "2", "--invite", *route)
+        self._join(1, self.hosts.expect(0, INVITATION)[1])
 
     def rejoin(self, host: int, *, via: int) -> None:
         """Start a host again, after its command has ended."""

@@ -96,3 +96,13 @@ def test_host_that_has_lost_the_rest_of_its_replica_waits_and_ends_with_the_run(
     run.finish(0)
     hosts.finish(1, 2, allows_idle=True)
     assert "The run has ended" in hosts.commands[2].stderr()
+
+
+@pytest.mark.long
+def test_invited_replicas_continue_without_each_other(hosts, open_run):
+    run = SplitRun(hosts, LAYOUTS["shard"])
+    run.start_invited(open_run.route)
+    run.wait_for_steps(1, ranks=4)
+    lose_and_replace(run, 1)
+    run.finish(0, 1)
+    assert run.world_sizes(0) == [2, 4]

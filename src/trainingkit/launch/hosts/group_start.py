@@ -127,7 +127,9 @@ def train_with_group(
         if choice.only_host is not None:
             return _leave_run_to(choice.only_host, group)
         if recipe.parallel.spreads:
-            offer = replace(offer, recipe=shared_table(recipe), max_hosts=0)
+            offer = replace(offer, recipe=shared_table(recipe))
+    if not offer.min_hosts and not continues_in_process(recipe, host_of_rank):
+        offer = replace(offer, max_hosts=0)  # Invited hosts that share one replica wait for a lost host instead.
     check_compatibility(recipe, world_size=len(host_of_rank))
     if owns_folder:
         position = order.index(group.index)

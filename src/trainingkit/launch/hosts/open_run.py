@@ -489,12 +489,12 @@ def with_majority_rule(options: HostOptions, recipe: Recipe) -> HostOptions:
         )
         return replace(options, count=OPEN_RUN_HOSTS, min_hosts=1)
     parallel = recipe.parallel
-    replica_size = parallel.shard * parallel.tensor * parallel.pipeline
+    replica_size = parallel.replica_ranks
     count = max(2, math.ceil((parallel.replicate or 1) * replica_size / recipe.workers))
     layout = "parallel.replicate" if parallel.replicate and replica_size == 1 else "model parallelism"
     cause = layout if recipe.membership.on_failure == "continue" else "membership.on_failure = 'restart'"
     print_line(
-        f"Note: With {cause}, hosts can neither join later nor train apart. This run waits for {count} hosts, and "
+        f"Note: With {cause}, hosts cannot train apart. This run waits for {count} hosts, and "
         f"follows the rules of --hosts {count}. For another number, pass --hosts N."
     )
     return replace(options, count=count)

@@ -30,7 +30,7 @@ from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.network import Address, parse_address
 from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.chosen_layout import chosen_settings, with_chosen_layout
-from trainingkit.config.compatibility import check_compatibility, has_independent_workers
+from trainingkit.config.compatibility import check_compatibility, continues_in_process, has_independent_workers
 from trainingkit.config.recipe import KitConfig, Recipe, load_run_recipe
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
@@ -203,7 +203,9 @@ def coordinate_run(
             check_compatibility(recipe, world_size=recipe.workers)
             return run_host(OpenHost(RecipeWorkload(recipe), run, options, resuming, changes), conclude)
         options = with_majority_rule(options, recipe)
-    hosts_may_change = options.min_hosts or (invite is not None and has_independent_workers(recipe))
+    # The planner may choose one replica that spans all invited hosts, which must then wait for a lost one.
+    may_continue = continues_in_process(recipe) and not recipe.parallel.auto
+    hosts_may_change = options.min_hosts or (invite is not None and may_continue)
     max_hosts = options.count if hosts_may_change else 0
     return run_host(_FirstHost(recipe, run, options, resuming, changes, max_hosts, is_open), conclude)
 
@@ -281,7 +283,6 @@ class _FirstHost(HostRole):
         self.recipe = with_chosen_layout(self.recipe, self.run)
         if settings := chosen_settings(self.recipe, self.run):
             self.recipe = self.recipe.with_layout(settings)
-            self.max_hosts = 0
         if status == LOST_STAGE:
             self.recipe = load_run_recipe(self.run)  # the workers may have chosen the layout
         options = replace(self.options, invite=invite and replace(invite, early_port=None))

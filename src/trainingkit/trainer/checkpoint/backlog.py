@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from trainingkit.parallel.replica_sync import ReplicaSync
 from trainingkit.recovery import detach_tensors
 from trainingkit.sync.protocols import BucketTap, FragmentMessages, GradientMessages, JournalHooks, RoundMessages
 from trainingkit.sync.synchronizer import Synchronizer
@@ -79,10 +80,14 @@ class Backlog:
             return False
         if (rounds := sync.round_messages) is not None:
             self._listen_to_rounds(rounds)
+            return False
+        # The ranks of a split replica catch up separately. That suits sync rounds, but an update needs all of them.
+        if state.parallel is not None:
+            self._switching = _switching_synchronizer(sync.inner if isinstance(sync, ReplicaSync) else sync)
         elif (gradients := sync.gradient_messages) is not None:
             shared: Any = _MessageTee(gradients)
             self._gradients = GradientCollector(shared, state.model, range(ranks), state.clip_norm)
-            self._switching = sync if isinstance(sync, Synchronizer) and sync.may_switch else None
+            self._switching = _switching_synchronizer(sync)
         return self._gradients is not None
 
     def release(self) -> None:
@@ -192,6 +197,11 @@ class Backlog:
             while self._bytes > limit_bytes:
                 self._bytes -= self._entries.popleft()[1]
             self._lock.notify_all()
+
+
+def _switching_synchronizer(sync: JournalHooks) -> Synchronizer | None:
+    """Return `sync` if "auto" may start local steps on it."""
+    return sync if isinstance(sync, Synchronizer) and sync.may_switch else None
 
 
 def global_cursor(parameters: Mapping[str, torch.Tensor]) -> Cursor:

@@ -117,9 +117,7 @@ class ElasticWorker:
         self._section = state.config.membership
         self._timeout_s = state.config.sync.timeout_s
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
-        # A split replica cannot replay messages, because its update needs all of its ranks at the same step.
-        keeps_backlog = state.parallel is None and not has_host_budget
-        self.backlog = Backlog(round(1e6 * self._section.backlog_mb) if keeps_backlog else 0)
+        self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
         initial = download.copy_initial_weights(state) if self._elastic.open_run else {}
         self.donor = Donor(self.backlog, timeout_s=self._timeout_s, initial=initial)
         self._join_memory = JoinMemory(loop.state)
