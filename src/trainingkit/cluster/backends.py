@@ -176,18 +176,22 @@ def backends_in_use() -> Backends | None:
     return _IN_USE.get(dist.group.WORLD) if dist.is_initialized() else None
 
 
-def agree_backends(store: Store, rank: int, ranks: int, device: torch.device, codec: str) -> Backends:
+def agree_backends(
+    store: Store, rank: int, ranks: int, device: torch.device, codec: str, *, hosts: Sequence[HostSoftware] = ()
+) -> Backends:
     """Compare the hosts and choose the backends, before any process group exists. All ranks must call this.
 
     Args:
         store: A store whose keys belong to this rendezvous only.
         codec: The value of `sync.codec`, without prefix and flags.
+        hosts: The host of each rank, if the ranks have already exchanged that.
 
     Raises:
         ConfigError: On all ranks, if NCCL must connect hosts whose versions differ.
     """
-    values = gather_in_store(store, "software", json.dumps(astuple(HostSoftware.of_this_host(device))), rank, ranks)
-    hosts = tuple(HostSoftware(*json.loads(value)) for value in values)
+    if not hosts:
+        own = json.dumps(astuple(HostSoftware.of_this_host(device)))
+        hosts = [HostSoftware(*json.loads(value)) for value in gather_in_store(store, "software", own, rank, ranks)]
 
     def links() -> Iterable[tuple[HostSoftware, LinkSpeed]]:
         """Lazily measure each host's link to the store, one host at a time."""

@@ -8,6 +8,7 @@ this process. Once all of them have published their addresses, the ranks exchang
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import threading
 import zlib
@@ -36,21 +37,34 @@ class GlooBatch:
 
     Args:
         all_gather: Called from a background thread, equally often on all ranks.
+        subgroups: The ranks of each further backend, which include `rank`. All of those ranks must list it.
 
     Attributes:
         backends: The future of each backend, in the same order on all ranks.
+        members: The ranks of each backend.
         earlier_sockets: The sockets that this process had before.
     """
 
-    def __init__(self, count: int, rank: int, ranks: int, all_gather: AllGather, *, timeout_s: float) -> None:
+    def __init__(
+        self,
+        count: int,
+        rank: int,
+        ranks: int,
+        all_gather: AllGather,
+        *,
+        timeout_s: float,
+        subgroups: Sequence[Sequence[int]] = (),
+    ) -> None:
         self.earlier_sockets = open_sockets()
+        self.members = [tuple(range(ranks))] * count + [tuple(group) for group in subgroups]
         connect_s = connect_timeout_s(timeout_s, UNCHANGEABLE_TIMEOUT_S)
-        table = _AddressTable(count, all_gather)
-        self._stores = [_AddressStore(table, str(number)) for number in range(count)]
+        table = _AddressTable(len(self.members), all_gather)
+        self._stores = [_AddressStore(table, name) for name in _name_backends(self.members)]
 
-        def connect(store: Store) -> ProcessGroup:
+        def connect(store: Store, members: tuple[int, ...]) -> ProcessGroup:
             try:
-                return connect_detached_group(store, rank, ranks, connect_s=connect_s, timeout_s=timeout_s)
+                own = members.index(rank)
+                return connect_detached_group(store, own, len(members), connect_s=connect_s, timeout_s=timeout_s)
             except threading.BrokenBarrierError:
                 raise RuntimeError("Another process group of the batch could not be connected") from table.error
             except BaseException as error:
@@ -58,8 +72,18 @@ class GlooBatch:
                 raise
 
         self.backends: list[Future[ProcessGroup]] = [
-            in_background(partial(connect, store), name="gloo-connect") for store in self._stores
+            in_background(partial(connect, store, members), name="gloo-connect")
+            for store, members in zip(self._stores, self.members, strict=True)
         ]
+
+
+def _name_backends(members: Sequence[tuple[int, ...]]) -> list[str]:
+    """Return a short name for each backend, which is the same on all of its ranks."""
+    names = []
+    for number, ranks in enumerate(members):
+        digest = hashlib.sha256(str(ranks).encode()).hexdigest()[:12]
+        names.append(f"{digest}-{members[:number].count(ranks)}")
+    return names
 
 
 class _AddressTable:

@@ -50,9 +50,10 @@ _CUT_POLL = datetime.timedelta(seconds=0.1)
 _DESTRUCTOR_WAIT_S = 2.0
 _TRACKED: list[dist.ProcessGroup] = []
 _CONNECT_S: list[float] = []
-_BATCHES: list[GlooBatch] = []
-_CONNECTED: list[dist.ProcessGroup] = []
-"""Gloo backends of all ranks that no group has taken yet."""
+_BATCHES: dict[bool, GlooBatch] = {}
+"""The latest batch of connections inside a split replica (True), and the latest other one."""
+_CONNECTED: dict[tuple[bool, tuple[int, ...]], list[dist.ProcessGroup]] = {}
+"""The Gloo backends of those batches that no group has taken yet, by batch and ranks."""
 OWN_GROUP_PREFIX = "trainingkit_"
 _CREATED: weakref.WeakKeyDictionary[Any, Counter[str]] = weakref.WeakKeyDictionary()
 """For each default group, how many groups of each set of its ranks have been created."""
@@ -188,19 +189,21 @@ class _TrackedWork(dist.Work):
 
 def open_default(store: Store, rank: int, ranks: int, timeout_s: float, *, backend: str) -> dist.ProcessGroup:
     """Initialize the default process group, for scripts that have not done so."""
-    return _create_tracked_group(partial(connect_default_group, store, rank, ranks, backend=backend), timeout_s)
+    connect = partial(connect_default_group, store, rank, ranks, backend=backend)
+    return _create_tracked_group(connect, range(ranks), timeout_s)
 
 
 def new_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
     """Create a group of the given ranks, with `timeout_s` per collective. Only its members need to call this."""
     with naming_group(_name_group(ranks)):
-        return _create_tracked_group(partial(connect_group, ranks, backend=backend), timeout_s)
+        return _create_tracked_group(partial(connect_group, ranks, backend=backend), ranks, timeout_s)
 
 
 def new_replica_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
     """Like `new_group`, for ranks of one split replica. The loss of another replica does not interrupt this group."""
+    connect = partial(connect_group, ranks, backend=backend)
     with naming_group(_name_group(ranks)):
-        group = _create_tracked_group(partial(connect_group, ranks, backend=backend), timeout_s, within_replica=True)
+        group = _create_tracked_group(connect, ranks, timeout_s, within_replica=True)
     _REPLICA_GROUPS.add(group)
     return group
 
@@ -235,18 +238,25 @@ def is_reconnecting() -> bool:
     return bool(_CONNECT_S)
 
 
-def use_connected(batch: GlooBatch) -> None:
-    """Use the batch's connected backends for new all-rank groups, until `connecting_within` exits. All ranks call it.
+def use_connected(batch: GlooBatch, *, within_replica: bool = False) -> None:
+    """Use the batch's backends for new groups of the same ranks, until `connecting_within` exits. All ranks call it.
+
+    Args:
+        within_replica: Whether they are for `new_replica_group`, and were recorded as such in `GROUP_SOCKETS`.
 
     Raises:
         PeerLost: If a backend could not be connected.
     """
     try:
-        _CONNECTED[:] = [backend.result() for backend in batch.backends]
+        backends = [backend.result() for backend in batch.backends]
     except RuntimeError as error:
         raise _not_connected_error(error) from error
+    for key in [key for key in _CONNECTED if key[0] == within_replica]:  # An earlier batch may have had spare ones.
+        del _CONNECTED[key]
+    for ranks, backend in zip(batch.members, backends, strict=True):
+        _CONNECTED.setdefault((within_replica, ranks), []).append(backend)
     batch.backends.clear()
-    _BATCHES[:] = [batch]
+    _BATCHES[within_replica] = batch
 
 
 def sockets_of(group: dist.ProcessGroup) -> set[_Socket]:
@@ -311,13 +321,12 @@ def _destroy_group(group: dist.ProcessGroup) -> None:
 
 
 def _create_tracked_group(
-    connect: Callable[..., dist.ProcessGroup], timeout_s: float, *, within_replica: bool = False
+    connect: Callable[..., dist.ProcessGroup], ranks: Sequence[int], timeout_s: float, *, within_replica: bool = False
 ) -> dist.ProcessGroup:
-    has_other_timeout = bool(_CONNECT_S or _CONNECTED)
-    # The sockets of a batch are recorded already, as ones that every interruption cuts.
-    reuses_backend = bool(_CONNECTED) and not within_replica
-    earlier_sockets = _BATCHES[0].earlier_sockets if reuses_backend else open_sockets()
-    reusing = reusing_gloo_backends(_CONNECTED) if reuses_backend else contextlib.nullcontext()
+    connected = _CONNECTED.get((within_replica, tuple(sorted(ranks))))
+    has_other_timeout = bool(_CONNECT_S or connected)
+    earlier_sockets = _BATCHES[within_replica].earlier_sockets if connected else open_sockets()
+    reusing = reusing_gloo_backends(connected) if connected else contextlib.nullcontext()
     try:
         with GROUP_SOCKETS.recording(within_replica=within_replica), reusing:
             connect_s = connect_timeout_s(min([timeout_s, *_CONNECT_S]), timeout_s)

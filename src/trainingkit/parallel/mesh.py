@@ -75,6 +75,21 @@ class Mesh:
         """This rank's index in its replica. Ranks at the same position hold the same shards."""
         return self._rank % self.replica_ranks
 
+    def list_replica_groups(self, rank: int) -> list[list[int]]:
+        """Return the ranks of the groups that `reconnect` will create in this replica, given this one's new rank."""
+        along_axes = [self._ranks_along(axis) for axis in self._groups if axis != REPLICATE]
+        for_host = [self._ranks_along(axis) for axis in self._host_groups if axis != REPLICATE]
+        pipeline = self._ranks_along("pipeline")
+        stages = [[pipeline[position] for position in positions] for positions in self._stage_groups]
+        groups = [*along_axes, *for_host, *stages, self._ranks_along(*REPLICA_AXES)]
+        return [[member - self._rank + rank for member in group] for group in groups]
+
+    def list_peers(self, ranks: int, *, with_shards: bool = False) -> list[int]:
+        """Return the ranks at this position among a new number of `ranks`, optionally with the rest of their shards."""
+        own = self._ranks_along("shard") if with_shards else [self._rank]
+        first_ranks = range(0, ranks, self.replica_ranks)
+        return [first + member % self.replica_ranks for first in first_ranks for member in own]
+
     def reconnect(self) -> None:
         """Create all groups again, in a new default group with any number of replicas. Every rank must call this."""
         assert dist.get_rank() % self.replica_ranks == self.position

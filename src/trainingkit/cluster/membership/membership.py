@@ -104,6 +104,7 @@ class Elastic:
         open_run: The ID of the run if it is open, and otherwise "".
         shares_folder: Whether this host uses the run folder of another host.
         awaits_members: Whether the worker joins members that are still starting. The launcher reports them later.
+        is_replacement: Whether the worker replaces one that has died on its host.
     """
 
     min_hosts: int = 1
@@ -116,6 +117,7 @@ class Elastic:
     open_run: str = ""
     shares_folder: bool = False
     awaits_members: bool = False
+    is_replacement: bool = False
 
     @property
     def is_joiner(self) -> bool:

@@ -291,7 +291,8 @@ class ElasticJob:
         return tuple(self._elastic.read_report(worker.process.pid, REPLICA) or ())
 
     def _start_replacement(self, worker: Worker, pool: WorkerPool) -> None:
-        pool.start(worker.local_rank, replace(self._elastic, join=tuple(self.addresses)).environment())
+        elastic = replace(self._elastic, join=tuple(self.addresses), is_replacement=True)
+        pool.start(worker.local_rank, elastic.environment())
 
 
 @contextlib.contextmanager

@@ -211,7 +211,7 @@ def make_replica_sync(
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
-        replicas = make(group=group, replica=MeshReplica(parallel))
+        replicas = make(group=group, replica=MeshReplica(parallel), link=link)
         sync = MeshSync(
             parallel,
             replicas,

@@ -493,7 +493,8 @@ class ElasticWorker:
         if incoming is not None:
             incoming.finish(replica)
             link = dataclasses.astuple(incoming.shared_link()) if incoming.is_saturated else None
-            arrival = Arrival(incoming.bytes_per_s, link, self.standby.stream_start)
+            is_known_link = self._elastic.is_replacement and not incoming.bytes_per_s
+            arrival = Arrival(None if is_known_link else incoming.bytes_per_s, link, self.standby.stream_start)
             bases = incoming.bases
         state.is_updating = True
         self._is_merging = True

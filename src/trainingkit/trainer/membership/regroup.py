@@ -34,7 +34,7 @@ import torch
 from torch.distributed import ProcessGroup
 
 from trainingkit.cluster import groups
-from trainingkit.cluster.backends import agree_backends
+from trainingkit.cluster.backends import HostSoftware, agree_backends
 from trainingkit.cluster.disks import Disks, find_disks
 from trainingkit.cluster.gloo_batch import GlooBatch
 from trainingkit.cluster.groups import GROUP_SOCKETS
@@ -53,12 +53,13 @@ from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG, restore_stdout
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.device import is_gpu
+from trainingkit.parallel.mesh import Mesh
 from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate
 from trainingkit.recovery.all_ranks import MAX_RESULT_BYTES
 from trainingkit.recovery.branches import Branch
 from trainingkit.recovery.mirror import reconcile_folders
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.codec_setting import NO_CODEC, parse_setting
+from trainingkit.sync.codec_setting import parse_setting
 from trainingkit.sync.section import AUTO_ISLANDS, HOST_ISLANDS, NO_ISLANDS
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
@@ -108,17 +109,20 @@ def reopen_session(
     first = roster.members[0]
     rank = roster.members.index(own)
     ranks = len(roster.members)
+    software = dataclasses.astuple(HostSoftware.of_this_host(old.device))
     if old.joins:
-        past = _PastSession(attempt=0, disk=None)
+        past = _PastSession(attempt=0, disk=None, software=software)
     else:
-        past = _PastSession(attempt=old.attempt, disk=old.disks.leader if is_current else None)
-    # Between split replicas, the exchange needs no group of all ranks.
-    count = _count_groups(codec if old.mesh is None else NO_CODEC, on_gpu=is_gpu(old.device))
-    client, pasts = _connect(membership, past, count=count)
+        past = _PastSession(attempt=old.attempt, disk=old.disks.leader if is_current else None, software=software)
+    client, pasts = _connect(membership, past, _list_groups(old, codec, ranks))
+    if old.mesh is not None:
+        _connect_replica(membership, old.mesh)
     membership.confirm()
     store = PrefixStore(f"roster/{first.id}/{roster.generation}", client)
-    needs_backends = is_gpu(old.device) or old.mesh is not None
-    backends = agree_backends(store, rank, ranks, old.device, codec) if needs_backends else None
+    backends = None
+    if is_gpu(old.device) or old.mesh is not None:
+        hosts = [HostSoftware(*each.software) for each in pasts]
+        backends = agree_backends(store, rank, ranks, old.device, codec, hosts=hosts)
     client.set_timeout(datetime.timedelta(seconds=timeout_s))
     group = groups.open_default(store, rank, ranks, timeout_s, backend=backends.default if backends else "gloo")
     if backends is not None:
@@ -167,10 +171,14 @@ class _PastSession(NamedTuple):
     attempt: int
     disk: int | None
     """The rank that led this worker's disk, or None if it has not been training."""
+    software: Sequence[Any]
+    """The fields of its `HostSoftware`."""
 
 
-def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple[TCPStore, list[_PastSession]]:
-    """Connect the store and `count` Gloo backends in parallel. Return the store and all members' previous sessions."""
+def _connect(
+    membership: Membership, past: _PastSession, group_ranks: Sequence[Sequence[int]]
+) -> tuple[TCPStore, list[_PastSession]]:
+    """Connect the store and these Gloo groups in parallel. Return the store and all members' previous sessions."""
     roster = membership.roster
     pasts = [past]
     first = roster.members[0]
@@ -187,27 +195,51 @@ def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple
     with GROUP_SOCKETS.recording(), reachable_interface(first.ip):
         connect = partial(connect_store, Address(first.ip, first.store_port), timeout_s=timeout_s)
         client = in_background(connect, name="store-connect")
-        batch = GlooBatch(count if ranks > 1 else 0, rank, ranks, all_gather, timeout_s=timeout_s)
+        batch = GlooBatch(0, rank, ranks, all_gather, timeout_s=timeout_s, subgroups=group_ranks)
         membership.wait_for([client, *batch.backends])
     groups.use_connected(batch)
     return client.result(), pasts
 
 
-def _count_groups(codec: str, *, on_gpu: bool) -> int:
-    """Return how many all-rank Gloo groups to connect in advance. Additional groups work, but connect more slowly."""
+def _connect_replica(membership: Membership, mesh: Mesh) -> None:
+    """Connect the Gloo groups inside a split replica in parallel. Their sockets must be recorded separately."""
+    roster = membership.roster
+    rank = roster.members.index(membership.member)
+    ranks = len(roster.members)
+    timeout_s = max(CONNECT_S, CONNECT_S_PER_RANK * ranks)
+    all_gather = partial(membership.all_gather, roster, timeout_s=timeout_s)
+    with GROUP_SOCKETS.recording(within_replica=True), reachable_interface(roster.members[0].ip):
+        batch = GlooBatch(0, rank, ranks, all_gather, timeout_s=timeout_s, subgroups=mesh.list_replica_groups(rank))
+        membership.wait_for(batch.backends)
+    groups.use_connected(batch, within_replica=True)
+
+
+def _list_groups(old: Session, codec: str, ranks: int) -> list[Sequence[int]]:
+    """Return the ranks of the Gloo groups to connect in advance. Additional groups work, but connect more slowly."""
+    on_gpu = is_gpu(old.device)
+    planned: list[Sequence[int]] = [range(ranks)] * (4 if on_gpu else 3)  # The session has these.
+    peers: Sequence[int] = range(ranks)
+    if old.mesh is not None:
+        peers = old.mesh.list_peers(ranks)
+        planned += [peers] * (2 if on_gpu else 1)  # The mesh has these.
+        planned.append(old.mesh.list_peers(ranks, with_shards=True))  # These ranks hold the same buffers.
+    planned += [peers] * _count_exchange_groups(codec)
+    return [group for group in planned if len(group) > 1]
+
+
+def _count_exchange_groups(codec: str) -> int:
     setting = parse_setting(codec)
-    count = 4 if on_gpu else 3  # the session's groups
-    if not setting.is_plain:
-        count += 2  # the exchange's groups
     if setting.is_auto:
-        return count + 2
+        return 4
+    count = 0 if setting.is_plain else 2
     return count + 1 if setting.hidden else count
 
 
 class Arrival(NamedTuple):
     """What a joining worker has found out before its admission: see `Download` and `Standby.stream_start`."""
 
-    bytes_per_s: float = 0.0
+    bytes_per_s: float | None = 0.0
+    """None if the run has already measured this host's link."""
     link: Sequence[float] | None = None
     stream_start: Sequence[Any] | None = None
 
@@ -325,8 +357,10 @@ def merge(
         return merge(replica, progress, backlog, group, handover, arrival=arrival, bases=bases)
     leader_progress, table, outline, keeps_tensors = _send_description(replica, progress, group, leader, handover)
     summaries = [member.summary for member in members]
+    # A split replica keeps only sync rounds in its backlog.
+    may_replay = state.parallel is None or members[source].takes_local_steps
     for receiver, member in enumerate(members):
-        if receiver != source and list(member.cursor) != list(members[source].cursor):
+        if may_replay and receiver != source and list(member.cursor) != list(members[source].cursor):
             # Replay changes the receiver's tensors, so its digests must be computed and compared again.
             summaries[receiver] = None
             if rank == receiver:
@@ -360,15 +394,18 @@ def merge(
     replica.landed = members[source].landed
     behind = [index for index, each in enumerate(members) if each.is_current and each.step < leader_progress["step"]]
     skipped = behind if replica.takes_local_steps else []
-    link = min((each.link_bytes_per_s for each in members if each.link_bytes_per_s is not None), default=math.inf)
-    probed = members[joiners[0]].link if len(joiners) == 1 else None  # Several joiners have competed for the link.
+    rates = [each.link_bytes_per_s for each in members if each.link_bytes_per_s is not None]
+    # Several joiners have competed for the link, as have the ranks of a split replica.
+    probed = members[joiners[0]].link if len(joiners) == 1 and state.parallel is None else None
+    if state.parallel is not None:
+        rates = siblings.share_rates(state.parallel.mesh, rates)
     table["link"] = table["link"] or probed
     return MergeResult(
         leader_progress=leader_progress,
         steps_ahead=leader_progress["step"] - members[source].step,
         digest=digest,
         skipped=skipped,
-        joiners_bytes_per_s=link,
+        joiners_bytes_per_s=min(rates, default=math.inf),
         handover=RunHandover.from_table(table),
     )
 

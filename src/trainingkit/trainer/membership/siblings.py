@@ -6,7 +6,7 @@ each other, so siblings agree here on whatever concerns the whole replica. See d
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -55,6 +55,11 @@ def share_progress(
     loop, table = max(candidates, key=lambda candidate: (candidate[0]["step"], len(candidate[0]["results"])))
     table["checkpointer"][PRETRAINED] = handover["checkpointer"][PRETRAINED]  # Stages have their own weights.
     return {**progress, **loop}, table
+
+
+def share_rates(mesh: Mesh, rates: Sequence[float]) -> list[float]:
+    """Return the link rates that joiners have reported to any sibling, so that all or none probe the link again."""
+    return [rate for reported in all_gather_json(list(rates), mesh.replica_group()) for rate in reported]
 
 
 def equalize_optimizer(parallel: ParallelModel, optimizer: Optimizer) -> None:
