@@ -364,7 +364,7 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.JOURNAL,
-        (*MESH, F.ISLANDS, F.HIDDEN),
+        (F.ISLANDS, F.HIDDEN),
         "No journal is written, so a failed run resumes from its newest snapshot.",
         "Lower snapshot.every to lose fewer steps.",
         at_run_time=True,

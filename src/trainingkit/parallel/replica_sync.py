@@ -29,6 +29,7 @@ from trainingkit.sync.replica import Replica
 if TYPE_CHECKING:
     from trainingkit.sync.auto.levels import FormatChoice, Level, LevelChange
     from trainingkit.sync.auto.policy import Policy
+    from trainingkit.sync.protocols import GradientMessages, RoundMessages
 
 
 class ReplicaSync(Sync):
@@ -166,9 +167,19 @@ class ReplicaSync(Sync):
         self._inner.listen(on_change, on_format)
 
     @property
+    def gradient_messages(self) -> GradientMessages | None:
+        """The compressed gradients of this rank's shards, if the journal can record them."""
+        return self._inner.gradient_messages
+
+    @property
+    def round_messages(self) -> RoundMessages | None:
+        """The sync rounds of this rank's shards, if the journal can record them."""
+        return self._inner.round_messages
+
+    @property
     def no_messages(self) -> str:
         """The reason why this synchronizer cannot record its messages in the journal."""
-        return "model parallelism"
+        return self._inner.no_messages
 
 
 class EarlyExchange:

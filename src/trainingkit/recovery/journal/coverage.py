@@ -1,7 +1,7 @@
 """Determine which steps after a snapshot the journal can replay.
 
 A step is complete if every rank's message is in some file and the ranks' records agree. Any one rank's files may be
-missing or damaged, because the next rank stores the same messages.
+missing or damaged, because the rank with the same shard in the next replica stores the same messages.
 
 An attempt that resumed at step R records that, and its steps are replayed after the previous attempt's steps up to R.
 The steps since a snapshot therefore stay recoverable however often the run fails.
@@ -143,10 +143,11 @@ def _replayable_in_span(snapshot: Base, span: _AttemptSpan, scans: Sequence[Scan
     records_by_rank = {rank: rank_records(base.step, by_rank[rank]) for rank in range(base.world_size)}
     last = _last_common_step(base, scans) if span.end is None else span.end
     problems = [f"rank {s.slot.rank}'s {s.slot.path.name} is damaged {s.problem}" for s in scans if s.problem]
+    replica_ranks = next((scan.origin.replica_ranks for scan in scans if scan.origin is not None), 1)
     steps: list[Step] = []
     why: str | None = None
     for number in range(base.step + 1, last + 1):
-        step = step_at(number, span.attempt, records_by_rank)
+        step = step_at(number, span.attempt, records_by_rank, replica_ranks)
         why = _replay_obstacle(step, snapshot) if step is not None else f"step {number} is in no file"
         if step is None or why is not None:
             break

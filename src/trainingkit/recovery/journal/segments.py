@@ -147,6 +147,7 @@ class Origin:
         attempt: The attempt that wrote it, starting at 1.
         base_step: The step before its first record.
         base_attempt: The attempt that produced the state of `base_step`.
+        replica_ranks: The ranks of one replica. Earlier releases wrote journals only with 1.
     """
 
     run: str
@@ -156,6 +157,7 @@ class Origin:
     base_step: int
     base_attempt: int
     version: int = VERSION
+    replica_ranks: int = 1
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ mappings by key. A mapping from which a key was removed is written in full.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -55,12 +55,17 @@ def _can_diff(old: Any, value: Any) -> bool:
 class Step:
     """One complete step.
 
+    If a replica spans several ranks, only the ranks that hold the same shard have the same messages and values. Read
+    those from `shard_of`.
+
     Args:
         shared: The state after the step that is equal on all ranks.
         attempt: The attempt that ran the step.
         own: The per-rank state after the step, for each rank whose record exists.
         numbers: Values that describe only this step. They are equal on all ranks.
         entries: Each rank's record.
+        replica_ranks: The ranks of one replica.
+        shared_by_rank: The value of `shared` in each rank's record.
     """
 
     step: int
@@ -69,6 +74,22 @@ class Step:
     shared: Mapping[str, Any]
     own: Mapping[int, Mapping[str, Any]]
     entries: Mapping[int, Entry]
+    replica_ranks: int = field(default=1, kw_only=True)
+    shared_by_rank: Mapping[int, Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
+
+    def shard_of(self, rank: int) -> Step:
+        """Return the step as the ranks with the same shard as `rank` have recorded it. One of them must have."""
+        if self.replica_ranks == 1:
+            return self
+        peers = [peer for peer in self.entries if (peer - rank) % self.replica_ranks == 0]
+        return Step(
+            self.step,
+            self.attempt,
+            self.entries[peers[0]].head["numbers"],
+            self.shared_by_rank[peers[0]],
+            {peer: self.own[peer] for peer in peers},
+            {peer: self.entries[peer] for peer in peers},
+        )
 
     @property
     def ends(self) -> bool:
@@ -86,7 +107,7 @@ class Step:
 
 
 def row_name(bucket: int, row: int) -> str:
-    """Return the blob name of one rank's message for one bucket."""
+    """Return the blob name of one replica's message for one bucket."""
     return f"row/{bucket}/{row}"
 
 
@@ -113,7 +134,9 @@ def rank_records(base_step: int, scans: Sequence[Scan]) -> dict[int, RankRecord]
     return records
 
 
-def step_at(number: int, attempt: int, records_by_rank: Mapping[int, Mapping[int, RankRecord]]) -> Step | None:
+def step_at(
+    number: int, attempt: int, records_by_rank: Mapping[int, Mapping[int, RankRecord]], replica_ranks: int = 1
+) -> Step | None:
     """Combine all ranks' records of one step, or return None if there are none.
 
     Args:
@@ -130,11 +153,26 @@ def step_at(number: int, attempt: int, records_by_rank: Mapping[int, Mapping[int
         first.shared,
         {rank: record.own for rank, record in records.items()},
         {rank: record.entry for rank, record in records.items()},
+        replica_ranks=replica_ranks,
+        shared_by_rank={rank: record.shared for rank, record in records.items()},
     )
 
 
 def find_replay_obstacle(step: Step, world_size: int) -> str | None:
     """Return why a step cannot be replayed, or None if it can."""
+    recorded = {rank % step.replica_ranks for rank in step.entries}
+    for position in range(step.replica_ranks):
+        if position not in recorded:
+            return f"no rank with the shard of rank {position} has a record of step {step.step}"
+        shard = step.shard_of(position)
+        if obstacle := _find_shard_obstacle(shard, range(position, world_size, step.replica_ranks)):
+            return obstacle
+        if (shard.ends, shard.numbers["committed"]) != (step.ends, step.numbers["committed"]):
+            return f"the ranks of a replica ended step {step.step} differently"
+    return None
+
+
+def _find_shard_obstacle(step: Step, ranks: Sequence[int]) -> str | None:
     if step.numbers["committed"] and not step.shared["covered"]:
         return f"step {step.step} used an exchange that the journal does not record"
     if step.numbers.get("written"):
@@ -145,13 +183,13 @@ def find_replay_obstacle(step: Step, world_size: int) -> str | None:
     for rank, entry in step.entries.items():
         if entry.head["numbers"] != step.numbers:
             return f"rank {rank}'s record of step {step.step} differs from that of rank {next(iter(step.entries))}"
-    return _find_missing_message(step, world_size) if step.numbers["committed"] else None
+    return _find_missing_message(step, ranks) if step.numbers["committed"] else None
 
 
-def _find_missing_message(step: Step, world_size: int) -> str | None:
+def _find_missing_message(step: Step, ranks: Sequence[int]) -> str | None:
     blob_names = {name for entry in step.entries.values() for name in entry.blobs}
     for bucket in range(len(step.shared["buckets"])):
-        for row in range(world_size):
+        for row, rank in enumerate(ranks):
             if row_name(bucket, row) not in blob_names:
-                return f"the message of rank {row} for step {step.step} is in no file"
+                return f"the message of rank {rank} for step {step.step} is in no file"
     return None

@@ -191,11 +191,13 @@ class JournalScan:
         needed = set(present)
         for step in coverage.steps:
             needed |= {step.entries[rank].path for rank in self._disks.local_ranks if rank in step.entries}
-            blobs = {name for entry in step.entries.values() if entry.path in needed for name in entry.blobs}
-            for entry in step.entries.values():
-                if any(name not in blobs and not name.startswith("random/") for name in entry.blobs):
-                    needed.add(entry.path)
-                    blobs.update(entry.blobs)
+            for position in {rank % step.replica_ranks for rank in self._disks.local_ranks}:
+                entries = step.shard_of(position).entries.values()
+                blobs = {name for entry in entries if entry.path in needed for name in entry.blobs}
+                for entry in entries:
+                    if any(name not in blobs and not name.startswith("random/") for name in entry.blobs):
+                        needed.add(entry.path)
+                        blobs.update(entry.blobs)
         return needed
 
     def _relpath(self, path: Path) -> str:

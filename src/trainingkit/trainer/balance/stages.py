@@ -15,7 +15,7 @@ import math
 import operator
 import statistics
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -32,6 +32,7 @@ from trainingkit.core.units import format_seconds
 from trainingkit.data.contract import Corpus
 from trainingkit.parallel.splitting import SplitModel
 from trainingkit.parallel.stage_partition import StagePartition, slowest_speed_per_stage
+from trainingkit.parallel.stage_planning import SCHEDULES
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.balancer import MemoryHeadroom
 from trainingkit.trainer.balance.batch_split import Speed
@@ -87,8 +88,15 @@ def stage_speeds(recipe: Recipe, session: Session) -> Sequence[float] | None:
     known = _read_last_decision(session, SPEEDS_CHOICE)
     if known is None and session.attempt == 1:
         known = _look_up_speeds(recipe.balance, session)
-    if known is None or len(known) != session.world_size:
+    if known is None:
         return None
+    if len(known) != session.world_size:
+        # Another number of replicas keeps the partition, on which the disks' shards and the journal depend.
+        replicas, rest = divmod(len(known), degrees.ranks // degrees.replicate)
+        stages = degrees.pipeline * SCHEDULES[recipe.parallel.schedule].chunks
+        if rest or len(_read_last_decision(session, PARTITION_CHOICE) or ()) != stages:
+            return None
+        degrees = replace(degrees, replicate=replicas)
     speeds = slowest_speed_per_stage(known, degrees.pipeline_places)
     return None if max(speeds) < SAME_SPEED_RATIO * min(speeds) else speeds
 

@@ -83,6 +83,10 @@ class Checkpointer:
 
     Args:
         notify: Called with (event, text) for notices to the user, for example about a damaged snapshot.
+
+    Attributes:
+        without_sync_state: The restored snapshot, if its synchronizer's state was dropped because the mesh has changed
+            or a disk of a split model is lost.
     """
 
     def __init__(self, session: Session, state: TrainState, sync: Sync, notify: Callable[[str, str], None]) -> None:
@@ -99,6 +103,7 @@ class Checkpointer:
         self._parallel = state.parallel
         self._optimizer = state.optimizer
         self._rate = state.rate
+        self.without_sync_state: LocatedSnapshot | None = None
         self._sync = sync
         self._has_reported_staging = False
         self._notify = notify
@@ -369,6 +374,7 @@ class Checkpointer:
             )
             if text:
                 self._notify("resume", text)
+            self.without_sync_state = snapshot if text or snapshot.lost_ranks else None
         else:
             tensors, state = read_rank(snapshot, session.rank % old)
             restored = rank_state.restore_rank_state(tensors, state, session.rank % old)

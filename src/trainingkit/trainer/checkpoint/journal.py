@@ -11,6 +11,8 @@ the messages of all ranks, so it can store any of them without extra communicati
                                     also those of the ranks on other disks
               random/<generator>    RNG states that changed
               buffer/<name>         buffers that changed, on ranks 0 and 1 and on each disk's leader
+
+With model parallelism, this applies separately to each set of ranks that hold the same shard, one in each replica.
 """
 
 from __future__ import annotations
@@ -19,13 +21,14 @@ import copy
 import json
 import uuid
 import zlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 import torch
 from torch import nn
 
+from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import JournalSection
 from trainingkit.core.files import write_atomic
 from trainingkit.device import Event, HostCopy
@@ -33,8 +36,15 @@ from trainingkit.recovery import layout
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.journal import MARK, JournalWriter, Origin, differing, patched, row_name
 from trainingkit.recovery.training_state import unwrap_model
-from trainingkit.sync.parameters import parameter_names
-from trainingkit.sync.protocols import BucketMessages, FragmentMessages, GradientMessages, JournalHooks, RoundMessages
+from trainingkit.sync.parameters import parameter_names, trainable_elements
+from trainingkit.sync.protocols import (
+    BucketMessages,
+    BucketTap,
+    FragmentMessages,
+    GradientMessages,
+    JournalHooks,
+    RoundMessages,
+)
 from trainingkit.trainer.checkpoint.optimizer_settings import find_unencoded_setting
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
@@ -45,6 +55,8 @@ from trainingkit.trainer.state.train_state import TrainState
 RUN_ID_FILE = "run-id"
 OFF = "off"
 BUFFER_RANKS = 2
+LAYOUT_KEY, BATCH_KEY = "layout", "batch"
+"""With model parallelism, the keys of `describe_layout` and of the samples per step in a record's shared state."""
 
 
 def open_journal(
@@ -54,21 +66,53 @@ def open_journal(
     if state.config.journal.steps == OFF:
         return None
     is_hidden = state.config.sync.hidden and session.world_size > 1
-    why = "the hidden exchange" if is_hidden else unsupported_feature(sync)
+    why = "the hidden exchange" if is_hidden else unsupported_feature(sync, state)
+    if state.parallel is not None:  # The shards may be exchanged in different ways.
+        reasons = on_all_ranks(session.snapshot_group, lambda: why, doing="opening the journal")
+        why = next(filter(None, reasons), None)
     if why is not None:
         notify(
             "journal", f"The journal does not cover {why}: after a failure this run resumes from its newest snapshot."
         )
         return None
-    rows = {session.rank, (session.rank - 1) % session.world_size}  # the ranks whose messages this one stores
-    if session.disks.is_leader and not session.disks.shared:  # each disk must be enough for a replay
-        rows |= set(range(session.world_size)) - set(session.disks.local_ranks)
+    peers = shard_peers(session)
+    replica = peers.index(session.rank)
+    rows = {replica, (replica - 1) % len(peers)}  # the replicas whose messages this rank stores
+    if is_first_on_disk(session):  # each disk must be enough for a replay of its shards
+        rows |= {row for row, rank in enumerate(peers) if session.disks.leader_of[rank] != session.disks.leader}
     if sync.round_messages is not None:
         collector = RoundCollector(sync.round_messages, rows)
     else:
-        assert sync.gradient_messages is not None
-        collector = GradientCollector(sync.gradient_messages, state.model, rows, state.clip_norm)
-    return JournalRecorder(session, state.config.journal, collector, buffers, notify)
+        messages = gradient_messages(sync, state)
+        assert messages is not None
+        collector = GradientCollector(messages, state.local_model, rows, state.clip_norm)
+    constants: dict[str, Any] = {}
+    if state.parallel is not None:
+        constants[LAYOUT_KEY] = describe_layout(state)
+        if isinstance(state.config, Recipe):
+            constants[BATCH_KEY] = state.config.samples_per_step(session.data_ranks)
+    return JournalRecorder(session, state.config.journal, collector, buffers, notify, constants=constants)
+
+
+def shard_peers(session: Session) -> range:
+    """Return the ranks that hold the same shard as this one, by replica. Without a mesh, these are all ranks."""
+    replica_ranks = 1 if session.mesh is None else session.world_size // session.mesh.degrees.replicate
+    return range(session.rank % replica_ranks, session.world_size, replica_ranks)
+
+
+def is_first_on_disk(session: Session) -> bool:
+    """Return whether no lower rank with the same shard uses this rank's disk."""
+    leader_of = session.disks.leader_of
+    return session.rank == next(rank for rank in shard_peers(session) if leader_of[rank] == session.disks.leader)
+
+
+def describe_layout(state: TrainState) -> list[Any] | None:
+    """Return what determines the shards of a replica's ranks, as JSON values, or None for whole replicas."""
+    if state.parallel is None:
+        return None
+    stages = state.parallel.stages
+    partition = [] if stages is None else [list(stages.blocks), [list(own) for own in stages.by_rank]]
+    return [str(replace(state.parallel.mesh.degrees, replicate=1)), *partition]
 
 
 class JournalRecorder:
@@ -78,6 +122,7 @@ class JournalRecorder:
         collector: Supplies each step's messages.
         buffers: The model's buffers. Records include them, so they are broadcast after every gradient exchange.
         notify: Called with (event, text) for notices to the user.
+        constants: Further shared state of every record.
     """
 
     def __init__(
@@ -87,12 +132,16 @@ class JournalRecorder:
         collector: MessageCollector,
         buffers: ModelBuffers,
         notify: Callable[[str, str], None],
+        constants: Mapping[str, Any] | None = None,
     ) -> None:
         self.notify = notify
         self._writes = True
         self._session = session
         self._collector = collector
         self._buffers = buffers
+        self._constants = constants or {}
+        self._peers = shard_peers(session)
+        self._stores_buffers = session.rank in self._peers[:BUFFER_RANKS] or is_first_on_disk(session)
         self._run = _run_id(session)
         self._recorded: dict[str, dict[str, Any]] = {}
         self._written: dict[str, int] = {}
@@ -153,6 +202,7 @@ class JournalRecorder:
                 world_size=self._session.world_size,
                 base_step=step,
                 base_attempt=base_attempt,
+                replica_ranks=self._peers.step,
             ),
             oldest_step=min(snapshot_steps, default=0),
         )
@@ -190,7 +240,7 @@ class JournalRecorder:
         """Write the result of `take_messages`, together with the loop state, RNG states and buffers as they are now."""
         head = {
             "numbers": dict(messages.numbers),
-            "shared": self._diff_from_previous("shared", dict(messages.shared)),
+            "shared": self._diff_from_previous("shared", {**messages.shared, **self._constants}),
             "own": self._diff_from_previous("own", {"extra": dict(extra)}),
             "probe": dict(messages.probe),
             "loss": result.loss,
@@ -224,7 +274,7 @@ class JournalRecorder:
         }
 
     def _buffer_blobs(self) -> dict[str, bytes]:
-        if self._session.rank >= BUFFER_RANKS and not self._session.disks.is_leader:
+        if not self._stores_buffers:
             return {}
         copies = {name: HostCopy(buffer) for name, buffer in self._buffers.persistent().items()}
         if copies:
@@ -286,9 +336,34 @@ class MessageCollector(Protocol):
         ...
 
 
-def unsupported_feature(sync: JournalHooks) -> str | None:
+def unsupported_feature(sync: JournalHooks, state: TrainState) -> str | None:
     """Name the feature of `sync` that the journal does not support, or return None."""
-    return sync.no_messages if sync.gradient_messages is None and sync.round_messages is None else None
+    return sync.no_messages if gradient_messages(sync, state) is None and sync.round_messages is None else None
+
+
+def gradient_messages(sync: JournalHooks, state: TrainState) -> GradientMessages | None:
+    """Return `sync.gradient_messages`, or an empty stand-in on a rank whose part of the model is frozen."""
+    is_frozen = state.parallel is not None and not trainable_elements(state.local_model)
+    return NoGradients() if is_frozen else sync.gradient_messages
+
+
+class NoGradients:
+    """The `GradientMessages` of a rank that trains nothing. Its records still hold its buffers and loop state."""
+
+    def __init__(self) -> None:
+        self.tap: BucketTap | None = None
+        self.wire_format: list[Any] = []
+
+    def progress(self) -> dict[str, Any]:
+        """Return an empty state."""
+        return {}
+
+    def catch_up(self, progress: Mapping[str, Any]) -> None:
+        """Do nothing."""
+
+    def replay_gradients(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
+        """Return no gradients."""
+        return {}
 
 
 class GradientCollector:
@@ -302,6 +377,7 @@ class GradientCollector:
     ) -> None:
         self._sync = sync
         self._names = parameter_names(unwrap_model(model))
+        self._is_frozen = isinstance(sync, NoGradients)
         self._rows = rows
         self._clip_norm = clip_norm
         self._pending: list[tuple[BucketMessages, dict[int, bytes]]] = []
@@ -324,7 +400,7 @@ class GradientCollector:
             shared=self._describe_buckets(pending, result),
             blobs=blobs if result.committed else {},
             probe=result.probe,
-            gap=_why_not_replayable(result, has_compressed_gradients=bool(pending)),
+            gap=_why_not_replayable(result, has_compressed_gradients=bool(pending) or self._is_frozen),
         )
 
     def forget(self) -> None:
@@ -344,7 +420,7 @@ class GradientCollector:
         self, pending: list[tuple[BucketMessages, dict[int, bytes]]], result: StepResult
     ) -> dict[str, Any]:
         return {
-            "covered": bool(pending),
+            "covered": bool(pending) or self._is_frozen,
             "buckets": [list(agreed.names) for agreed, _ in pending],
             "ways": [[a.codec, a.level.codec, a.level.normalise, a.scale] for a, _ in pending],
             "absent": [name for p, name in self._names.items() if p.requires_grad and p.grad is None],

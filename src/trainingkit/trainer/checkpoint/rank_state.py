@@ -17,7 +17,7 @@ On separate disks every replica stores both, so that any one is enough to resume
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,11 +35,14 @@ from trainingkit.recovery.all_ranks import run_together
 from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.manifest import PER_RANK, read_index
-from trainingkit.recovery.reading import SameShards, read_state
+from trainingkit.recovery.reading import SameShards, materialize, read_state, unsharded_template
+from trainingkit.recovery.store import TensorSpec
 from trainingkit.recovery.training_state import model_tensors, parameter_group_names
 from trainingkit.sync.contract import is_local_steps
 from trainingkit.sync.every import Stream, parse_every
 from trainingkit.sync.gradients.residuals import (
+    extract_residuals,
+    moments,
     without_residuals,
 )
 from trainingkit.sync.local_steps.state import final_model, gradient_state, redistribute
@@ -256,6 +259,18 @@ def collect_mesh_state(
             tensors = prefix_optimizer_state(tensors, rank)
     own, plain = detach_tensors(sync_state, f"rank-{rank}/sync")
     return ShardedState(parallel.shards).to_snapshot(tensors) | own, plain
+
+
+def read_second_moments(snapshot: LocatedSnapshot, peers: Sequence[int]) -> dict[str, Tensor]:
+    """Read the codec's second moments from one of the old ranks `peers`, which all had them. All ranks call this."""
+    source = next((rank for rank in peers if rank not in snapshot.lost_ranks), snapshot.surviving(0))
+    snapshot.fetch(snapshot.own_files(source))
+
+    def place(name: str, spec: TensorSpec) -> Tensor | None:
+        return unsharded_template(name, spec) if name.startswith(f"rank-{source}/sync") else None
+
+    sync = attach_tensors(read_state(snapshot.path, source)["sync"], snapshot.open(source, place))
+    return materialize(moments(extract_residuals(sync))) if source in peers else {}
 
 
 def read_mesh_state(

@@ -6,6 +6,9 @@ complete step. Error-feedback residuals remain those of the snapshot, and the us
 
 With local steps, the sync rounds are applied to the shared weights instead. Ranks resume from them with the snapshot's
 optimizer state, and repeat the steps after the last round.
+
+With model parallelism, each rank replays the messages of its shard. The ranks of a replica do so in lockstep, because
+the gradient norm, tied weights and some optimizers need collectives.
 """
 
 from __future__ import annotations
@@ -13,8 +16,8 @@ from __future__ import annotations
 import json
 import time
 import warnings
-from collections.abc import Callable, Container, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -22,20 +25,33 @@ import torch
 from torch import nn
 
 from trainingkit.core.errors import CheckpointError
+from trainingkit.core.units import format_plural
+from trainingkit.parallel.mesh_replica import MeshReplica
 from trainingkit.recovery.all_ranks import on_all_ranks, run_together
 from trainingkit.recovery.journal import Base, Coverage, Entry, Scan, Step, cover, row_name, until
 from trainingkit.recovery.journal.survey import JournalScan, journal_base
+from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.gradients.residuals import extract_residuals, residuals_of, to_gradient_units
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.protocols import BucketMessages, FragmentMessages, LoopHooks
-from trainingkit.trainer.checkpoint.journal import unsupported_feature
+from trainingkit.sync.replay import GradientDecoder
+from trainingkit.trainer.checkpoint.journal import (
+    BATCH_KEY,
+    LAYOUT_KEY,
+    NoGradients,
+    describe_layout,
+    gradient_messages,
+    shard_peers,
+    unsupported_feature,
+)
 from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMETERS, probe, set_hyperparameters
+from trainingkit.trainer.checkpoint.rank_state import read_second_moments
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
-from trainingkit.trainer.state.lr_schedule import PlateauSchedule
+from trainingkit.trainer.state.lr_schedule import PlateauSchedule, RecipeSchedule
 from trainingkit.trainer.state.rng import random_state, set_random_state
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import apply_update, repeat_clipping
@@ -45,6 +61,8 @@ NORM_TOLERANCE = 1e-4
 
 RATES_KEY = "rates"
 """The key of `unscheduled_rates` in the loop state of a journal record."""
+
+_REPLAYING = "replaying the journal"
 
 Decode = Callable[[list[BucketMessages]], dict[str, torch.Tensor]]
 
@@ -68,6 +86,7 @@ class ReplayResult:
         state: This rank's loop state after that step.
         seconds: The duration of the replay, including reading.
         text: A summary for the user.
+        batch: The samples of each replayed step, if the run may continue with another number.
     """
 
     step: int
@@ -76,10 +95,17 @@ class ReplayResult:
     steps: int
     seconds: float
     text: str
+    batch: int | None = None
 
 
 def replay(
-    session: Session, target: ReplayTarget, step: int, state: Mapping[str, Any], notify: Callable[[str, str], None]
+    session: Session,
+    target: ReplayTarget,
+    step: int,
+    state: Mapping[str, Any],
+    notify: Callable[[str, str], None],
+    *,
+    without_sync_state: LocatedSnapshot | None = None,
 ) -> ReplayResult | None:
     """Apply the journal's steps to the snapshot that has just been restored. All ranks must call this.
 
@@ -87,6 +113,8 @@ def replay(
         step: The snapshot's step.
         state: This rank's loop state in the snapshot.
         notify: Called with (event, text) for notices to the user.
+        without_sync_state: The snapshot, if a change of the mesh or a lost disk has kept the synchronizer from loading
+            its state. The messages are then decoded without the synchronizer, by any number of replicas.
 
     Returns:
         The result, or None if there is nothing to replay.
@@ -98,7 +126,54 @@ def replay(
     base = journal_base(step, state, session.world_size)
     if base is None:
         return None
+    if without_sync_state is not None:
+        base = replace(base, world_size=without_sync_state.world_size)
     journal = JournalScan(session.run.journal, session.disks, session.snapshot_group, base)
+    covered = _find_coverage(journal, base, notify)
+    if not covered.steps:
+        return None
+    check = partial(_why_incompatible, session, target, covered, uses_sync=without_sync_state is None)
+    reasons = on_all_ranks(session.snapshot_group, check, doing=_REPLAYING)
+    why = next((each for each in reasons if each is not None), None)
+    if why is not None:
+        notify("journal", f"{len(covered.steps)} steps of the journal were not replayed: {why}.")
+        return None
+    covered = journal.fetch(covered)
+    residual = _sum_of_residuals(session, target.sync) if without_sync_state is None else None
+    shard_steps = [each.shard_of(session.rank) for each in covered.steps]
+    peers = shard_peers(session)
+    old_peers = range(peers.start, base.world_size, peers.step)
+    decode = _make_decoder(target, shard_steps[0], old_peers, without_sync_state)
+    batch = shard_steps[0].shared.get(BATCH_KEY) if without_sync_state is not None else None
+    if batch is not None and isinstance(target.state.rate, RecipeSchedule):
+        target.state.rate.set_batch(batch)
+    if session.mesh is not None and decode is not None:
+        replayed, why = _replay_in_lockstep(session, target, shard_steps, len(old_peers), decode)
+    else:
+        replayed, why = _replay_steps(session, target, shard_steps)
+    if batch is not None:
+        target.state.resize(session.data_ranks)
+    if why is not None:
+        notify("journal", f"The replay ends at step {step + replayed}: {why}.")
+    covered = until(covered, step + replayed)
+    if not covered.steps:
+        return None
+    covered = replace(covered, steps=tuple(shard_steps[: len(covered.steps)]))
+    common = find_common_state(session, covered, state)
+    if without_sync_state is None:
+        _catch_up(session, target, covered.steps[-1])
+    final_state = _restore_final_state(session, target, covered, state, common)
+    _restore_rates(target.state, final_state.get(RATES_KEY))
+    seconds = time.perf_counter() - began
+    count = len(covered.steps)
+    text = _describe_replay(step, count, seconds, residual, has_rounds=target.sync.round_messages is not None)
+    last = covered.steps[-1]
+    text += _describe_lost_records(covered, step, common)
+    return ReplayResult(last.step, last.attempt, final_state, count, seconds, text, batch)
+
+
+def _find_coverage(journal: JournalScan, base: Base, notify: Callable[[str, str], None]) -> Coverage:
+    """Return the complete steps after the snapshot, and tell the user about damage and about steps that are missing."""
     scans = journal.scans
     for segment in scans:
         if segment.problem is not None and not segment.cut:
@@ -109,48 +184,49 @@ def replay(
     covered = cover(base, scans)
     _report_other_attempts(scans, base, notify)
     if not journal.has_segments:
-        notify("journal", f"The journal has no steps after this snapshot: training continues after step {step}.")
+        notify("journal", f"The journal has no steps after this snapshot: training continues after step {base.step}.")
     if covered.why is not None:
-        notify("journal", f"The journal ends at step {covered.end or step}: {covered.why}.")
-    if not covered.steps:
-        return None
-    reasons = on_all_ranks(
-        session.snapshot_group, lambda: _why_incompatible(target, covered), doing="replaying the journal"
-    )
-    why = next((each for each in reasons if each is not None), None)
-    if why is not None:
-        notify("journal", f"{len(covered.steps)} steps of the journal were not replayed: {why}.")
-        return None
-    covered = journal.fetch(covered)
-    residual = _sum_of_residuals(session, target.sync)
-    replayed, why = _replay_steps(session, target, covered)
-    if why is not None:
-        notify("journal", f"The replay ends at step {step + replayed}: {why}.")
-    covered = until(covered, step + replayed)
-    if not covered.steps:
-        return None
-    common = find_common_state(session, covered, state)
-    final_state = _restore_final_state(session, target, covered, state, common)
-    _restore_rates(target.state, final_state.get(RATES_KEY))
-    seconds = time.perf_counter() - began
-    count = len(covered.steps)
-    global_model = ""
-    if target.sync.round_messages is not None:
-        global_model = (
-            f"All ranks continue from the shared weights of the last sync, with the optimizer state of step {step}. "
-        )
-    text = (
-        f"Snapshot of step {step}, then {count} step{'s' if count > 1 else ''} replayed from the journal in "
-        f"{seconds:.1f} s. {global_model}Error-feedback residuals are those of step {step}; what later steps added to "
-        f"them is lost (the snapshot's sum of |residual| is {residual:.4g})."
-    )
-    last = covered.steps[-1]
-    return ReplayResult(
-        last.step, last.attempt, final_state, count, seconds, text + _describe_lost_records(covered, step, common)
-    )
+        notify("journal", f"The journal ends at step {covered.end or base.step}: {covered.why}.")
+    return covered
 
 
-def _replay_steps(session: Session, target: ReplayTarget, covered: Coverage) -> tuple[int, str | None]:
+def _make_decoder(
+    target: ReplayTarget, first: Step, old_peers: range, snapshot: LocatedSnapshot | None
+) -> Decode | None:
+    """Return the decoder of this rank's gradient messages, or None for sync rounds. All ranks must call this.
+
+    Args:
+        old_peers: The ranks that exchanged the messages.
+        snapshot: If given, the decoder continues from its second moments instead of using the synchronizer.
+    """
+    if snapshot is None:
+        messages = None if target.sync.round_messages else gradient_messages(target.sync, target.state)
+        return None if messages is None else messages.replay_gradients
+    moments = read_second_moments(snapshot, old_peers)
+    if not first.shared["wire"]:
+        return NoGradients().replay_gradients
+    return GradientDecoder(target.state.local_model, first.shared["wire"], len(old_peers), moments)
+
+
+def _replay_in_lockstep(
+    session: Session, target: ReplayTarget, steps: Sequence[Step], replicas: int, decode: Decode
+) -> tuple[int, str | None]:
+    """Like `_replay_steps`, for the gradients of shards. No rank enters a collective that another has given up on."""
+    group = session.snapshot_group
+    replica_ranks = shard_peers(session).step
+    for index, step in enumerate(steps):
+        reasons = on_all_ranks(group, partial(state_mismatch, target, step, session.rank), doing=_REPLAYING)
+        if why := next(filter(None, reasons), None):
+            if any(bool(each) != bool(reasons[rank % replica_ranks]) for rank, each in enumerate(reasons)):
+                raise _diverged_error(why, step.step - 1)
+            return index, why
+        run_together(group, partial(_decode_gradients, target.state, step, replicas, decode), doing=_REPLAYING)
+        run_together(group, partial(_prepare_update, target.state, step), doing=_REPLAYING)
+        _finish_update(target.state, step)
+    return len(steps), None
+
+
+def _replay_steps(session: Session, target: ReplayTarget, steps: Sequence[Step]) -> tuple[int, str | None]:
     """Replay steps until a state checksum differs. Return their number, and the reason for stopping early.
 
     Raises:
@@ -159,25 +235,28 @@ def _replay_steps(session: Session, target: ReplayTarget, covered: Coverage) -> 
     replay_step = replay_rounds if target.sync.round_messages is not None else replay_gradients
 
     def replay_own() -> tuple[int, str | None]:
-        for index, each in enumerate(covered.steps):
+        for index, each in enumerate(steps):
             why = state_mismatch(target, each, session.rank)
             if why is not None:
                 return index, why
             replay_step(target, each, session)
-        return len(covered.steps), None
+        return len(steps), None
 
-    ends = on_all_ranks(session.snapshot_group, replay_own, doing="replaying the journal")
+    ends = on_all_ranks(session.snapshot_group, replay_own, doing=_REPLAYING)
     replayed, why = min(ends, key=lambda end: end[0])
     if any(end != replayed for end, _ in ends):
-        last = covered.steps[0].step + replayed - 1
-        raise CheckpointError(
-            "The ranks could not replay the journal to the same step.",
-            field="journal",
-            found=f"{why} on one of them, and not on all",
-            expected="the same state on every rank",
-            next_step=f"Continue before that step: trainingkit recover RUN --to-step {last}",
-        )
+        raise _diverged_error(why, steps[0].step + replayed - 1)
     return replayed, why
+
+
+def _diverged_error(why: str | None, last: int) -> CheckpointError:
+    return CheckpointError(
+        "The ranks could not replay the journal to the same step.",
+        field="journal",
+        found=f"{why} on one of them, and not on all",
+        expected="the same state on every rank",
+        next_step=f"Continue before that step: trainingkit recover RUN --to-step {last}",
+    )
 
 
 def replay_gradients(target: ReplayTarget, step: Step, session: Session) -> None:
@@ -193,14 +272,32 @@ def apply_recorded(state: TrainState, step: Step, ranks: int, decode: Decode) ->
     Raises:
         CheckpointError: If the gradients or the optimizer's settings differ from the recorded ones.
     """
+    _decode_gradients(state, step, ranks, decode)
+    _prepare_update(state, step)
+    _finish_update(state, step)
+
+
+def _decode_gradients(state: TrainState, step: Step, ranks: int, decode: Decode) -> None:
     if step.numbers["committed"]:
-        _set_gradients(state.model, step, decode(_recorded_messages(step, ranks)))
-        _verify_norm_and_clip(state.model, step)
-        for group, lr in zip(state.optimizer.param_groups, step.numbers["lrs"], strict=True):
-            set_learning_rate(group, float.fromhex(lr))
-        other = set_hyperparameters(state.optimizer, list(step.shared["groups"].values()))
-        if other is not None:
-            raise _changed_setting_error(step.step, other)
+        _set_gradients(state.local_model, step, decode(_recorded_messages(step, ranks)))
+
+
+def _prepare_update(state: TrainState, step: Step) -> None:
+    """Clip the decoded gradients, and give the optimizer its recorded settings."""
+    if not step.numbers["committed"]:
+        return
+    if state.parallel is not None:
+        MeshReplica(state.parallel).equalize_gradients()
+    _verify_norm_and_clip(state, step)
+    for group, lr in zip(state.optimizer.param_groups, step.numbers["lrs"], strict=True):
+        set_learning_rate(group, float.fromhex(lr))
+    other = set_hyperparameters(state.optimizer, list(step.shared["groups"].values()))
+    if other is not None:
+        raise _changed_setting_error(step.step, other)
+
+
+def _finish_update(state: TrainState, step: Step) -> None:
+    if step.numbers["committed"]:
         apply_update(state.optimizer, state.bf16_updates, state.rate)
     state.optimizer.zero_grad(set_to_none=True)
 
@@ -242,6 +339,8 @@ def _set_gradients(model: nn.Module, step: Step, gradients: dict[str, torch.Tens
             gradient = torch.empty_like(parameter)
             gradient.detach().as_strided((gradient.numel(),), (1,)).copy_(gradients.pop(name))
             parameter.grad = gradient.detach()
+        elif parameter.requires_grad and not parameter.numel() and name not in absent:
+            parameter.grad = torch.empty_like(parameter)  # The optimizer also counts the steps of an empty shard.
 
 
 def _recorded_messages(step: Step, ranks: int) -> list[BucketMessages]:
@@ -254,9 +353,12 @@ def _recorded_messages(step: Step, ranks: int) -> list[BucketMessages]:
     return buckets
 
 
-def _verify_norm_and_clip(model: nn.Module, step: Step) -> None:
-    gradients = [p.grad for p in model.parameters() if p.grad is not None]
-    norm = torch.nn.utils.get_total_norm(gradients)
+def _verify_norm_and_clip(state: TrainState, step: Step) -> None:
+    model = state.local_model
+    if state.parallel is None:
+        norm = torch.nn.utils.get_total_norm([p.grad for p in model.parameters() if p.grad is not None])
+    else:
+        norm = state.parallel.norm()
     recorded = float.fromhex(step.numbers["norm"])
     if not abs(float(norm) - recorded) <= NORM_TOLERANCE * recorded:
         raise CheckpointError(
@@ -314,7 +416,7 @@ def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
     start = 0
     while start < len(fragments):
         count = len(messages.fragments[fragments[start]].buckets)
-        rows = tuple(_message_rows(step, index, session.world_size) for index in range(start, start + count))
+        rows = tuple(_message_rows(step, index, len(shard_peers(session))) for index in range(start, start + count))
         messages.replay_round(FragmentMessages(fragments[start], rows))
         start += count
     if target.state.rate is not None:
@@ -354,35 +456,58 @@ def _report_other_attempts(scans: list[Scan], base: Base, notify: Callable[[str,
         notify("journal", f"{text} To keep them, resume with {ranks} workers first.")
 
 
-def _why_incompatible(target: ReplayTarget, coverage: Coverage) -> str | None:
-    """Return why the recorded steps do not fit the current configuration, or None if they do."""
+def _why_incompatible(session: Session, target: ReplayTarget, coverage: Coverage, *, uses_sync: bool) -> str | None:
+    """Return why the recorded steps do not fit the current configuration, or None if they do.
+
+    Args:
+        uses_sync: Whether the synchronizer has the snapshot's state, and is to decode the messages.
+    """
+    layout = describe_layout(target.state)
+    if any(step.shared.get(LAYOUT_KEY) != layout for step in coverage.steps):
+        return "the model is now split differently than when it was written"
+    steps = [step.shard_of(session.rank) for step in coverage.steps]
     rounds = target.sync.round_messages
-    messages = rounds or target.sync.gradient_messages
-    if messages is None:
-        return f"it does not cover {unsupported_feature(target.sync)}"
-    if any(step.shared["wire"] != messages.wire_format for step in coverage.steps):
+    if uses_sync:
+        messages = rounds or gradient_messages(target.sync, target.state)
+        if messages is None:
+            return f"it does not cover {unsupported_feature(target.sync, target.state)}"
+        wire_format = messages.wire_format
+    elif target.sync.local_steps or "ends" in steps[0].numbers:
+        return "with local steps, that needs as many replicas as wrote it, and all their snapshot files"
+    else:
+        wire_format = steps[0].shared["wire"]
+    if any(step.shared["wire"] != wire_format for step in steps):
         what = "model changes" if rounds is not None else "gradients"
         return f"{what} are now compressed or exchanged differently than when it was written"
-    if rounds is not None:
-        return None
-    groups = len(target.state.optimizer.param_groups)
-    if any("groups" not in step.shared for step in coverage.steps):
+    return None if rounds is not None else _why_other_optimizer(target.state.optimizer, steps)
+
+
+def _why_other_optimizer(optimizer: torch.optim.Optimizer, steps: Sequence[Step]) -> str | None:
+    groups = len(optimizer.param_groups)
+    if any("groups" not in step.shared for step in steps):
         return "an earlier version wrote it without the optimizer's hyperparameters"
-    if any(len(step.numbers["lrs"]) != groups for step in coverage.steps):
+    if any(len(step.numbers["lrs"]) != groups for step in steps):
         return f"it was not written for an optimizer with {groups} group{'s' if groups > 1 else ''}"
     return None
+
+
+def _catch_up(session: Session, target: ReplayTarget, last: Step) -> None:
+    """Restore the synchronizer's progress after the last replayed step. All ranks must call this."""
+    messages = target.sync.round_messages or gradient_messages(target.sync, target.state)
+    assert messages is not None
+    run_together(session.snapshot_group, partial(messages.catch_up, last.shared["sync"]), doing=_REPLAYING)
 
 
 def _restore_final_state(
     session: Session, target: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
 ) -> dict[str, Any]:
-    """Restore the sync progress, buffers and RNG states of the last replayed step. All ranks must call this.
+    """Restore the buffers and RNG states of the last replayed step. All ranks must call this.
 
     Returns:
         This rank's loop state after that step.
     """
     restore = partial(_restore_local_state, session, target, covered, state, common)
-    final_state, changed_rng_states = run_together(session.snapshot_group, restore, doing="replaying the journal")
+    final_state, changed_rng_states = run_together(session.snapshot_group, restore, doing=_REPLAYING)
     target.sync.begin()
     set_random_state({**random_state(), **changed_rng_states})
     return final_state
@@ -391,15 +516,15 @@ def _restore_final_state(
 def _restore_local_state(
     session: Session, target: ReplayTarget, covered: Coverage, state: Mapping[str, Any], common: CommonState
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Restore the sync progress and the buffers. This uses no collectives, because it may fail on a single rank.
+    """Restore the buffers. This uses no collectives, because it may fail on a single rank.
 
     Returns:
         This rank's loop state, and the RNG states that have changed.
     """
-    last, messages = covered.steps[-1], target.sync.round_messages or target.sync.gradient_messages
-    assert messages is not None
-    messages.catch_up(last.shared["sync"])
-    aligned = (0,) if 0 in last.entries and session.disks.leader == 0 else range(session.world_size)
+    last = covered.steps[-1]
+    peers = shard_peers(session)
+    has_first = peers[0] in last.entries and peers[0] in session.disks.local_ranks
+    aligned = peers[:1] if has_first else covered.ranks
     for name, data in _latest_blobs(covered, "buffer/", aligned).items():
         buffer = target.buffers.persistent()[name]
         if not data:
@@ -409,7 +534,9 @@ def _restore_local_state(
             buffer.copy_(values.view(buffer.shape))
     if session.rank not in last.own:
         return (reconstruct_state(state, next(iter(last.own.values()))["extra"], common), {})
-    rng_states = _latest_blobs(covered, "random/", (session.rank,))
+    # Tensor-parallel ranks must draw the same numbers, so a replica takes all its RNG states from one source.
+    is_complete = all(rank // peers.step != session.rank // peers.step for rank in covered.lost)
+    rng_states = _latest_blobs(covered, "random/", (session.rank,) if is_complete else ())
     return ({**state, **last.own[session.rank]["extra"]}, {n: json.loads(data) for n, data in rng_states.items()})
 
 
@@ -431,7 +558,24 @@ def _sum_of_residuals(session: Session, sync: LoopHooks) -> float:
         own = (to_gradient_units(residuals_of(residuals, name))["own"][name] for name in residuals["own"])
         return sum(float(values.abs().sum()) for values in own)
 
-    return sum(on_all_ranks(session.snapshot_group, own_sum, doing="replaying the journal"))
+    return sum(on_all_ranks(session.snapshot_group, own_sum, doing=_REPLAYING))
+
+
+def _describe_replay(step: int, count: int, seconds: float, residual: float | None, *, has_rounds: bool) -> str:
+    """Summarize a replay after the snapshot of `step`. `residual` is None if the residuals were dropped."""
+    text = (
+        f"Snapshot of step {step}, then {format_plural(count, 'step')} replayed from the journal in {seconds:.1f} s. "
+    )
+    if has_rounds:
+        text += (
+            f"All ranks continue from the shared weights of the last sync, with the optimizer state of step {step}. "
+        )
+    if residual is None:
+        return f"{text}Error-feedback residuals start from zero."
+    return (
+        f"{text}Error-feedback residuals are those of step {step}; what later steps added to them is lost (the "
+        f"snapshot's sum of |residual| is {residual:.4g})."
+    )
 
 
 def _describe_lost_records(coverage: Coverage, step: int, common: CommonState) -> str:
@@ -461,7 +605,7 @@ def find_common_state(session: Session, covered: Coverage, state: Mapping[str, A
     """Compare the ranks' states in the snapshot and in their last records. All ranks must call this."""
     if not covered.lost:
         return CommonState()
-    before = on_all_ranks(session.snapshot_group, lambda: _extract_common_state(state), doing="replaying the journal")
+    before = on_all_ranks(session.snapshot_group, lambda: _extract_common_state(state), doing=_REPLAYING)
     after = [_extract_common_state(own["extra"]) for own in covered.steps[-1].own.values()]
     names = {name for each in after for name in each["kept"]}
 

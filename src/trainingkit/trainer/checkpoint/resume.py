@@ -25,7 +25,7 @@ from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.recovery import SnapshotStatus
 from trainingkit.recovery.all_ranks import on_all_ranks, run_together
-from trainingkit.recovery.journal import roll_back, survey
+from trainingkit.recovery.journal import MARK, roll_back, survey
 from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
@@ -91,11 +91,15 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
         if warning.startswith(OUTDATED_ROWS):
             notify("data", warning)
     target.state.history.load_state_dict(state)
-    replayed = replay(session, target, step, state, notify)
-    if replayed is None:
-        return StartPoint(step, state)
-    notify("replay", replayed.text)
-    return StartPoint(replayed.step, replayed.state, replayed)
+    replayed = replay(session, target, step, state, notify, without_sync_state=checkpointer.without_sync_state)
+    if replayed is not None:
+        notify("replay", replayed.text)
+        step = replayed.step
+        state = replayed.state
+    if checkpointer.without_sync_state is not None:
+        # The next steps do not continue the snapshot's exchange, so their journal needs a snapshot of its own.
+        state = {key: value for key, value in state.items() if key != MARK}
+    return StartPoint(step, state, replayed)
 
 
 def _report_changes(session: Session, config: KitConfig, step: int, notify: Notify) -> None:

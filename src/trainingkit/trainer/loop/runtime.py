@@ -14,6 +14,7 @@ from typing import Any
 
 from trainingkit.cluster.speed import describe_gain
 from trainingkit.compat.ddp import remove_reducer
+from trainingkit.config.recipe import Recipe
 from trainingkit.core.exchange_plan import Traffic
 from trainingkit.core.records import SPEED_EVENT
 from trainingkit.core.units import format_bytes
@@ -39,6 +40,7 @@ from trainingkit.trainer.loop.step import StepEngine
 from trainingkit.trainer.loop.topology import agree_on_topology, describe_traffic
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.control import Collectives, Control, StopRequest
 from trainingkit.trainer.state.guard_driver import GuardDriver
@@ -186,6 +188,11 @@ class Runtime:
         state = self._state
         target = ReplayTarget(self.sync, state, self.buffers)
         start = begin_or_resume(self.session, self.checkpointer, target, self._events.defer)
+        replayed = start.replayed
+        if replayed is not None and replayed.batch is not None and isinstance(state.config, Recipe) and state.data:
+            span = replayed.step - replayed.steps, replayed.batch
+            state.config = with_total_steps(state.config, state.data, self.session, step=replayed.step, replayed=span)
+            state.resize(self.session.data_ranks)
         if start.state is not None:
             state.restore(start.step, start.state)
             self.engine.restore_previous_weight(

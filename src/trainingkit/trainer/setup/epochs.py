@@ -25,11 +25,19 @@ from trainingkit.trainer.session.session import Session
 BATCH_SIZES = "batch_sizes.json"
 
 
-def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: int | None = None) -> Recipe:
+def with_total_steps(
+    recipe: Recipe,
+    info: DataInfo,
+    session: Session,
+    *,
+    step: int | None = None,
+    replayed: tuple[int, int] | None = None,
+) -> Recipe:
     """Return the recipe with `run.steps` derived from `run.epochs`, if that is set. Every rank must call this.
 
     Args:
         step: The step after which the members have changed, or -1 on a new member. The default is the newest snapshot.
+        replayed: The step from which the journal was replayed up to `step`, and the batch size of those steps.
     """
     if recipe.run.epochs is None:
         return recipe
@@ -49,6 +57,8 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
     batch = recipe.samples_per_step(session.data_ranks)
     first = [0, batch, epoch_samples] if session.data_per_host else [0, batch]
     history = [entry for entry in history if entry[0] < resume_step] or [first]
+    if replayed is not None and history[-1][0] == replayed[0]:  # The start assumed the new size from there on.
+        history[-1][1] = replayed[1]
     _, _, *stored_samples = history[0]
     samples = max(1, round(recipe.run.epochs * (stored_samples[0] if stored_samples else epoch_samples)))
     if history[-1][1] != batch:

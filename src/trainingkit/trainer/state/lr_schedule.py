@@ -108,6 +108,10 @@ class RecipeSchedule:
             self._progress.samples += self._batch
         self._set_learning_rates()
 
+    def set_batch(self, batch: int) -> None:
+        """Change the samples in each of the following updates."""
+        self._batch = batch
+
     def set_total(self, total: int, *, batch: int | None = None) -> None:
         """Change the number of updates in the whole run, and the samples in each of the remaining ones."""
         self._total, self._batch = total, batch or self._batch
