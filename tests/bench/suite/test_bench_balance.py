@@ -12,6 +12,7 @@ from trainingkit.bench.result import Result, read
 from trainingkit.bench.suite.balance import (
     BalanceSettings,
     Measurements,
+    ReplicaTimes,
     Scenario,
     StageTimes,
     summarize,
@@ -102,6 +103,17 @@ def test_pipeline_balancing_result_has_a_check_and_a_table_row() -> None:
     assert result.rows[-1]["ideal_per_s"] == 6.0 and result.rows[-1]["shares"] == "8:4 blocks, equal 6:6"
 
 
+@pytest.mark.parametrize(("pair_s", "of_ideal", "holds"), [(2.1, 2 / 2.1, True), (3.0, 2 / 3, False)])
+def test_unequal_replicas_are_compared_with_the_fast_one_alone(pair_s: float, of_ideal: float, holds: bool) -> None:
+    """The fast replica takes 3 s alone, so the ideal step of the pair takes 2 s."""
+    times = ReplicaTimes("shard", [3.0] * 7, [48]), ReplicaTimes("shard", [pair_s] * 7, [32, 16])
+    result = summarize(BalanceSettings(replicas=("shard",)), Measurements(TimeLimit(None), [], replicas=(times,)))
+    (check,) = result.checks
+    assert check.value == pytest.approx(of_ideal)
+    assert result.holds == holds
+    assert result.rows[0]["shares"] == "32, 16"
+
+
 def test_scenarios_round_trip_through_serialization() -> None:
     with prepare_call(time_scenarios, BalanceSettings()) as call:
         Worker(call.files.path).save(make_scenarios(12.0))
@@ -125,3 +137,15 @@ def test_small_balancing_benchmark_writes_a_result(tmp_path: Path) -> None:
     [row] = read(json).rows
     assert row["speeds"] == "3:1"
     assert row["ideal_per_s"] > 0 and row["without_slowest_per_s"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_replica_benchmark_gives_the_slow_replica_fewer_samples(tmp_path: Path) -> None:
+    json = tmp_path / "balance.json"
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["bench", "balance", "--replicas", "shard", "--json", str(json)])
+    assert ended.value.code in (0, 1)
+    [row] = read(json).rows
+    fast, slow = map(int, row["shares"].split(","))
+    assert fast > slow and fast + slow == 48

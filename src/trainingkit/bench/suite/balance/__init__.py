@@ -9,6 +9,7 @@ Examples:
   trainingkit bench balance --json balance.json
   trainingkit bench balance --speeds 1:1,3:1 --minutes 2
   trainingkit bench balance --workload chats --speeds 4:4:4:1 --contenders auto --no-stages
+  trainingkit bench balance --replicas shard,tensor,pipeline
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Any
 from trainingkit.bench.benchmark import Benchmark, Context
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import median_interval, median_ratio
+from trainingkit.bench.suite.balance.replicas import IDEAL_GAIN, REPLICA_RANKS, SAMPLES, ReplicaTimes, time_replicas
 from trainingkit.bench.suite.balance.scenario import (
     AUTO,
     CHATS,
@@ -59,6 +61,10 @@ DEALT_NOTE = (
     "whole sync round."
 )
 CHATS_NOTE = "Throughput counts mean chats: each chat is weighted by its matmul FLOPs."
+REPLICAS_NOTE = (
+    "The model sleeps in proportion to its samples, twice as long on the second replica. The ideal is 1.5 times the "
+    "throughput of the fast replica alone, at the same global batch."
+)
 STAGES_NOTE = (
     "2:1 stages: two workers form a pipeline. Equal uses the default partition of blocks; balanced partitions them "
     "by the speeds measured in the first run. The ideal assumes no pipeline bubble, so it cannot be reached."
@@ -72,11 +78,16 @@ class Measurements:
     limit: TimeLimit
     scenarios: list[Scenario]
     stages: StageTimes | None = None
+    replicas: tuple[tuple[ReplicaTimes, ReplicaTimes], ...] = ()
 
 
 def measure(settings: BalanceSettings, context: Context) -> Measurements:
     """Time the scenarios until the time limit, and then the pipeline partitions."""
     scenarios, pace = None, ProgressEstimator(context.show)
+    if settings.replicas:
+        alone = run_here(time_replicas, settings, workers=REPLICA_RANKS, on_report=pace)
+        pair = run_here(time_replicas, settings, workers=2 * REPLICA_RANKS, on_report=pace)
+        return Measurements(TimeLimit(settings.minutes), [], replicas=tuple(zip(alone, pair, strict=True)))
     with TimeLimit(settings.scenario_minutes) as limit:
         scenarios = run_here(time_scenarios, settings, workers=settings.ranks, on_report=pace)
     if not (scenarios := scenarios or limit.partial):
@@ -89,6 +100,8 @@ def measure(settings: BalanceSettings, context: Context) -> Measurements:
 
 def summarize(settings: BalanceSettings, measured: Measurements) -> Result:
     """Build the checks, and one row for each scenario and for the pipeline."""
+    if measured.replicas:
+        return _summarize_replicas(settings, measured)
     scenarios = measured.scenarios
     checks = [check for scenario in scenarios for check in _scenario_checks(scenario, settings.workload)]
     rows = [_scenario_row(scenario) for scenario in scenarios]
@@ -104,6 +117,24 @@ def summarize(settings: BalanceSettings, measured: Measurements) -> Result:
     facts = {"cores": settings.cores, "scale": settings.scale, "codec": settings.codec}
     result = make_result("balance", checks=checks, rows=rows, facts=facts, notes=notes)
     return measured.limit.annotate(result, "trials and scenarios")
+
+
+def _summarize_replicas(settings: BalanceSettings, measured: Measurements) -> Result:
+    checks = []
+    rows = []
+    for alone, pair in measured.replicas:
+        alone_s = statistics.median(alone.step_s)
+        of_ideal = median_interval([alone_s / seconds / IDEAL_GAIN for seconds in pair.step_s])
+        checks.append(make_check(f"of_ideal@2:1 replicas, {pair.layout}", of_ideal, ">= 0.9"))
+        rows.append(
+            {
+                "layout": pair.layout,
+                "alone_per_s": round(SAMPLES / alone_s, 3),
+                "balanced_per_s": round(SAMPLES / statistics.median(pair.step_s), 3),
+                "shares": ", ".join(map(str, pair.samples)),
+            }
+        )
+    return make_result("balance", checks=checks, rows=rows, facts={"codec": settings.codec}, notes=[REPLICAS_NOTE])
 
 
 def _scenario_checks(scenario: Scenario, workload: str) -> list[Check]:

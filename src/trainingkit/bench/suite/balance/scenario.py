@@ -71,6 +71,8 @@ class BalanceSettings(Settings):
     """Total time limit."""
     stages: bool = True
     """Also compare pipeline partitions on two workers with speeds 2:1."""
+    replicas: tuple[Annotated[str, one_of(["shard", "tensor", "pipeline"])], ...] = ()
+    """Instead, time two sleeping replicas of two ranks with speeds 2:1, for these layouts: shard, tensor, pipeline."""
     workload: Annotated[str, one_of([TEXT, CHATS])] = TEXT
     """"text": the decoder of --scale. "chats": the finetune recipe with --model and --data."""
     model: str = "EleutherAI/pythia-14m"

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
 def time_scenarios(settings: BalanceSettings, worker: Worker) -> list[Scenario]:
     """Measure each ratio of worker speeds in turn. The same training runs continue while the CPU limits change."""
-    _use_own_cache(worker)
+    use_own_cache(worker)
     rank, rows = _BalancedRank(settings, worker), parse_speeds(settings.speeds)
     weights = [EVEN_WEIGHT if len(set(speeds)) == 1 else 1.0 for speeds in rows]
     with capped(os.getpid(), settings.caps(rows[0], EQUAL)[worker.rank]) as cap:
@@ -65,7 +65,7 @@ def time_scenarios(settings: BalanceSettings, worker: Worker) -> list[Scenario]:
     return rank.scenarios
 
 
-def _use_own_cache(worker: Worker) -> None:
+def use_own_cache(worker: Worker) -> None:
     """Use a private cache, so that later runs do not reuse throttled host speeds. The Hub cache is still shared."""
     os.environ.setdefault("HF_HOME", str(cache_folder("").parent / "huggingface"))
     os.environ["XDG_CACHE_HOME"] = str(worker.folder / "cache")
@@ -294,7 +294,7 @@ def time_stages(settings: BalanceSettings, worker: Worker) -> StageTimes:
         overrides |= {"batch.size": MICRO_BATCHES, "balance": balance}
         return FixedBatchTraining(decoder_recipe(worker.folder, name, overrides, model=STAGE_MODEL, seq=STAGE_SEQ))
 
-    _use_own_cache(worker)
+    use_own_cache(worker)
     equal = start("equal", "auto")
     group, speeds = equal.kit.session.group, []
     assert group is not None
