@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,14 @@ from torch import nn
 
 from parallel import combinations
 from parallel.mesh_runs import model_of
+from support.clocks import ManualTime, shifted_step_clock
 from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.data.order import SampleOrder
 
 SAMPLES, LENGTH, SEED = 61, 12, 3
+SAMPLE_S = 100.0
+"""The simulated time of one sample in one block. Real delays are negligible beside it."""
+_PATCHES = contextlib.ExitStack()
 SETTINGS = {
     "model.kind": "python",
     "model.ref": f"{combinations.__file__}:tied",
@@ -46,6 +51,18 @@ def masked_rows() -> tuple[list[Any], list[Any]]:
         for index, row in enumerate(tokens)
     ]
     return samples, samples[:2]
+
+
+def slower_on_second_host() -> nn.Module:
+    """Return the usual model. On this process's step clock, it takes three times as long in the folder `h1`."""
+    clock = ManualTime()
+    _PATCHES.enter_context(shifted_step_clock(clock.monotonic))
+    sample_s = 3 * SAMPLE_S if Path.cwd().name == "h1" else SAMPLE_S
+    model = combinations.tied()
+    for name, module in model.named_modules():
+        if name.endswith(".mlp"):
+            module.register_forward_hook(lambda _module, _args, output: clock.sleep(sample_s * len(output)))
+    return model
 
 
 def write_recipe(folder: Path, settings: dict[str, Any]) -> str:

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 import torch
 
-from parallel.replica_runs import LENGTH, make_recipe, update_error, write_recipe
+from parallel.replica_runs import LENGTH, SAMPLE_S, make_recipe, update_error, write_recipe
 from ranks import Context, Pool
 from support.balance_runs import Words
 from support.clocks import ManualTime, shifted_step_clock
@@ -23,7 +23,6 @@ from trainingkit.trainer.balance.replica_loader import ReplicaLoader, ReplicaSha
 from trainingkit.trainer.trainer import Trainer
 
 SHARD, TENSOR, PIPELINE = {"parallel.shard": 2}, {"parallel.tensor": 2}, {"parallel.pipeline": 2}
-SAMPLE_S = 100.0
 long, slow = pytest.mark.long, pytest.mark.slow
 
 
@@ -101,6 +100,22 @@ def train(context: Context, folder: str, recipe: str, slowdown: float = 0.0) -> 
 
 
 @pytest.mark.parametrize(
+    ("ranks", "layout"),
+    [
+        pytest.param(4, SHARD, id="shard", marks=long),
+        pytest.param(4, TENSOR, id="tensor", marks=long),
+        pytest.param(4, PIPELINE, id="pipeline", marks=long),
+        pytest.param(8, TENSOR | PIPELINE, id="3d", marks=slow),
+    ],
+)
+def test_equal_shares_match_one_process(pool: Pool, tmp_path: Path, ranks: int, layout: dict[str, Any]) -> None:
+    recipe = write_recipe(tmp_path, layout | {"batch.global": 16, "balance": "auto"})
+    taken = pool.run(train, ranks, str(tmp_path / "run"), recipe, env={"XDG_CACHE_HOME": str(tmp_path / "cache")})
+    assert taken == [[4 if layout == SHARD else 8] * 3] * ranks
+    assert update_error(tmp_path / "run", 16, 3) < 1e-3
+
+
+@pytest.mark.parametrize(
     ("ranks", "settings", "samples", "shares"),
     [
         pytest.param(4, SHARD | {"batch.size": 3, "balance": [2, 1]}, 12, (4, 2), id="shard", marks=long),
@@ -121,7 +136,7 @@ def train(context: Context, folder: str, recipe: str, slowdown: float = 0.0) -> 
             8, SHARD | PIPELINE | {"batch.size": 4, "balance": [3] * 4 + [1] * 4}, 16, (6, 2), id="3d-shard", marks=slow
         ),
         pytest.param(
-            8, TENSOR | PIPELINE | {"batch.size": 4, "balance": [5] * 4 + [3] * 4}, 8, (5, 3), id="3d", marks=slow
+            8, TENSOR | PIPELINE | {"batch.size": 4, "balance": [5] * 4 + [3] * 4}, 8, (5, 3), id="3d", marks=long
         ),
         pytest.param(8, SHARD | TENSOR | {"batch.global": 12, "balance": [5, 1]}, 12, (5, 1), id="2d", marks=slow),
     ],
