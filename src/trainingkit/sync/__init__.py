@@ -17,6 +17,7 @@ Each line imports only from the lines below it.
     auto/                  The compression levels, and the policies that choose one for each step.
     options, section       The builders' options, and the `[sync]` settings.
     codec_setting, every   A parsed codec setting, and its prefixes for hidden and local steps.
+    format_candidates      The number formats among which `sync.adaptive` chooses, for dense codecs and for top-k.
     control, hooks         Small messages between ranks; module hooks that survive copying.
     parameters             Which parameters are trained, used and compressed.
 """

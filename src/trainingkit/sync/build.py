@@ -38,7 +38,6 @@ from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
 from trainingkit.sync.auto.estimates import estimate_costs
 from trainingkit.sync.auto.forecast import ExchangeLoad, PredictLoad
-from trainingkit.sync.auto.format_candidates import format_candidates
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
 from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.auto.measurement import Measurement
@@ -59,6 +58,7 @@ from trainingkit.sync.every import (
     STREAM,
     Hidden,
 )
+from trainingkit.sync.format_candidates import format_candidates
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 from trainingkit.sync.gradients.resumed_buckets import REBUILD_STEPS, ResumedBuckets

@@ -179,7 +179,7 @@ class SyncSection(Section):
 
 def _supports_adaptive(codec: object) -> bool:
     """Return whether buckets can choose formats. They cannot under "auto", which normalizes only the smallest one."""
-    from trainingkit.sync.auto.format_candidates import format_candidates
+    from trainingkit.sync.format_candidates import format_candidates
 
     try:
         setting = parse_setting(str(codec or AUTO_CODEC))

@@ -273,7 +273,9 @@ class Trainer:
         for note in ineffective:
             kit.event("compatibility", note)
         if recipe.run.show_choices:
-            kit.event("choices", describe_choices(recipe, kit))
+            runtime = kit.loop.runtime
+            choices = describe_choices(recipe, kit.session, runtime.sync, has_journal=runtime.journal is not None)
+            kit.event("choices", choices)
         tuned = summarize_tuning(session.tuner) if session.rank == 0 else None
         if tuned is not None:
             kit.event("tuning", tuned)

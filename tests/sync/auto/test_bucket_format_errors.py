@@ -27,8 +27,8 @@ from trainingkit.sync.auto.bucket_formats import (
     total_bytes,
     total_expected_error,
 )
-from trainingkit.sync.auto.format_candidates import format_candidates
 from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.format_candidates import format_candidates
 
 INT3, INT4, INT8 = (f"all|int{bits}(block=64)" for bits in (3, 4, 8))
 E4M3 = "all|fp8(block=64, format=e4m3)"

@@ -11,7 +11,6 @@ observations      Estimates the compute time from past steps, and detects a chan
 measurement       Times each step. `link_probe` measures the link before the first one.
 levels            Lists the available levels, and records which was chosen at which step.
 bucket_formats    Chooses a number format for each bucket within a level's bytes.
-format_candidates Lists those formats, for dense codecs and for top-k.
 traffic           Forecasts a running job on other hosts or links, for `status` and spares.
 advice            Applies the same rule before training, for `trainingkit advise`.
 """

@@ -39,8 +39,8 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.exchange.parts import Part, Piece
-from trainingkit.sync.auto.format_candidates import DENSE_CANDIDATES, TOP_K_FORMATS, format_candidates
 from trainingkit.sync.auto.levels import MOMENT_WARMUP_STEPS, FormatChoice, Level
+from trainingkit.sync.format_candidates import DENSE_CANDIDATES, TOP_K_FORMATS, format_candidates
 
 INT2, INT3, INT4 = "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)"
 CRESTS = (2.9, 4.7, 6.9, 9.1, 12.0, 17.0, 23.4, 32.3, 42.7, 51.6, 60.0, 64.0)

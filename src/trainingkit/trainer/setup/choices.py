@@ -5,8 +5,6 @@ Precision and kernels are reported after the first step (`trainer/loop/usage.py`
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
 from trainingkit.core.units import format_plural
@@ -14,24 +12,19 @@ from trainingkit.parallel.section import Degrees
 from trainingkit.sync.contract import Sync
 from trainingkit.trainer.session.session import Session
 
-if TYPE_CHECKING:
-    from trainingkit.trainer.kit import Kit
-
 OPTIMIZER_NAMES = {"muon": "Muon for the hidden matrices, and fused AdamW for the rest", "adamw": "fused AdamW"}
 
 
-def describe_choices(recipe: Recipe, kit: Kit) -> str:
+def describe_choices(recipe: Recipe, session: Session, sync: Sync, *, has_journal: bool) -> str:
     """Return one line each about the layout, the exchange, the batch shares, the optimizer and recovery."""
-    session = kit.session
-    runtime = kit.loop.runtime
     degrees = session.mesh.degrees if session.mesh else Degrees(replicate=session.world_size)
     kind = recipe.optimizer["kind"]
     lines = {
         "Layout": str(degrees),
-        "Exchange": _describe_exchange(recipe, runtime.sync, degrees),
+        "Exchange": _describe_exchange(recipe, sync, degrees),
         "Batch shares": _describe_shares(recipe, session, degrees),
         "Optimizer": OPTIMIZER_NAMES.get(kind, kind),
-        "Journal": "off" if runtime.journal is None else "records the compressed steps",
+        "Journal": "records the compressed steps" if has_journal else "off",
         "After a failure": _describe_survival(recipe, session, degrees),
     }
     return "\n".join(["This run uses:", *(f"  {name}: {text}." for name, text in lines.items())])
