@@ -273,9 +273,7 @@ class Trainer:
         for note in ineffective:
             kit.event("compatibility", note)
         if recipe.run.show_choices:
-            runtime = kit.loop.runtime
-            choices = describe_choices(recipe, kit.session, runtime.sync, has_journal=runtime.journal is not None)
-            kit.event("choices", choices)
+            _show_choices(kit, recipe)
         tuned = summarize_tuning(session.tuner) if session.rank == 0 else None
         if tuned is not None:
             kit.event("tuning", tuned)
@@ -289,6 +287,11 @@ def _recipe_for_members(recipe: Recipe, session: Session) -> Recipe:
     if session.attempt == 1:
         recipe.degrees(session.world_size)
     return recipe.with_any_replicas()
+
+
+def _show_choices(kit: Kit, recipe: Recipe) -> None:
+    runtime = kit.loop.runtime
+    kit.event("choices", describe_choices(recipe, kit.session, runtime.sync, has_journal=runtime.journal is not None))
 
 
 def _describe_finetuning(recipe: Recipe, model: nn.Module) -> str | None:
