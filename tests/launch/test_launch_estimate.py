@@ -15,9 +15,9 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.launch import checks
+from trainingkit.trainer.layout import auto_parallel
+from trainingkit.trainer.layout.layout_choice import choose_layout
 from trainingkit.trainer.memory import check, launch_estimate
-from trainingkit.trainer.setup import auto_parallel
-from trainingkit.trainer.setup.layout_choice import choose_layout
 
 GB = 10**9
 WIDE = {"hidden_size": 8192, "intermediate_size": 32768, "head_dim": 2048}

@@ -1,6 +1,6 @@
 """Read the layout that was chosen for a run from its folder. This module does not import torch.
 
-The choice is the shape of one replica, and never their number (`trainer/setup/layout_choice.py`).
+The choice is the shape of one replica, and never their number (`trainer/layout/layout_choice.py`).
 """
 
 from __future__ import annotations

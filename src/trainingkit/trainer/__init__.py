@@ -4,7 +4,7 @@ Each part imports only from the rows below its own, which `make lint` checks:
 
     worker, tune_worker   the processes that the launcher starts
     trainer, trained      training from a recipe; evaluation, export and chat after training
-    kit                   the loop's public interface
+    kit, layout           the loop's public interface; the automatic choice of a parallel layout
     membership            continuing when workers leave or join
     loop                  the step, its guards, and the runtime that they run on
     checkpoint, memory    snapshots, the journal and rollback; memory prediction and `memory.budget`

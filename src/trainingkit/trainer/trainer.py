@@ -47,12 +47,12 @@ from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.layout.auto_parallel import resolve_layout
 from trainingkit.trainer.loop.build import make_sync
 from trainingkit.trainer.loss import call_model
 from trainingkit.trainer.memory.budget import before_large_gradients, begin_loading
 from trainingkit.trainer.session.agreement import agree_on_init, check_ranks_agree, inputs_fingerprint
 from trainingkit.trainer.session.session import Session, make_tuner, open_session, summarize_tuning
-from trainingkit.trainer.setup.auto_parallel import resolve_layout
 from trainingkit.trainer.setup.choices import describe_choices
 from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.setup.global_batch import ModelCosts, describe_global_batch, make_global_loader

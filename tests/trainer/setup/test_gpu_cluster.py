@@ -25,8 +25,8 @@ from trainingkit.planner.cost.step import predict
 from trainingkit.planner.layout import Layout, TrainerSettings
 from trainingkit.planner.search.space import Space, layouts
 from trainingkit.recovery import all_ranks, heartbeat
-from trainingkit.trainer.setup import auto_parallel
-from trainingkit.trainer.setup.auto_parallel import RankGpu, describe_cluster
+from trainingkit.trainer.layout import auto_parallel
+from trainingkit.trainer.layout.auto_parallel import RankGpu, describe_cluster
 
 A100, T4 = RankGpu("a", "NVIDIA A100-SXM4-80GB", 80 << 30), RankGpu("b", "Tesla T4", 15 << 30)
 

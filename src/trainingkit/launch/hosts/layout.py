@@ -25,8 +25,8 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.checks import check_host, check_start, download_weights, has_snapshots
 from trainingkit.launch.hosts.host_group import GATHER_S, HostGroup, open_endpoints
 from trainingkit.launch.workers.worker_count import with_gpu_split
+from trainingkit.trainer.layout.layout_choice import Hardware, LayoutChoice, choose_layout
 from trainingkit.trainer.memory.check import LayoutNeeded, host_memory
-from trainingkit.trainer.setup.layout_choice import Hardware, LayoutChoice, choose_layout
 from trainingkit.trainer.setup.open_data import open_data_once
 from trainingkit.trainer.worker_memory import Device, SlowestLink
 

@@ -1,1 +1,1 @@
-"""Prepare a run before its first step: open the data, plan the parallel layout, and build the model."""
+"""Prepare a run before its first step: open the data, describe the job to the planner, and build the model."""

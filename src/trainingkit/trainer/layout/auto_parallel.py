@@ -39,10 +39,10 @@ from trainingkit.planner.cluster.spec import TCP_SHARE, HostSpec, with_hosts, wi
 from trainingkit.recovery.all_ranks import run_together
 from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.trainer.balance.stages import UNEQUAL_SPEED_RATIO, record_speeds
+from trainingkit.trainer.layout.layout_choice import Hardware, LayoutChoice, choose_layout
 from trainingkit.trainer.memory_model import GPU_SHARE
 from trainingkit.trainer.session.liveness import read_elastic_settings
 from trainingkit.trainer.session.session import Session, open_session
-from trainingkit.trainer.setup.layout_choice import Hardware, LayoutChoice, choose_layout
 from trainingkit.trainer.worker_memory import PROCESS_BYTES, Device, SlowestLink
 
 LINK_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)

@@ -11,8 +11,8 @@ from trainingkit.cluster.probe.collectives import PairLink
 from trainingkit.config.chosen_layout import with_chosen_layout
 from trainingkit.config.recipe import Recipe, load_recipe, resolved_text, save_recipe
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.trainer.setup.auto_parallel import RankGpu, describe_gpus
-from trainingkit.trainer.setup.layout_choice import LayoutChoice, choose_layout
+from trainingkit.trainer.layout.auto_parallel import RankGpu, describe_gpus
+from trainingkit.trainer.layout.layout_choice import LayoutChoice, choose_layout
 
 LLAMA_1B = {"model_type": "llama", "hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 16}
 

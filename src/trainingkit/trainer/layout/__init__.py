@@ -1,0 +1,1 @@
+"""Choose a parallel layout for measured hardware, for `parallel = "auto"` and for pooled memory."""
