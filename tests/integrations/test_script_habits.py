@@ -255,6 +255,20 @@ def test_composed_script_stays_near_plain_python_with_streaming(start, seed):
 
 
 @pytest.mark.long
+def test_callback_that_may_stop_between_micro_batches_leaves_work_for_both_workers(start, monkeypatch):
+    monkeypatch.setenv("ABORT_STEP", "-1")
+    runs = start("classifier", "accumulation")
+
+    assert "computes alone" not in runs.check_one_host("--workers", "2")
+    assert check_workers_computed(runs.run(ALONE)) == 2
+
+    monkeypatch.setenv("ABORT_STEP", "6")
+    runs.launch(FIRST, *TRAIN, "--workers", "2", "--", *runs.words)
+    runs.end(FIRST)
+    assert runs.read(FIRST)[1][-1]["step"] == 7  # The step that has begun is completed.
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "notice"),
     [

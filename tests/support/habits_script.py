@@ -394,6 +394,17 @@ class Pace(hf.TrainerCallback):
             time.sleep(0.02)
 
 
+def abort_between_passes(job):
+    """Add a callback that may stop a step. It is no habit, because a new one would change all compositions."""
+
+    class Abort(hf.TrainerCallback):
+        def on_substep_end(self, _args, state, control, **_):
+            if state.global_step == int(os.environ["ABORT_STEP"]):
+                control.should_training_stop = True
+
+    job.callbacks.append(Abort())
+
+
 def make_row(task, number):
     tokens = [5, 6, *random.choices(range(1, SHAPE["vocab_size"]), k=random.randint(2, 10))]
     return {"input_ids": tokens, "labels": number % 3 if task == "classifier" else [-100, *tokens[1:]]}
@@ -426,6 +437,9 @@ def main(task, *names):
     for name, each in HABITS.items():
         if name in names:
             each.apply(job)
+
+    if "ABORT_STEP" in os.environ:
+        abort_between_passes(job)
 
     def collate(rows):
         tokens = pad_sequence([torch.tensor(row["input_ids"]) for row in rows], True, 0, job.side)

@@ -231,6 +231,7 @@ class TrainerSource:
         scaler = self._trainer.accelerator.scaler
         loss_scale = 1.0 if scaler is None else scaler.get_scale()
         self._trainer.accelerator.sync_gradients = True
+        self._end_other_substeps()
         self._read_losses()
         self._own_randomness.close()
         samples = sum(len(part.indices) for part in plan.parts)
@@ -391,11 +392,27 @@ class TrainerSource:
 
     def _end_substep(self, part: Part) -> None:
         """Call the callbacks after this worker's last part of a micro-batch, unless that ends the step."""
-        trainer = self._trainer
         parts_of_batch = [each for each in self._pieces if each.number == part.number]
         if part is parts_of_batch[-1] and part.number < len(self._plan.micro_batches) - 1:
-            with script_default_device():
-                trainer.control = trainer.callback_handler.on_substep_end(trainer.args, trainer.state, trainer.control)
+            self._call_substep_callbacks()
+
+    def _end_other_substeps(self) -> None:
+        """Call callbacks that may control the Trainer for the micro-batches that only other workers have computed.
+
+        The workers follow the first one's `control`, so it must not miss a request, whatever its share is.
+        """
+        may_control = any(name.startswith("should_") for name in self._pass.state.names)
+        if self._plan.is_sequential or not (may_control and self._pass.code.substep_callbacks):
+            return
+        computed = {part.number for part in self._pieces if part.indices}
+        for number in range(len(self._plan.micro_batches) - 1):
+            if number not in computed:
+                self._call_substep_callbacks()
+
+    def _call_substep_callbacks(self) -> None:
+        trainer = self._trainer
+        with script_default_device():
+            trainer.control = trainer.callback_handler.on_substep_end(trainer.args, trainer.state, trainer.control)
 
     def _read_losses(self) -> None:
         """Fill in the losses of `results`, with a single wait for the device."""

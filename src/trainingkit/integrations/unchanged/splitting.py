@@ -80,8 +80,6 @@ class Splitter:
             return f"the script {side_effect} in its training passes"
         if self._trainer.state.global_step < self._stateless_at:
             return f"the script's `{short_name(self._changed_variable)}` depends on earlier passes"
-        if self._pass.code.substep_callbacks and any(name.startswith("should_") for name in self._pass.state.names):
-            return "a callback controls the Trainer between micro-batches"
         if self._pass.is_repeatable is False:
             return "the loss depends on earlier passes"
         if unshared := self._pass.state.unshared:
