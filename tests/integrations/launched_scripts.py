@@ -384,6 +384,77 @@ show(errors)
 dist.destroy_process_group()
 """
 
+MANUAL_REDUCTIONS = """
+def average_copies(parameters, step):
+    for each in parameters:
+        total = each.grad.clone()
+        dist.all_reduce(total)
+        each.grad = total / RANKS
+
+def average_in_place(parameters, step):
+    for work in [dist.all_reduce(each.grad, dist.ReduceOp.AVG, async_op=True) for each in reversed(parameters)]:
+        work.wait()
+
+def clamp_first(parameters, step):
+    for each in parameters:
+        each.grad = each.grad.clamp(-1e3, 1e3)
+        dist.all_reduce(each.grad, dist.ReduceOp.AVG)
+
+def overflow_once(parameters, step):
+    if (step, RANK) == (5, 1):
+        parameters[-1].grad[0] = float("inf")
+    average_copies(parameters, step)
+    for each in parameters:
+        each.grad.nan_to_num_(posinf=0)
+
+def skip_one(parameters, step):
+    if step == 5:
+        parameters[1].grad = None
+    average_copies([each for each in parameters if each.grad is not None], step)
+
+def change_late(parameters, step):
+    for index, each in enumerate(parameters):
+        if (index, RANK) == (1, 1) and step >= 10:
+            each.grad *= 1.01
+        dist.all_reduce(each.grad, dist.ReduceOp.AVG)
+
+def step_on_first_rank(parameters, step):
+    average_copies(parameters, step)
+
+def fit(reduce):
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(12):
+        optimizer.zero_grad()
+        loss = (model(batch(step)) - batch(step)).square().mean()
+        loss.backward()
+        unrelated = torch.full_like(model[0].weight, RANK)
+        dist.all_reduce(unrelated)
+        assert unrelated.eq(1).all()
+        reduce(list(model.parameters()), step)
+        if reduce is not step_on_first_rank or RANK == 0 or step == 0:
+            optimizer.step()
+        for each in model.parameters() if reduce is step_on_first_rank else ():
+            dist.broadcast(each.data, 0)
+    return flat(model)
+
+dist.init_process_group("gloo")
+found = fit(globals()[sys.argv[1]])
+exact = fit(globals()[sys.argv[1]])  # Only a job's first optimizer is compressed.
+show([float((found - exact).norm() / (exact - flat(network())).norm()), found.double().sum().item()])
+dist.destroy_process_group()
+"""
+
+SLOW_COUNTERS = """
+dist.init_process_group("gloo")
+model = DDP(network())
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(3):
+    train(model, optimizer, [step])
+    dist.all_reduce(torch.zeros(1 << 17))  # the slow line
+dist.destroy_process_group()
+"""
+
 HOST_REPLICAS = """
 dist.init_process_group("gloo")
 model = DDP(network())

@@ -113,6 +113,51 @@ def test_ddp_is_compressed_unless_the_script_handles_its_gradients(job, loops):
         assert notice in job.output(0)
 
 
+@pytest.mark.parametrize(
+    ("habit", "notice"),
+    [
+        pytest.param("average_copies", "all-reduces 4 gradients itself", marks=pytest.mark.long),
+        pytest.param("change_late", "other values than its gradients", marks=pytest.mark.long),
+        pytest.param("clamp_first", "is sent unchanged, without compression", marks=pytest.mark.long),
+        pytest.param("average_in_place", "times less", marks=pytest.mark.slow),
+        pytest.param("overflow_once", "times less", marks=pytest.mark.slow),
+        pytest.param("step_on_first_rank", "is sent unchanged", marks=pytest.mark.slow),
+        pytest.param("skip_one", "times less", marks=pytest.mark.slow),
+    ],
+)
+def test_gradients_reduced_by_hand_are_compressed_where_that_is_safe(job, habit, notice):
+    job.run(scripts.MANUAL_REDUCTIONS, "--codec", INT4, command=("train.py", habit))
+    (error, weights), other = job.finish()
+    assert [error, weights] == other
+    assert error == 0 if "unchanged" in notice else 0.003 < error < 0.1
+    assert notice in job.output(0) + job.output(1)
+    assert ("other values" in job.output(1)) == (habit == "change_late")
+
+
+@pytest.mark.long
+def test_gradients_reduced_by_hand_train_one_model_with_the_default_codec(job):
+    job.run(scripts.MANUAL_REDUCTIONS, command=("train.py", "average_in_place"))
+    first, second = job.finish()
+    assert first == second and "all-reduces 4 gradients itself" in job.output(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("job", [["2mbit"] * 2], indirect=True)
+def test_line_that_makes_one_machine_faster_is_named_by_the_third_step(job):
+    job.run(scripts.SLOW_COUNTERS, "--codec", "none")
+    job.finish()
+    line = (scripts.HEADER + scripts.SLOW_COUNTERS).partition("# the slow line")[0].count("\n") + 1
+    assert re.search(rf"would be faster alone.* at \S*train.py:{line}, ", job.output(0))
+
+
+@pytest.mark.long
+def test_trainer_behind_a_shell_is_refused_on_all_hosts(job):
+    job.put("inner.py", "import signal, torch\ntorch.distributed.init_process_group('gloo')\nsignal.pause()")
+    job.run("os.system(f'true && {sys.executable} inner.py')")
+    job.finish(2)
+    assert all(re.search("(?s)A child process has created.*inner.py", job.output(host)) for host in job.alive)
+
+
 @pytest.mark.long
 def test_local_steps_use_the_mean_gradient_of_their_host(job):
     job.run(scripts.HOST_REPLICAS, "--workers", "2", "--codec", "stream(3)|all|int4(block=64)")

@@ -1,6 +1,7 @@
 """Calls that NCCL accepts give NCCL's documented results on an adapted Gloo group."""
 
 import datetime
+import functools
 import warnings
 
 import pytest
@@ -9,6 +10,7 @@ import torch.distributed as dist
 from torch.distributed import _functional_collectives as functional
 
 from support.gpu_sync_runs import device_of
+from trainingkit.compat.distributed import count_collectives
 from trainingkit.integrations.launched.nccl_adapter import adapt_to_nccl
 
 AVG = dist.ReduceOp.AVG
@@ -110,3 +112,35 @@ def test_adapted_gloo_accepts_the_calls_of_nccl(pool, kind):
         pool.run(check_adapter, 3, kind)
     finally:
         pool.close()  # The adapter stays installed in its workers.
+
+
+def check_single_exchange(context):
+    group = dist.new_group(backend="gloo")
+    ring = dist.new_group(backend="gloo")
+    adapt_to_nccl(group)
+    rows = torch.randn(group.size(), 50, generator=torch.Generator().manual_seed(0))
+    operations = {"SUM": torch.add, "PRODUCT": torch.mul, "MIN": torch.minimum, "MAX": torch.maximum}
+    for name, combine in operations.items():
+        own = rows[context.rank].clone().requires_grad_()
+        loss = own.square().sum()
+        before = count_collectives(group)
+        with torch.autograd.profiler.profile() as profile:
+            dist.all_reduce(own, getattr(dist.ReduceOp, name), group)
+        assert torch.equal(own, functools.reduce(combine, rows))
+        assert count_collectives(group) == before + 1
+        assert "c10d::allreduce_" not in {event.name for event in profile.function_events}
+        loss.backward()  # As with Gloo, the reduction has not invalidated the saved tensor.
+    adapt_to_nccl(group, keeps_sum_order=True)
+    totals = [rows[context.rank].clone() for _ in range(2)]
+    dist.all_reduce(totals[0], group=group)
+    dist.all_reduce(totals[1], group=ring)
+    assert torch.equal(*totals)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_small_reduction_is_one_exchange_in_rank_order(pool, ranks):
+    try:
+        pool.run(check_single_exchange, ranks)
+    finally:
+        pool.close()

@@ -16,6 +16,7 @@ import torch
 from torch._C._distributed_c10d import (
     AllgatherOptions,
     AllreduceOptions,
+    AllToAllOptions,
     PrefixStore,
     ProcessGroupGloo,
     Store,
@@ -27,7 +28,16 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
     from torch.distributed.device_mesh import DeviceMesh
 
-__all__ = ["AllreduceOptions", "PrefixStore", "ProcessGroupGloo", "Store", "TCPStore", "Work"]
+__all__ = [
+    "AllToAllOptions",
+    "AllgatherOptions",
+    "AllreduceOptions",
+    "PrefixStore",
+    "ProcessGroupGloo",
+    "Store",
+    "TCPStore",
+    "Work",
+]
 """The classes have public names in `torch.distributed`, which type checkers do not find."""
 BLOCKING_CALLS = ((Work, "wait"), (torch.distributed, "_broadcast_coalesced"))
 """The owners and names of the calls in which a script's collectives and DDP's buffer broadcast wait."""

@@ -11,4 +11,7 @@ rank_status     lets the ranks agree on that, and on overflows, without waiting
 evaluations     lends the shared weights to the evaluations on which ranks must agree
 realignment     makes replicas equal again when a script brings back state from local steps
 comparison      checks that the ranks start from the same weights, optimizer state and data
+
+script_calls      times the script's own collectives, and names the line that waits
+manual_reduction  compresses the gradients that a script all-reduces itself
 """

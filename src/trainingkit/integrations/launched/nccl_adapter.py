@@ -4,6 +4,9 @@ NCCL counts elements where Gloo compares shapes. It also has more reductions and
 and sends GPU tensors between two ranks. The adapter builds these from operations that Gloo has in all supported
 releases of PyTorch. It wraps the methods of `ProcessGroup`, so it applies however a script has imported
 `torch.distributed`. A subclass would not do, because `torch.compile` does not recognize one as a process group.
+
+A script's small reductions and gathers take a single exchange, where Gloo's ring takes up to two for each other rank.
+Every rank receives the values of all, and reduces them in rank order, so all get the same bits.
 """
 
 from __future__ import annotations
@@ -21,24 +24,46 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
+from trainingkit.cluster.messages import MAX_DIRECT_RANKS
 from trainingkit.compat.distributed import (
+    AllgatherOptions,
     AllreduceOptions,
+    AllToAllOptions,
     Work,
     group_method_names,
     premultiplier,
     route_functional_gathers,
 )
 from trainingkit.device import Event
+from trainingkit.integrations.launched.script_calls import is_script_call
 from trainingkit.integrations.patching import wrapped
 from trainingkit.sync.script.waits import counts_as_wait
 
-_ADAPTED: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
+SINGLE_EXCHANGE_BYTES = 64 << 10
+"""The most that one rank sends in a single exchange. At 20 Mbit/s, that takes less than a usual round trip."""
+_COMBINATIONS = (
+    (dist.ReduceOp.SUM, torch.add),
+    (dist.ReduceOp.PRODUCT, torch.mul),
+    (dist.ReduceOp.MIN, torch.minimum),
+    (dist.ReduceOp.MAX, torch.maximum),
+)
+_ADAPTED: weakref.WeakKeyDictionary[dist.ProcessGroup, bool] = weakref.WeakKeyDictionary()
+"""The adapted groups, each with its `keeps_sum_order`."""
 
 
-def adapt_to_nccl(group: dist.ProcessGroup) -> None:
-    """Give a Gloo group NCCL's behavior for as long as it exists. All of its ranks must call this."""
+def adapt_to_nccl(group: dist.ProcessGroup, *, keeps_sum_order: bool = False) -> None:
+    """Give a Gloo group NCCL's behavior for as long as it exists. All of its ranks must call this.
+
+    Args:
+        keeps_sum_order: Let Gloo's ring add the floats of three or more ranks, which rounds as under torchrun.
+    """
     _install()
-    _ADAPTED.add(group)
+    _ADAPTED[group] = keeps_sum_order
+
+
+def completed_work(outputs: list[Tensor]) -> Work:
+    """Return an operation that has already written these outputs."""
+    return _join([], outputs)
 
 
 class _FutureWork(Work):
@@ -93,7 +118,7 @@ class _Adapter:
 
     def allreduce(self, tensors: list[Tensor], options: Any) -> Work:
         """Reduce in place."""
-        if not _needs_emulation(tensors[0], options.reduceOp):
+        if not (_needs_emulation(tensors[0], options.reduceOp) or self._combination(tensors[0], options.reduceOp)):
             return self._gloo("allreduce", tensors, options)
         return self._reduce_into(tensors[0], _flat(tensors[0]), 0, options)
 
@@ -126,21 +151,21 @@ class _Adapter:
         """Gather tensors whose shapes may differ."""
         targets = [_without_fp8(tensor) for tensor in outputs[0]]
         own = _without_fp8(inputs[0])
-        if all(target.shape == own.shape for target in targets):
+        if all(target.shape == own.shape for target in targets) and not self._gathers_at_once(own):
             return self._gloo("allgather", [targets], [own], options)
         _require_equal(own.numel(), targets[self._group.rank()].numel(), "input elements")
         padded = own.new_zeros(max(target.numel() for target in targets))
         padded[: own.numel()] = _flat(own)
-        rows = [target.new_empty(padded.shape) for target in targets]
-        work = self._gloo("allgather", [rows], [padded], options)
-        return _finish(work, lambda: _copy_leading(rows, targets), outputs[0], options)
+        rows = padded.new_empty(len(targets), len(padded))
+        work = self._gather_rows(rows, padded, options)
+        return _finish(work, lambda: _copy_leading(list(rows), targets), outputs[0], options)
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, options: Any) -> Work:
         """Gather into an output of any shape."""
         _require_equal(output.numel(), tensor.numel() * self._group.size(), "output elements")
         gathered = _flat(output)
         rows = _without_fp8(gathered).view(self._group.size(), tensor.numel())
-        work = self._gloo("allgather", [list(rows)], [_without_fp8(_flat(tensor))], options)
+        work = self._gather_rows(rows, _without_fp8(_flat(tensor)), options)
         return _finish(work, lambda: _copy_leading([gathered], [output]), [output], options)
 
     def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], options: Any) -> Work:
@@ -194,6 +219,35 @@ class _Adapter:
     def _gloo(self, method: str, *arguments: Any) -> Work:
         return self._originals[method](self._group, *arguments)
 
+    def _is_small(self, tensor: Tensor) -> bool:
+        """Return whether a call takes a single exchange. TrainingKit's own calls do not, since some measure Gloo."""
+        ranks = self._group.size()
+        if not 1 < ranks <= MAX_DIRECT_RANKS or tensor.layout != torch.strided:
+            return False
+        return 0 < tensor.nbytes * (ranks - 1) <= SINGLE_EXCHANGE_BYTES and is_script_call()
+
+    def _gathers_at_once(self, row: Tensor) -> bool:
+        return self._group.size() > 2 and self._is_small(row)  # A ring of two ranks is a single exchange.
+
+    def _combination(self, values: Tensor, operation: Any) -> Callable[[Tensor, Tensor], Tensor] | None:
+        """Return the function that combines two ranks' values, if their reduction takes a single exchange."""
+        combine = next((function for known, function in _COMBINATIONS if operation == known), None)
+        depends_on_order = combine in (torch.add, torch.mul) and values.is_floating_point() and self._group.size() > 2
+        if depends_on_order and _ADAPTED[self._group]:
+            return None
+        is_fp8 = values.is_floating_point() and values.element_size() == 1
+        return combine if self._is_small(values) and not is_fp8 else None
+
+    def _gather_rows(self, rows: Tensor, row: Tensor, options: Any) -> Work:
+        """Gather each rank's `row` [n] into `rows` [ranks, n]."""
+        if not self._gathers_at_once(row):
+            gloo_options: Any = AllgatherOptions()
+            gloo_options.timeout = options.timeout
+            return self._gloo("allgather", [list(rows)], [row], gloo_options)
+        gloo_options = AllToAllOptions()
+        gloo_options.timeout = options.timeout
+        return self._gloo("all_to_all_single", rows, row.repeat(len(rows), 1), [], [], gloo_options)
+
     def _reduce_into(self, output: Tensor, values: Tensor, start: int, options: Any) -> Work:
         """All-reduce flat `values` in place, and fill `output` with the result from `start` on."""
         operation = options.reduceOp
@@ -205,18 +259,26 @@ class _Adapter:
             divisor = 1
         if _needs_emulation(values, operation):
             operation = dist.ReduceOp.MAX if values.dtype == torch.bool else dist.ReduceOp.SUM
-        gloo_options: Any = AllreduceOptions()
-        gloo_options.reduceOp = operation
-        gloo_options.timeout = options.timeout
+        combine = self._combination(values, operation)
+        rows = None if combine is None else values.new_empty(self._group.size(), len(values))
+        if rows is None:
+            gloo_options: Any = AllreduceOptions()
+            gloo_options.reduceOp = operation
+            gloo_options.timeout = options.timeout
+            work = self._gloo("allreduce", [values], gloo_options)
+        else:
+            work = self._gather_rows(rows, values, options)
 
         @torch.inference_mode()
         def write_output() -> None:
+            if combine is not None and rows is not None:
+                values.data.copy_(functools.reduce(combine, rows))  # Like Gloo, this keeps the tensor's version.
             share = values[start : start + output.numel()]
             if divisor != 1:
                 share.div_(divisor, rounding_mode=None if share.is_floating_point() else "trunc")
             _copy_leading([share], [output])
 
-        return _finish(self._gloo("allreduce", [values], gloo_options), write_output, [output], options)
+        return _finish(work, write_output, [output], options)
 
 
 @functools.cache

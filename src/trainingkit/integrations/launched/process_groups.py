@@ -35,9 +35,10 @@ _CHILD_PATCHES = contextlib.ExitStack()
 
 
 class TunneledGroups:
-    """Redirects `init_process_group` and `new_group` until `undo` closes."""
+    """Redirects `init_process_group` and `new_group` until `undo` closes. `adapt_to_nccl` gets the option."""
 
-    def __init__(self, place: Place, undo: contextlib.ExitStack) -> None:
+    def __init__(self, place: Place, undo: contextlib.ExitStack, *, keeps_sum_order: bool = False) -> None:
+        self._keeps_sum_order = keeps_sum_order
         self._place = place
         self._pid = os.getpid()
         self._initializations = 0
@@ -69,7 +70,7 @@ class TunneledGroups:
         given["store"] = PrefixStore(f"script/{self._initializations}", store)
         original(**_with_gloo(given))
         assert dist.group.WORLD is not None
-        adapt_to_nccl(dist.group.WORLD)
+        adapt_to_nccl(dist.group.WORLD, keeps_sum_order=self._keeps_sum_order)
         wants_nccl = "nccl" in str(self._default_backend).lower()
         if wants_nccl and place.local_world_size > 1 and torch.accelerator.is_available():
             self._use_nccl_within_host()
@@ -92,7 +93,7 @@ class TunneledGroups:
                 return original(**given | {"backend": WITH_NCCL})
         group = original(**_with_gloo(given))
         if isinstance(group, dist.ProcessGroup) and not group.group_name.startswith(OWN_GROUP_PREFIX):
-            adapt_to_nccl(group)
+            adapt_to_nccl(group, keeps_sum_order=self._keeps_sum_order)
         return group
 
     def _are_local(self, ranks: list[int]) -> bool:

@@ -64,6 +64,11 @@ OWN_REDUCTION = (
 )
 
 
+def announce_own_reduction(_optimizer: Optimizer) -> None:
+    """Say that the gradients which the script reduces itself stay uncompressed."""
+    notify(OWN_REDUCTION)
+
+
 class Replicas:
     """Compresses and monitors every DDP model that the script constructs, until `undo` closes.
 
@@ -95,11 +100,17 @@ class Replicas:
         """Whether the script has constructed a DDP model."""
         return bool(self._totals)
 
-    def before_step(self, optimizer: Optimizer) -> None:
-        """Count a step of the models that the optimizer updates, and compare their replicas if that is due."""
+    def before_step(
+        self, optimizer: Optimizer, on_own_reduction: Callable[[Optimizer], None] = announce_own_reduction
+    ) -> None:
+        """Count a step of the models that the optimizer updates, and compare their replicas if that is due.
+
+        Args:
+            on_own_reduction: Is called if a model on all ranks takes its first step without DDP's exchange.
+        """
         for replica in list(self._replicas.values()):
             if replica.is_updated_by(optimizer) and not replica.is_superseded:
-                replica.before_step(optimizer, self._comparison)
+                replica.before_step(optimizer, self._comparison, on_own_reduction)
                 self._unreported.add(replica)
 
     def update(self, report: RankReport, others: Iterable[Totals] = ()) -> None:
@@ -295,6 +306,7 @@ class _Replica:
         self._optimizers_of_step: set[int] = set()
         self._steps = 0
         self._exchanges = 0
+        self._reduces_itself = False
         self._times_after_backward = self._exchange_times
         self._synchronized_passes = 0
         self._extra_local_passes = 0
@@ -337,7 +349,9 @@ class _Replica:
         if gradient is not None:
             self._gradient = weakref.ref(gradient), version(gradient)
 
-    def before_step(self, optimizer: Optimizer, comparison: StartComparison) -> None:
+    def before_step(
+        self, optimizer: Optimizer, comparison: StartComparison, on_own_reduction: Callable[[Optimizer], None]
+    ) -> None:
         """Count a step, in which several optimizers may update parts of the model."""
         if self.driver is not None:  # It would take the comparisons below for reads of the script.
             self.driver.enter_update()
@@ -348,7 +362,10 @@ class _Replica:
             return
         elif not ddp_internals.can_detect_exchanges(self.ddp):
             self._exchanges += 1
-        elif self.sync is not None:
+        elif self.sync is not None and self._steps == 0 and len(self._ranks) == dist.get_world_size():
+            self._reduces_itself = True
+            on_own_reduction(optimizer)
+        elif self.sync is not None and not self._reduces_itself:
             notify(OWN_REDUCTION)
         self._optimizers_of_step = {id(optimizer)}
         if self._steps == 0:

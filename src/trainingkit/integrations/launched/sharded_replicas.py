@@ -52,7 +52,7 @@ class ShardedReplicas:
         self._local_ranks = set(range(first_rank, first_rank + place.local_world_size))
         self._undo = undo
         self._modules: list[weakref.ref[nn.Module]] = []
-        self._replicas: weakref.WeakValueDictionary[int, _ShardedReplica] = weakref.WeakValueDictionary()
+        self._replicas: weakref.WeakValueDictionary[int, LocalReplica] = weakref.WeakValueDictionary()
         self._scaler: GradScaler | None = None
         self._is_active = True  # The script keeps the wrappers that it has imported.
         undo.callback(setattr, self, "_is_active", False)
@@ -115,12 +115,20 @@ class ShardedReplicas:
             synchronize(device)  # FSDP's streams may still be writing gradients.
         replica = self._replicas.get(id(model))
         if replica is None or not replica.covers(named):
+            from trainingkit.parallel.local_shards import embedding_and_head_names
+
+            embeddings = embedding_and_head_names(model)
+            totals = Totals()
             with preserved_random_state(), torch.enable_grad():
-                replica = _ShardedReplica(model, named, reductions[0].group, self._codec)
+                replica = LocalReplica(
+                    named, embeddings, reductions[0].group, self._codec, reason=USES_FSDP, totals=totals
+                )
+            model.register_forward_pre_hook(ModuleHook(weak_hook(replica.before_forward)))
             keep_with_model(model, "launched_sharded_replica", replica)
             self._replicas[id(model)] = replica
-            self.totals.append(replica.totals)
+            self.totals.append(totals)
         replica.exchange(self._scaler)
+        replica.release_gradients()  # The script frees its gradients when it wants to.
 
 
 class _DeferringGroup(dist.ProcessGroup):
@@ -139,16 +147,31 @@ class _DeferringGroup(dist.ProcessGroup):
         return work_from_future(done)
 
 
-class _ShardedReplica:
-    """Averages the gradients of this rank's shards over `group`, whose ranks must all construct it."""
+class LocalReplica:
+    """Averages the gradients of this rank's parameters or shards over `group`, whose ranks must all construct it.
 
-    def __init__(self, model: nn.Module, named: dict[str, nn.Parameter], group: dist.ProcessGroup, codec: str) -> None:
+    Args:
+        embeddings: The names of the embedding and head parameters.
+        reason: Why every step waits for its exchange.
+        totals: Receives its traffic.
+    """
+
+    def __init__(
+        self,
+        named: dict[str, nn.Parameter],
+        embeddings: set[str],
+        group: dist.ProcessGroup,
+        codec: str,
+        *,
+        reason: str,
+        totals: Totals,
+    ) -> None:
         # This imports DTensor, which would delay the start of every other script.
-        from trainingkit.parallel.local_shards import LocalShards, embedding_and_head_names
+        from trainingkit.parallel.local_shards import LocalShards
 
-        self.totals = Totals()
+        self._totals = totals
         self._named = named
-        self._shards = LocalShards(named, {}, embedding_and_head_names(model))
+        self._shards = LocalShards(named, {}, embeddings)
         ddp = wrap_in_ddp(self._shards, group, bucket_mb=None, kind=StepDDP, bucket_views=False)
         assert isinstance(ddp, StepDDP)
         self._ddp = ddp
@@ -156,11 +179,10 @@ class _ShardedReplica:
         if self._sync is None:
             return
         weakref.finalize(self, self._sync.gradients.queue.close).atexit = False
-        model.register_forward_pre_hook(ModuleHook(weak_hook(self._before_forward)))
         if isinstance(self._sync.policy, AutoPolicy):
-            self._sync.policy.review_loop(0, NO_LOCAL_STEPS + USES_FSDP)
+            self._sync.policy.review_loop(0, NO_LOCAL_STEPS + reason)
         elif parse_setting(codec).names_mode:
-            notify(f"{WAITS_BECAUSE}{USES_FSDP}.")
+            notify(f"{WAITS_BECAUSE}{reason}.")
 
     def covers(self, named: dict[str, nn.Parameter]) -> bool:
         """Return whether these are still the parameters from which the shards were taken."""
@@ -180,12 +202,21 @@ class _ShardedReplica:
         self._shards.write_back_gradients()
         if self._sync is not None:
             self._sync.commit()
-            self.totals.read(self._sync)
+            self._totals.read(self._sync)
             if self._sync.gradients.uses_link:
-                self.totals.plain_bytes += self._sync.describe()["fp32_bytes"]
-        self._shards.zero_grad()  # The script frees its gradients when it wants to.
-        self.totals.waited_s += time.perf_counter() - began_s
+                self._totals.plain_bytes += self._sync.describe()["fp32_bytes"]
+        self._totals.waited_s += time.perf_counter() - began_s
 
-    def _before_forward(self, _module: nn.Module, _inputs: object) -> None:
-        if self._sync is not None and torch.is_grad_enabled():
-            call_uncompiled(self._sync.mark_forward)
+    def release_gradients(self) -> None:
+        """Drop the shards' references to the gradients."""
+        self._shards.zero_grad()
+
+    def mark_forward(self) -> None:
+        """Start timing a step's computation."""
+        if self._sync is not None:
+            self._sync.mark_forward()
+
+    def before_forward(self, _module: nn.Module, _inputs: object) -> None:
+        """Call `mark_forward` in a training pass. This is a hook for the model."""
+        if torch.is_grad_enabled():
+            call_uncompiled(self.mark_forward)

@@ -37,9 +37,11 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.launched import frameworks, shared_files
 from trainingkit.integrations.launched.activity import ActivityWatcher
 from trainingkit.integrations.launched.comparison import StartComparison
+from trainingkit.integrations.launched.manual_reduction import ManualReduction
 from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.launched.process_groups import TunneledGroups
-from trainingkit.integrations.launched.replicas import OWN_REDUCTION, Replicas, Totals
+from trainingkit.integrations.launched.replicas import Replicas, Totals, announce_own_reduction
+from trainingkit.integrations.launched.script_calls import SlowCalls
 from trainingkit.integrations.launched.sharded_replicas import ShardedReplicas
 from trainingkit.integrations.launched.step_records import StepRecorder
 from trainingkit.launch.hosts.last_lines import lines_to_send
@@ -58,6 +60,7 @@ class Worker:
         self._script = script
         self._settings = settings
         place = find_place()
+        self._place = place
         self._local_rank = place.local_rank
         self._pid = os.getpid()
         self._report = RankReport()
@@ -78,7 +81,7 @@ class Worker:
         hosts = int(os.environ["GROUP_WORLD_SIZE"])
         is_tunneled = hosts > 1 and active_agent() is not None
         if is_tunneled:
-            TunneledGroups(place, self._group_patches)
+            TunneledGroups(place, self._group_patches, keeps_sum_order=settings.options.codec == UNCOMPRESSED)
             frameworks.refuse_sharding(place, self._group_patches)
             shared_files.send_at_barriers(self._group_patches)
             shared_files.fetch_when_opened(undo)
@@ -88,6 +91,9 @@ class Worker:
         self._replicas = Replicas(
             settings.options.codec, self._comparison, self._model_patches, sends_only_differences=is_tunneled
         )
+        self._is_tunneled = is_tunneled
+        self._slow_calls: SlowCalls | None = None
+        self._manual = ManualReduction(settings.options.codec, self._model_patches)
         self._sharded_totals: list[Totals] = []
         if is_tunneled and settings.options.codec != UNCOMPRESSED:
             self._sharded_totals = ShardedReplicas(settings.options.codec, place, self._model_patches).totals
@@ -111,7 +117,9 @@ class Worker:
         if self._activity is not None:
             self._activity.record_step()
         if self._manages_models and dist.is_initialized():
-            self._replicas.before_step(optimizer)
+            self._time_script_calls(optimizer)
+            self._manual.before_step(optimizer)
+            self._replicas.before_step(optimizer, self._on_own_reduction)
         if self._report.steps:
             self._report.training_s = time.monotonic() - self._first_step_s
         else:
@@ -125,6 +133,19 @@ class Worker:
         if time.monotonic() > self._report_at:
             self._write_report()
 
+    def _time_script_calls(self, optimizer: Optimizer) -> None:
+        if self._is_tunneled and not self._report.steps:
+            device = next((each.device for group in optimizer.param_groups for each in group["params"]), None)
+            self._slow_calls = SlowCalls(self._place, device or torch.device("cpu"), self._model_patches)
+        elif self._slow_calls is not None and self._steps.get(optimizer, 0) == self._report.steps:
+            self._slow_calls.end_step()
+
+    def _on_own_reduction(self, optimizer: Optimizer) -> None:
+        if self._is_tunneled:
+            self._manual.observe(optimizer)
+        else:
+            announce_own_reduction(optimizer)
+
     def _check_loop_without_ddp(self, optimizer: Optimizer) -> None:
         if not dist.is_initialized():
             if script_worker.uses_attach(self._script):
@@ -136,7 +157,7 @@ class Worker:
                 + script_worker.TRAIN_ADVICE,
             )
         if self._settings.options.codec != UNCOMPRESSED and not self._sharded_totals:
-            notify(OWN_REDUCTION)
+            self._on_own_reduction(optimizer)
         parameters = [each for group in optimizer.param_groups for each in group["params"]]
         self._comparison.compare(parameters, optimizer, list(range(dist.get_world_size())), are_replicas=False)
 
@@ -167,7 +188,7 @@ class Worker:
             return
         self._report_at = time.monotonic() + REPORT_S
         self._report.is_last = is_last
-        self._replicas.update(self._report, self._sharded_totals)
+        self._replicas.update(self._report, [*self._sharded_totals, *self._manual.totals])
         if self._recorder is not None:
             self._recorder.flush(self._report, is_last=is_last)
         write_report(self._settings.report_file(self._local_rank), self._report)
