@@ -164,7 +164,7 @@ def _run_job(entry: str, first: _Host, second: _Host, limit_s: float) -> None:
     """Run both commands to their end. Raise `Hang` if one fails or the time is up."""
     deadline_s = time.monotonic() + limit_s
 
-    def wait_for(condition: Callable[[], T]) -> T:
+    def wait_for(condition: Callable[[], T | None]) -> T:
         while not (value := condition()):
             for host in (first, second):
                 if host.exit_code:
