@@ -20,7 +20,7 @@ from trainingkit.core.exchange_plan import plan_flat_exchange
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import is_gpu
 from trainingkit.sync.auto.decision import Job
-from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.forecast import ExchangeLoad, estimate_apply_s
 from trainingkit.sync.auto.levels import PLAIN, Level, adapt_levels, all_levels
 from trainingkit.sync.auto.traffic import count_messages
 from trainingkit.sync.control import max_over_ranks
@@ -108,9 +108,11 @@ def describe_job(model: nn.Module, levels: Sequence[Level] | None = None, *, emb
     levels = levels or all_levels(embeddings=embeddings)
     parameters = trainable_by_name(model).values()
     plain_bytes = sum(parameter.nbytes for parameter in parameters)
-    codec_share = GPU_CODEC_SHARE if any(is_gpu(parameter.device) for parameter in parameters) else 1.0
+    on_gpu = any(is_gpu(parameter.device) for parameter in parameters)
+    codec_share = GPU_CODEC_SHARE if on_gpu else 1.0
+    elements = trainable_elements(model)
     shapes = _list_compressed_shapes(model, embeddings=embeddings)
-    exempt_bytes = EXEMPT_BYTES * (trainable_elements(model) - sum(rows * columns for rows, columns in shapes))
+    exempt_bytes = EXEMPT_BYTES * (elements - sum(rows * columns for rows, columns in shapes))
 
     @cache
     def message_bytes(codec: str) -> int:
@@ -123,7 +125,9 @@ def describe_job(model: nn.Module, levels: Sequence[Level] | None = None, *, emb
         sent = ring_bytes(plain_bytes, ranks) if is_plain else count_messages(level, ranks) * message_bytes(level.codec)
         buckets = (sent / ASSUMED_BUCKETS,) * ASSUMED_BUCKETS
         code_s = _code_seconds(shapes, ranks, codec_share, level)
-        return ExchangeLoad(buckets, plan.trips, code_s, every=level.every, lag=level.tau)
+        # On a CPU, a round's arithmetic is negligible beside the matmuls of its steps.
+        apply_s = estimate_apply_s(level, elements, on_gpu=True) if on_gpu else 0.0
+        return ExchangeLoad(buckets, plan.trips, code_s, every=level.every, lag=level.tau, apply_s=apply_s)
 
     @cache
     def loads(ranks: int) -> dict[Level, ExchangeLoad]:
