@@ -11,19 +11,14 @@ and can be converted for any other layout. See docs/design/compression.md.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.device import Event, SideStream, is_gpu, record_stream
-from trainingkit.sync.contract import is_local_steps
-from trainingkit.sync.control import ControlSum, detect_lost_peers
-from trainingkit.sync.host_state import align_host_optimizers, merge_host_states
-from trainingkit.sync.parameters import trainable_by_name
+from trainingkit.sync.control import ControlSum
 from trainingkit.sync.replica import Replica
 
 CHUNK_ELEMENTS = 1 << 22
@@ -136,16 +131,6 @@ class HostReplica(Replica):
             for gradient, mean in zip(chunk, means, strict=True):
                 gradient.copy_(mean.view(gradient.shape))
         return total / self.ranks
-
-    def equalize_state(
-        self, state: dict[str, Any], module: nn.Module, optimizers: Sequence[Optimizer]
-    ) -> dict[str, Any]:
-        """Give the ranks equal optimizer states, and return the state with the mean of their residuals and weights."""
-        with detect_lost_peers():
-            if is_local_steps(state):
-                for optimizer in optimizers:
-                    align_host_optimizers(optimizer, trainable_by_name(module), self)
-            return merge_host_states(state, self)
 
 
 def _split_into_chunks(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:

@@ -5,8 +5,8 @@ Their loaded states differ if each rank was a replica when they were saved, or i
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,14 +15,25 @@ from torch.optim import Optimizer
 
 from trainingkit.cluster.messages import all_gather_json, broadcast_tensor
 from trainingkit.cluster.transfer import tensor_digest
-from trainingkit.sync.contract import UNSENT
+from trainingkit.sync.contract import UNSENT, is_local_steps
+from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.residuals import extract_residuals, fold_owner_residuals
+from trainingkit.sync.host_replica import HostReplica
+from trainingkit.sync.parameters import trainable_by_name
 from trainingkit.sync.state import CORRECTION, ENTRIES, GRADIENTS_KEY, Scope
 
-if TYPE_CHECKING:
-    from trainingkit.sync.host_replica import HostReplica
-
 State = dict[str, Any]
+
+
+def equalize_host_state(
+    state: State, replica: HostReplica, module: nn.Module, optimizers: Sequence[Optimizer]
+) -> State:
+    """Give the ranks equal optimizer states, and return the state with the mean of their residuals and weights."""
+    with detect_lost_peers():
+        if is_local_steps(state):
+            for optimizer in optimizers:
+                align_host_optimizers(optimizer, trainable_by_name(module), replica)
+        return merge_host_states(state, replica)
 
 
 def merge_host_states(state: Mapping[str, Any], replica: HostReplica) -> State:

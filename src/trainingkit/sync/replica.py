@@ -16,7 +16,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.messages import all_gather_json
@@ -123,12 +122,6 @@ class Replica:
     def after_write(self) -> None:
         """Make weights that the synchronizer wrote visible to the next forward pass. A single rank may call this."""
 
-    def equalize_state(
-        self, state: dict[str, Any], module: nn.Module, optimizers: Sequence[Optimizer]
-    ) -> dict[str, Any]:
-        """Return a loaded synchronizer state without the differences that the ranks of a replica must not have."""
-        return state
-
     def _reduce_numbers(self, values: Sequence[float], op: Any) -> list[float]:
         totals = torch.tensor(values, dtype=torch.float64, device="cpu")
         self.all_reduce(totals, op)
@@ -141,9 +134,7 @@ class SplitReplica(Replica):
     is_split = True
     noun = "replica"
 
-    def equalize_state(
-        self, state: dict[str, Any], module: nn.Module, optimizers: Sequence[Optimizer]
-    ) -> dict[str, Any]:
+    def share_policy(self, state: dict[str, Any]) -> dict[str, Any]:
         """Give all ranks the first one's policy. In earlier releases, each part of the model chose its own level."""
         policy = self.gather(state.get("pilot"))[0]
         return {**state, "pilot": policy} if policy else state

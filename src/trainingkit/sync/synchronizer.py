@@ -38,6 +38,8 @@ from trainingkit.sync.driver.hidden_hooks import HiddenHooks
 from trainingkit.sync.driver.local_hooks import LocalHooks
 from trainingkit.sync.every import EverySpec, Hidden, Stream, parse_every
 from trainingkit.sync.gradients.residuals import on_host
+from trainingkit.sync.host_replica import HostReplica
+from trainingkit.sync.host_state import equalize_host_state
 from trainingkit.sync.local_steps.fragment import build_fragments, group_into_buckets
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, corrects_lr
 from trainingkit.sync.loop.agreement import agree_on_findings
@@ -51,7 +53,7 @@ from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.modes.synchronous import SynchronousMode
 from trainingkit.sync.parameters import parameter_names, trainable_by_name
 from trainingkit.sync.protocols import GradientMessages, RoundMessages
-from trainingkit.sync.replica import SINGLE_RANK, Replica
+from trainingkit.sync.replica import SINGLE_RANK, Replica, SplitReplica
 from trainingkit.sync.script.steps import ScriptModel
 from trainingkit.sync.script.waits import read_waits
 from trainingkit.sync.state import GRADIENTS_KEY
@@ -717,7 +719,10 @@ class Synchronizer(Sync):
             script.fall_back()
 
     def _restore_mode(self, state_dict: dict[str, Any]) -> None:
-        state_dict = self._replica.equalize_state(state_dict, self.module, self._optimizers)
+        if isinstance(self._replica, HostReplica):
+            state_dict = equalize_host_state(state_dict, self._replica, self.module, self._optimizers)
+        elif isinstance(self._replica, SplitReplica):
+            state_dict = self._replica.share_policy(state_dict)
         if not self.may_switch:
             self._active_mode.restore(state_dict)
             return
