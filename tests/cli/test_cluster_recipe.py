@@ -31,6 +31,7 @@ MODELS = {
 EVERYTHING_ON = (
     "a slow link streams.",
     "Batch shares: by each replica's measured speed.",
+    "Journal: records",
     "After a failure: the other replicas continue.",
 )
 
