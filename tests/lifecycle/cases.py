@@ -160,12 +160,19 @@ class Case(NamedTuple):
             used -= {F.LORA, F.MUON, F.SMALL_STATES, F.RECOMPUTE, F.COMPILE}
         if self.entry == "compress":
             used -= {F.BF16, F.FP16, F.ACCUMULATE}
+        if self.entry == "compress" and self.axes:
+            used.add(F.SHARDED_SCRIPT)
+        if self.axes and self.replicas == 1:
+            used |= {F.SINGLE_REPLICA, F.SINGLE_SPLIT_REPLICA}
         return used - {F.AUTO_BALANCE} if self.data_ranks == 1 else used
 
     def is_applicable(self) -> bool:
         """Return whether the case can be set up, whatever the compatibility table says."""
         conflict = any(value in self and not others.isdisjoint(self) for value, others in _NOT_APPLICABLE.items())
         if {"compress", "shard", "adamw_8bit"}.issubset(self):  # `small_states` takes no sharded parameters
+            return False
+        # The cases give each rank or stage a share. `parallel/test_replica_shares.py` covers shares of split replicas.
+        if self.balance == "shares" and self.replicas > 1 and self.axes and "pipeline" not in self.axes:
             return False
         return not conflict and self.ranks <= MAX_RANKS
 

@@ -30,6 +30,7 @@ from lifecycle.reference import torch_optimizer
 from ranks import Context
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.logging import LOG
+from trainingkit.data.batch import RankBatch
 from trainingkit.models import fused_linear
 from trainingkit.models.packing import attention
 from trainingkit.precision.scaler import LossScaler
@@ -82,7 +83,8 @@ def run_rank(context: Context, job: Job) -> Record:
     slow_transposes = () if job.rounds_like_a_gpu else fused_linear.SLOW_TRANSPOSE_DEVICES
 
     def observed_step(kit: Kit, loss_fn: Any, batch: Any) -> float:
-        with record.micro_batch(kit.step_number + 1, batch):
+        batches = batch.micro_batches if isinstance(batch, RankBatch) else [batch]
+        with record.micro_batches(kit.step_number + 1, *batches):
             return step(kit, loss_fn, batch)
 
     with (
@@ -238,7 +240,7 @@ class _CompressScript:
         total = torch.zeros(())
         for number, chunk in enumerate(own.chunk(case.accumulate), 1):
             rows = [self._rows[index] for index in chunk]
-            with record.micro_batch(step, workloads.collate(rows)), self._exchanging(number == case.accumulate):
+            with record.micro_batches(step, workloads.collate(rows)), self._exchanging(number == case.accumulate):
                 loss = self.loss(rows).nan_to_num() * self._targets(chunk)
                 self._scaler.scale(loss / denominator).backward()
             total += loss.item()

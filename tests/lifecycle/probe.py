@@ -72,13 +72,14 @@ class Record:
     screen: str = ""
 
     @contextlib.contextmanager
-    def micro_batch(self, step: int, batch: Batch):
-        """Observe a forward and backward pass."""
-        self.batches.setdefault(step, []).append(indices_of(batch))
-        if "attention_mask" in batch:
-            self.lengths.update(zip(indices_of(batch), batch["attention_mask"].sum(1).tolist(), strict=True))
-        if step == TRACED_STEP and "attention_mask" in batch:
-            self.tokens.append((int(batch["attention_mask"].sum()), batch["attention_mask"].numel()))
+    def micro_batches(self, step: int, *batches: Batch):
+        """Observe the forward and backward passes of these micro-batches."""
+        for batch in batches:
+            self.batches.setdefault(step, []).append(indices_of(batch))
+            if "attention_mask" in batch:
+                self.lengths.update(zip(indices_of(batch), batch["attention_mask"].sum(1).tolist(), strict=True))
+            if step == TRACED_STEP and "attention_mask" in batch:
+                self.tokens.append((int(batch["attention_mask"].sum()), batch["attention_mask"].numel()))
         before = counting_backend.calls
         with _OperatorCounter(self) if step == TRACED_STEP else contextlib.nullcontext():
             yield
