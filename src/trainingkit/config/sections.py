@@ -321,8 +321,8 @@ class JournalSection(Section):
 
     steps: Literal["off", "squeezed"] = Field(
         default="off",
-        description="'squeezed': log compressed steps and sync rounds, except with hidden steps, islands or model "
-        "parallelism; 'off': none",
+        description="'squeezed': log compressed steps and sync rounds, except with hidden steps or islands; "
+        "'off': none",
     )
     fsync_s: float = Field(default=5.0, ge=0, description="seconds between fsyncs, which bounds the loss in a crash")
     queue_mb: float = Field(default=64.0, gt=0, description="write queue size in MB; training waits when it is full")

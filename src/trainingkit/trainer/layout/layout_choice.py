@@ -134,7 +134,7 @@ def _plan(recipe: Recipe, cluster: Cluster, *, may_lose_ranks: bool) -> LayoutCh
         survival = "; no layout with two replicas fits, so a failure stops all ranks"
         with contextlib.suppress(TrainingKitError):
             answer = plan_recipe(recipe, cluster, space=Space(min_replicas=2))
-            survival = "; only layouts with a second replica count, which keeps training after a failure"
+            survival = "; only layouts with a second replica were compared, so that training continues after a failure"
     answer = answer or plan_recipe(recipe, cluster)
     if streams_weights(recipe) and not answer.best.layout.is_plain:
         with contextlib.suppress(TrainingKitError):
