@@ -18,6 +18,7 @@ Each line imports only from the lines below it.
     options, section       The builders' options, and the `[sync]` settings.
     codec_setting, every   A parsed codec setting, and its prefixes for hidden and local steps.
     format_candidates      The number formats among which `sync.adaptive` chooses, for dense codecs and for top-k.
+    replica                The ranks that train one copy of the model, and the small messages between them.
     control, hooks         Small messages between ranks; module hooks that survive copying.
     parameters             Which parameters are trained, used and compressed.
 """
