@@ -106,3 +106,13 @@ def test_invited_replicas_continue_without_each_other(hosts, open_run):
     lose_and_replace(run, 1)
     run.finish(0, 1)
     assert run.world_sizes(0) == [2, 4]
+
+
+@pytest.mark.long
+def test_only_replica_restarts_from_a_snapshot(hosts):
+    run = SplitRun(hosts, LAYOUTS["shard"], count=1)
+    run.start_alone()
+    run.points[0].arm("step.begin", 12)
+    run.strike(0, "step.begin")
+    hosts.expect(0, "Restart 1 of at most")
+    run.finish(0)

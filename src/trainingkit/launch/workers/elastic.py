@@ -74,6 +74,7 @@ class ElasticJob:
         rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
         departure: A sentence that says when this host left a run that continues, or "".
         exclusion: A sentence that says why this host was excluded as faulty, or "".
+        has_lost_last_replica: Whether the workers have ended because the only split replica has lost one of them.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class ElasticJob:
         self._elastic = replace(elastic, host_id=self.host_id)
         self._max_replacements = max_replacements
         self._replacements = 0
+        self.has_lost_last_replica = False
         self._has_finished = False
         self._is_replaced: dict[tuple[str, ...], bool] = {}
         """For each split replica that has lost a worker, whether this host's workers in it are started again."""
@@ -263,6 +265,7 @@ class ElasticJob:
         if failure is not None and not failure.secondary:  # A replacement would repeat the error.
             return True
         if all(member.id in replica for member in self.members):  # No other replica is left to join.
+            self.has_lost_last_replica = True
             return False
         name = f"Worker {worker.local_rank} of this host"
         text = f"{name} has ended, because its replica has lost a part of the model."

@@ -231,6 +231,11 @@ class Supervisor:
         signal_name = pool.signal.name if pool.signal else None
         if access is None:
             return judge_launch(results.outcomes, 0, results.crashed, signal_name), results.crashed
+        # A host that has started the run by itself can restart it, without agreeing on that with others.
+        if job.has_lost_last_replica and len(set(host_of_rank)) == 1 and not job.joins_late:
+            attempt = judge_launch(results.outcomes, 0, results.crashed, signal_name)
+            if attempt.should_restart:
+                return attempt, results.crashed
         end = WorkersEnd(
             results.outcomes,
             results.crashed,
