@@ -50,7 +50,10 @@ def load_kernels(
         moments: Also prepare the kernels for normalization.
         tuner: Chooses among the CPU kernels by timing them, unless it has a cached choice.
     """
-    markers = _markers([str(codec.spec) for codec in codecs] + [MOMENTS] * moments, device)
+    names = [str(codec.spec) for codec in codecs]
+    if moments:
+        names.append(MOMENTS)
+    markers = _markers(names, device)
     is_compiled = bool(markers) and all(map(os.path.exists, markers))
     is_timed = tuner is None or device.type != "cpu" or all(codec.use_cached_choice(tuner) for codec in codecs)
     if is_compiled and is_timed and _imports_numba(device):

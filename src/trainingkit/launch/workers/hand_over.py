@@ -169,19 +169,24 @@ class HandOver:
         if trainer is None:
             original(*call.args, **call.kwargs)
             return
-        records = [self._undo.enter_context(tempfile.NamedTemporaryFile("w", errors="replace")) for _ in range(2)]  # noqa: SIM115
+        stdout_record = self._new_record()
+        stderr_record = self._new_record()
         with contextlib.ExitStack() as recording:
             if start != "launcher" and given.get("stdout") is not None:
-                recording.enter_context(contextlib.redirect_stdout(_Tee(sys.stdout, records[0])))
+                recording.enter_context(contextlib.redirect_stdout(_Tee(sys.stdout, stdout_record)))
             if start != "launcher" and given.get("stderr") is not None:
-                recording.enter_context(contextlib.redirect_stderr(_Tee(sys.stderr, records[1])))
+                recording.enter_context(contextlib.redirect_stderr(_Tee(sys.stderr, stderr_record)))
             self._follow(trainer, command)
         # The caller gets a real process with real pipes, which repeats the trainer's output and succeeds.
-        replay = ["/bin/sh", "-c", 'cat "$0"; cat "$1" >&2', *(record.name for record in records)]
+        replay = ["/bin/sh", "-c", 'cat "$0"; cat "$1" >&2', stdout_record.name, stderr_record.name]
         requested = given["args"]
         given.update(args=replay, shell=False, env={"PATH": os.defpath})
         original(*call.args, **call.kwargs)
         process.args = requested
+
+    def _new_record(self) -> IO[str]:
+        """Return a file for a trainer's output. It lasts until the outermost program ends."""
+        return self._undo.enter_context(tempfile.NamedTemporaryFile("w", errors="replace"))
 
     def _run_in_shell(self, original: Callable[..., int], command: Any) -> int:
         child = ChildCommand.parse(command, shell=True)
