@@ -30,7 +30,9 @@ class MeshReplica(SplitReplica):
         mesh = model.mesh
         super().__init__(mesh.host_group(axis) for axis in REPLICA_AXES if getattr(mesh.degrees, axis) > 1)
         self._model = model
-        self._holder_counts = {shard: model.holder_counts[name] for name, shard in model.shards.by_name.items()}
+        self._holder_counts: dict[Tensor, int] = {
+            shard: model.holder_counts[name] for name, shard in model.shards.by_name.items()
+        }
         # Vectors are rounded element by element, which gives all copies the same result.
         compressible = compressed_names(model.shards, with_embeddings=True)
         self._matrices_by_axis: dict[str, list[Tensor]] = {}
