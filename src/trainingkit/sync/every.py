@@ -319,7 +319,7 @@ def reply_codec(every: Every, codec: Spec | None, *, field: str = "codec") -> Sp
 
     >>> spec = parse_every("stream(4, reply=1)|topk(0.03125)|int2")
     >>> str(reply_codec(spec.every, spec.codec))
-    'all|int2(block=64)'
+    'all|int2(block=256)'
 
     Raises:
         ConfigError: If they name one for a codec without top-k selection.

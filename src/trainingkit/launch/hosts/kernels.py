@@ -11,7 +11,7 @@ from trainingkit.device import find_cuda
 from trainingkit.launch.workers.fork_server import without_cuda_driver
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, all_levels
 from trainingkit.sync.codec_setting import CodecSetting
-from trainingkit.sync.every import FINAL_CODEC, is_sparse_stream
+from trainingkit.sync.every import FINAL_CODEC, is_sparse_stream, reply_codec
 from trainingkit.sync.transport import EXEMPT_CODEC
 
 
@@ -23,6 +23,8 @@ def list_kernels(setting: CodecSetting) -> tuple[list[str], list[str]]:
         names = [setting.message_codec, EXEMPT_CODEC]
         if setting.local_steps and is_sparse_stream(setting.local_steps.every, parse(setting.message_codec)):
             names.append(FINAL_CODEC)
+        if setting.local_steps and (reply := reply_codec(setting.local_steps.every, parse(setting.message_codec))):
+            names.append(str(reply))
         if setting.normalise:
             names.append(MOMENTS)
         return names, []

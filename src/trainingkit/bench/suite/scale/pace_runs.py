@@ -265,8 +265,8 @@ def _ask_for_advice(row: Row) -> float | None:
     command += ["--link", f"{HOME_UP_BPS:.0f}bit", "--ping", f"{row.setup.round_trip_s}s", "--steps", str(row.steps)]
     if row.job.is_lora:
         command.append("--lora")
-    if row.setup.route == DIRECT:
-        command += ["--network", "direct"]
+    if row.setup.route in (DIRECT, RELAY):
+        command += ["--network", row.setup.route]
     answer = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     gain = ADVISED.search(answer.partition("\n")[0])
     if row.entry == LAUNCH and row.setup.log_every == 1:
