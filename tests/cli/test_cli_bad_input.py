@@ -76,7 +76,7 @@ def test_unreadable_recipe_is_refused(command: Command) -> None:
         command("train", "defualt"),
         2,
         "no recipe called 'defualt'",
-        "or one of: datacentre, default",
+        "or one of: cluster, datacentre, default",
         "Did you mean 'default'?",
     )
     Path("half.toml").write_text("[run\n")
@@ -227,7 +227,7 @@ def test_unknown_extends_lists_available_recipes(command: Command, tmp_path: Pat
         2,
         f"There is no recipe '{name}' that mine.toml could extend",
         f"found:     {tmp_path / name}\n",
-        "or one of: datacentre, default",
+        "or one of: cluster, datacentre, default",
         'Did you mean extends = "default"?',
     )
 

@@ -42,6 +42,7 @@ def run_tool(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", ["", str(tmp_path), *sys.path])
     monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.delitem(sys.modules, "trainer", raising=False)  # Other tests import their folder of that name.
     monkeypatch.setenv("REPORTS", str(tmp_path / "reports"))
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     write(tmp_path, {"trainer.py": TRAINER, "helper.py": REPORT, "reports": "", "sub/trainer.py": TRAINER})

@@ -296,10 +296,10 @@ def counting_streamed_steps():
     steps = []
     step_done = Rounds.step_done
 
-    def count(rounds, step):
+    def count(rounds, step, *options):
         if any(fragment.in_flight for fragment in rounds.fragments):
             steps.append(step)
-        step_done(rounds, step)
+        step_done(rounds, step, *options)
 
     with mock.patch.object(Rounds, "step_done", count):
         yield steps

@@ -26,7 +26,7 @@ from typing import IO, Any, Literal, NoReturn
 
 import torch
 import torch.distributed as dist
-from torch.distributed.elastic.utils import macros
+from torch.distributed.elastic.utils.api import macros
 from torch.distributed.launcher import api as torchrun
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -365,6 +365,9 @@ class _Tee:
             self._record.write(text)
             self._record.flush()
         return self._stream.write(text)
+
+    def flush(self) -> None:
+        self._stream.flush()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)

@@ -179,15 +179,16 @@ def _list_subsets(hosts: Sequence[float], links: Links, required: Collection[int
     if isinstance(links, Topology):
         training = links.training_hosts
         rates = links.rates()
+        hub = links.hub
         by_link = sorted(by_speed, key=lambda host: -min(rates[training[host]]))
         # The hub's link carries the traffic anyway, so several hosts always include it.
         orders = [
-            sorted(order, key=lambda host: (host not in required, training[host] != links.hub))
+            sorted(order, key=lambda host: (host not in required, training[host] != hub))
             for order in (by_speed, by_link)
         ]
-    subsets = [] if len(required) > 1 else [(by_speed[0],)]
+    subsets: list[tuple[int, ...]] = [] if len(required) > 1 else [(by_speed[0],)]
     for count in range(max(2, len(required)), len(hosts) + 1):
-        subsets += dict.fromkeys(tuple(sorted(order[:count])) for order in orders)
+        subsets.extend(dict.fromkeys(tuple(sorted(order[:count])) for order in orders))
     return subsets
 
 

@@ -248,10 +248,8 @@ class StepEngine:
         clock = self._clock
         self.lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
-        with self._session.updating_together() if self._votes_on_update else NULL_CONTEXT:
-            state.is_updating = skip_reason is None
-            is_final = self._accumulator.kind.update(is_skipped=skip_reason is not None)
-        if is_final:
+        update = self._update_together if self._votes_on_update else self._update
+        if update(is_skipped=skip_reason is not None):
             self.unreported = attempt
             failpoint("step.applied", state.step)
         stats = self._sync.commit() if skip_reason is None else self._accumulator.kind.abort()
@@ -290,6 +288,14 @@ class StepEngine:
             factors=state.clipper.factors,
             is_hidden=self._accumulator.kind.is_hidden,
         )
+
+    def _update(self, *, is_skipped: bool) -> bool:
+        self._state.is_updating = not is_skipped
+        return self._accumulator.kind.update(is_skipped=is_skipped)
+
+    def _update_together(self, *, is_skipped: bool) -> bool:
+        with self._session.updating_together():
+            return self._update(is_skipped=is_skipped)
 
     def _prepare_retry(self, retry: Retry) -> bool:
         """Prepare to compute a discarded step again. Return False if the caller has to deliver its samples first."""
