@@ -66,7 +66,7 @@ class SplitRun:
         count = len(self.points)
         recipe = write_recipe(self._folder(0), self._settings)
         if count == 1:
-            self._start(0, "train", recipe, "--workers", f"{self._workers - 1}:{self._workers}")
+            self._start(0, "train", recipe, "--workers", f"{self._workers // 2}:{self._workers}")
             return
         self._start(
             0, "train", recipe, "--workers", str(self._workers), "--hosts", f"1:{count}", "--listen", "127.0.0.1:0"

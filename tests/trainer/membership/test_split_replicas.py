@@ -35,7 +35,7 @@ def test_replica_is_replaced_after_a_rank_dies(hosts, layout, victim, name):
 
 
 @pytest.mark.long
-def test_one_host_replaces_a_replica_that_the_run_needs(hosts):
+def test_one_host_continues_and_replaces_a_replica(hosts):
     run = SplitRun(hosts, LAYOUTS["shard"] | {"parallel.replicate": 2}, workers=4, count=1)
     run.start()
     run.wait_for_steps(0, ranks=4)

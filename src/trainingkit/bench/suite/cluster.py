@@ -105,7 +105,7 @@ class ClusterSettings(CachedSettings):
 
     workloads: tuple[Annotated[str, one_of(WORKLOADS)], ...] = Field(default=tuple(WORKLOADS), min_length=1)
     """Separated by commas: gpt, bert, resnet, vit, and gpt-3d, which has eight ranks. Default: all."""
-    steps: int = Field(default=300, ge=50, le=100_000)
+    steps: int = Field(default=200, ge=50, le=100_000)
     """Steps of each run. The replacement must join before they end."""
     link: Annotated[str, parsed_by(parse_rate)] = "20mbit"
     """Rate of each host's link."""
@@ -228,4 +228,4 @@ def summarize(settings: ClusterSettings, rows: list[dict[str, Any]]) -> Result:
     return make_result("cluster", checks=checks, rows=rounded, facts=facts, notes=NOTES)
 
 
-BENCHMARK = Benchmark(ClusterSettings, measure, summarize, smallest="--workloads vit --steps 200")
+BENCHMARK = Benchmark(ClusterSettings, measure, summarize, smallest="--workloads vit")

@@ -246,7 +246,13 @@ class ElasticJob:
         if failure is not None:
             return True
         text = f"Worker {worker.local_rank} of this host died: {describe_exit(worker.process.poll())}."
-        return self._replace_if_needed(worker, text, pool, others=len(pool.running))
+        is_short = self._lacks_workers(len(pool.running))
+        is_needed = self._elastic.max_hosts != 1 or is_short
+        if is_needed and self._try_to_replace(worker, text, pool, others=len(pool.running)):
+            return True
+        if pool.running:
+            print_line(text)
+        return not is_short
 
     def _continues_without_replica(
         self, replica: tuple[str, ...], worker: Worker, failure: Outcome | None, pool: WorkerPool
@@ -271,23 +277,28 @@ class ElasticJob:
         text = f"{name} has ended, because its replica has lost a part of the model."
         if failure is None:
             text = f"{name} died: {describe_exit(worker.process.poll())}. The rest of its replica ends too."
-        replacements = self._replacements
-        continues = self._replace_if_needed(worker, text, pool, others=len(pool.running) - len(siblings))
-        self._is_replaced[replica] = self._replacements > replacements
-        return continues
-
-    def _replace_if_needed(self, worker: Worker, text: str, pool: WorkerPool, *, others: int) -> bool:
-        """Print `text`, and start a worker again if the run needs that. Return whether the `others` may continue."""
-        is_only_host = self._elastic.max_hosts == 1
-        is_needed = not is_only_host or others < self._elastic.min_workers
-        if is_needed and self._replacements < self._max_replacements and (others or not is_only_host):
-            self._replacements += 1
-            print_line(f"{text} Starting replacement {self._replacements} of at most {self._max_replacements}.")
-            self._start_replacement(worker, pool)
+        others = len(pool.running) - len(siblings)
+        # A split replica is always worth replacing, because its healthy workers would otherwise be lost too.
+        self._is_replaced[replica] = self._try_to_replace(worker, text, pool, others=others)
+        if self._is_replaced[replica]:
             return True
         if others:
             print_line(text)
-        return not (is_only_host and is_needed)
+        return not self._lacks_workers(others)
+
+    def _lacks_workers(self, count: int) -> bool:
+        """Return whether this is the run's only host, and `count` workers are too few for it."""
+        return self._elastic.max_hosts == 1 and count < self._elastic.min_workers
+
+    def _try_to_replace(self, worker: Worker, text: str, pool: WorkerPool, *, others: int) -> bool:
+        """Print `text` and start a worker again, if the limit allows that and it can join `others` or another host."""
+        can_join = others > 0 or self._elastic.max_hosts != 1
+        if not can_join or self._replacements >= self._max_replacements:
+            return False
+        self._replacements += 1
+        print_line(f"{text} Starting replacement {self._replacements} of at most {self._max_replacements}.")
+        self._start_replacement(worker, pool)
+        return True
 
     def _read_replica(self, worker: Worker) -> tuple[str, ...]:
         """Return the IDs of the workers in this one's split replica, or nothing if it has none."""
