@@ -118,7 +118,7 @@ test-slow: $(VENV)/.dev ## run the slow tests
 	@$(PYTEST) --dist worksteal -m "gpu and slow" --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS); code=$$?; \
 	  $(PYTEST) --dist worksteal -m "slow and not (hub or gpu)" $(ARGS) && exit $$code
 
-test-mishaps: $(VENV)/.dev ## kill, signal and freeze a host at every failpoint; 15 to 30 minutes
+test-mishaps: $(VENV)/.dev ## kill, signal and freeze a host at every failpoint; 30 to 50 minutes
 	@$(PYTEST) --dist load tests/trainer/membership/test_failpoints.py tests/trainer/membership/test_split_failpoints.py $(ARGS)
 
 test-pretrained: $(VENV)/.dev ## compare each task with transformers on real pretrained models; needs the Hub
