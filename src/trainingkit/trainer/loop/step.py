@@ -248,8 +248,13 @@ class StepEngine:
         clock = self._clock
         self.lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
-        update = self._update_together if self._votes_on_update else self._update
-        if update(is_skipped=skip_reason is not None):
+        is_skipped = skip_reason is not None
+        if self._votes_on_update:
+            is_final = self._update_together(is_skipped=is_skipped)
+        else:
+            state.is_updating = not is_skipped
+            is_final = self._accumulator.kind.update(is_skipped=is_skipped)
+        if is_final:
             self.unreported = attempt
             failpoint("step.applied", state.step)
         stats = self._sync.commit() if skip_reason is None else self._accumulator.kind.abort()
@@ -289,13 +294,11 @@ class StepEngine:
             is_hidden=self._accumulator.kind.is_hidden,
         )
 
-    def _update(self, *, is_skipped: bool) -> bool:
-        self._state.is_updating = not is_skipped
-        return self._accumulator.kind.update(is_skipped=is_skipped)
-
     def _update_together(self, *, is_skipped: bool) -> bool:
+        """Update after the ranks of this split replica have voted. Until then, the state is still intact."""
         with self._session.updating_together():
-            return self._update(is_skipped=is_skipped)
+            self._state.is_updating = not is_skipped
+            return self._accumulator.kind.update(is_skipped=is_skipped)
 
     def _prepare_retry(self, retry: Retry) -> bool:
         """Prepare to compute a discarded step again. Return False if the caller has to deliver its samples first."""
