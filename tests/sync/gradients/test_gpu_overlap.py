@@ -128,7 +128,7 @@ def check_encoding_overlaps_backward(context: Context) -> None:
             forward = simulated_cuda.mark()
             loss.backward()
     encoding = [each for each in trace.operations if each.thread == "exchange-0"]
-    first, *_, last = (each for each in encoding if "device/streams.py" in each.location)
+    first, *_, last = (each for each in encoding if "device/offload.py" in each.location)
     assert all(each.stream != forward.stream for each in encoding)
     assert first.is_after(forward) and not first.is_after(marks[0]), "the first message leaves during backward"
     assert last.is_after(marks[0])
