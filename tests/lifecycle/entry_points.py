@@ -184,8 +184,10 @@ def _run_compress(job: Job, record: Record) -> None:
         torch.cuda.set_device(dist.get_rank())
     case, model = job.case, _load_script_model(job).to(job.device)
     blocks = next(module for module in model.modules() if isinstance(module, torch.nn.ModuleList))
-    for block in blocks if case.compile == "compiled" else ():
-        block.forward = torch.compile(block.forward)
+    if case.compile == "compiled":
+        # PyTorch runs a compiled block eagerly inside a checkpoint, so the compiled region must contain that.
+        for module in [model] if case.recompute == "recompute" else blocks:
+            module.forward = torch.compile(module.forward)
     if case.mesh == "shard":
         mesh = init_device_mesh(job.device, (2, 2), mesh_dim_names=("replicate", "shard"))
         for module in (*blocks, model):
