@@ -78,8 +78,8 @@ class SplitRun:
 
     def start_alone(self) -> None:
         """Start a run with a range of hosts on its only host."""
-        recipe = write_recipe(self._folder(0), self._settings)
-        self._start(0, "train", recipe, "--workers", str(self._workers), "--hosts", "1:1", "--listen", "127.0.0.1:0")
+        recipe = write_recipe(self._folder(0), self._settings | {"membership.start_s": 1})
+        self._start(0, "train", recipe, "--workers", str(self._workers), "--hosts", "1:2", "--listen", "127.0.0.1:0")
 
     def start_invited(self, route: Sequence[str]) -> None:
         """Start two hosts with an invitation. `route` has the options that make the first one reachable."""
