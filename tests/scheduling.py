@@ -2,7 +2,8 @@
 
 A target assigns whole files to workers, slowest first, so that they finish together. A test marked `alone` runs
 while no other does. With `--for-seconds`, tests that have not started by then are skipped. With `--sample`, as in CI,
-only some cases of each test run, and each change of the source chooses others.
+only some cases of each test run, and each change of the source chooses others. With both options, the cases that
+every sample has are never skipped, and the source also chooses which files come last.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ SAMPLED_FOLDERS = ("tests/bench/",)
 """For `--sample`, all tests in such a folder count as the cases of one test."""
 UNLISTED_CASE_S = 0.1
 UNSAMPLED_FOLDERS = ("tests/released/",)
+SAMPLE_CUT_SHORT = "the sample has reached its time limit"
 _HAS_EXEMPT_CASE = pytest.StashKey[set[str]]()
 _FIRST_CASES = pytest.StashKey[dict[str, str]]()
 _BEGAN_S = time.monotonic()
@@ -54,8 +56,18 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip tests that would start after the time limit."""
-    if time.monotonic() - _BEGAN_S > item.config.getoption("--for-seconds"):
+    if time.monotonic() - _BEGAN_S <= item.config.getoption("--for-seconds"):
+        return
+    if item.config.getoption("--sample") == 1:
         pytest.skip("there was no time left: make test or make test-medium runs it")
+    if not _is_exempt(item):
+        pytest.skip(SAMPLE_CUT_SHORT)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say how much of the sample did not run."""
+    if count := sum(SAMPLE_CUT_SHORT in str(report.longrepr) for report in terminalreporter.stats.get("skipped", ())):
+        terminalreporter.write_line(f"{count} cases DID NOT RUN, because {SAMPLE_CUT_SHORT}.")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -133,6 +145,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=list(set(items) - set(kept)))
         items[:] = kept
     if not hasattr(config, "workerinput"):
+        return
+    if stride > 1 and config.getoption("--for-seconds") < math.inf:
+        # Files with exempt cases come first, so that those do not add to the limit.
+        exempt = {item.path for item in items if _is_exempt(item)}
+        seed = config.option.source_digest
+        items.sort(key=lambda item: (item.path not in exempt, random.Random(f"{seed} {item.location[0]}").random()))
         return
     durations = read_durations(config.rootpath)
     file_seconds: defaultdict[Path, float] = defaultdict(float)

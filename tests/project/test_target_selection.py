@@ -78,6 +78,20 @@ def test_samples_rotate_through_all_cases_and_keep_the_exempt_ones(tmp_path):
     assert drawn == everything
 
 
+def test_sample_without_time_runs_the_exempt_cases_and_counts_the_others(tmp_path):
+    for name in ("test_feature.py", "released/test_stored.py"):
+        path = tmp_path / "tests" / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(SAMPLED_TESTS.replace("range(5)", "range(1)").replace("2, 3, 4, 5", "2"))
+    words = ["-p", "scheduling", "-v", "-m", "long and not slow", "--sample=2", "--for-seconds=-1"]
+    environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    output = run_cli(words, cwd=tmp_path, command=(sys.executable, "-m", "pytest"), env=environment).stdout
+    passed = "\n".join(line for line in output.splitlines() if "PASSED" in line)
+    assert list_cases(passed, "feature") == {"chosen[0]", "chosen[1]"}
+    assert list_cases(passed, "stored") == {"single", "grid[1]", "grid[2]", "chosen[0]", "chosen[1]"}
+    assert "2 cases DID NOT RUN" in output
+
+
 def test_printed_digest_repeats_the_sample(tmp_path):
     (tmp_path / "test_feature.py").write_text(SAMPLED_TESTS.replace("range(5)", "range(100)"))
     first = collect(tmp_path, "long", "--sample=50").stdout
@@ -94,7 +108,7 @@ def test_digest_depends_on_the_source_but_not_on_its_place_or_bytecode(tmp_path)
     assert source_digest(tmp_path / "first") == source_digest(tmp_path / "second") != source_digest(tmp_path / "edited")
 
 
-@pytest.mark.parametrize("failing", ["", "test", "test-medium", "acceptance", "docs", "test-pretrained"])
+@pytest.mark.parametrize("failing", ["", "test", "test-medium", "acceptance", "docs", "test-pretrained", "test-long"])
 def test_ci_fails_if_any_target_fails(tmp_path, failing):
     for name in PROGRAMS:
         (tmp_path / name).write_text(FAKE_MAKE)
