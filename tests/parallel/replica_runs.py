@@ -6,8 +6,10 @@ import contextlib
 import json
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from parallel import combinations
@@ -15,6 +17,8 @@ from parallel.mesh_runs import model_of
 from support.clocks import ManualTime, shifted_step_clock
 from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.data.order import SampleOrder
+from trainingkit.trainer.layout import layout_choice
+from trainingkit.trainer.layout.layout_choice import LayoutChoice
 
 SAMPLES, LENGTH, SEED = 61, 12, 3
 SAMPLE_S = 100.0
@@ -63,6 +67,14 @@ def slower_on_second_host() -> nn.Module:
         if name.endswith(".mlp"):
             module.register_forward_hook(lambda _module, _args, output: clock.sleep(sample_s * len(output)))
     return model
+
+
+def needs_all_ranks() -> nn.Module:
+    """Return the usual model. Building it makes "auto" shard over all ranks, as for one that fits in no other way."""
+    if dist.is_initialized():
+        choice = LayoutChoice({"shard": dist.get_world_size()}, "nothing else fits")
+        _PATCHES.enter_context(mock.patch.object(layout_choice, "LayoutChoice", lambda *_, **__: choice))
+    return combinations.tied()
 
 
 def write_recipe(folder: Path, settings: dict[str, Any]) -> str:

@@ -4,6 +4,7 @@ import signal
 
 import pytest
 
+from parallel import replica_runs
 from support.split_runs import LAYOUTS, SplitRun
 
 
@@ -96,6 +97,24 @@ def test_host_that_has_lost_the_rest_of_its_replica_waits_and_ends_with_the_run(
     run.finish(0)
     hosts.finish(1, 2, allows_idle=True)
     assert "The run has ended" in hosts.commands[2].stderr()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loses_host", [False, True])
+def test_single_replica_that_auto_spreads_over_all_hosts_restarts(hosts, loses_host):
+    settings = {"parallel.auto": True, "parallel.micro_batches": None, "run.restarts": int(not loses_host)}
+    run = SplitRun(hosts, settings | {"model.ref": f"{replica_runs.__file__}:needs_all_ranks"}, workers=1, count=3)
+    run.start()
+    hosts.expect(0, "nothing else fits")
+    run.wait_for_steps(2, ranks=3)
+    if loses_host:
+        hosts.commands[2].kill()
+    else:
+        run.crash_one_worker(2)
+    hosts.expect(0, "Restart 1 of")
+    run.hurry()
+    hosts.finish(0, *range(2 if loses_host else 3), allows_idle=True)
+    run.finish(0)
 
 
 @pytest.mark.long

@@ -142,8 +142,10 @@ def train_with_group(
     group.announce_ranks(host_of_rank)
     _announce_start(recipe, group, order, has_host_range=offer.min_hosts > 0)
     restarts = max(host.restarts for host in hosts)
-    if offer.min_hosts and not continues_in_process(recipe, host_of_rank):  # each lost host costs a restart
+    must_restart = not continues_in_process(recipe, host_of_rank)
+    if offer.min_hosts and (must_restart or recipe.parallel.auto):  # Each lost host may cost a restart.
         restarts += offer.max_hosts - offer.min_hosts
+    if offer.min_hosts and must_restart:
         features = {*features_of(recipe, len(host_of_rank)), Feature.HOST_RANGE}
         if continues_in_process(recipe):
             features.add(Feature.HOSTS_SHARE_REPLICA)

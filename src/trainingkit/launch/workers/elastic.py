@@ -268,11 +268,11 @@ class ElasticJob:
         siblings = [each for each in pool.running if self._read_replica(each) == replica]
         for sibling in siblings:
             sibling.send_signal(signal.SIGKILL)  # It cannot train again, and may be frozen or blocked.
-        if failure is not None and not failure.secondary:  # A replacement would repeat the error.
-            return True
         if all(member.id in replica for member in self.members):  # No other replica is left to join.
             self.has_lost_last_replica = True
             return False
+        if failure is not None and not failure.secondary:  # A replacement would repeat the error.
+            return True
         name = f"Worker {worker.local_rank} of this host"
         text = f"{name} has ended, because its replica has lost a part of the model."
         if failure is None:

@@ -109,7 +109,9 @@ class GroupPolicy:
         """Return each rank's host index for a restart, or an empty list if a restart cannot help."""
         recipe = with_chosen_layout(self._recipe, self._run)
         if self._offer is not None and attempt.lost_hosts:
-            return restart_hosts(recipe, host_of_rank, attempt.lost_hosts, self._offer.min_hosts)
+            losses = host_of_rank, attempt.lost_hosts, self._offer.min_hosts
+            # If the remaining hosts cannot form the layout that "auto" has chosen, their workers choose again.
+            return restart_hosts(recipe, *losses) or restart_hosts(self._recipe, *losses)
         if not attempt.should_restart:
             return []
         if self._offer is not None:

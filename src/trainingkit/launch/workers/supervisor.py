@@ -27,6 +27,8 @@ from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.machine import available_memory, memory_kills, threads_per_worker
 from trainingkit.cluster.network import DEFAULT_PORT, serve_store
 from trainingkit.cluster.rank import HostSlot, find_place
+from trainingkit.config.chosen_layout import with_chosen_layout
+from trainingkit.config.compatibility import continues_in_process
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import exitcodes, outcome, timeline
 from trainingkit.core.errors import OutOfMemory
@@ -180,10 +182,20 @@ class Supervisor:
         if clean_exits < pool.size:
             self._group.abort()  # This precedes the gather, which waits until the other hosts' workers have ended.
         own = _HostResult(outcomes, result.crashed, result.signal.name if result.signal else None)
+        return self._judge_together(own, host_of_rank), result.crashed
+
+    def _judge_together(self, own: _HostResult, host_of_rank: list[int]) -> Attempt:
+        """Exchange the results of all hosts, so that they agree on the verdict and on a restart."""
         with ignore_stop_signals():
             results = parse_body(list[_HostResult | None], self._group.all_gather(asdict(own), timeout_s=GATHER_S))
         attempt = self._combine_results(results, host_of_rank)
-        return replace(attempt, verdict=self._judge_lost_stage(attempt, results, host_of_rank)), result.crashed
+        return replace(attempt, verdict=self._judge_lost_stage(attempt, results, host_of_rank))
+
+    def _shares_one_replica(self, host_of_rank: list[int]) -> bool:
+        """Return whether the workers have chosen a single replica that spans these hosts."""
+        if not isinstance(self._config, Recipe):
+            return False
+        return not continues_in_process(with_chosen_layout(self._config, self._run), host_of_rank)
 
     def _waits_for_stages(self) -> bool:
         """Return whether to wait for lost hosts, as a model-parallel run with an invitation and a fixed size does."""
@@ -236,6 +248,10 @@ class Supervisor:
             attempt = judge_launch(results.outcomes, 0, results.crashed, signal_name)
             if attempt.should_restart:
                 return attempt, results.crashed
+        if job.has_lost_last_replica and not job.joins_late and self._shares_one_replica(host_of_rank):
+            self._group.abort()
+            own = _HostResult(list(results.outcomes.values()), results.crashed, signal_name)
+            return self._judge_together(own, host_of_rank), results.crashed
         end = WorkersEnd(
             results.outcomes,
             results.crashed,
