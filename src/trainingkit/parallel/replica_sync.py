@@ -203,6 +203,7 @@ class EarlyExchange:
         self._factor: float | None = None
         self._pending: dict[nn.Parameter, Event] = {}
         self._pending_storage = 0
+        self._arrived = 0
         self._handles = [
             parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, shard))
             for shard, parameter in shards.pairs()
@@ -211,7 +212,10 @@ class EarlyExchange:
 
     def open(self) -> None:
         """Enable the exchange for the next backward pass."""
-        self._open, self._factor, self._pending = True, None, {}
+        self._open = True
+        self._factor = None
+        self._pending = {}
+        self._arrived = 0
 
     def close(self) -> None:
         """Send the remaining buckets, including unused parameters, and wait for all results."""
@@ -249,7 +253,9 @@ class EarlyExchange:
         if storage != self._pending_storage:
             self._flush_pending()
         self._pending[shard], self._pending_storage = Event(shard.device), storage
-        if not is_gpu(shard.device):
+        self._arrived += 1
+        # Passing on the last shard waits for the other replicas. Inside this hook, that would be timed as computation.
+        if not is_gpu(shard.device) and self._arrived < len(self._handles):
             self._flush_pending()
 
     def _flush_pending(self) -> None:

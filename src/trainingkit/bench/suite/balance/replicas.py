@@ -90,5 +90,6 @@ def _sleep_in_blocks(model: nn.Module, sample_s: float) -> None:
             output.register_hook(lambda _gradient: time.sleep(2 * seconds / 3))
 
     for module in model.modules():
-        if hasattr(module, "self_attn"):
+        # The placeholder for another stage's block has the same attributes, but no parameters.
+        if hasattr(module, "self_attn") and list(module.parameters()):
             module.register_forward_hook(sleep)
