@@ -190,20 +190,20 @@ class _TrackedWork(dist.Work):
 def open_default(store: Store, rank: int, ranks: int, timeout_s: float, *, backend: str) -> dist.ProcessGroup:
     """Initialize the default process group, for scripts that have not done so."""
     connect = partial(connect_default_group, store, rank, ranks, backend=backend)
-    return _create_tracked_group(connect, range(ranks), timeout_s)
+    return _create_tracked_group(connect, range(ranks), timeout_s, backend)
 
 
 def new_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
     """Create a group of the given ranks, with `timeout_s` per collective. Only its members need to call this."""
     with naming_group(_name_group(ranks)):
-        return _create_tracked_group(partial(connect_group, ranks, backend=backend), ranks, timeout_s)
+        return _create_tracked_group(partial(connect_group, ranks, backend=backend), ranks, timeout_s, backend)
 
 
 def new_replica_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
     """Like `new_group`, for ranks of one split replica. The loss of another replica does not interrupt this group."""
     connect = partial(connect_group, ranks, backend=backend)
     with naming_group(_name_group(ranks)):
-        group = _create_tracked_group(connect, ranks, timeout_s, within_replica=True)
+        group = _create_tracked_group(connect, ranks, timeout_s, backend, within_replica=True)
     _REPLICA_GROUPS.add(group)
     return group
 
@@ -321,14 +321,22 @@ def _destroy_group(group: dist.ProcessGroup) -> None:
 
 
 def _create_tracked_group(
-    connect: Callable[..., dist.ProcessGroup], ranks: Sequence[int], timeout_s: float, *, within_replica: bool = False
+    connect: Callable[..., dist.ProcessGroup],
+    ranks: Sequence[int],
+    timeout_s: float,
+    backend: str,
+    *,
+    within_replica: bool = False,
 ) -> dist.ProcessGroup:
     connected = _CONNECTED.get((within_replica, tuple(sorted(ranks))))
     has_other_timeout = bool(_CONNECT_S or connected)
     earlier_sockets = _BATCHES[within_replica].earlier_sockets if connected else open_sockets()
     reusing = reusing_gloo_backends(connected) if connected else contextlib.nullcontext()
+    # Listing the sockets is slow, and those of a batch have been recorded already.
+    opens_sockets = not connected or backend != "gloo"
+    recording = GROUP_SOCKETS.recording(within_replica=within_replica) if opens_sockets else contextlib.nullcontext()
     try:
-        with GROUP_SOCKETS.recording(within_replica=within_replica), reusing:
+        with recording, reusing:
             connect_s = connect_timeout_s(min([timeout_s, *_CONNECT_S]), timeout_s)
             # A connection that was opened later would not be recorded, so `cut` could not end its collectives.
             group = connect(timeout_s=connect_s, eager=GROUP_SOCKETS.enabled)

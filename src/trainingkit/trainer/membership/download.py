@@ -36,7 +36,7 @@ from trainingkit.cluster.network import Address, connect_store
 from trainingkit.cluster.transfer import tensor_digest
 from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.codec import Codec
-from trainingkit.codec.loading import load_kernels, wait_for_precompiler
+from trainingkit.codec.loading import load_kernels
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import ConfigError, PeerLost
@@ -584,8 +584,6 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
     if codecs:
         device = codec_device(state.local_model, section.residuals)
         load_kernels([*codecs, Codec(EXEMPT_CODEC)], moments=moments, tuner=session.tuner, device=device)
-    if section.setting.is_auto and hello["step"] > 0:
-        wait_for_precompiler()  # After the admission, the members would have to wait too.
 
 
 def share_tracker_id(runtime: Runtime, *, has_trackers: bool) -> None:

@@ -28,6 +28,7 @@ from trainingkit.cluster.membership.membership import BLOCKED, JOIN_VARIABLE, ST
 from trainingkit.cluster.membership.roster import Member, Phase, Policy, Roster
 from trainingkit.cluster.membership.states import WORKER_TRANSITIONS, HostStatus, State
 from trainingkit.cluster.network import Address
+from trainingkit.codec.loading import wait_for_precompiler
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.failpoints import failpoint
@@ -360,6 +361,10 @@ class ElasticWorker:
         hello = self.standby.check_gain(incoming, hello)
         if self.standby.spare is not None:
             return None
+        # The compiler has worked during the probes. After the admission, the members would have to wait for it too.
+        if is_auto and hello["step"] > 0:
+            wait_for_precompiler()
+            hello = incoming.hello()
         self._catch_up(replica, incoming, hello, can_catch_up=can_catch_up)
         return incoming
 
@@ -493,8 +498,9 @@ class ElasticWorker:
         if incoming is not None:
             incoming.finish(replica)
             link = dataclasses.astuple(incoming.shared_link()) if incoming.is_saturated else None
-            is_known_link = self._elastic.is_replacement and not incoming.bytes_per_s
-            arrival = Arrival(None if is_known_link else incoming.bytes_per_s, link, self.standby.stream_start)
+            # The run has already measured the link of a replacement's host, without competing with training.
+            rate = None if self._elastic.is_replacement else incoming.bytes_per_s
+            arrival = Arrival(rate, link, self.standby.stream_start)
             bases = incoming.bases
         state.is_updating = True
         self._is_merging = True
