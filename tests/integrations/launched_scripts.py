@@ -310,7 +310,11 @@ REFUSED = {
     "drifted apart": _DDP + "train(model, torch.optim.SGD(model.parameters(), 1 + RANK), range(9))",
     "no process group": "model = network()" + _STEPS,
     "numbers its ranks itself": "dist.init_process_group(rank=int(os.environ['LOCAL_RANK']), world_size=RANKS)",
-    "FSDP cannot run": "from torch.distributed.fsdp import fully_shard; fully_shard(network())",
+    "FSDP cannot run": """
+from torch.distributed.fsdp import fully_shard
+dist.init_process_group("gloo")
+fully_shard(network(), mesh=dist.init_device_mesh("cpu", (RANKS,)))
+""",
     "DeepSpeed cannot run": """
 Path("deepspeed.py").write_text("def initialize(model): ...")
 sys.path_importer_cache.clear()
@@ -378,7 +382,7 @@ for habit in sys.argv[1:]:
             from torch.distributed._composable.replicate_with_fsdp import replicate
             replicate(module, mesh=init_device_mesh(device, (RANKS,)))
         else:
-            fully_shard(module, mesh=mesh)
+            fully_shard(module, mesh=None if habit == "no_mesh" else mesh)
     errors[habit] = error(model, habit)
 show(errors)
 dist.destroy_process_group()

@@ -175,7 +175,9 @@ def run_on_two_pairs(job, script, *arguments):
 @pytest.mark.parametrize(
     "habits",
     [
-        pytest.param("plain hooks sums reentrant unfreezes accumulates two_passes replicate", marks=pytest.mark.long),
+        pytest.param(
+            "plain hooks sums reentrant unfreezes accumulates two_passes replicate no_mesh", marks=pytest.mark.long
+        ),
         pytest.param("plain hooks replicate", marks=[pytest.mark.slow, pytest.mark.gpu(2)]),
     ],
 )
@@ -186,6 +188,19 @@ def test_hybrid_sharding_is_compressed_between_hosts(job, habits):
     assert errors.pop("hooks") < 1e-4 and "hooks read them during backward" in job.output(0)
     assert all(0.003 < error < 0.1 for error in errors.values()), errors
     assert "times less" in job.output(0) and "reduces itself" not in job.output(0)
+
+
+@pytest.mark.slow
+def test_default_mesh_needs_equal_hosts(job):
+    script = scripts.SHARDING + "show(error(fully_shard(model)))\ndist.destroy_process_group()"
+    job.run(script, "--workers", "2")
+    job.finish(2)
+    workers = re.search(r"Pass --workers (\d) on every host", job.output(0))[1]
+    job.forget_output()
+    job.run(script, "--workers", workers, "--codec", INT4)
+    first, second = job.finish()
+    assert first == second and 0.003 < first < 0.1
+    assert "each host shards its own replica" in job.output(0)
 
 
 @pytest.mark.slow

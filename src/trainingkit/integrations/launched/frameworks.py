@@ -1,4 +1,4 @@
-"""Give Lightning and Accelerate the job's layout, and refuse to shard a model across invited hosts."""
+"""Give Lightning and Accelerate the job's layout, and keep the shards of a model inside each invited host."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import importlib
 import inspect
 import os
 import tempfile
-from collections.abc import Callable
-from functools import partial
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -102,8 +103,11 @@ def _evaluate_best_checkpoint(original: Callable[..., Any], trainer: Any, *argum
         return original(*call.args, **call.kwargs)
 
 
-def refuse_sharding(place: Place, undo: contextlib.ExitStack) -> None:
-    """Refuse DeepSpeed, and FSDP whose shards are on several hosts, until `undo` closes."""
+def restrict_sharding(place: Place, host_of_rank: Sequence[object], undo: contextlib.ExitStack) -> None:
+    """Refuse DeepSpeed, and FSDP whose shards are on several hosts, until `undo` closes.
+
+    `fully_shard` without a mesh shards inside each host instead, and replicates between the hosts.
+    """
     first_rank = place.rank - place.local_rank
     local_ranks = set(range(first_rank, first_rank + place.local_world_size))
 
@@ -114,8 +118,19 @@ def refuse_sharding(place: Place, undo: contextlib.ExitStack) -> None:
             _refuse_library("FSDP")
         return original(*arguments, **options)
 
+    @cache
+    def make_mesh(_default_group: object) -> object:  # A new default group needs a new mesh.
+        return _make_hybrid_mesh(host_of_rank)
+
+    def fully_shard(original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        if options.get("mesh") is None:
+            if not dist.is_initialized():  # PyTorch would create it too.
+                dist.init_process_group()
+            options["mesh"] = make_mesh(dist.group.WORLD)
+        return shard(original, *arguments, **options)
+
     def patch_fsdp(module: Any) -> None:
-        undo.enter_context(wrapped(module, "fully_shard", shard))
+        undo.enter_context(wrapped(module, "fully_shard", fully_shard))
         undo.enter_context(wrapped(module.FullyShardedDataParallel, "__init__", shard))
 
     def patch_deepspeed(module: Any) -> None:
@@ -123,6 +138,26 @@ def refuse_sharding(place: Place, undo: contextlib.ExitStack) -> None:
 
     undo.enter_context(after_import("torch.distributed.fsdp", patch_fsdp))
     undo.enter_context(after_import("deepspeed", patch_deepspeed))
+
+
+def _make_hybrid_mesh(host_of_rank: Sequence[object]) -> object:
+    """Return a mesh with one replica per host. All ranks must call this."""
+    from torch.distributed.device_mesh import init_device_mesh
+
+    workers = list(Counter(host_of_rank).values())
+    if len(set(workers)) > 1:
+        refuse(
+            "FSDP needs the same number of workers on every invited host, because each host shards its own replica.",
+            found=f"{' + '.join(map(str, workers))} workers",
+            next_step=f"Pass --workers {min(workers)} on every host.",
+        )
+    notify(
+        "Note: `fully_shard` was given no mesh, so each host shards its own replica of the model. "
+        "Sharding across hosts would send all weights in every step."
+    )
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    device_type = "cpu" if accelerator is None else accelerator.type
+    return init_device_mesh(device_type, (len(workers), workers[0]), mesh_dim_names=("replicate", "shard"))
 
 
 def _refuse_library(name: str, /, *_: object, **__: object) -> NoReturn:

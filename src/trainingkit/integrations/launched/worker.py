@@ -82,7 +82,7 @@ class Worker:
         is_tunneled = hosts > 1 and active_agent() is not None
         if is_tunneled:
             TunneledGroups(place, self._group_patches, keeps_sum_order=settings.options.codec == UNCOMPRESSED)
-            frameworks.refuse_sharding(place, self._group_patches)
+            frameworks.restrict_sharding(place, settings.host_of_rank, self._group_patches)
             shared_files.send_at_barriers(self._group_patches)
             shared_files.fetch_when_opened(undo)
         if place.world_size > 1:
