@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import astuple
 
 import pytest
+from torch.distributed import ProcessGroup
 
 from ranks import Context
 from trainingkit.cluster import backends
@@ -22,8 +23,8 @@ def pretend_link(context: Context, rate: float, compute_s: float = 0.5) -> Itera
     """Mock a network link of `rate` bytes per second, and yield a list that collects the real measurements."""
     measured: list[Measurement] = []
 
-    def fake_probe(_group: object, _control: object, gradient_bytes: int, *_rest: object) -> Network:
-        return Network(tuple(range(context.world_size)), ring_bytes(gradient_bytes, context.world_size), Link(rate))
+    def fake_probe(group: ProcessGroup, _control: object, gradient_bytes: int, *_rest: object) -> Network:
+        return Network(tuple(range(group.size())), ring_bytes(gradient_bytes, group.size()), Link(rate))
 
     def row(real: Measurement) -> list[float]:
         """Record the real measurement, and return the mocked timings in its place."""

@@ -111,8 +111,6 @@ def compress(
     sharded = _is_sharded(model)
     if setting.hidden:
         check_features({Feature.HIDDEN, *[Feature.SHARD] * sharded, *[Feature.NO_OPTIMIZER] * (optimizer is None)})
-    if sharded and setting.streams:
-        check_features({Feature.STREAM, Feature.SHARDED_SCRIPT})
     if sharded:
         from trainingkit.parallel.sharded_script import compress_sharded
 
@@ -126,14 +124,24 @@ def compress(
         if _may_span_hosts(sync):
             keep_with_model(model, "speed_log", SpeedLog(sync, list(trainable_parameters(model))))
     if setting.chooses_mode and sync.ranks > 1 and torch.distributed.get_rank() == 0:
-        limit = {Feature.SHARDED_SCRIPT} if sharded else {Feature.NO_OPTIMIZER} if optimizer is None else set()
-        for notice in check_features({Feature.COMPRESS, Feature.AUTO_CODEC, *limit}):
-            # A script has no recipe, so the recipe's key for "auto" would mean nothing to its author.
-            LOG.warning("%s", notice.replace(Feature.AUTO_CODEC.value, 'The codec "auto"'))
+        _report_limits_of_auto(sync, is_sharded=sharded, has_optimizer=optimizer is not None)
     unused_codec = unused_codec_notice(sync, model)
     if unused_codec and torch.distributed.get_rank() == 0:
         LOG.warning("%s", unused_codec)
     return sync
+
+
+def _report_limits_of_auto(sync: Sync, *, is_sharded: bool, has_optimizer: bool) -> None:
+    """Log why "auto" cannot take local steps, if there is a reason."""
+    features = {Feature.COMPRESS, Feature.AUTO_CODEC}
+    levels = sync.policy.levels if sync.policy else ()
+    if not has_optimizer:
+        features.add(Feature.NO_OPTIMIZER)
+    elif is_sharded and not any(level.local_steps for level in levels):
+        features.add(Feature.UNTRAINED_PART)
+    for notice in check_features(features):
+        # A script has no recipe, so the recipe's key for "auto" would mean nothing to its author.
+        LOG.warning("%s", notice.replace(Feature.AUTO_CODEC.value, 'The codec "auto"'))
 
 
 def _may_span_hosts(sync: Sync) -> bool:

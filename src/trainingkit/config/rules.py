@@ -66,7 +66,6 @@ class Feature(enum.Enum):
     ATTACH = "attach()"
     COMPRESS = "compress()"
     NO_OPTIMIZER = "compress() without an optimizer"
-    SHARDED_SCRIPT = "compress() on an FSDP2 model"
     UNTRAINED_PART = "a pipeline stage or shard that has nothing to compress"
     HOST_RANGE = "--hosts MIN:MAX"
     HOSTS_SHARE_REPLICA = "a single replica that spans all hosts"
@@ -184,7 +183,7 @@ NO_INT8 = Rule(
 AUTO_STAYS_SYNCHRONOUS = Rule(
     Status.DEGRADED,
     F.AUTO_CODEC,
-    (F.SHARDED_SCRIPT, F.UNTRAINED_PART),
+    (F.UNTRAINED_PART,),
     "The compression level is chosen automatically, but local steps are never used.",
     "On a very slow link, choose an every(H) codec.",
 )
@@ -284,13 +283,6 @@ RULES: tuple[Rule, ...] = (
         (F.ADAPTIVE_FORMATS,),
         "Number formats cannot be chosen per bucket while an exchange is in flight.",
         "Remove sync.adaptive.",
-    ),
-    Rule(
-        Status.REFUSED,
-        F.STREAM,
-        (F.SHARDED_SCRIPT,),
-        "A script's own sharded model cannot stream.",
-        "Use 'every(H, fragments=2, tau=1)', which sends whole layers, or a recipe with parallel.shard.",
     ),
     BUDGET_OVERRIDES_RECOMPUTE,
     SELECTIVE_BECOMES_FULL,

@@ -9,7 +9,6 @@ or FSDP leaves unsharded. Every rank exchanges its own copy with the other repli
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import torch
@@ -19,7 +18,7 @@ from torch import Tensor
 from trainingkit.models.parameters import replicated_axes
 from trainingkit.parallel.mesh import REPLICA_AXES
 from trainingkit.parallel.parallel_model import ParallelModel
-from trainingkit.sync.parameters import compressed_names, read_norms
+from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.replica import SplitReplica
 
 
@@ -45,13 +44,9 @@ class MeshReplica(SplitReplica):
         """Return the group of the ranks that hold this rank's shards in all replicas."""
         return self._model.mesh.host_group("replicate")
 
-    def weight_rms(self, weights: Sequence[Tensor]) -> float:
-        """Return the root mean square of the full parameters, in which copies count once."""
-        holders = [self._holder_counts.get(weight, 1) for weight in weights]
-        squares = sum(norm * norm / count for norm, count in zip(read_norms(weights), holders, strict=True))
-        elements = sum(weight.numel() / count for weight, count in zip(weights, holders, strict=True))
-        squares, elements = self.sum([squares, elements])
-        return math.sqrt(squares / max(1.0, elements))
+    def count_holders(self, weight: Tensor) -> int:
+        """Return the number of ranks that hold a copy of this rank's part of a parameter."""
+        return self._holder_counts.get(weight, 1)
 
     def after_write(self) -> None:
         """Drop FSDP's gathered parameters, which are now stale."""

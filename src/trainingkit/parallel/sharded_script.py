@@ -1,8 +1,9 @@
 """`compress` for a model that a script has sharded with FSDP2 (`fully_shard`), as a compressed form of HSDP.
 
 FSDP reduces gradients within a replica. During backward, each rank then exchanges its gradient shards with the matching
-ranks of the other replicas. Nothing is exchanged under `set_requires_gradient_sync(False)`. With `every(H)` the
-replicas take local steps and exchange weight updates instead. Steps are detected by `sync.script`, as for DDP.
+ranks of the other replicas. Nothing is exchanged under `set_requires_gradient_sync(False)`. With `every(H)` and
+`stream(H)`, or when "auto" chooses so, the replicas take local steps and exchange weight updates instead. Steps are
+detected by `sync.script`, as for DDP.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,12 +27,12 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import new_group
 from trainingkit.compat.ddp import after_backward
 from trainingkit.compat.distributed import root_mesh
-from trainingkit.compat.parallel import dtensor_like, local_shard, scale_reductions
+from trainingkit.compat.parallel import dtensor_like, scale_reductions
 from trainingkit.compat.tensors import current_backward
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.local_shards import LocalShards, embedding_and_head_names
 from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
-from trainingkit.sync.build import build_sync
+from trainingkit.sync.build import build_sync, can_choose_together
 from trainingkit.sync.build_local import build_local_steps
 from trainingkit.sync.codec_setting import CodecSetting
 from trainingkit.sync.contract import Sync
@@ -42,6 +44,7 @@ from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.replica import SplitReplica
 from trainingkit.sync.resume.checkpoints import add_checkpoints
 from trainingkit.sync.script.loop_checks import check_weight
+from trainingkit.sync.script.shard_optimizer import ShardOptimizerView
 from trainingkit.sync.script.steps import BeforeGradient, ScriptModel
 
 Replicas = dist.ProcessGroup | DeviceMesh
@@ -72,19 +75,24 @@ def compress_sharded(
         group = _replica_group(mesh)
     shards = LocalShards(sharded, {}, embedding_and_head_names(model))
     script_model = ShardedScriptModel(model, optimizer, shards, mesh, options.timeout_s)
-    status_group = None
+    replica = script_model.replica
+    view: Any = None
+    if optimizer is not None:
+        view = ShardOptimizerView(optimizer, dict(shards.pairs()), script_model.from_shard)
     if setting.local_steps:
-        view: Any = ShardOptimizerView(optimizer, shards) if optimizer is not None else None
         inner = build_local_steps(
-            shards, view, setting.local_steps, options, group=group, replica=script_model.replica, contract=COMPRESS
+            shards, view, setting.local_steps, options, group=group, replica=replica, contract=COMPRESS
         )
-        if group.size() > 1:
-            status_group = new_group(dist.get_process_group_ranks(group), options.timeout_s)
+        status_group = new_group(dist.get_process_group_ranks(group), options.timeout_s) if group.size() > 1 else None
+        inner.follow_script(status_group, script_model)
     else:
         # The script owns its gradients, and may keep them across exchanges.
         ddp = wrap_in_ddp(shards, group, bucket_mb=None, kind=StepDDP, bucket_views=False)
-        inner = build_sync(ddp, setting, options, contract=COMPRESS)
-    inner.follow_script(status_group, script_model)
+        build = partial(build_sync, ddp, setting, options, contract=COMPRESS, script_model=script_model)
+        may_stream = view is not None and setting.chooses_mode and group.size() > 1
+        if may_stream and can_choose_together(shards, replica):
+            build = partial(build, optimizer=view, replica=replica)
+        inner = build()
     return add_checkpoints(ShardedSync(script_model, shards, inner), script_model, group)
 
 
@@ -182,7 +190,8 @@ class ShardedSync(ReplicaSync):
             # These hooks open the exchange, so they must be registered before its own.
             trainable = [parameter for parameter in model.names() if parameter.requires_grad]
             self._handles = [each.register_post_accumulate_grad_hook(self._open_exchange) for each in trainable]
-            self._handles.append(model.module.register_forward_pre_hook(self._before_forward))
+            # A change of mode may write the weights, so it must precede FSDP's all-gather.
+            self._handles.append(model.module.register_forward_pre_hook(self._before_forward, prepend=True))
             self._exchange = EarlyExchange(shards, inner.module, lambda: 1.0)
 
     @property
@@ -230,10 +239,12 @@ class ShardedSync(ReplicaSync):
 
     def _before_forward(self, module: nn.Module, _inputs: object) -> None:
         if module.training and torch.is_grad_enabled():
-            self._inner.module()  # runs the forward hooks that time and check a step
+            self._inner.module()  # runs the forward hooks that time and check a step, and may change the mode
+            if self.local_steps:
+                self._shards.zero_grad()  # They would keep the gradients of the last exchange alive.
 
     def _open_exchange(self, _parameter: torch.Tensor) -> None:
-        if self._exchanging or self._exchange is None:
+        if self._exchanging or self._exchange is None or self.local_steps:
             return
         self._exchanging = True
         self._model.before_read()
@@ -260,33 +271,6 @@ class ShardedSync(ReplicaSync):
             self._cached_backward_id = current_backward()
             self._cached_replica_weight = self._model.replica_weight(self.weight)
         return self._cached_replica_weight
-
-
-class ShardOptimizerView:
-    """Presents a script's optimizer as if it held this rank's local shards instead of DTensors."""
-
-    def __init__(self, optimizer: Optimizer, shards: LocalShards) -> None:
-        self._optimizer = optimizer
-        self._pairs = dict(shards.pairs())
-
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:
-        """The parameter groups, with each parameter replaced by its local shard."""
-        shards = {parameter: shard for shard, parameter in self._pairs.items()}
-        return [
-            {**group, "params": [shards.get(parameter, parameter) for parameter in group["params"]]}
-            for group in self._optimizer.param_groups
-        ]
-
-    @property
-    def state(self) -> Mapping[nn.Parameter, dict[str, Any]]:
-        """The local shards of the optimizer state."""
-        states = ((shard, self._optimizer.state.get(parameter, {})) for shard, parameter in self._pairs.items())
-        return {shard: {name: _local_value(value) for name, value in state.items()} for shard, state in states}
-
-
-def _local_value(value: Any) -> Any:
-    return local_shard(value) if isinstance(value, torch.Tensor) else value
 
 
 def _replica_group(shard_mesh: DeviceMesh) -> dist.ProcessGroup:

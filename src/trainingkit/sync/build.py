@@ -75,10 +75,12 @@ from trainingkit.sync.parameters import (
     parameter_names,
     sparse_names,
     trainable_by_name,
+    trainable_elements,
     trainable_parameters,
     unsupported_names,
 )
 from trainingkit.sync.replica import SINGLE_RANK, Replica
+from trainingkit.sync.script.steps import ScriptModel
 from trainingkit.sync.synchronizer import Synchronizer
 from trainingkit.sync.transport import (
     AUTOMATIC_PLACES,
@@ -109,6 +111,7 @@ def build_sync(
     auto: AutoSettings | None = None,
     contract: LoopContract = RECIPE,
     replica: Replica = SINGLE_RANK,
+    script_model: ScriptModel | None = None,
     **overrides: Any,
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
@@ -123,6 +126,7 @@ def build_sync(
         contract: What the loop guarantees. If it names no optimizers, hidden and local steps begin with synchronous
             ones that use the same codec, and the loop's driver starts them later.
         replica: The ranks of a split replica, if they choose the level of "auto" together. All must then call this.
+        script_model: The model that a script calls, if `model` wraps only its local shards.
         overrides: Replace single fields of `options`.
 
     Raises:
@@ -173,10 +177,19 @@ def build_sync(
     if may_hide and group is not None:
         sync.allow_hiding(group, setting.hidden)
     if sync.may_switch and not contract.reports_steps:
-        sync.follow_script(new_group(ranks, options.timeout_s))
-    elif builder.hides_in_script:
-        sync.follow_script(None)
+        sync.follow_script(new_group(ranks, options.timeout_s), script_model)
+    elif builder.hides_in_script or script_model is not None:
+        sync.follow_script(None, script_model)
     return sync
+
+
+def can_choose_together(part: nn.Module, replica: Replica) -> bool:
+    """Return whether the ranks of a split replica can share one policy of "auto", which local steps need.
+
+    All of them must call this, each with its own `part` of the model.
+    """
+    has_policy = trainable_elements(part) > 0 and not (sparse_names(part) or unsupported_names(part))
+    return replica.on_all_parts(has_policy)
 
 
 def can_hide(ddp: DistributedDataParallel, optimizer: Optimizer | None) -> bool:

@@ -134,6 +134,18 @@ class SplitReplica(Replica):
     is_split = True
     noun = "replica"
 
+    def weight_rms(self, weights: Sequence[Tensor]) -> float:
+        """Return the root mean square of the full parameters."""
+        holders = list(map(self.count_holders, weights))
+        squares = sum(norm * norm / count for norm, count in zip(read_norms(weights), holders, strict=True))
+        elements = sum(weight.numel() / count for weight, count in zip(weights, holders, strict=True))
+        squares, elements = self.sum([squares, elements])
+        return math.sqrt(squares / max(1.0, elements))
+
+    def count_holders(self, weight: Tensor) -> int:
+        """Return the number of ranks that hold a copy of this rank's part of a parameter."""
+        return 1
+
     def share_policy(self, state: dict[str, Any]) -> dict[str, Any]:
         """Give all ranks the first one's policy. In earlier releases, each part of the model chose its own level."""
         policy = self.gather(state.get("pilot"))[0]

@@ -8,6 +8,7 @@ In `settle`, a rank that has run out of batches learns from them that it must ke
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -339,9 +340,10 @@ class RoundStatuses:
     def _send(
         self, fragments: Sequence[Fragment], *, has_finished: bool = False, can_switch: bool = False
     ) -> PendingStatuses:
+        traits, has_written = self._unite_findings(fragments)
         status = RankStatus(
-            traits=frozenset(self._guard.traits),
-            has_written=any(fragment.replaced for fragment in fragments),
+            traits=traits,
+            has_written=has_written,
             has_finished=has_finished,
             can_switch=can_switch,
             steps=self._mode.steps,
@@ -350,6 +352,17 @@ class RoundStatuses:
         )
         self.sent_bytes += STATUS_BYTES
         return send_status(status, self.group)
+
+    def _unite_findings(self, fragments: Sequence[Fragment]) -> tuple[frozenset[Trait], bool]:
+        """Return the replica's traits, and whether it has replaced weights. All its shards must act alike on them."""
+        flags: Sequence[float] = [
+            any(fragment.replaced for fragment in fragments),
+            *(trait in self._guard.traits for trait in Trait),
+        ]
+        if self._guard.replica.is_split:
+            flags = self._guard.replica.max(flags)
+        has_written, *has_trait = flags
+        return frozenset(itertools.compress(Trait, has_trait)), bool(has_written)
 
     def _receive(self, pending: PendingStatuses) -> list[RankStatus]:
         statuses = pending()

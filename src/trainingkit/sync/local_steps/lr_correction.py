@@ -32,6 +32,7 @@ from trainingkit.sync.control import ControlSum
 from trainingkit.sync.every import EverySpec, Stream
 from trainingkit.sync.hooks import before_update_hook, call_uncompiled
 from trainingkit.sync.replica import SINGLE_RANK, Replica
+from trainingkit.sync.script.shard_optimizer import underlying_optimizer
 
 MAX_FACTOR = 2.0
 """The limit on the correction. It also multiplies the noise, which drives the replicas apart between sync rounds."""
@@ -108,7 +109,7 @@ class LrCorrection:
         self._sent_weight: float | None = None
         self._recent_weight = 0.0
         self._replica = replica
-        self._split_rms = 0.0
+        self._split_rms: float | None = None  # It stays None in a script, whose steps have no `begin_step`.
         self._equal_share = 1 / replica.count_replicas(group)
         self._share = self._equal_share
         self._next_share = self._share
@@ -171,7 +172,7 @@ class LrCorrection:
             if not _is_muon(optimizer, group) and factor * group["lr"] > max_lr:  # Muon's rate has another unit.
                 factor = max(1.0, max_lr / float(group["lr"]))
             corrected = {"lr": group["lr"] * factor}
-            is_decoupled = group.get("decoupled_weight_decay") or DECOUPLED_DECAY.search(type(optimizer).__name__)
+            is_decoupled = group.get("decoupled_weight_decay") or DECOUPLED_DECAY.search(_class_name(optimizer))
             if is_decoupled and group.get("weight_decay"):
                 corrected["weight_decay"] = group["weight_decay"] / factor
             self._own_settings.append((group, {name: group[name] for name in corrected}))
@@ -204,7 +205,7 @@ class LrCorrection:
         Together with the correction, it obeys `MAX_RELATIVE_LR` at the highest rate so far. Comparing with the current
         rate would let the factor grow while the schedule decays, which undoes the decay.
         """
-        if not self._replica.is_split:  # A split replica has done this in `begin_step`.
+        if self._split_rms is None:  # Otherwise `begin_step` has done this.
             self._observe_rates()
         if not self._corrects_all_groups:
             return None
@@ -258,7 +259,7 @@ class LrCorrection:
         self._corrects_all_groups = not observed[1]
 
     def _weight_rms(self, optimizer: Optimizer) -> float:
-        return self._split_rms if self._replica.is_split else self._replica.weight_rms(_list_trained([optimizer]))
+        return self._replica.weight_rms(_list_trained([optimizer])) if self._split_rms is None else self._split_rms
 
     def _receive_share(self) -> None:
         if self._sent_weight is not None:
@@ -304,7 +305,11 @@ def _normalizing_groups(optimizer: Optimizer) -> list[Group]:
 
 
 def _is_muon(optimizer: Optimizer, group: Group) -> bool:
-    return "muon" in type(optimizer).__name__.lower() and "betas" not in group
+    return "muon" in _class_name(optimizer).lower() and "betas" not in group
+
+
+def _class_name(optimizer: Optimizer) -> str:
+    return type(underlying_optimizer(optimizer)).__name__
 
 
 def _trained_weights(group: Group) -> list[Tensor]:

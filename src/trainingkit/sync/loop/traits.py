@@ -26,6 +26,7 @@ from trainingkit.optim.trial_step import wraps_another_optimizer
 from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
 from trainingkit.sync.parameters import trainable_by_name
 from trainingkit.sync.script.drift import sample_elements
+from trainingkit.sync.script.shard_optimizer import underlying_optimizer
 
 COPY_DISTANCE = 0.2
 """An optimizer's tensor is a copy of a parameter if it differs by less than this fraction of the norm."""
@@ -79,11 +80,12 @@ def read_traits(ddp: DistributedDataParallel, optimizers: Sequence[Optimizer]) -
     """Return the traits that the model and its optimizers show without watching a step."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     optimized = {parameter for group in groups for parameter in group["params"]}
+    originals = list(map(underlying_optimizer, optimizers))
     applies = {
         Trait.USES_JOIN: is_under_join(ddp),
         Trait.MISSING_PARAMETERS: not optimized.issuperset(trainable_by_name(ddp.module).values()),
-        Trait.LINE_SEARCH: any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in optimizers),
-        Trait.NESTED_OPTIMIZER: any(map(wraps_another_optimizer, optimizers)),
+        Trait.LINE_SEARCH: any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in originals),
+        Trait.NESTED_OPTIMIZER: any(map(wraps_another_optimizer, originals)),
         Trait.SEVERAL_OPTIMIZERS: len(optimizers) > 1,
     }
     return {trait for trait in applies if applies[trait]}
@@ -97,10 +99,11 @@ def share_memory(parameters: Iterable[torch.Tensor]) -> bool:
 
 def copies_weights(optimizer: Optimizer) -> bool:
     """Return whether an optimizer keeps weights in its state, as schedule-free ones do. Sync rounds would miss them."""
-    if callable(getattr(optimizer, "eval", None)):
+    original = underlying_optimizer(optimizer)
+    if callable(getattr(original, "eval", None)):
         return True
     stateful = [weight for weight in optimizer_parameters(optimizer) if weight.numel() and optimizer.state.get(weight)]
-    if not stateful or type(optimizer).__module__.startswith("torch.optim."):
+    if not stateful or type(original).__module__.startswith("torch.optim."):
         return False
     largest = max(stateful, key=torch.Tensor.numel)
     weights = sample_elements(largest).float().cpu()

@@ -32,7 +32,7 @@ from trainingkit.precision.updates import make_updates
 from trainingkit.recovery.layout import published_paths
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.policy import AutoSettings
-from trainingkit.sync.build import build_sync
+from trainingkit.sync.build import build_sync, can_choose_together
 from trainingkit.sync.build_local import build_local_steps
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers, max_over_ranks
@@ -41,7 +41,7 @@ from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.loop_contract import ATTACH
 from trainingkit.sync.options import SyncOptions
-from trainingkit.sync.parameters import parameter_names, sparse_names, trainable_elements, unsupported_names
+from trainingkit.sync.parameters import parameter_names, trainable_elements
 from trainingkit.sync.replica import SINGLE_RANK, Replica
 from trainingkit.sync.section import NO_ISLANDS
 from trainingkit.sync.transport import BUDGETED, prefers_host_replicas
@@ -307,8 +307,7 @@ def _chooses_together(part: nn.Module, config: KitConfig, session: Session, repl
     setting = config.sync.setting
     if not setting.is_auto:
         return False
-    has_policy = trainable_elements(part) > 0 and not (sparse_names(part) or unsupported_names(part))
-    if replica.on_all_parts(has_policy):
+    if can_choose_together(part, replica):
         return True
     if setting.chooses_mode and session.rank == 0:
         print_line(notice(AUTO_STAYS_SYNCHRONOUS, {Feature.AUTO_CODEC, Feature.UNTRAINED_PART}))
