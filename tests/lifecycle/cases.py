@@ -160,8 +160,6 @@ class Case(NamedTuple):
             used -= {F.LORA, F.MUON, F.SMALL_STATES, F.RECOMPUTE, F.COMPILE}
         if self.entry == "compress":
             used -= {F.BF16, F.FP16, F.ACCUMULATE}
-        if self.entry == "compress" and self.axes:
-            used.add(F.SHARDED_SCRIPT)
         if self.axes and self.replicas == 1:
             used |= {F.SINGLE_REPLICA, F.SINGLE_SPLIT_REPLICA}
         return used - {F.AUTO_BALANCE} if self.data_ranks == 1 else used

@@ -134,10 +134,9 @@ def compress(
 def _report_limits_of_auto(sync: Sync, *, is_sharded: bool, has_optimizer: bool) -> None:
     """Log why "auto" cannot take local steps, if there is a reason."""
     features = {Feature.COMPRESS, Feature.AUTO_CODEC}
-    levels = sync.policy.levels if sync.policy else ()
     if not has_optimizer:
         features.add(Feature.NO_OPTIMIZER)
-    elif is_sharded and not any(level.local_steps for level in levels):
+    elif is_sharded and sync.policy and not any(level.local_steps for level in sync.policy.levels):
         features.add(Feature.UNTRAINED_PART)
     for notice in check_features(features):
         # A script has no recipe, so the recipe's key for "auto" would mean nothing to its author.

@@ -91,8 +91,9 @@ def compress_sharded(
         build = partial(build_sync, ddp, setting, options, contract=COMPRESS, script_model=script_model)
         may_stream = view is not None and setting.chooses_mode and group.size() > 1
         if may_stream and can_choose_together(shards, replica):
-            build = partial(build, optimizer=view, replica=replica)
-        inner = build()
+            inner = build(optimizer=view, replica=replica)
+        else:
+            inner = build()
     return add_checkpoints(ShardedSync(script_model, shards, inner), script_model, group)
 
 
@@ -241,7 +242,7 @@ class ShardedSync(ReplicaSync):
         if module.training and torch.is_grad_enabled():
             self._inner.module()  # runs the forward hooks that time and check a step, and may change the mode
             if self.local_steps:
-                self._shards.zero_grad()  # They would keep the gradients of the last exchange alive.
+                self._shards.zero_grad()  # The shards would otherwise keep the gradients of the last exchange.
 
     def _open_exchange(self, _parameter: torch.Tensor) -> None:
         if self._exchanging or self._exchange is None or self.local_steps:

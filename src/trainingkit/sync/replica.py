@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.messages import all_gather_json
+from trainingkit.compat.tensors import local_tensor
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.parameters import read_norms
 
@@ -45,6 +46,11 @@ class Replica:
         self.ranks = math.prod(group.size() for group in self._axes)
 
     # The replica's place in the exchange
+
+    @property
+    def is_first_rank(self) -> bool:
+        """Whether this is the replica's first rank, which speaks for it."""
+        return all(group.rank() == 0 for group in self._axes)
 
     @property
     def exchange_ranks(self) -> int:
@@ -137,6 +143,7 @@ class SplitReplica(Replica):
     def weight_rms(self, weights: Sequence[Tensor]) -> float:
         """Return the root mean square of the full parameters."""
         holders = list(map(self.count_holders, weights))
+        weights = list(map(local_tensor, weights))  # A script's optimizer may also train another sharded module.
         squares = sum(norm * norm / count for norm, count in zip(read_norms(weights), holders, strict=True))
         elements = sum(weight.numel() / count for weight, count in zip(weights, holders, strict=True))
         squares, elements = self.sum([squares, elements])

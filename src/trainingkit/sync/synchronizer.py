@@ -523,7 +523,7 @@ class Synchronizer(Sync):
     def _report_fallback(self) -> str:
         """Warn a script of the guard's findings, because it rarely logs the policy's decisions. Return the reason."""
         obstacle = find_obstacle(self.guard.agreed_traits, Steps.LOCAL)
-        if ddp_process_group(self.gradients.ddp).rank() == 0:
+        if ddp_process_group(self.gradients.ddp).rank() == 0 and self._replica.is_first_rank:
             LOG.warning(
                 "Every step waits for its gradient exchange, because %s. Ranks must skip steps together.", obstacle
             )

@@ -1,5 +1,6 @@
 """Split replicas continue when another one loses a rank, admit its replacement, and still train like one process."""
 
+import os
 import signal
 
 import pytest
@@ -100,9 +101,15 @@ def test_host_that_has_lost_the_rest_of_its_replica_waits_and_ends_with_the_run(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loses_host", [False, True])
-def test_single_replica_that_auto_spreads_over_all_hosts_restarts(hosts, loses_host):
-    settings = {"parallel.auto": True, "parallel.micro_batches": None, "run.restarts": int(not loses_host)}
+@pytest.mark.parametrize("mishap", ["crash", "freeze", "lost host"])
+def test_single_replica_that_auto_spreads_over_all_hosts_restarts(hosts, mishap):
+    loses_host = mishap == "lost host"
+    settings = {
+        "run.grace_s": 3,
+        "parallel.auto": True,
+        "parallel.micro_batches": None,
+        "run.restarts": int(not loses_host),
+    }
     run = SplitRun(hosts, settings | {"model.ref": f"{replica_runs.__file__}:needs_all_ranks"}, workers=1, count=3)
     run.start()
     hosts.expect(0, "nothing else fits")
@@ -110,7 +117,9 @@ def test_single_replica_that_auto_spreads_over_all_hosts_restarts(hosts, loses_h
     if loses_host:
         hosts.commands[2].kill()
     else:
-        run.crash_one_worker(2)
+        run.points[2].arm("step.begin")
+        os.kill(run.wait_at(2, "step.begin"), signal.SIGKILL if mishap == "crash" else signal.SIGSTOP)
+        run.points[2].release("step.begin")
     hosts.expect(0, "Restart 1 of")
     run.hurry()
     hosts.finish(0, *range(2 if loses_host else 3), allows_idle=True)

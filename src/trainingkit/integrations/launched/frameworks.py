@@ -103,7 +103,7 @@ def _evaluate_best_checkpoint(original: Callable[..., Any], trainer: Any, *argum
         return original(*call.args, **call.kwargs)
 
 
-def restrict_sharding(place: Place, host_of_rank: Sequence[object], undo: contextlib.ExitStack) -> None:
+def restrict_sharding(place: Place, host_of_rank: Sequence[str], undo: contextlib.ExitStack) -> None:
     """Refuse DeepSpeed, and FSDP whose shards are on several hosts, until `undo` closes.
 
     `fully_shard` without a mesh shards inside each host instead, and replicates between the hosts.
@@ -140,7 +140,7 @@ def restrict_sharding(place: Place, host_of_rank: Sequence[object], undo: contex
     undo.enter_context(after_import("deepspeed", patch_deepspeed))
 
 
-def _make_hybrid_mesh(host_of_rank: Sequence[object]) -> object:
+def _make_hybrid_mesh(host_of_rank: Sequence[str]) -> object:
     """Return a mesh with one replica per host. All ranks must call this."""
     from torch.distributed.device_mesh import init_device_mesh
 

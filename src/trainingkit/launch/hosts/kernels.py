@@ -30,7 +30,7 @@ def list_kernels(setting: CodecSetting) -> tuple[list[str], list[str]]:
         return names, []
     levels = [level for level in all_levels() if level.codec != PLAIN]
     first = [START_CODEC, EXEMPT_CODEC]
-    # The first steps on a slow link usually send low-rank messages, whose kernels are the same for every rank.
+    # The first steps on a slow link usually send low-rank messages, whose kernels do not depend on the matrices' rank.
     first += [level.codec for level in levels if level.low_rank][:1]
     if setting.chooses_mode:
         first += [level.codec for level in levels if level.local_steps]

@@ -74,6 +74,7 @@ class ElasticJob:
         rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
         departure: A sentence that says when this host left a run that continues, or "".
         exclusion: A sentence that says why this host was excluded as faulty, or "".
+        has_one_replica: Whether `members` form a single split replica.
         has_lost_last_replica: Whether the workers have ended because the only split replica has lost one of them.
     """
 
@@ -100,6 +101,7 @@ class ElasticJob:
         self._elastic = replace(elastic, host_id=self.host_id)
         self._max_replacements = max_replacements
         self._replacements = 0
+        self.has_one_replica = False
         self.has_lost_last_replica = False
         self._has_finished = False
         self._is_replaced: dict[tuple[str, ...], bool] = {}
@@ -126,6 +128,7 @@ class ElasticJob:
         on_change: Callable[[], None],
         *,
         needs_first: bool = False,
+        shares_one_replica: Callable[[], bool] = lambda: False,
     ) -> WorkerResults:
         """Start the workers, wait for them, and return how they ended.
 
@@ -135,6 +138,8 @@ class ElasticJob:
             should_kill: Polled until the workers have met. It returns whether another host has failed to start.
             on_change: Called after `members` has changed.
             needs_first: Whether the first worker writes the outputs after training, so that only its result counts.
+            shares_one_replica: Returns whether the hosts have started with a single replica that spans them. Until
+                another one joins, `should_kill` then applies during training too.
         """
         results = WorkerResults()
         # `fatal` is set when this launcher stops all its workers. It hides the exits that this causes.
@@ -161,6 +166,10 @@ class ElasticJob:
                 if not self.members and should_kill():
                     pool.stop(signal.SIGKILL)
                     fatal = fatal or WorkerResults()
+                self.has_one_replica = self._is_last_replica(workers[0])
+                if fatal is None and self.has_one_replica and should_kill() and shares_one_replica():
+                    pool.stop(signal.SIGKILL)  # A worker that is frozen would not notice the failure on another host.
+                    fatal = WorkerResults()
                 for worker in ended:
                     self.departure = self._elastic.read_report(worker.process.pid, LEFT) or self.departure
                     self.exclusion = self._elastic.read_report(worker.process.pid, EXCLUDED) or self.exclusion
@@ -177,6 +186,8 @@ class ElasticJob:
                         pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
                     results.outcomes |= result.outcomes
                     results.crashed |= result.crashed
+        if fatal is not None and self.has_lost_last_replica:  # The first worker to end need not be the cause.
+            fatal.outcomes |= results.outcomes
         finished = {rank: each for rank, each in results.outcomes.items() if each.status != "failed"}
         if finished:
             results = WorkerResults(finished)
@@ -268,7 +279,7 @@ class ElasticJob:
         siblings = [each for each in pool.running if self._read_replica(each) == replica]
         for sibling in siblings:
             sibling.send_signal(signal.SIGKILL)  # It cannot train again, and may be frozen or blocked.
-        if all(member.id in replica for member in self.members):  # No other replica is left to join.
+        if self._is_last_replica(worker):  # No other replica is left to join.
             self.has_lost_last_replica = True
             return False
         if failure is not None and not failure.secondary:  # A replacement would repeat the error.
@@ -303,6 +314,11 @@ class ElasticJob:
     def _read_replica(self, worker: Worker) -> tuple[str, ...]:
         """Return the IDs of the workers in this one's split replica, or nothing if it has none."""
         return tuple(self._elastic.read_report(worker.process.pid, REPLICA) or ())
+
+    def _is_last_replica(self, worker: Worker) -> bool:
+        """Return whether all members belong to this worker's split replica."""
+        replica = self._read_replica(worker)
+        return bool(self.members) and all(member.id in replica for member in self.members)
 
     def _start_replacement(self, worker: Worker, pool: WorkerPool) -> None:
         elastic = replace(self._elastic, join=tuple(self.addresses), is_replacement=True)

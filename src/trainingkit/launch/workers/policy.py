@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from trainingkit.cluster.membership.membership import Elastic
@@ -109,9 +110,11 @@ class GroupPolicy:
         """Return each rank's host index for a restart, or an empty list if a restart cannot help."""
         recipe = with_chosen_layout(self._recipe, self._run)
         if self._offer is not None and attempt.lost_hosts:
-            losses = host_of_rank, attempt.lost_hosts, self._offer.min_hosts
+            remaining = partial(
+                restart_hosts, host_of_rank=host_of_rank, lost=attempt.lost_hosts, fewest=self._offer.min_hosts
+            )
             # If the remaining hosts cannot form the layout that "auto" has chosen, their workers choose again.
-            return restart_hosts(recipe, *losses) or restart_hosts(self._recipe, *losses)
+            return remaining(recipe) or remaining(self._recipe)
         if not attempt.should_restart:
             return []
         if self._offer is not None:

@@ -228,13 +228,23 @@ class Supervisor:
         return Verdict(exitcodes.FAILED, LOST_STAGE, message, step=attempt.verdict.step)
 
     def _run_elastic(self, host_of_rank: list[int], job: ElasticJob) -> tuple[Attempt, dict[int, str]]:
-        """Run elastic workers, which keep training if one dies. Return this host's result and crashes."""
+        """Run elastic workers, which keep training if one dies. Return the result, and this host's crashes."""
+
+        def shares_one_replica() -> bool:
+            return not job.joins_late and self._shares_one_replica(host_of_rank)
+
         with (
             self._open_pool(host_of_rank, needs_store=not job.joins_late, joins_late=job.joins_late) as pool,
             self._accepting_joins(job) as on_change,
         ):
             try:
-                results = job.run(pool, self._should_kill, on_change, needs_first=self._workload.needs_first_worker)
+                results = job.run(
+                    pool,
+                    self._should_kill,
+                    on_change,
+                    needs_first=self._workload.needs_first_worker,
+                    shares_one_replica=shares_one_replica,
+                )
             except KeyboardInterrupt:
                 if self._access is not None and pool.leave_notice:
                     print_line(self._access.how_to_return(job.other_ip))
@@ -248,8 +258,10 @@ class Supervisor:
             attempt = judge_launch(results.outcomes, 0, results.crashed, signal_name)
             if attempt.should_restart:
                 return attempt, results.crashed
-        if job.has_lost_last_replica and not job.joins_late and self._shares_one_replica(host_of_rank):
-            self._group.abort()
+        # Hosts that hold a single replica also end or restart together, as those of a fixed run do.
+        if job.has_one_replica and shares_one_replica():
+            if not any(each.status != "failed" for each in results.outcomes.values()):
+                self._group.abort()
             own = _HostResult(list(results.outcomes.values()), results.crashed, signal_name)
             return self._judge_together(own, host_of_rank), results.crashed
         end = WorkersEnd(

@@ -238,7 +238,7 @@ class LocalHooks(Mode):
     def _on_step_end(self, taken: bool) -> None:
         if self._mode.detached:
             return
-        if not self._mode.steps and self._is_first_replica:
+        if not self._mode.steps and self._is_first_rank:
             LOG.warning(FIRST_STEP_NOTICE, self._mode.spec.every.steps)
         self._guard.count_step()
         # Weights that were loaded just before a skipped step would otherwise pass for training.
@@ -262,7 +262,7 @@ class LocalHooks(Mode):
         if self._merges_every_step:
             self._mode.settle()
         obstacle = find_obstacle(self._guard.agreed_traits & HARMFUL_TRAITS, Steps.LOCAL)
-        if obstacle and self._is_first_replica and not (self._has_warned or self._can_end):
+        if obstacle and self._is_first_rank and not (self._has_warned or self._can_end):
             self._has_warned = True
             LOG.warning(MERGE_NOTICE if self._merges_every_step else HARM_NOTICE, obstacle)
 
@@ -276,8 +276,8 @@ class LocalHooks(Mode):
         return isinstance(self._mode.spec.every, Stream) and Trait.PULLED_APART in self._guard.agreed_traits
 
     @property
-    def _is_first_replica(self) -> bool:
-        return self._statuses is not None and self._statuses.group.rank() == 0
+    def _is_first_rank(self) -> bool:
+        return self._statuses is not None and self._statuses.group.rank() == 0 and self._guard.replica.is_first_rank
 
 
 def _set_sync_flag(ddp: DistributedDataParallel, *_: object) -> None:
@@ -355,14 +355,13 @@ class RoundStatuses:
 
     def _unite_findings(self, fragments: Sequence[Fragment]) -> tuple[frozenset[Trait], bool]:
         """Return the replica's traits, and whether it has replaced weights. All its shards must act alike on them."""
-        flags: Sequence[float] = [
-            any(fragment.replaced for fragment in fragments),
-            *(trait in self._guard.traits for trait in Trait),
-        ]
-        if self._guard.replica.is_split:
-            flags = self._guard.replica.max(flags)
-        has_written, *has_trait = flags
-        return frozenset(itertools.compress(Trait, has_trait)), bool(has_written)
+        traits = frozenset(self._guard.traits)
+        has_written = any(fragment.replaced for fragment in fragments)
+        replica = self._guard.replica
+        if not replica.is_split:
+            return traits, has_written
+        has_written, *is_found = replica.max([has_written, *(trait in traits for trait in Trait)])
+        return frozenset(itertools.compress(Trait, is_found)), bool(has_written)
 
     def _receive(self, pending: PendingStatuses) -> list[RankStatus]:
         statuses = pending()
