@@ -76,12 +76,13 @@ SCENARIOS = [
     *((f"regroup.{stage}", while_newcomer_joins, (0, NEWCOMER)) for stage in ("agreed", "connected", "merged")),
     ("regroup.installed", while_newcomer_joins, (1, NEWCOMER)),
     *((f"regroup.{stage}", while_other_is_lost, (0, 1)) for stage in ("agreed", "merged")),
-    ("best.copy", while_newcomer_joins, (NEWCOMER,)),
     ("leave.agreed", while_other_leaves, (1,)),
     *((name, at_the_end, (0, 1)) for name in ("end.begin", "end.saved", "end.recorded")),
 ]
 NEVER_REACHED = {"launcher.search", "result.share", "result.copy", "spare.copy", "script.trained", "script.returned"}
 """The failpoints of open runs and scripts, whose replicas are whole."""
+NEEDS_WHOLE_SNAPSHOT = {"best.copy"}
+"""A disk of a split model holds only its own shards, so the best snapshot is never copied to it."""
 IN_LAUNCHER = {"worker.spawn"}
 
 
@@ -131,4 +132,4 @@ def test_split_replicas_survive_random_mishaps(hosts, seed, layout):
 
 
 def test_every_failpoint_of_split_replicas_has_a_scenario():
-    assert {name for name, *_ in SCENARIOS} == set(WHOLE_REPLICAS) - NEVER_REACHED - IN_LAUNCHER
+    assert {name for name, *_ in SCENARIOS} == set(WHOLE_REPLICAS) - NEVER_REACHED - NEEDS_WHOLE_SNAPSHOT - IN_LAUNCHER
