@@ -192,7 +192,8 @@ class LrCorrection:
             self._sent_weight = self._recent_weight
         factor = correction_factor(self._share)
         is_new = abs(factor - self._reported_factor) > REPORTED_CHANGE * factor
-        if is_new and any(map(_normalizing_groups, self._optimizers)):
+        is_speaker = self._replica.is_first_rank or not self._replica.is_split
+        if is_new and is_speaker and any(map(_normalizing_groups, self._optimizers)):
             self._reported_factor = factor
             notify(
                 f"This {self._replica.noun} computes {self._share:.0%} of the batch, so its local steps use up to "
