@@ -23,7 +23,7 @@ import socket
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trainingkit.cluster.interface import reachable_interface, select_nccl_interface
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from torch.distributed import ProcessGroup
+    from torch.distributed.device_mesh import DeviceMesh
 
     from trainingkit.compat.distributed import Store, TCPStore
 
@@ -277,6 +278,13 @@ def connect_group(ranks: Sequence[int], *, backend: str, timeout_s: float, eager
         assert isinstance(group, dist.ProcessGroup)
         new_groups.append(group)
     return group
+
+
+def connect_script_mesh(device_type: str, sizes: Mapping[str, int]) -> DeviceMesh:
+    """Create a mesh of all ranks, and a missing default group, as a script would. `launch` redirects those groups."""
+    from torch.distributed.device_mesh import init_device_mesh
+
+    return init_device_mesh(device_type, tuple(sizes.values()), mesh_dim_names=tuple(sizes))
 
 
 def connect_detached_group(store: Store, rank: int, ranks: int, *, connect_s: float, timeout_s: float) -> ProcessGroup:

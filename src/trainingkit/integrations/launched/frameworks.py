@@ -9,7 +9,7 @@ import os
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.network import connect_script_mesh
 from trainingkit.cluster.rank import Place
 from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.launched.messages import notify, refuse
@@ -118,15 +119,14 @@ def restrict_sharding(place: Place, host_of_rank: Sequence[str], undo: contextli
             _refuse_library("FSDP")
         return original(*arguments, **options)
 
-    @cache
-    def make_mesh(_default_group: object) -> object:  # A new default group needs a new mesh.
-        return _make_hybrid_mesh(host_of_rank)
+    meshes: dict[object, object] = {}  # by default group
 
     def fully_shard(original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         if options.get("mesh") is None:
-            if not dist.is_initialized():  # PyTorch would create it too.
-                dist.init_process_group()
-            options["mesh"] = make_mesh(dist.group.WORLD)
+            if dist.group.WORLD not in meshes:
+                mesh = _make_hybrid_mesh(host_of_rank)  # This may create the default group.
+                meshes[dist.group.WORLD] = mesh
+            options["mesh"] = meshes[dist.group.WORLD]
         return shard(original, *arguments, **options)
 
     def patch_fsdp(module: Any) -> None:
@@ -142,8 +142,6 @@ def restrict_sharding(place: Place, host_of_rank: Sequence[str], undo: contextli
 
 def _make_hybrid_mesh(host_of_rank: Sequence[str]) -> object:
     """Return a mesh with one replica per host. All ranks must call this."""
-    from torch.distributed.device_mesh import init_device_mesh
-
     workers = list(Counter(host_of_rank).values())
     if len(set(workers)) > 1:
         refuse(
@@ -157,7 +155,7 @@ def _make_hybrid_mesh(host_of_rank: Sequence[str]) -> object:
     )
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     device_type = "cpu" if accelerator is None else accelerator.type
-    return init_device_mesh(device_type, (len(workers), workers[0]), mesh_dim_names=("replicate", "shard"))
+    return connect_script_mesh(device_type, {"replicate": len(workers), "shard": workers[0]})
 
 
 def _refuse_library(name: str, /, *_: object, **__: object) -> NoReturn:
