@@ -193,11 +193,13 @@ def test_the_stand_in_learns_from_noisy_gradients(monkeypatch: pytest.MonkeyPatc
     assert 0 < torch.corrcoef(torch.stack(gradients))[0, 1:].mean() < 0.5
 
 
-def test_each_step_on_several_hosts_is_charged_our_work_at_full_size(tmp_path, monkeypatch) -> None:
+def test_only_steps_on_several_hosts_are_charged_our_work_at_full_size(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("time.sleep", lambda _: None)
+    monkeypatch.setattr("torch.distributed.is_initialized", lambda: True)
 
-    def time_steps(name: str) -> float:
-        passes = tmp_path / name
+    def time_steps(name: str, ranks: int) -> float:
+        monkeypatch.setattr("torch.distributed.get_world_size", lambda: ranks)
+        passes = tmp_path / f"{name}-{ranks}"
         model = StandIn(Row(name), host=0, passes=passes)
         optimizer = torch.optim.SGD(model.parameters(), 0.0)
         for _step in range(3):
@@ -206,7 +208,10 @@ def test_each_step_on_several_hosts_is_charged_our_work_at_full_size(tmp_path, m
             optimizer.step()
         return sum(float(line.split()[1]) for line in passes.read_text().splitlines())
 
-    charged_s = time_steps("lora1b-trainer-equal") - time_steps("lora1b-trainer-alone")
+    alone_s = time_steps("lora1b-trainer-alone", ranks=1)
+    assert time_steps("lora1b-trainer-equal", ranks=1) == alone_s
+    assert time_steps("lora1b-trainer-2and2", ranks=2) == time_steps("lora1b-trainer-2and2+alone", ranks=2)
+    charged_s = time_steps("lora1b-trainer-equal", ranks=2) - alone_s
     assert charged_s == pytest.approx(3 * Row("lora1b-trainer-equal").own_work_s)
     assert Row("full500m-trainer-equal").own_work_s > Row("nanogpt-launch-equal").own_work_s > charged_s / 3 > 0
 

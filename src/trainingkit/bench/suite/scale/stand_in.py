@@ -63,6 +63,7 @@ class StandIn(nn.Module):
         lengths = np.random.default_rng(0).lognormal(0, row.setup.spread, SAMPLES)
         self._sample_seconds = lengths / lengths.mean() * job.step_s * row.setup.slowdowns[host] / BATCH
         self._own_work_s = row.own_work_s
+        self._local_workers = row.workers(host)
         self._is_charged = False
         register_optimizer_step_post_hook(self._end_step)
         self._passes = passes
@@ -72,8 +73,9 @@ class StandIn(nn.Module):
         self._is_charged = False
 
     def _take_own_work_s(self) -> float:
-        """Return TrainingKit's own work in the first pass of a step, and nothing in its other passes."""
-        seconds = 0.0 if self._is_charged else self._own_work_s
+        """Return TrainingKit's own work in the first pass of a step, unless this host trains alone."""
+        has_other_hosts = dist.is_initialized() and dist.get_world_size() > self._local_workers
+        seconds = self._own_work_s if has_other_hosts and not self._is_charged else 0.0
         self._is_charged = True
         return seconds
 
