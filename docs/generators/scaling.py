@@ -25,6 +25,7 @@ MEASURED_PARTS = {"fixed": "hidden int4", "defaults": "defaults"}
 LOSS_RUNS = {"loss-one-host": "on one host", "loss-none": "without compression", "loss-auto": 'with `"auto"`'}
 ENTRIES = {"recipe": "recipe", "trainer": "Trainer script", "launch": "`launch`"}
 JOIN_CHECK = "join_per_state@"
+MEASURE_NAMES = {"of_whole": "share of the gain of whole replicas"}
 
 
 class Job(NamedTuple):
@@ -177,6 +178,9 @@ def _summarize_checks(checks: Sequence[Check], describe: Callable[[str], str] = 
     for check in missed:
         if not check.name.startswith(JOIN_CHECK):
             measure, _, run = check.name.partition("@")
-            figure = f"the {measure.replace('_', ' ')} is {check.value:.3g} (goal {check.goal})"
-            sentences.append(f"For {describe(run)}, {figure}.")
+            name = MEASURE_NAMES.get(measure, measure.replace("_", " "))
+            value = f"{check.value:.3g}"
+            if check.goal.endswith(f" {value}"):  # Rounding would hide the miss.
+                value = f"{check.value:.4g}"
+            sentences.append(f"For {describe(run)}, the {name} is {value} (goal {check.goal}).")
     return " ".join(sentences)
