@@ -194,6 +194,16 @@ def test_leader_drops_a_member_that_never_begins(cluster):
     assert regroup([leader], Phase.REGROUPING, patience_s=0.0) == ids_of([leader])
 
 
+@pytest.mark.parametrize(("phase", "silent_rank"), [(Phase.REGROUPING, 1), (Phase.PAUSING, 2)])
+def test_members_that_have_already_stopped_drop_a_late_and_silent_member(cluster, phase, silent_rank):
+    workers = cluster.begin(3, grace_s=10 * DEADLINE_S)
+    silent = workers.pop(silent_rank)
+    for worker in workers:
+        worker.expect_step([silent.member], within_s=0.0)
+    cluster.freeze(silent)
+    assert regroup(workers, phase) == ids_of(workers)
+
+
 def test_lone_joiner_does_not_wait(cluster):
     members = cluster.begin(2)
     joiner = cluster.arrive(members[0])

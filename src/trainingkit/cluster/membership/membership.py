@@ -729,9 +729,10 @@ class Membership:
         members = [peers[key] for key in self.roster.ids if key in peers]
         self._heartbeats.grace_s = self._grace_by_policy[self.policy]
         self._report_silent_peers(members)
+        # This applies in every phase, because a peer that gives up first makes this worker regroup.
+        self._give_up_on_late_peers(members)
         if self.elastic is None or status.phase != Phase.TRAINING:
             return
-        self._give_up_on_late_peers(members)
         if any(self._blocks_collectives(peer) for peer in members):
             self.interruption.interrupt_other_replicas()
         siblings = [peer.status for peer in members if peer.status and peer.member.id in status.replica]
