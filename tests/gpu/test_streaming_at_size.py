@@ -187,7 +187,9 @@ def measure(context, job):
 
 def case(*fields):
     job = Job(*fields)
-    return pytest.param(job, id="-".join(map(str, fields)), marks=[pytest.mark.slow] if job.divisor == 1 else [])
+    # At full size, a rank takes up to 10 GB of RAM.
+    marks = [pytest.mark.slow, pytest.mark.alone] if job.divisor == 1 else []
+    return pytest.param(job, id="-".join(map(str, fields)), marks=marks)
 
 
 @pytest.mark.parametrize(
