@@ -38,6 +38,10 @@ KNOWN_FAULTS = {
     "head_fitted_after_training": Traits(ending="fit_head"),
     "skipped_step_beside_closures": Traits(call="closure", habits={"skip": 0}),
     "restored_best_weights": Traits(ending="restore_best"),
+    "training_alone_after_a_skipped_step": Traits(habits={"skip": 19, "train_alone": 0}),
+    "training_alone_after_zeroed_gradients": Traits(
+        optimizers="separate", habits={"skip": 19, "train_alone": 0}, sets_to_none=False
+    ),
 }
 
 

@@ -82,6 +82,7 @@ class Traits:
     ending: str = "evaluate_first"
     habits: dict = field(default_factory=dict)
     period: int = 4
+    sets_to_none: bool = True
 
     @classmethod
     def draw(cls, seed):
@@ -439,7 +440,7 @@ class Loop:
             self.diverge_and_restore()
         self.label_bias.zero_()  # A rank that trains alone on biased labels gets worse the faster it learns.
         for _ in range(6 if "train_alone" in self.traits.habits and self.rank == 0 else 0):
-            self.model.zero_grad()
+            self.model.zero_grad(set_to_none=self.traits.sets_to_none)
             self.backward(self.model.train())
             for optimizer in self.optimizers:
                 optimizer.step()

@@ -230,7 +230,7 @@ class LoopDriver(StepListener):
             with self._sync.hidden.trial.loaded():
                 yield
         elif self._step.has_forward or self._step.is_round_due:
-            call_uncompiled(self._guard.reclaim)
+            call_uncompiled(self._before_any_backward)
             yield
             call_uncompiled(self._after_any_backward)
         else:
@@ -258,6 +258,12 @@ class LoopDriver(StepListener):
         self._step.begin_pass()
         if is_in_forward(self._ddp):  # `ddp.forward` skips the wrapper's hooks.
             self._before_wrapped_pass()
+
+    def _before_any_backward(self) -> None:
+        self._guard.reclaim()
+        has_wrapped_pass = self._agreed.boundary_passes == self._sync.gradients.passes
+        if self._step.is_round_due and not has_wrapped_pass:
+            self._loop.watch.check_for_skip()
 
     def _after_any_backward(self) -> None:
         """Offer the shared weights, in case no update follows: the script may accumulate gradients, or skip a step."""
@@ -309,6 +315,7 @@ class LoopDriver(StepListener):
             previous = self._receive_statuses()
             has_overflowed = self._loop.overflow.end_step(previous)
             self._send_status(has_overflowed=has_overflowed)
+            self._loop.watch.record_gradients()
 
     def _enter_step(self, optimizer: Optimizer) -> None:
         is_own = bool(optimizer_parameters(optimizer, self._sync.gradients.names))
@@ -341,7 +348,7 @@ class LoopDriver(StepListener):
             self._loop = self._start_watching()
             return
         self._guard.check_writes()
-        is_shared = self._loop.watch.has_new_passes or self._step.is_round_due
+        is_shared = (self._loop.watch.has_new_passes or self._step.is_round_due) and not self._loop.watch.is_skipped
         self._step.is_alone = self._step.has_forward and not is_shared
         self._step.has_forward = False
         self._loop.watch.before_update(optimizer)
@@ -381,7 +388,8 @@ class LoopDriver(StepListener):
 
     def _merge_update(self, optimizer: Optimizer) -> None:
         with self._guard.merging(is_checked=True, lends=True):
-            if self._step.is_round_due and optimizer is self._optimizers[-1]:
+            # The round of a skipped step waits for the next pass through DDP, because this rank may be training alone.
+            if self._step.is_round_due and optimizer is self._optimizers[-1] and not self._loop.watch.is_skipped:
                 self._run_round()
             elif self._step.is_alone or self._loop.watch.is_unsynchronized:
                 trained = {weight for weight in optimizer_parameters(optimizer) if weight.grad is not None}

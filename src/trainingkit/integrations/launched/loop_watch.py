@@ -14,9 +14,11 @@ from collections.abc import Iterator
 from types import CodeType
 
 import torch.distributed as dist
+from torch import Tensor
 from torch.optim import Optimizer
 
 from trainingkit.compat.distributed import count_collectives
+from trainingkit.compat.tensors import version
 from trainingkit.sync.local_steps.merge_optimizers import can_merge_state, optimizer_parameters
 from trainingkit.sync.loop.guard import WATCHED_STEPS, LoopGuard
 from trainingkit.sync.loop.traits import Trait, copies_weights, read_traits, share_memory
@@ -57,6 +59,8 @@ class LoopWatch:
         self._collectives = self._count_collectives()
         self._own_reductions = 0
         self._is_unsynchronized = False
+        self._gradient_versions: list[int] = []
+        self._skipped_pass: int | None = None
         if exchange.ranks != dist.get_world_size():
             self._traits.add(Trait.SUBGROUP)
 
@@ -84,10 +88,27 @@ class LoopWatch:
         """Whether the latest steps had collectives of the script instead of DDP's, so that all ranks took them."""
         return self._own_reductions >= WATCHED_STEPS
 
+    @property
+    def is_skipped(self) -> bool:
+        """Whether the script has discarded the gradients of the latest synchronized pass, so no update uses them."""
+        return self._skipped_pass == self._exchange.passes
+
+    def record_gradients(self) -> None:
+        """Note the gradients of a synchronized pass, for `check_for_skip`."""
+        self._gradient_versions = [version(gradient) for gradient in self._list_gradients()]
+
+    def check_for_skip(self) -> None:
+        """Update `is_skipped`. Call this before a backward pass that bypasses DDP."""
+        gradients = self._list_gradients()
+        # Gradients can also be zero from the start, for example after an overflow.
+        is_modified = [version(gradient) for gradient in gradients] != self._gradient_versions
+        if is_modified and not any(gradient.any() for gradient in gradients):
+            self._skipped_pass = self._exchange.passes
+
     def before_update(self, optimizer: Optimizer) -> None:
         """Count an optimizer step that is about to change the weights. The script's loop must be on the stack."""
         self._inspect_callers()
-        passes = self._exchange.passes - self._passes
+        passes = 0 if self.is_skipped else self._exchange.passes - self._passes
         self._passes = self._exchange.passes
         collectives = self._count_collectives()
         if passes:
@@ -115,6 +136,9 @@ class LoopWatch:
             self._traits.add(Trait.SEVERAL_EXCHANGES)
         if share_memory(self._guard.parameters.values()):
             self._traits.add(Trait.SHARED_WEIGHTS)
+
+    def _list_gradients(self) -> list[Tensor]:
+        return [weight.grad for weight in self._exchange.unfreeze_watcher.exchanged if weight.grad is not None]
 
     def _count_step(self, passes: int) -> None:
         if self.steps < WATCHED_STEPS:  # A skipped step adds its passes to the next one.
