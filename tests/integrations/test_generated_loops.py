@@ -132,6 +132,40 @@ def test_ranks_agree_when_a_perturbation_ends_streaming_with_two_optimizers(pool
     assert not check_loop(pool, LAUNCH, Traits(optimizers="separate", habits={"perturb": 1}))
 
 
+class LoopWithExtraPass(Loop):
+    """Between backward and the update, rank 0 clips, and runs a backward pass of the unwrapped model."""
+
+    def compute_gradients(self):
+        super().compute_gradients()
+        if self.rank != 0 or self.step < 10:
+            return
+        trained = [weight for weight in self.model.parameters() if weight.grad is not None]
+        torch.nn.utils.clip_grad_norm_(trained, 0.5)
+        gradients = [weight.grad.clone() for weight in trained]
+        if self.does("set_gradients_aside"):
+            self.model.zero_grad()
+        self.model(self.validation[:8]).sum().backward()
+        for weight, gradient in zip(trained, gradients, strict=True):
+            weight.grad = gradient
+
+    def backward(self, call, factor=1.0):
+        is_masked = self.does("mask_batches") and self.rank == 0
+        super().backward(call, 0.0 if is_masked else factor)
+
+
+def train_with_extra_pass(context, habit):
+    with pretend_link(context, 200.0), launched("stream(4)|none") as notices:
+        result = LoopWithExtraPass(Traits(habits={habit: 10}), has_equal_data=False).train()
+    return result["compared"], " ".join(notices)
+
+
+@pytest.mark.parametrize("habit", ["set_gradients_aside", "mask_batches"])
+def test_extra_backward_pass_on_one_rank_is_no_skipped_step(pool, habit):
+    (first, notices), (second, _) = pool.run(train_with_extra_pass, 2, habit)
+    assert "local steps" in notices and "Every step waits" not in notices
+    assert torch.equal(first, second)
+
+
 @pytest.mark.parametrize("ending", ["restore_best", "copy_best", "fit_head"])
 @pytest.mark.long_variants
 def test_compressed_loop_saves_what_it_has_restored_or_evaluated(pool, ending):

@@ -261,8 +261,9 @@ class LoopDriver(StepListener):
 
     def _before_any_backward(self) -> None:
         self._guard.reclaim()
-        has_wrapped_pass = self._agreed.boundary_passes == self._sync.gradients.passes
-        if self._step.is_round_due and not has_wrapped_pass:
+        has_called_wrapper = self._agreed.boundary_passes == self._sync.gradients.passes
+        bypasses_ddp = self._loop.passes.awaits_backward and not has_called_wrapper
+        if self._step.is_round_due and bypasses_ddp:  # After a skipped update, this rank may be training alone.
             self._loop.watch.check_for_skip()
 
     def _after_any_backward(self) -> None:
@@ -308,14 +309,14 @@ class LoopDriver(StepListener):
     def _after_local_backward(self) -> None:
         self._run_overdue_round()
         self._sync.average_in_host()
-        self._loop.overflow.zero_nonfinite_gradients()
+        norms = self._loop.overflow.zero_nonfinite_gradients()
+        self._loop.watch.record_gradients(norms)
         self._agreed.local_passes += 1
         if self._agreed.local_passes % self.passes_per_step == 0:
             self._step.is_round_due = True
             previous = self._receive_statuses()
             has_overflowed = self._loop.overflow.end_step(previous)
             self._send_status(has_overflowed=has_overflowed)
-            self._loop.watch.record_gradients()
 
     def _enter_step(self, optimizer: Optimizer) -> None:
         is_own = bool(optimizer_parameters(optimizer, self._sync.gradients.names))
@@ -348,7 +349,9 @@ class LoopDriver(StepListener):
             self._loop = self._start_watching()
             return
         self._guard.check_writes()
-        is_shared = (self._loop.watch.has_new_passes or self._step.is_round_due) and not self._loop.watch.is_skipped
+        self._loop.watch.check_for_restored_gradients()
+        follows_ddp_pass = self._loop.watch.has_new_passes or self._step.is_round_due
+        is_shared = follows_ddp_pass and not self._loop.watch.is_skipped
         self._step.is_alone = self._step.has_forward and not is_shared
         self._step.has_forward = False
         self._loop.watch.before_update(optimizer)
@@ -389,7 +392,8 @@ class LoopDriver(StepListener):
     def _merge_update(self, optimizer: Optimizer) -> None:
         with self._guard.merging(is_checked=True, lends=True):
             # The round of a skipped step waits for the next pass through DDP, because this rank may be training alone.
-            if self._step.is_round_due and optimizer is self._optimizers[-1] and not self._loop.watch.is_skipped:
+            may_run_round = self._step.is_round_due and not self._loop.watch.is_skipped
+            if may_run_round and optimizer is self._optimizers[-1]:
                 self._run_round()
             elif self._step.is_alone or self._loop.watch.is_unsynchronized:
                 trained = {weight for weight in optimizer_parameters(optimizer) if weight.grad is not None}

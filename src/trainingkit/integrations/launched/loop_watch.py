@@ -5,24 +5,24 @@ from __future__ import annotations
 import ast
 import contextlib
 import inspect
+import math
 import re
 import sys
 import textwrap
 import traceback
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from types import CodeType
 
 import torch.distributed as dist
-from torch import Tensor
 from torch.optim import Optimizer
 
 from trainingkit.compat.distributed import count_collectives
-from trainingkit.compat.tensors import version
 from trainingkit.sync.local_steps.merge_optimizers import can_merge_state, optimizer_parameters
 from trainingkit.sync.loop.guard import WATCHED_STEPS, LoopGuard
 from trainingkit.sync.loop.traits import Trait, copies_weights, read_traits, share_memory
 from trainingkit.sync.modes.synchronous import SynchronousMode
+from trainingkit.sync.parameters import read_norms
 
 GRADIENT_FUNCTION = re.compile(r"grad\w*_norm|total_norm|clip_grad")
 """Matches the names of functions that return the size of a gradient."""
@@ -59,7 +59,7 @@ class LoopWatch:
         self._collectives = self._count_collectives()
         self._own_reductions = 0
         self._is_unsynchronized = False
-        self._gradient_versions: list[int] = []
+        self._synchronized_norms: Sequence[float] = ()
         self._skipped_pass: int | None = None
         if exchange.ranks != dist.get_world_size():
             self._traits.add(Trait.SUBGROUP)
@@ -93,17 +93,22 @@ class LoopWatch:
         """Whether the script has discarded the gradients of the latest synchronized pass, so no update uses them."""
         return self._skipped_pass == self._exchange.passes
 
-    def record_gradients(self) -> None:
-        """Note the gradients of a synchronized pass, for `check_for_skip`."""
-        self._gradient_versions = [version(gradient) for gradient in self._list_gradients()]
+    def record_gradients(self, norms: Sequence[float]) -> None:
+        """Note the gradient norms of a synchronized pass, by which a skip of its update is recognized."""
+        self._synchronized_norms = norms
 
     def check_for_skip(self) -> None:
-        """Update `is_skipped`. Call this before a backward pass that bypasses DDP."""
-        gradients = self._list_gradients()
+        """Set `is_skipped` if those gradients are gone. Call this before a backward pass of the unwrapped model."""
+        norms = self._read_gradient_norms()
         # Gradients can also be zero from the start, for example after an overflow.
-        is_modified = [version(gradient) for gradient in gradients] != self._gradient_versions
-        if is_modified and not any(gradient.any() for gradient in gradients):
+        is_zeroed = any(self._synchronized_norms) and not any(norms)
+        if is_zeroed or not norms:
             self._skipped_pass = self._exchange.passes
+
+    def check_for_restored_gradients(self) -> None:
+        """Clear `is_skipped` if the script has put those gradients back, and perhaps clipped them."""
+        if self.is_skipped and _are_proportional(self._read_gradient_norms(), self._synchronized_norms):
+            self._skipped_pass = None
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Count an optimizer step that is about to change the weights. The script's loop must be on the stack."""
@@ -137,8 +142,9 @@ class LoopWatch:
         if share_memory(self._guard.parameters.values()):
             self._traits.add(Trait.SHARED_WEIGHTS)
 
-    def _list_gradients(self) -> list[Tensor]:
-        return [weight.grad for weight in self._exchange.unfreeze_watcher.exchanged if weight.grad is not None]
+    def _read_gradient_norms(self) -> list[float]:
+        weights = self._exchange.unfreeze_watcher.exchanged
+        return read_norms([weight.grad for weight in weights if weight.grad is not None])
 
     def _count_step(self, passes: int) -> None:
         if self.steps < WATCHED_STEPS:  # A skipped step adds its passes to the next one.
@@ -183,6 +189,13 @@ class LoopWatch:
             with contextlib.suppress(OSError, SyntaxError, TypeError):  # The source is not available.
                 if compares_gradients(inspect.getsource(frame), is_module=frame.f_code.co_name == "<module>"):
                     self._traits.add(Trait.COMPARES_GRADIENTS)
+
+
+def _are_proportional(first: Sequence[float], second: Sequence[float]) -> bool:
+    if len(first) != len(second) or not any(second):
+        return False
+    scale = sum(first) / sum(second)
+    return all(math.isclose(one, scale * other, rel_tol=1e-4) for one, other in zip(first, second, strict=True))
 
 
 def compares_gradients(source: str, *, is_module: bool = False) -> bool:

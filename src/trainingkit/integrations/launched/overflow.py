@@ -38,13 +38,16 @@ class SharedOverflow:
         """Whether the gradients hold the agreed NaN, so that the script will probably skip its update."""
         return self._nan_parameter is not None
 
-    def zero_nonfinite_gradients(self) -> None:
-        """After a backward pass, replace gradients that have overflowed with zeros."""
+    def zero_nonfinite_gradients(self) -> list[float]:
+        """After a backward pass, replace gradients that have overflowed with zeros. Return the resulting norms."""
         gradients = list(self._gradients().values())
-        if self._nan_parameter is None and not math.isfinite(sum(read_norms(gradients))):
-            self._has_overflowed = True
-            for gradient in gradients:
-                gradient.zero_()
+        norms = read_norms(gradients)
+        if self._nan_parameter is not None or math.isfinite(sum(norms)):
+            return norms
+        self._has_overflowed = True
+        for gradient in gradients:
+            gradient.zero_()
+        return [0.0] * len(norms)
 
     def end_step(self, previous: Sequence[RankStatus]) -> bool:
         """Show the script an overflow of any rank's previous step. Return whether this rank must report a new one."""
