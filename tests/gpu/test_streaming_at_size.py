@@ -205,7 +205,10 @@ def case(*fields):
     ],
 )
 def test_streaming_leaves_the_cpu_idle_and_needs_little_memory(pool, job):
-    for found in pool.run(measure, 2, job, deadline_s=1000, backend="cpu:gloo,cuda:nccl"):
+    results = pool.run(measure, 2, job, deadline_s=1000, backend="cpu:gloo,cuda:nccl")
+    if job.divisor == 1:
+        pool.close()  # Idle ranks would keep gigabytes, which the next case needs.
+    for found in results:
         print(job, found)
         assert found["stats"]["computes_on"] == "cuda"
         assert found["elements"]["arithmetic"] <= MAX_CPU_ELEMENTS
