@@ -34,6 +34,8 @@ def test_script_keeps_its_arguments_and_released_commands_keep_their_meaning(giv
         ("--hosts 2 --share a.py", "`--share` needs `--invite`"),
         ("--hosts 2 --invite --listen 127.0.0.1:0 --share typo", "nothing to share"),
         ("--invite --max-restarts 1", "--hosts 2"),
+        ("--hosts 2 --new-invitation", "`--new-invitation` needs `--invite`"),
+        ("--invite --new-invitation", "trainingkit resume --new-invitation"),
         ("--join 127.0.0.1 --codec none", "on the first machine"),
         ("--standalone --codec hidden(4)|all|int4", "Remove that setting"),
         ("--standalone --codec diloco", "trainingkit.compress"),

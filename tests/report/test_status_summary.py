@@ -5,6 +5,7 @@ import os
 import re
 import socket
 import time
+from dataclasses import replace
 
 import pytest
 from report_runs import end, evaluation, event, make_run, start, step
@@ -145,6 +146,14 @@ def test_a_launch_job_has_the_same_summary(tmp_path, monkeypatch):
         "The run is about 1.5 times as fast as one machine.",
         "laptop stopped answering after step 2.",
     ]
+
+
+def test_a_launch_job_of_known_length_shows_the_time_left(tmp_path):
+    steps = [replace(step(number), time_s=1000.0 + 30 * number) for number in (1, 2, 3)]
+    run = make_run(tmp_path / "run", {0: [start(0, 3, total_steps=None), *steps]}, recipe=None)
+    write_report(run.job, JobStatus("training", steps=4, total_steps=20))
+    assert read_status(run, is_active=True).describe()[0] == "It is at step 4 of 20, with about 8 min left."
+    assert read_status(run, is_active=False).left_s is None
 
 
 def test_only_a_level_that_changes_the_result_is_announced_and_only_once():

@@ -14,6 +14,7 @@ from trainingkit.cli.host_options import (
     Invite,
     InviteFile,
     Public,
+    forget_given_invitation,
     has_invitation,
     parse_host_options,
     parse_join_target,
@@ -29,7 +30,17 @@ from trainingkit.launch import console
 from trainingkit.launch.workers.program import MODULE_OPTION, find_program
 
 USAGE = "Run `trainingkit launch --hosts N --invite SCRIPT` on the first machine. It prints the command for the others."
-_FLAGS = ("--invite", "--detach", "--standalone", "--allow-differences", "--verbose", "--help", "-h", "--version")
+_FLAGS = (
+    "--invite",
+    "--new-invitation",
+    "--detach",
+    "--standalone",
+    "--allow-differences",
+    "--verbose",
+    "--help",
+    "-h",
+    "--version",
+)
 _VALUED = ("--hosts", "--invite-file", "--join", "--listen", "--public", "--workers", "--start-wait")
 _MAY_FOLLOW_SCRIPT = (*_VALUED, "--invite", "--help", "-h")
 """Earlier releases had only these options, and accepted them after the script too."""
@@ -52,6 +63,7 @@ def launch(
     allow_differences: Flag = False,
     detach: Detach = False,
     invite_file: InviteFile = None,
+    new_invitation: Flag = False,
     join: str | None = None,
     listen: str | None = None,
     public: Public = None,
@@ -106,6 +118,9 @@ def launch(
     allow_differences
         Only warn if the ranks have different weights, optimizer states, dataset lengths or packages, or the same
         samples.
+    new_invitation
+        With --hosts and --invite, replace the invitation's secret, to remove a machine. Stop the job first. Without
+        this option, an unfinished job keeps its invitation.
     join
         On a machine with its own copy of the script and the data: the invitation, a file that holds it, or the address
         that the first machine printed.
@@ -133,6 +148,9 @@ def launch(
             field="--hosts",
             next_step=USAGE,
         )
+    if new_invitation:
+        _check_renewal(is_invited=is_invited, has_hosts=str(hosts) != "1")
+        forget_given_invitation()
     prepare_multi_host("launch")
     options = None
     if not is_joining:
@@ -170,7 +188,7 @@ def launch(
     if options is not None and options.is_open:
         return run_launcher(partial(start_script, record, options))
     job = JobOptions(_choose_codec(codec, is_invited=is_invited), max_restarts, allow_differences)
-    return run_launcher(partial(start_job, record, options, job, start_s=start_s))
+    return run_launcher(partial(start_job, record, options, job, start_s=start_s, new_invitation=new_invitation))
 
 
 def separate_script(words: Sequence[str]) -> list[str]:
@@ -232,6 +250,21 @@ def _check_script(script: Sequence[str]) -> None:
         if option.startswith(_RENDEZVOUS_OPTIONS):
             advice = f"Remove it. {USAGE}"
         raise ConfigError(f"`launch` has no option `{option}`.", field=option, next_step=advice)
+
+
+def _check_renewal(*, is_invited: bool, has_hosts: bool) -> None:
+    if not is_invited:
+        raise ConfigError(
+            "`--new-invitation` needs `--invite`.",
+            field="--new-invitation",
+            next_step="Use both on the machine that invites the others.",
+        )
+    if not has_hosts:
+        raise ConfigError(
+            "`--new-invitation` applies to `launch --hosts N`.",
+            field="--new-invitation",
+            next_step="To continue a run without --hosts, use `trainingkit resume --new-invitation`.",
+        )
 
 
 def _refuse_given(advice: str, **options: object) -> None:

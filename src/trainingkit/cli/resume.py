@@ -32,7 +32,7 @@ from trainingkit.cli.recipe_options import (
 from trainingkit.cli.train import Detach, Verbose, refuse_recipe_options, run_launcher
 from trainingkit.cluster.rank import find_place
 from trainingkit.core import outcome, run_index
-from trainingkit.core.errors import ConfigError, RunFolderError
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line, set_verbose
 from trainingkit.launch import console
@@ -238,21 +238,9 @@ def _join_again(run: RunFolder, record: HostRecord, workers: str | None, *, deta
 def _check_renewal(run: RunFolder, record: HostRecord) -> None:
     """Raise an error unless this machine can replace the run's invitation now."""
     from trainingkit.launch.hosts.invitations import read_saved, saved_path
+    from trainingkit.launch.hosts.reconnect import check_renewal
 
-    if run_index.is_active(run):
-        raise RunFolderError(
-            "The invitation cannot be replaced while the run is active.",
-            field="--new-invitation",
-            next_step=f"Run `trainingkit stop {shlex.quote(short_path(run.root))}`, and repeat this command.",
-        )
-    invitation = read_saved(saved_path(run.root))
-    if invitation is not None and invitation.is_relay:
-        raise ConfigError(
-            "The invitation is a relay's, so only the relay can replace it.",
-            field="--new-invitation",
-            next_step="Restart `trainingkit relay` with --new-invitation, or `join --public` with --new. "
-            "Then resume here with --invite and the new invitation.",
-        )
+    check_renewal(run, read_saved(saved_path(run.root)))
     if not (record.invited and record.listen):
         raise ConfigError(
             "This machine has not issued an invitation for the run.",
@@ -265,7 +253,7 @@ def _renew_invitation(run: RunFolder, record: HostRecord, connection: _Connectio
     """Replace the secret in the saved invitation and in the invitation file, and return the options that use it."""
     from trainingkit.cli.stop import may_continue_elsewhere
     from trainingkit.launch.hosts.invitations import saved_path
-    from trainingkit.launch.hosts.reconnect import renew_secret
+    from trainingkit.launch.hosts.reconnect import RENEWED, renew_secret
     from trainingkit.launch.hosts.remote_stop import stop_other_hosts
 
     if may_continue_elsewhere(run):  # Only the earlier secret reaches them.
@@ -274,5 +262,5 @@ def _renew_invitation(run: RunFolder, record: HostRecord, connection: _Connectio
             print_line(f"Asked {name} to finish the current step, save and stop.")
     files = [saved_path(run.root), connection.invite_file, Path(record.invite_file) if record.invite_file else None]
     renew_secret(*filter(None, files))
-    print_line("The earlier invitation no longer works. Send the new one to the machines that stay.")
+    print_line(RENEWED)
     return connection.parse()

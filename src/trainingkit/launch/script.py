@@ -49,6 +49,7 @@ from trainingkit.launch.hosts.kernels import compiling_ahead
 from trainingkit.launch.hosts.lobby import LAUNCH, JoinServer
 from trainingkit.launch.hosts.lost_stage import StageWait
 from trainingkit.launch.hosts.offer import Offer
+from trainingkit.launch.hosts.reconnect import RENEWED, check_renewal, renew_secret
 from trainingkit.launch.hosts.retry import JoinRetry
 from trainingkit.launch.hosts.roles import HostRole, JobMember, Meeting, OpenHost, join_open_run, run_host
 from trainingkit.launch.script_workload import TRAIN_WORKER, ScriptWorkload
@@ -141,17 +142,27 @@ def _run_in_process(script: ScriptWorkload, run: RunFolder) -> Verdict:
 
 
 def start_job(
-    record: ScriptRecord, hosts: HostOptions | None, options: JobOptions, conclude: Conclude, start_s: float = 0.0
+    record: ScriptRecord,
+    hosts: HostOptions | None,
+    options: JobOptions,
+    conclude: Conclude,
+    start_s: float = 0.0,
+    *,
+    new_invitation: bool = False,
 ) -> int:
     """Run a script on several hosts, or with None on this one alone, and return the exit code.
 
     Args:
         start_s: With a range of hosts, how long enough of them wait for another one.
+        new_invitation: Whether to replace the secret of the script's earlier invitation.
     """
     script = ScriptWorkload(record)
     if not options.restarts:
         require_shared_paths(record)
     offer = Offer({}, _name_job(script), uuid.uuid4().hex, kind="job", resuming=True, command=LAUNCH, job=options)
+    if new_invitation and hosts is not None and hosts.invite is not None:
+        run = RunFolder((RUNS / offer.run_name).absolute())
+        hosts = replace(hosts, invite=_renew_invitation(script, run, hosts.invite))
     with Job(RUNS / offer.run_name) as job:
         with job.run.written():
             History(job.run, Manifest(job.run)).roll_back()  # The last launcher may have been killed.
@@ -163,7 +174,7 @@ def start_job(
                 offer = replace(offer, attempt=offer.attempt + 1)
         if hosts.min_hosts:
             offer = replace(offer, kind="range", min_hosts=hosts.min_hosts, max_hosts=hosts.count)
-        with _inviting(script, hosts) as access:
+        with _inviting(script, hosts, is_renewed=new_invitation) as access:
             host = _FirstJobHost(job, script, hosts, access, offer, OldCheckpoints.begin(job.run), start_s)
             code = run_host(host, conclude)
     if code == DONE:
@@ -273,17 +284,31 @@ class _FirstJobHost(HostRole):
 
 
 @contextlib.contextmanager
-def _inviting(script: ScriptWorkload, hosts: HostOptions) -> Iterator[Access]:
+def _inviting(script: ScriptWorkload, hosts: HostOptions, *, is_renewed: bool) -> Iterator[Access]:
     """Listen for other hosts, with the invitation of the script's last launch if that did not finish."""
     saved = _invitation_file(script)
     with first_host(hosts, LAUNCH, script.join_arguments, earlier=saved) as access:
-        if hosts.invite is not None and hosts.invite.invitation is None and read_saved(saved) is not None:
+        if is_renewed:
+            print_line(RENEWED)
+        elif hosts.invite is not None and hosts.invite.invitation is None and read_saved(saved) is not None:
             print_line(
                 "Note: This is the invitation of the script's last launch, which did not finish. "
-                f"For a new one, stop this command and delete {saved}."
+                "For a new one, stop this command and repeat it with --new-invitation."
             )
         access.remember(HostRecord(), saved)
         yield access
+
+
+def _renew_invitation(script: ScriptWorkload, run: RunFolder, invite: InviteOptions) -> InviteOptions:
+    """Replace the secret in the saved invitation and in the invitation file, and return the options that use it."""
+    saved = _invitation_file(script)
+    if invite.file is None:
+        check_renewal(run, read_saved(saved))
+        renew_secret(saved)
+        return invite
+    check_renewal(run, invite.invitation)
+    renew_secret(saved, invite.file)
+    return replace(invite, invitation=read_saved(invite.file))
 
 
 def _invitation_file(script: ScriptWorkload) -> Path:

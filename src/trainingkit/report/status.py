@@ -144,7 +144,7 @@ def read_status(run: RunFolder, *, is_active: bool | None = None) -> RunStatus:
 def build_status(run: RunFolder, data: RunData, table: StepTable, *, is_active: bool) -> RunStatus:
     """Return the status of a run whose records the caller has already read. `table` must cover all of `data.ranks`."""
     if data.job is not None:
-        status = _read_job_status(run, is_active=is_active)
+        status = _read_job_status(run, table, is_active=is_active)
     else:
         status = _read_kit_status(run, data, table, is_active=is_active)
     start = data.last_start
@@ -192,10 +192,7 @@ def _read_kit_status(run: RunFolder, data: RunData, table: StepTable, *, is_acti
         state, message = "waiting", last_message(run.output)
     else:
         state = "training"
-        rows = np.flatnonzero(table.attempt == table.attempt[-1])[-RECENT_STEPS:]
-        steps = table.step[rows[-1]] - table.step[rows[0]]
-        step_s = (table.time_s[rows[-1]] - table.time_s[rows[0]]) / steps if steps else recent[-1]
-        left_s = max(0.0, float(step_s)) * (total - step) if total else None
+        left_s = _recent_step_s(table) * (total - step) if total else None
     names = {each.host for each in data.starts if start and each.attempt == start.attempt}
     shares, diagnosis = describe_hosts(data)
     if state == "training":
@@ -218,6 +215,14 @@ def _read_kit_status(run: RunFolder, data: RunData, table: StepTable, *, is_acti
     )
 
 
+def _recent_step_s(table: StepTable) -> float:
+    """Return the recent seconds per step, including the pauses between steps. `table` must not be empty."""
+    rows = np.flatnonzero(table.attempt == table.attempt[-1])[-RECENT_STEPS:]
+    steps = table.step[rows[-1]] - table.step[rows[0]]
+    step_s = (table.time_s[rows[-1]] - table.time_s[rows[0]]) / steps if steps else table.step_s[-1]
+    return max(0.0, float(step_s))
+
+
 def _describe_arrivals(run: RunFolder, spares: int) -> str:
     with contextlib.suppress(OSError, ValueError):
         count = int(run.arrivals.read_bytes()) - spares
@@ -226,8 +231,8 @@ def _describe_arrivals(run: RunFolder, spares: int) -> str:
     return ""
 
 
-def _read_job_status(run: RunFolder, *, is_active: bool) -> RunStatus:
-    """Read the status of a job of `launch --hosts N`, whose length only the script knows."""
+def _read_job_status(run: RunFolder, table: StepTable, *, is_active: bool) -> RunStatus:
+    """Read the status of a job of `launch --hosts N`. Its length is known only if a transformers Trainer runs it."""
     from trainingkit.launch.workers.job_reports import JobStatus
 
     job = JobStatus.read(run) or JobStatus("starting")
@@ -235,6 +240,7 @@ def _read_job_status(run: RunFolder, *, is_active: bool) -> RunStatus:
         run.root,
         job.state,
         job.steps,
+        job.total_steps,
         hosts=job.hosts,
         workers=job.workers,
         message=job.message,
@@ -247,6 +253,8 @@ def _read_job_status(run: RunFolder, *, is_active: bool) -> RunStatus:
         return replace(status, state="interrupted", message="")
     if job.state != "training" and not job.message:
         status = replace(status, message=last_message(run.output))
+    if job.state == "training" and job.total_steps and len(table):
+        status = replace(status, left_s=_recent_step_s(table) * max(0, job.total_steps - job.steps))
     return replace(status, pid=run_index.latest_launch(run)[1])
 
 

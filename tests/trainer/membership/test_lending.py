@@ -7,11 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from ranks import until
 from ranks.cli import start_cli
 from support.elastic_runs import DEADLINE_S, Hosts, settings
 from support.open_runs import INVITATION, SETTINGS, TWO_STEPS, OpenRun
 from support.promises import saved_step
 from trainingkit.cluster.tunnel.invitation import Invitation
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.report.status import read_status
 
 OWNER, LENDER, THIRD = range(3)
 ENDLESS = "run.steps=100000"
@@ -291,3 +294,70 @@ def test_job_of_launch_is_previewed_while_it_waits_and_cleaned_up_after_it_ends(
     assert list(open_run.folder(LENDER).rglob("has run"))
     run_beside(open_run, LENDER, *printed(output.splitlines()[-1], "copy"))
     assert not list((open_run.folder(LENDER) / "runs").iterdir())
+
+
+TRAINER_JOB = """
+import torch, transformers
+
+class Constant(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.value = torch.nn.Parameter(torch.zeros(1))
+
+    def forward(self, labels):
+        return {"loss": (self.value - labels).square().mean()}
+
+arguments = transformers.TrainingArguments(
+    "out", num_train_epochs=250_000, per_device_train_batch_size=2, gradient_accumulation_steps=2, use_cpu=True,
+    save_strategy="no", logging_strategy="no", report_to=[], disable_tqdm=True)
+transformers.Trainer(Constant(), arguments, train_dataset=[{"labels": 4.0}] * 32).train()
+"""
+
+
+@pytest.mark.long
+def test_job_of_launch_shows_the_time_left_and_names_who_stops_it(hosts: Hosts, open_run):
+    open_run.folder(OWNER).mkdir()
+    (open_run.folder(OWNER) / "job.py").write_text(TRAINER_JOB)
+    open_run.start(OWNER, "launch", "--hosts", "2", "--invite", "--codec", "none", *open_run.route, "job.py")
+    open_run.start(LENDER, "join", hosts.expect(OWNER, INVITATION)[1], "--allow-code", "--folder", "lent")
+    hosts.expect(LENDER, "trainingkit watch")
+    lent = RunFolder(open_run.folder(LENDER) / "lent")
+    until(lambda: read_status(lent).left_s, deadline_s=DEADLINE_S, what="the time left")
+    steps_per_epoch = 32 // (2 * 2 * 2)
+    shown = run_beside(open_run, LENDER, "status", "lent")
+    assert re.search(rf"at step \d+ of {250_000 * steps_per_epoch}, with about .* left", shown)
+
+    output = run_beside(open_run, LENDER, "stop")
+    hosts.finish(75, OWNER, LENDER)
+    for text in (output, screen(open_run, OWNER), screen(open_run, LENDER)):
+        assert f"The request came from {socket.gethostname()} (host 2)." in text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("option", [("--invite",), ("--invite-file", "team.invite")])
+def test_new_invitation_of_launch_locks_out_the_earlier_one(hosts: Hosts, open_run, option):
+    open_run.folder(OWNER).mkdir()
+    (open_run.folder(OWNER) / "job.py").write_text(JOB)
+    command = ("launch", "--hosts", "2", *option, *open_run.route)
+
+    def invite(*options: str) -> str:
+        open_run.start(OWNER, *command, *options, "job.py")
+        hosts.expect(OWNER, "Waiting for 1 more host")
+        if option == ("--invite",):
+            return hosts.expect(OWNER, INVITATION)[1]
+        return (open_run.folder(OWNER) / option[1]).read_text().strip()
+
+    earlier = invite()
+    refusal = run_beside(open_run, OWNER, *command, "--new-invitation", "job.py", code=2)
+    run_beside(open_run, OWNER, *shlex.split(re.search(r"`trainingkit (stop .*)`", refusal)[1]))
+    hosts.finish(75, OWNER)
+    assert invite() == earlier
+    assert ("repeat it with --new-invitation" in screen(open_run, OWNER)) == (option == ("--invite",))
+    run_beside(open_run, OWNER, "stop")
+    hosts.finish(75, OWNER)
+
+    renewed = invite("--new-invitation")
+    assert "no longer works" in screen(open_run, OWNER) and "last launch" not in screen(open_run, OWNER)
+    assert "its secret is wrong" in run_beside(open_run, THIRD, "join", earlier, code=2)
+    run_beside(open_run, LENDER, "join", renewed, "--allow-code")
+    hosts.finish(0, OWNER)

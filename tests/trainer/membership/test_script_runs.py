@@ -252,6 +252,19 @@ def test_launch_with_only_an_invitation_is_an_open_run(open_run):
 
 
 @pytest.mark.slow
+def test_open_run_of_launch_gets_a_new_invitation_from_resume(open_run):
+    put(open_run, 0)
+    open_run.start(0, "launch", "--invite", *open_run.route, "loop.py")
+    earlier = open_run.hosts.expect(0, r"--join (tk\S+)")[1]
+    open_run.expect(0, "STEP 2 ")
+    open_run.hosts.commands[0].interrupt()
+    open_run.hosts.finish(75, 0)
+    open_run.start(0, "resume", "--new-invitation")
+    assert open_run.hosts.expect(0, r"--join (tk\S+)")[1] != earlier
+    finish(open_run, {0: "."})
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("span", ["", "--hosts 2", "--hosts 1:2 --start-wait 0s"])
 def test_launch_says_when_a_script_cannot_admit_hosts(open_run, span):
     group = "import torch; torch.distributed.init_process_group('gloo')" if span == "--hosts 2" else ""

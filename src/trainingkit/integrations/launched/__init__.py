@@ -3,7 +3,7 @@
 worker          installs the parts below, and runs the script
 messages        tells the user and the launcher what the worker does or refuses
 process_groups  routes the script's groups through the tunnel, and refuses those that cannot work
-frameworks      gives Lightning and Accelerate the layout, and refuses sharding across hosts
+frameworks      gives Lightning and Accelerate the layout, follows a Trainer, and refuses sharding across hosts
 replicas        compresses each DDP model, and measures its traffic and waiting time
 loop_driver     gives one model hidden or local steps for as long as its loop permits them
 loop_watch      finds out in every step what the loop does

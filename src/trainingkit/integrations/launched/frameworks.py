@@ -1,4 +1,4 @@
-"""Give Lightning and Accelerate the job's layout, and keep the shards of a model inside each invited host."""
+"""Give Lightning and Accelerate the job's layout, follow a Trainer's progress, and keep shards inside each host."""
 
 from __future__ import annotations
 
@@ -102,6 +102,19 @@ def _evaluate_best_checkpoint(original: Callable[..., Any], trainer: Any, *argum
         if group.rank() in receivers:
             call.arguments["ckpt_path"] = str(Path(folder, name))
         return original(*call.args, **call.kwargs)
+
+
+def follow_trainer(on_step: Callable[[int], None], undo: contextlib.ExitStack) -> None:
+    """After each step of a transformers Trainer, call `on_step` with the number of steps left, until `undo` closes."""
+
+    def end_step(original: Callable[..., Any], callback: Any, args: Any, state: Any, *rest: Any, **options: Any) -> Any:
+        on_step(state.max_steps - state.global_step)
+        return original(callback, args, state, *rest, **options)
+
+    def patch_callbacks(module: Any) -> None:
+        undo.enter_context(wrapped(module.DefaultFlowCallback, "on_step_end", end_step))
+
+    undo.enter_context(after_import("transformers.trainer_callback", patch_callbacks))
 
 
 def restrict_sharding(place: Place, host_of_rank: Sequence[str], undo: contextlib.ExitStack) -> None:

@@ -68,6 +68,7 @@ class Worker:
         self._steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._first_step_s = 0.0
         self._report_at = 0.0
+        self._steps_at_trainer_step = 0
         self._manages_models = place.world_size > 1
         self._activity = None
         if Elastic.from_environment() is None:
@@ -88,6 +89,7 @@ class Worker:
             shared_files.fetch_when_opened(undo)
         if place.world_size > 1:
             frameworks.set_layout(place, hosts, undo, has_gpu=settings.has_gpu)
+        frameworks.follow_trainer(self._on_trainer_step, undo)
         self._comparison = StartComparison(settings.host_of_rank, self._model_patches)
         self._replicas = Replicas(
             settings.options.codec, self._comparison, self._model_patches, sends_only_differences=is_tunneled
@@ -131,8 +133,16 @@ class Worker:
         if self._recorder is not None and self._steps[optimizer] > self._report.steps:
             self._recorder.add_step(self._steps[optimizer], optimizer)
         self._report.steps = max(self._report.steps, self._steps[optimizer])
+        if self._report.steps > (self._report.total_steps or 0):  # The script continues after its Trainer.
+            self._report.total_steps = None
         if time.monotonic() > self._report_at:
             self._write_report()
+
+    def _on_trainer_step(self, steps_left: int) -> None:
+        # A step of PPO has several updates, and one that overflows has none.
+        updates_per_step = max(1, self._report.steps - self._steps_at_trainer_step)
+        self._steps_at_trainer_step = self._report.steps
+        self._report.total_steps = self._report.steps + updates_per_step * max(0, int(steps_left))
 
     def _time_script_calls(self, optimizer: Optimizer) -> None:
         if self._is_tunneled and not self._report.steps:

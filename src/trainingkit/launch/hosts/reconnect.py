@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
 from trainingkit.cluster.network import parse_address
-from trainingkit.cluster.tunnel.invitation import SECRET_BYTES
-from trainingkit.core.errors import ConfigError
+from trainingkit.cluster.tunnel.invitation import SECRET_BYTES, Invitation
+from trainingkit.core import run_index
+from trainingkit.core.errors import ConfigError, RunFolderError
+from trainingkit.core.files import short_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.host_record import HostOptions, HostRecord
 from trainingkit.launch.hosts.invitations import AUTO, read_saved, saved_path, write_invitation
+
+RENEWED = "The earlier invitation no longer works. Send the new one to the machines that stay."
 
 
 def reconnects_by_default(run: RunFolder) -> bool:
@@ -52,6 +57,23 @@ def with_earlier_invitation(options: HostOptions, run: RunFolder, *, resuming: b
     if public is None and record.public:
         public = AUTO if record.public == AUTO.host else parse_address(record.public, field="--public")
     return replace(options, invite=replace(invite, listen=listen, public=public)), saved
+
+
+def check_renewal(run: RunFolder, invitation: Invitation | None) -> None:
+    """Raise an error if the run is still using its invitation, or if that belongs to a relay."""
+    if run_index.is_active(run):
+        raise RunFolderError(
+            "The invitation cannot be replaced while the run is active.",
+            field="--new-invitation",
+            next_step=f"Run `trainingkit stop {shlex.quote(short_path(run.root))}`, and repeat this command.",
+        )
+    if invitation is not None and invitation.is_relay:
+        raise ConfigError(
+            "The invitation is a relay's, so only the relay can replace it.",
+            field="--new-invitation",
+            next_step="Restart `trainingkit relay` with --new-invitation, or `join --public` with --new. "
+            "Then repeat this command with --invite and the new invitation, in place of --new-invitation.",
+        )
 
 
 def renew_secret(*files: Path) -> None:

@@ -259,7 +259,8 @@ class Job:
             summary |= measured
         known = {host.name: host for host in self._status.missing}
         missing = [known.get(name, MissingHost(name, steps, is_silent=True)) for name in monitor.absent_hosts]
-        self._status = replace(self._status, steps=steps, summary=summary, missing=missing)
+        total_steps = monitor.own.ranks[0].total_steps if steps else None
+        self._status = replace(self._status, steps=steps, total_steps=total_steps, summary=summary, missing=missing)
         if monitor.obstacle:
             self._record("waiting", monitor.obstacle)
         else:

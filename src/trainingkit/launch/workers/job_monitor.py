@@ -28,6 +28,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names, format_seconds
 from trainingkit.launch.hosts.host_group import ABORT_DELAY_S, GATHER_S, HostGroup
 from trainingkit.launch.hosts.last_lines import lines_to_send, quote, read_tail
+from trainingkit.launch.hosts.leaving import describe_requester
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.hosts.silent_hosts import SilencePolicy
 from trainingkit.launch.script_workload import GRACE_S
@@ -143,7 +144,7 @@ class JobMonitor:
         if refusal := next((report.refusal for report in self.reports if report.refusal), ""):
             return Verdict(BAD_INPUT, "refused", refusal)
         if any(report.stops for report in self.reports):
-            return Verdict(PREEMPTED, "preempted", STOPPED)
+            return Verdict(PREEMPTED, "preempted", self._describe_stop())
         codes = {report.exit_code for report in self.reports}
         has_lost_joiner = any(report.is_preempted for report in self.reports[1:])
         if codes == {DONE} and not has_lost_joiner:
@@ -167,6 +168,12 @@ class JobMonitor:
         if self._lost:
             advice += f" {TRAIN_ADVICE}"
         return Verdict(exit_code, "failed", f"{cause}\n{advice}")
+
+    def _describe_stop(self) -> str:
+        for name, report in zip(self._names, self.reports, strict=True):
+            if report.has_requested_stop:
+                return f"{STOPPED} {describe_requester(name)}"
+        return STOPPED
 
     def _judge_delivery(self) -> Verdict:
         for name, report in zip(self._names, self.reports, strict=True):
@@ -250,7 +257,8 @@ class JobMonitor:
         self.own.ranks = [read_report(RankReport, settings.report_file(rank)) or RankReport() for rank in local_ranks]
         self.own.refusal = read_report(str, settings.refusal_file) or ""
         self.own.file_warnings = self._exchange.warnings if self._exchange else []
-        self.own.stops |= self._run.stop.exists() or any(report.stops for report in self.reports)
+        self.own.has_requested_stop |= self._run.stop.exists()
+        self.own.stops |= self.own.has_requested_stop or any(report.stops for report in self.reports)
         if self.own.stops:  # The report that confirms a stop must already say whether to wait for this host.
             self._detect_saves()
         running = [worker.local_rank for worker in self._pool.running]

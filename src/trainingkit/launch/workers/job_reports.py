@@ -104,6 +104,7 @@ class RankReport:
         uses_attach: Whether the script has a kit, which saves a snapshot when a host is lost.
         solo_speed, quality: See `cluster.speed`, and the `quality_note` of the current level.
         is_last: Whether the script has ended. The speed is then that of the whole job.
+        total_steps: The value that `steps` will reach, if the script's framework knows it.
     """
 
     steps: int = 0
@@ -117,6 +118,7 @@ class RankReport:
     solo_speed: float = UNKNOWN
     quality: str = ""
     is_last: bool = False
+    total_steps: int | None = None
 
 
 @dataclass
@@ -169,6 +171,7 @@ class HostReport:
         file_warnings: The warnings of its `FileExchange`.
         is_preempted: Whether a signal has asked its workers to end.
         has_delivered, delivery_error: Whether the first host has received this host's outputs, or why it has not.
+        has_requested_stop: Whether `trainingkit stop` was run on this host.
     """
 
     ranks: list[RankReport] = field(default_factory=list)
@@ -184,6 +187,7 @@ class HostReport:
     has_delivered: bool = False
     delivery_error: str = ""
     is_preempted: bool = False
+    has_requested_stop: bool = False
 
     @property
     def solo_speed(self) -> float:
@@ -202,6 +206,7 @@ class JobStatus:
 
     Args:
         missing: The hosts that do not answer, or that were lost.
+        total_steps: See `RankReport`.
     """
 
     state: JobState
@@ -212,6 +217,7 @@ class JobStatus:
     summary: dict[str, str] = field(default_factory=dict)
     updated_s: float | None = None
     missing: list[MissingHost] = field(default_factory=list)
+    total_steps: int | None = None
 
     @staticmethod
     def read(run: RunFolder) -> JobStatus | None:
