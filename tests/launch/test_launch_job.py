@@ -18,6 +18,8 @@ from trainingkit.report.rundata import read_run
         ("--hosts 2 --invite a.py --codec x -m 3 --detach", "--hosts 2 --invite -- a.py --codec x -m 3 --detach"),
         ("--share d --hosts=2 a.py --workers 8 -h", "--share d --hosts=2 -- a.py --workers 8 -h"),
         ("a.py --lr 1 --hosts 2 --invite -- --workers 8", "--hosts 2 --invite -- a.py --lr 1 --workers 8"),
+        ("--new-invitation a.py --hosts 2 --invite", "--new-invitation --hosts 2 --invite -- a.py"),
+        ("--hosts 2 --invite a.py --new-invitation", "--hosts 2 --invite -- a.py --new-invitation"),
         ("--workers 2 a.py --workers 8", "--workers 2 -- a.py --workers 8"),
         ("--max_restarts=1 --module a_b --x_y", "--max-restarts=1 -- -m a_b --x_y"),
         ("--hosts 2 -- a.py --workers 8", "--hosts 2 -- a.py --workers 8"),

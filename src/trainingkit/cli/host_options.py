@@ -186,7 +186,7 @@ def parse_invite_options(
     from trainingkit.launch.hosts.invitations import InviteOptions, read_invitation
 
     is_stored = file is not None and os.access(file, os.F_OK)
-    invitation = read_invitation(file, field="--invite-file") if file and is_stored else _given_invitation()
+    invitation = read_invitation(file, field="--invite-file") if file and is_stored else given_invitation()
     if file is not None and not is_stored and invitation is not None:
         raise ConfigError(
             "An invitation was given, and `--invite-file` would create another.",
@@ -215,7 +215,7 @@ def parse_join_target(
     from trainingkit.launch.hosts.invitations import InviteOptions, read_invitation
 
     if text is None or (text == PLACEHOLDER and (has_invitation() or not os.access(text, os.F_OK))):
-        invitation = _given_invitation()
+        invitation = given_invitation()
     elif is_invitation(text) and not os.access(text, os.F_OK):
         invitation = Invitation.parse(text, field=PLACEHOLDER)
     elif "/" in text or _holds_invitation(Path(text)):
@@ -297,7 +297,8 @@ def _reveals_secret(word: str) -> bool:
     return _PREFIX.search(word) is not None
 
 
-def _given_invitation() -> Invitation | None:
+def given_invitation() -> Invitation | None:
+    """Return the invitation that was passed as an argument or in the environment, if any."""
     from trainingkit.cluster.tunnel.invitation import Invitation
 
     given = _GIVEN.get()

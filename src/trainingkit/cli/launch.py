@@ -15,6 +15,7 @@ from trainingkit.cli.host_options import (
     InviteFile,
     Public,
     forget_given_invitation,
+    given_invitation,
     has_invitation,
     parse_host_options,
     parse_join_target,
@@ -30,9 +31,10 @@ from trainingkit.launch import console
 from trainingkit.launch.workers.program import MODULE_OPTION, find_program
 
 USAGE = "Run `trainingkit launch --hosts N --invite SCRIPT` on the first machine. It prints the command for the others."
+_RENEWAL_OPTION = "--new-invitation"
 _FLAGS = (
     "--invite",
-    "--new-invitation",
+    _RENEWAL_OPTION,
     "--detach",
     "--standalone",
     "--allow-differences",
@@ -138,7 +140,8 @@ def launch(
         raise ConfigError("`--start-wait` needs `--hosts MIN:MAX`.", field="--start-wait", next_step="Remove it.")
     start_s = parse_seconds(start_wait or "60s", field="--start-wait")
     is_invited = invite or invite_file is not None
-    is_first = str(hosts) != "1" or is_invited
+    has_hosts = str(hosts) != "1"
+    is_first = has_hosts or is_invited
     is_joining = join is not None or (has_invitation() and not (is_first or standalone))
     has_count = workers is not None or nproc_per_node is not None
     is_alone = standalone or (has_count and not (is_first or is_joining))
@@ -149,8 +152,10 @@ def launch(
             next_step=USAGE,
         )
     if new_invitation:
-        _check_renewal(is_invited=is_invited, has_hosts=str(hosts) != "1")
+        _check_renewal(is_invited=is_invited, has_hosts=has_hosts)
         forget_given_invitation()
+    elif is_invited and _RENEWAL_OPTION in script:
+        print_line(f"Warning: The script gets {_RENEWAL_OPTION}. To replace the invitation, put it before the script.")
     prepare_multi_host("launch")
     options = None
     if not is_joining:
@@ -205,7 +210,8 @@ def separate_script(words: Sequence[str]) -> list[str]:
     options: list[str] = []
     is_earlier_form = True
     while rest and rest[0].startswith("-") and rest[0] not in ("--", MODULE_OPTION, "--module"):
-        is_earlier_form &= _option_name(rest[0]) in _MAY_FOLLOW_SCRIPT
+        # Users add `--new-invitation` to their earlier command, whose other options must keep their meaning.
+        is_earlier_form &= _option_name(rest[0]) in (*_MAY_FOLLOW_SCRIPT, _RENEWAL_OPTION)
         options += _take_option(rest)
     if not rest or rest[0] == "--":
         return [*options, *rest]
@@ -253,6 +259,8 @@ def _check_script(script: Sequence[str]) -> None:
 
 
 def _check_renewal(*, is_invited: bool, has_hosts: bool) -> None:
+    from trainingkit.launch.hosts.reconnect import refuse_renewal_for_relay
+
     if not is_invited:
         raise ConfigError(
             "`--new-invitation` needs `--invite`.",
@@ -265,6 +273,7 @@ def _check_renewal(*, is_invited: bool, has_hosts: bool) -> None:
             field="--new-invitation",
             next_step="To continue a run without --hosts, use `trainingkit resume --new-invitation`.",
         )
+    refuse_renewal_for_relay(given_invitation())
 
 
 def _refuse_given(advice: str, **options: object) -> None:

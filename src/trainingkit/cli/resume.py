@@ -238,9 +238,10 @@ def _join_again(run: RunFolder, record: HostRecord, workers: str | None, *, deta
 def _check_renewal(run: RunFolder, record: HostRecord) -> None:
     """Raise an error unless this machine can replace the run's invitation now."""
     from trainingkit.launch.hosts.invitations import read_saved, saved_path
-    from trainingkit.launch.hosts.reconnect import check_renewal
+    from trainingkit.launch.hosts.reconnect import refuse_renewal_for_relay, refuse_renewal_while_active
 
-    check_renewal(run, read_saved(saved_path(run.root)))
+    refuse_renewal_while_active(run)
+    refuse_renewal_for_relay(read_saved(saved_path(run.root)))
     if not (record.invited and record.listen):
         raise ConfigError(
             "This machine has not issued an invitation for the run.",
@@ -253,7 +254,7 @@ def _renew_invitation(run: RunFolder, record: HostRecord, connection: _Connectio
     """Replace the secret in the saved invitation and in the invitation file, and return the options that use it."""
     from trainingkit.cli.stop import may_continue_elsewhere
     from trainingkit.launch.hosts.invitations import saved_path
-    from trainingkit.launch.hosts.reconnect import RENEWED, renew_secret
+    from trainingkit.launch.hosts.reconnect import RENEWAL_NOTICE, renew_secret
     from trainingkit.launch.hosts.remote_stop import stop_other_hosts
 
     if may_continue_elsewhere(run):  # Only the earlier secret reaches them.
@@ -262,5 +263,5 @@ def _renew_invitation(run: RunFolder, record: HostRecord, connection: _Connectio
             print_line(f"Asked {name} to finish the current step, save and stop.")
     files = [saved_path(run.root), connection.invite_file, Path(record.invite_file) if record.invite_file else None]
     renew_secret(*filter(None, files))
-    print_line(RENEWED)
+    print_line(RENEWAL_NOTICE)
     return connection.parse()

@@ -24,7 +24,7 @@ from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.network import Address
 from trainingkit.config.compatibility import continues_in_process
 from trainingkit.config.outputs import check_output_paths
-from trainingkit.core import outcome
+from trainingkit.core import outcome, run_index
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE
 from trainingkit.core.folderlock import RELEASE_WAIT_S
@@ -49,7 +49,12 @@ from trainingkit.launch.hosts.kernels import compiling_ahead
 from trainingkit.launch.hosts.lobby import LAUNCH, JoinServer
 from trainingkit.launch.hosts.lost_stage import StageWait
 from trainingkit.launch.hosts.offer import Offer
-from trainingkit.launch.hosts.reconnect import RENEWED, check_renewal, renew_secret
+from trainingkit.launch.hosts.reconnect import (
+    RENEWAL_NOTICE,
+    refuse_renewal_for_relay,
+    refuse_renewal_while_active,
+    renew_secret,
+)
 from trainingkit.launch.hosts.retry import JoinRetry
 from trainingkit.launch.hosts.roles import HostRole, JobMember, Meeting, OpenHost, join_open_run, run_host
 from trainingkit.launch.script_workload import TRAIN_WORKER, ScriptWorkload
@@ -161,8 +166,7 @@ def start_job(
         require_shared_paths(record)
     offer = Offer({}, _name_job(script), uuid.uuid4().hex, kind="job", resuming=True, command=LAUNCH, job=options)
     if new_invitation and hosts is not None and hosts.invite is not None:
-        run = RunFolder((RUNS / offer.run_name).absolute())
-        hosts = replace(hosts, invite=_renew_invitation(script, run, hosts.invite))
+        hosts = replace(hosts, invite=_renew_invitation(script, offer.run_name, hosts.invite))
     with Job(RUNS / offer.run_name) as job:
         with job.run.written():
             History(job.run, Manifest(job.run)).roll_back()  # The last launcher may have been killed.
@@ -174,7 +178,7 @@ def start_job(
                 offer = replace(offer, attempt=offer.attempt + 1)
         if hosts.min_hosts:
             offer = replace(offer, kind="range", min_hosts=hosts.min_hosts, max_hosts=hosts.count)
-        with _inviting(script, hosts, is_renewed=new_invitation) as access:
+        with _inviting(script, job.run, hosts, is_renewed=new_invitation) as access:
             host = _FirstJobHost(job, script, hosts, access, offer, OldCheckpoints.begin(job.run), start_s)
             code = run_host(host, conclude)
     if code == DONE:
@@ -284,31 +288,38 @@ class _FirstJobHost(HostRole):
 
 
 @contextlib.contextmanager
-def _inviting(script: ScriptWorkload, hosts: HostOptions, *, is_renewed: bool) -> Iterator[Access]:
+def _inviting(script: ScriptWorkload, run: RunFolder, hosts: HostOptions, *, is_renewed: bool) -> Iterator[Access]:
     """Listen for other hosts, with the invitation of the script's last launch if that did not finish."""
     saved = _invitation_file(script)
     with first_host(hosts, LAUNCH, script.join_arguments, earlier=saved) as access:
         if is_renewed:
-            print_line(RENEWED)
+            print_line(RENEWAL_NOTICE)
         elif hosts.invite is not None and hosts.invite.invitation is None and read_saved(saved) is not None:
             print_line(
                 "Note: This is the invitation of the script's last launch, which did not finish. "
-                "For a new one, stop this command and repeat it with --new-invitation."
+                "For a new one, stop this command, and repeat it with --new-invitation before the script."
             )
-        access.remember(HostRecord(), saved)
+        invite_file = access.remember(HostRecord(), saved).invite_file
+        if invite_file and invite_file != str(saved):  # `--new-invitation` must find the file again.
+            replace(HostRecord.read(run), invite_file=invite_file).write(run)
         yield access
 
 
-def _renew_invitation(script: ScriptWorkload, run: RunFolder, invite: InviteOptions) -> InviteOptions:
-    """Replace the secret in the saved invitation and in the invitation file, and return the options that use it."""
+def _renew_invitation(script: ScriptWorkload, job_name: str, invite: InviteOptions) -> InviteOptions:
+    """Replace the secret wherever this host has written it, and return the options that use the new one."""
     saved = _invitation_file(script)
-    if invite.file is None:
-        check_renewal(run, read_saved(saved))
-        renew_secret(saved)
-        return invite
-    check_renewal(run, invite.invitation)
-    renew_secret(saved, invite.file)
-    return replace(invite, invitation=read_saved(invite.file))
+    # An invitation file takes precedence over the saved invitation.
+    refuse_renewal_for_relay(read_saved(invite.file or saved))
+    files = [saved, invite.file] if invite.file else [saved]
+    # The job's folder may be in the cache, or have a number after its name.
+    jobs = [run for run in run_index.list_runs() if run.root.name.startswith(job_name)]
+    for run in [RunFolder((RUNS / job_name).absolute()), *jobs]:
+        refuse_renewal_while_active(run)
+        earlier_file = Path(HostRecord.read(run).invite_file or saved)
+        if (earlier := read_saved(earlier_file)) and not earlier.is_relay:
+            files.append(earlier_file)
+    renew_secret(*files)
+    return replace(invite, invitation=read_saved(invite.file) if invite.file else None)
 
 
 def _invitation_file(script: ScriptWorkload) -> Path:

@@ -297,7 +297,7 @@ def test_job_of_launch_is_previewed_while_it_waits_and_cleaned_up_after_it_ends(
 
 
 TRAINER_JOB = """
-import torch, transformers
+import dataclasses, sys, torch, transformers
 
 class Constant(torch.nn.Module):
     def __init__(self):
@@ -310,7 +310,12 @@ class Constant(torch.nn.Module):
 arguments = transformers.TrainingArguments(
     "out", num_train_epochs=250_000, per_device_train_batch_size=2, gradient_accumulation_steps=2, use_cpu=True,
     save_strategy="no", logging_strategy="no", report_to=[], disable_tqdm=True)
-transformers.Trainer(Constant(), arguments, train_dataset=[{"labels": 4.0}] * 32).train()
+rows = [{"labels": 4.0}] * 32
+if "twice" in sys.argv:
+    for steps in (5, 3):
+        transformers.Trainer(Constant(), dataclasses.replace(arguments, max_steps=steps), train_dataset=rows).train()
+else:
+    transformers.Trainer(Constant(), arguments, train_dataset=rows).train()
 """
 
 
@@ -340,24 +345,60 @@ def test_new_invitation_of_launch_locks_out_the_earlier_one(hosts: Hosts, open_r
     (open_run.folder(OWNER) / "job.py").write_text(JOB)
     command = ("launch", "--hosts", "2", *option, *open_run.route)
 
-    def invite(*options: str) -> str:
-        open_run.start(OWNER, *command, *options, "job.py")
+    def invite(*words: str) -> str:
+        open_run.start(OWNER, *command, *words)
         hosts.expect(OWNER, "Waiting for 1 more host")
         if option == ("--invite",):
             return hosts.expect(OWNER, INVITATION)[1]
         return (open_run.folder(OWNER) / option[1]).read_text().strip()
 
-    earlier = invite()
+    earlier = invite("job.py")
     refusal = run_beside(open_run, OWNER, *command, "--new-invitation", "job.py", code=2)
     run_beside(open_run, OWNER, *shlex.split(re.search(r"`trainingkit (stop .*)`", refusal)[1]))
     hosts.finish(75, OWNER)
-    assert invite() == earlier
+    assert invite("job.py", "--new-invitation") == earlier
+    assert "put it before the script" in screen(open_run, OWNER)
     assert ("repeat it with --new-invitation" in screen(open_run, OWNER)) == (option == ("--invite",))
     run_beside(open_run, OWNER, "stop")
     hosts.finish(75, OWNER)
 
-    renewed = invite("--new-invitation")
+    renewed = invite("--new-invitation", "job.py")
     assert "no longer works" in screen(open_run, OWNER) and "last launch" not in screen(open_run, OWNER)
     assert "its secret is wrong" in run_beside(open_run, THIRD, "join", earlier, code=2)
     run_beside(open_run, LENDER, "join", renewed, "--allow-code")
     hosts.finish(0, OWNER)
+
+
+@pytest.mark.long
+def test_new_invitation_of_launch_rewrites_an_earlier_file_and_spares_a_relay(hosts: Hosts, open_run):
+    open_run.folder(OWNER).mkdir()
+    (open_run.folder(OWNER) / "job.py").write_text(JOB)
+    file = open_run.folder(OWNER) / "team.invite"
+    command = ("launch", "--hosts", "2", *open_run.route)
+    open_run.start(OWNER, *command, "--invite-file", file.name, "job.py")
+    hosts.expect(OWNER, "Waiting for 1 more host")
+    earlier = Invitation.parse(file.read_text().strip())
+    run_beside(open_run, OWNER, "stop")
+    hosts.finish(75, OWNER)
+    open_run.start(OWNER, *command, "--invite", "--new-invitation", "job.py")
+    renewed = Invitation.parse(hosts.expect(OWNER, INVITATION)[1])
+    assert Invitation.parse(file.read_text().strip()).secret == renewed.secret != earlier.secret
+    run_beside(open_run, OWNER, "stop")
+    hosts.finish(75, OWNER)
+
+    open_run.start(THIRD, "relay", *open_run.route)
+    relay = hosts.expect(THIRD, INVITATION)[1]
+    file.write_text(relay)
+    for option in (("--invite", relay), ("--invite-file", file.name)):
+        words = ("launch", "--hosts", "2", "--new-invitation", *option, "job.py")
+        assert "only the relay can replace it" in run_beside(open_run, OWNER, *words, code=2)
+    assert file.read_text() == relay
+
+
+@pytest.mark.long
+def test_job_with_a_second_trainer_states_no_wrong_length(open_run):
+    open_run.folder(OWNER).mkdir()
+    (open_run.folder(OWNER) / "job.py").write_text(TRAINER_JOB)
+    run_beside(open_run, OWNER, "launch", "--standalone", "job.py", "twice")
+    (folder,) = open_run.folder(OWNER).glob("runs/launch-*")
+    assert read_status(RunFolder(folder)).total_steps is None

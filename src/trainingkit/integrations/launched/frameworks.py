@@ -105,7 +105,7 @@ def _evaluate_best_checkpoint(original: Callable[..., Any], trainer: Any, *argum
 
 
 def follow_trainer(on_step: Callable[[int], None], undo: contextlib.ExitStack) -> None:
-    """After each step of a transformers Trainer, call `on_step` with the number of steps left, until `undo` closes."""
+    """Call `on_step` with the number of steps left after each step of a transformers Trainer, until `undo` closes."""
 
     def end_step(original: Callable[..., Any], callback: Any, args: Any, state: Any, *rest: Any, **options: Any) -> Any:
         on_step(state.max_steps - state.global_step)

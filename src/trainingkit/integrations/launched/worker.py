@@ -139,10 +139,12 @@ class Worker:
             self._write_report()
 
     def _on_trainer_step(self, steps_left: int) -> None:
-        # A step of PPO has several updates, and one that overflows has none.
-        updates_per_step = max(1, self._report.steps - self._steps_at_trainer_step)
+        updates = self._report.steps - self._steps_at_trainer_step  # A step of PPO has several.
         self._steps_at_trainer_step = self._report.steps
-        self._report.total_steps = self._report.steps + updates_per_step * max(0, int(steps_left))
+        if updates:
+            self._report.total_steps = self._report.steps + updates * max(0, int(steps_left))
+        else:  # A second Trainer's steps are not counted or timed until it has more than the first one had.
+            self._report.total_steps = None
 
     def _time_script_calls(self, optimizer: Optimizer) -> None:
         if self._is_tunneled and not self._report.steps:

@@ -17,7 +17,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.host_record import HostOptions, HostRecord
 from trainingkit.launch.hosts.invitations import AUTO, read_saved, saved_path, write_invitation
 
-RENEWED = "The earlier invitation no longer works. Send the new one to the machines that stay."
+RENEWAL_NOTICE = "The earlier invitation no longer works. Send the new one to the machines that stay."
 
 
 def reconnects_by_default(run: RunFolder) -> bool:
@@ -59,20 +59,25 @@ def with_earlier_invitation(options: HostOptions, run: RunFolder, *, resuming: b
     return replace(options, invite=replace(invite, listen=listen, public=public)), saved
 
 
-def check_renewal(run: RunFolder, invitation: Invitation | None) -> None:
-    """Raise an error if the run is still using its invitation, or if that belongs to a relay."""
+def refuse_renewal_while_active(run: RunFolder) -> None:
+    """Raise an error if the run is still using its invitation."""
     if run_index.is_active(run):
         raise RunFolderError(
             "The invitation cannot be replaced while the run is active.",
             field="--new-invitation",
             next_step=f"Run `trainingkit stop {shlex.quote(short_path(run.root))}`, and repeat this command.",
         )
+
+
+def refuse_renewal_for_relay(invitation: Invitation | None) -> None:
+    """Raise an error if the invitation belongs to a relay."""
     if invitation is not None and invitation.is_relay:
         raise ConfigError(
             "The invitation is a relay's, so only the relay can replace it.",
             field="--new-invitation",
             next_step="Restart `trainingkit relay` with --new-invitation, or `join --public` with --new. "
-            "Then repeat this command with --invite and the new invitation, in place of --new-invitation.",
+            "Then repeat this command without --new-invitation, with the new invitation after --invite or in the file "
+            "of --invite-file.",
         )
 
 
