@@ -16,11 +16,11 @@ repos:
         name: pyright
         entry: .venv/bin/pyright
         language: system
-        files: ^(src/.*\.pyi?|pyproject\.toml)$
+        files: ^((lab/)?src/.*\.pyi?|pyproject\.toml)$
         pass_filenames: false
       - id: lint-imports
         name: import layers
         entry: .venv/bin/lint-imports
         language: system
-        files: ^(src/.*\.py|pyproject\.toml)$
+        files: ^((lab/)?src/.*\.py|pyproject\.toml)$
         pass_filenames: false

@@ -189,58 +189,8 @@ style: $(VENV)/.dev
 format: $(VENV)/.dev ## format the code and apply ruff's fixes
 	@$(BIN)/ruff check --fix --quiet .; code=$$?; $(BIN)/ruff format . && exit $$code
 
-# `make bench-NAME` runs `trainingkit bench NAME` and stores the result that the manual shows. The variables below adjust
-# single benchmarks. These targets must not be .PHONY, because make skips pattern rules for those.
-RESULTS := benchmarks/results
-BENCH = $*
-JSON = --json $(RESULTS)/$*.json
-bench-%: $(VENV)/.runtime ## run a benchmark and store its result; `.venv/bin/trainingkit bench --help` lists them
-	@mkdir -p $(RESULTS)
-	@$(BIN)/trainingkit bench $(BENCH) $(JSON) $(ARGS)
-
-MEMORY_CASES ?= --pretrained --minutes 30
-bench-finetune bench-headline bench-headline-default bench-headline-job bench-headline-long bench-headline-scripts: $(VENV)/.dev
-bench-headline: BENCH = headline --cases chat-lora,chat-full,chat-lora-4
-bench-headline: JSON = --json $(RESULTS)/headline-chats.json
-bench-efficiency-pretrain: BENCH = efficiency --cases pretrain
-bench-headline-job: BENCH = headline --cases whole-job --cold
-bench-headline-default: BENCH = headline --cases long-job --all-cores
-bench-headline-long: BENCH = headline --cases long-job
-bench-headline-scripts: BENCH = headline --cases script-sft,script-dpo,script-dpo-hosts,script-grpo-hosts
-bench-headline-targets: BENCH = headline
-bench-headline-targets: JSON = --json $(RESULTS)/headline.json
-bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
-bench-frontier: BENCH = frontier --only near-frontier --page $(RESULTS)/frontier.html
-bench-pace: BENCH = scale --parts pace --parallel 1 --minutes 95
-bench-homes: BENCH = scale --parts homes
-bench-rehearsal: BENCH = scale --parts rehearsal
-bench-balance: BENCH = balance --minutes 22
-bench-memory: BENCH = memory $(MEMORY_CASES)
-bench-time-to-loss: BENCH = time-to-loss --seeds 1 --minutes 110
-bench-time-to-loss: JSON =
-bench-rivals: BENCH = quality --task full
-bench-rivals: JSON = --json $(RESULTS)/quality-full.json
-bench-parallel-layouts: BENCH = parallel
-bench-parallel-layouts: JSON = --json $(RESULTS)/parallel.json
-bench-parallel-links: BENCH = parallel --links
-bench-chaos-kills: BENCH = chaos --parts kills,local-kills,torchrun
-bench-chaos-kills: JSON = --json $(RESULTS)/chaos.json
-bench-chaos-joins: BENCH = chaos --parts goodput,loss,faults,torchft
-bench-chaos-delay: BENCH = chaos --parts kills,leaves,goodput --delay 20ms
-bench-chaos-tunnel: BENCH = chaos --parts tunnel,relay
-bench-chaos-overnight bench-chaos-overnight-plain: BENCH = chaos --parts $(*:chaos-%=%)
-bench-network-auto-%: BENCH = network --codec auto --link $(*:network-auto-%=%) --contenders plain --rounds 8 --minutes 3 --loss-steps 0
-
-bench-streaming: $(VENV)/.runtime ## measure what a streamed step is worth on twelve small tasks
-	@$(BIN)/trainingkit bench streaming --json $(RESULTS)/streaming.json $(ARGS)
-
-# A benchmark in parts runs all of them, one at a time, and fails if any part does.
-.PHONY: bench-parallel bench-chaos bench-network-auto
-bench-parallel: PARTS = parallel-layouts parallel-links
-bench-chaos: PARTS = chaos-kills chaos-joins
-bench-network-auto: PARTS = $(addprefix network-auto-,100mbit 25mbit 10mbit 1gbit unshaped)
-bench-parallel bench-chaos bench-network-auto:
-	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(addprefix bench-,$(PARTS))
+bench-%: $(VENV)/.dev ## run a benchmark of the lab and store its result; `.venv/bin/trainingkit bench --help` lists them
+	@$(MAKE) --no-print-directory --file lab/Makefile $@
 
 clean: ## remove .venv, build output and caches, but not your runs
 	rm -rf $(VENV) dist build site .pytest_cache .ruff_cache .hypothesis .import_linter_cache
@@ -256,8 +206,9 @@ $(VENV)/.runtime: pyproject.toml constraints.txt | $(BIN)/python
 	$(call install,numba,TrainingKit)
 	@touch $@
 
-$(VENV)/.dev: pyproject.toml constraints.txt | $(BIN)/python
+$(VENV)/.dev: pyproject.toml lab/pyproject.toml constraints.txt | $(BIN)/python
 	$(call install,dev,TrainingKit and the tools for tests)
+	@$(PIP) --quiet --editable ./lab
 	@touch $(VENV)/.runtime $@
 
 # Applies PASSED to a command other than pytest.

@@ -30,17 +30,17 @@ from typing import Any
 import torch
 from torch import nn
 
-from trainingkit.bench.result import Result, make_check, make_result, write
-from trainingkit.bench.suite.scale import stand_in, worker
-from trainingkit.bench.suite.scale.pace_jobs import BATCH, HELD_OUT, JOBS, Row
-from trainingkit.bench.suite.scale.pace_runs import open_row
-from trainingkit.bench.suite.scale.runs import Machines
 from trainingkit.config.recipe import Recipe, load_recipe, source_overrides
 from trainingkit.core.errors import TrainingKitError
-from trainingkit.netlab.preload import preloaded
 from trainingkit.sync.parameters import trainable_elements, trainable_parameters
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import build_initial_model
+from trainingkit_lab.bench.result import Result, make_check, make_result, write
+from trainingkit_lab.bench.suite.scale import stand_in, worker
+from trainingkit_lab.bench.suite.scale.pace_jobs import BATCH, HELD_OUT, JOBS, Row
+from trainingkit_lab.bench.suite.scale.pace_runs import open_row
+from trainingkit_lab.bench.suite.scale.runs import Machines
+from trainingkit_lab.netlab.preload import preloaded
 
 JOB = "qlora8b"
 GOAL = 1.7

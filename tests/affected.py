@@ -28,7 +28,9 @@ def changed() -> set[Path]:
 def affected(changes: Iterable[Path]) -> list[Path]:
     """Return the test files that depend on the changed files, those with the shortest import chain first."""
     changes = list(changes)
-    modules = {name: path for folder in ("src", "tests") for name, path in _modules(ROOT / folder)}
+    modules = {
+        name: path for folder in ("src", "tests", "lab/src", "lab/tests") for name, path in _modules(ROOT / folder)
+    }
     imports = {path: _find_imported_files(path, modules) for path in modules.values()}
     reached = {path for path in changes if path.suffix == ".py"}
     others = [path.name for path in changes if path.suffix != ".py"]
@@ -67,8 +69,8 @@ def _git(*words: str) -> str:
 
 
 if __name__ == "__main__":
-    package = ROOT / "src"
-    sources = [path for path in sorted(changed()) if path.suffix == ".py" and path.is_relative_to(package)]
+    packages = {ROOT / "src", ROOT / "lab" / "src"}
+    sources = [path for path in sorted(changed()) if path.suffix == ".py" and packages & set(path.parents)]
     for file in sources if sys.argv[1:] == ["sources"] else affected(changed()):
         if file.exists():
             print(file.relative_to(ROOT))

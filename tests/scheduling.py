@@ -28,7 +28,7 @@ from source_digest import source_digest
 
 TARGET_MARKERS = frozenset({"long", "cover", "gpu"})
 """A target that selects one of these markers imports only the test files that mention it."""
-SAMPLED_FOLDERS = ("tests/bench/",)
+SAMPLED_FOLDERS = ("lab/tests/bench/",)
 """For `--sample`, all tests in such a folder count as the cases of one test."""
 UNLISTED_CASE_S = 0.1
 UNSAMPLED_FOLDERS = ("tests/released/",)
@@ -37,7 +37,7 @@ _HAS_EXEMPT_CASE = pytest.StashKey[set[str]]()
 _FIRST_CASES = pytest.StashKey[dict[str, str]]()
 _BEGAN_S = time.monotonic()
 _TESTS = Path(__file__).parent
-_WAITING, _RUNNING = _TESTS / "conftest.py", Path(__file__)
+_WAITING, _RUNNING = _TESTS.parent / "conftest.py", Path(__file__)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -7,8 +7,8 @@ from typing import Any
 
 from generators.results import load
 from generators.tables import table
-from trainingkit.bench.launcher import HUB, RELAY
-from trainingkit.bench.render import svg_document, svg_text
+from trainingkit_lab.bench.launcher import HUB, RELAY
+from trainingkit_lab.bench.render import svg_document, svg_text
 
 ROUTES = {HUB: "Homes only", RELAY: "Homes and a relay"}
 COLORS = {HUB: "#d55e00", RELAY: "#0072b2"}

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from generators.tables import table
-from trainingkit.bench.render import pictures, render_markdown
-from trainingkit.bench.result import Result, read
+from trainingkit_lab.bench.render import pictures, render_markdown
+from trainingkit_lab.bench.result import Result, read
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 

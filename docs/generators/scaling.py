@@ -8,14 +8,14 @@ from typing import Any, NamedTuple
 
 from generators.results import RESULTS, load
 from generators.tables import table
-from trainingkit.bench.result import Check
-from trainingkit.bench.suite.scale.pace_jobs import Row
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
 from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS
 from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.levels import START_CODEC, Level
 from trainingkit.sync.auto.traffic import forecast_step_s
+from trainingkit_lab.bench.result import Check
+from trainingkit_lab.bench.suite.scale.pace_jobs import Row
 
 GPU_COUNTS = (8, 64, 256, 1000)
 MBIT = 1e6 / 8

@@ -21,7 +21,7 @@ from support.elastic_runs import settings
 from support.small_runs import losses
 from support.system import require_program
 from trainingkit.core.hub import METADATA_FILES, WEIGHT_FILES, resolve
-from trainingkit.netlab import Lab, LabSpec, PortMapping
+from trainingkit_lab.netlab import Lab, LabSpec, PortMapping
 
 pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(1500), pytest.mark.usefixtures("can_lab")]
 

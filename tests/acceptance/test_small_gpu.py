@@ -17,9 +17,9 @@ from safetensors.torch import load_file
 from ranks import until
 from simulated_cuda.build import build_library
 from support.ports import reserve_port
-from trainingkit.bench.suite.finetune.workload import prepare_case, write_default_chats
 from trainingkit.core.hub import METADATA_FILES, WEIGHT_FILES, resolve
 from trainingkit.models.export_files import load_tokenizer
+from trainingkit_lab.bench.suite.finetune.workload import prepare_case, write_default_chats
 
 pytestmark = [
     pytest.mark.slow,

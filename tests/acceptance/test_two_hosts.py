@@ -21,7 +21,7 @@ from support.system import require_program
 from trainingkit.core.hub import METADATA_FILES, WEIGHT_FILES, resolve
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import parse_bytes
-from trainingkit.netlab import Lab, LabSpec, PortMapping
+from trainingkit_lab.netlab import Lab, LabSpec, PortMapping
 
 pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(1500)]
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from trainingkit.bench.contenders import parse_name
-from trainingkit.bench.suite.time_to_loss.catalog import WINNER
 from trainingkit.cli.train import train
 from trainingkit.config.recipe import bundled_recipes, load_kit_config, load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import parse_every
+from trainingkit_lab.bench.contenders import parse_name
+from trainingkit_lab.bench.suite.time_to_loss.catalog import WINNER
 
 
 def test_the_help_names_every_bundled_recipe():

@@ -18,8 +18,8 @@ import torch
 
 from support.shared_files import PLANTED, TOKEN, find_token, read, write
 from support.system import require_program
-from trainingkit.bench.launcher import HUB, RELAY, RUN_FOLDER, TRAININGKIT, LabLauncher, lab_spec
-from trainingkit.netlab import Lab
+from trainingkit_lab.bench.launcher import HUB, RELAY, RUN_FOLDER, TRAININGKIT, LabLauncher, lab_spec
+from trainingkit_lab.netlab import Lab
 
 DEADLINE_S = 300.0
 INT4 = "all|int4(block=64)+embeddings"

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.bench.launcher import DIRECT, HUB, LabLauncher, lab_spec
 from trainingkit.core.units import parse_bytes
-from trainingkit.netlab import Lab
+from trainingkit_lab.bench.launcher import DIRECT, HUB, LabLauncher, lab_spec
+from trainingkit_lab.netlab import Lab
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("can_lab")]
 

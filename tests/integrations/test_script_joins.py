@@ -11,7 +11,7 @@ import pytest
 from ranks import until
 from support.elastic_runs import changes
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 COMMAND = str(Path(sys.executable).with_name("trainingkit"))

@@ -81,7 +81,7 @@ def test_triton_uses_cpu_tensors_only_when_interpreted(monkeypatch):
 
 
 def test_gpu_benchmark_is_refused_without_a_gpu(monkeypatch):
-    from trainingkit.bench.suite.codec import BENCHMARK, CodecSettings
+    from trainingkit_lab.bench.suite.codec import BENCHMARK, CodecSettings
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     with pytest.raises(ConfigError) as caught:

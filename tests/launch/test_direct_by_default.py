@@ -13,7 +13,7 @@ from support.system import require_program
 from trainingkit.cli.host_options import parse_invite_options
 from trainingkit.core.errors import ConfigError
 from trainingkit.launch.hosts.invitations import open_hub
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 DEADLINE_S = 120.0
 HOST = """

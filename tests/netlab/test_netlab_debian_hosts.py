@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from trainingkit.netlab.lab import Lab
-from trainingkit.netlab.spec import LabSpec
+from trainingkit_lab.netlab.lab import Lab
+from trainingkit_lab.netlab.spec import LabSpec
 
 pytestmark = pytest.mark.long
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.system import require_program
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.usefixtures("can_lab")]
 FIREWALL = "table ip t { chain c { type filter hook input priority 0; tcp flags == syn drop; }; }"

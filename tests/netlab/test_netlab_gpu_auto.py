@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 pytestmark = [pytest.mark.gpu(2, simulated=True), pytest.mark.slow, pytest.mark.alone]
 SCRIPT = Path(__file__).with_name("gpu_auto_script.py")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from trainingkit.bench.suite.exchange import FLAT, HIERARCHICAL, TWIN, ExchangeSettings, IslandJob, time_islands
-from trainingkit.bench.workers import run_in_lab
-from trainingkit.netlab import Lab, LabSpec, spec_from_texts
+from trainingkit_lab.bench.suite.exchange import FLAT, HIERARCHICAL, TWIN, ExchangeSettings, IslandJob, time_islands
+from trainingkit_lab.bench.workers import run_in_lab
+from trainingkit_lab.netlab import Lab, LabSpec, spec_from_texts
 
 pytestmark = pytest.mark.usefixtures("can_lab")
 

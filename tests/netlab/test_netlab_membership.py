@@ -11,7 +11,7 @@ from support.elastic_runs import ENDLESS, INT4, changes, check_each_sample_once,
 from support.promises import check_workers_computed
 from trainingkit.core.records import StepRecord
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("can_lab")]
 

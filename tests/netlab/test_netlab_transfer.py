@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 SCRIPT = """
 import datetime, random

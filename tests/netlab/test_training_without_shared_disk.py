@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.netlab import Lab, LabSpec
 from trainingkit.report.rundata import read_run
 from trainingkit.report.summary import ending
+from trainingkit_lab.netlab import Lab, LabSpec
 
 COMMAND = [sys.executable, "-m", "trainingkit"]
 STEPS = 60

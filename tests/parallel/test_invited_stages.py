@@ -8,7 +8,7 @@ import pytest
 from ranks import until
 from support.pretrained import tiny_chat_model, write_rows
 from trainingkit.core.records import StepRecord, read_records
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 COMMAND, WIDTH = (sys.executable, "-m", "trainingkit"), 128
 DEVICES = [pytest.param("cuda", marks=pytest.mark.gpu), pytest.param("cpu", marks=pytest.mark.slow)]

@@ -10,16 +10,16 @@ from statistics import fmean
 import pytest
 
 from support.planner_rows import GPT, write
-from trainingkit.bench.suite.planner import measured_runs
-from trainingkit.cli.plan import plan_score
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.error_bars import ErrorBar, Residuals, error_bar, interval, stored_residuals
 from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import find_model
-from trainingkit.planner.score import score_file
-from trainingkit.planner.score.refit import group_residuals
-from trainingkit.planner.score.results import coverage
 from trainingkit.planner.search.ranking import timed_plan
+from trainingkit_lab.bench.suite.planner import measured_runs
+from trainingkit_lab.cli.plan_score import plan_score
+from trainingkit_lab.plan_score import score_file
+from trainingkit_lab.plan_score.refit import group_residuals
+from trainingkit_lab.plan_score.results import coverage
 
 
 def draw_sources(seed: int, kind: str, spread: float, count: int) -> list[Residuals]:
@@ -88,7 +88,7 @@ def test_coverage_is_reported_on_screen_and_in_json(tmp_path: Path, capsys: pyte
 
 @pytest.mark.long
 def test_the_stored_residuals_are_current_and_cover_the_published_runs() -> None:
-    """After a change to the cost model, regenerate them as `trainingkit.planner.score.refit` describes."""
+    """After a change to the cost model, regenerate them as `trainingkit_lab.plan_score.refit` describes."""
     tuned, unseen = score_file(measured_runs()), score_file(measured_runs().with_name("unseen_runs.csv"))
     assert not {row["source"] for row in tuned.sources} & {row["source"] for row in unseen.sources}
     current = group_residuals(tuned, tuned=True) + group_residuals(unseen, tuned=False)

@@ -12,8 +12,8 @@ from support.planner_rows import GPT, write
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.planner.interface import MAX_COUNT, plan
 from trainingkit.planner.models.huggingface import from_config
-from trainingkit.planner.score.scoring import score_file
 from trainingkit.planner.search.space import divisors
+from trainingkit_lab.plan_score.scoring import score_file
 
 LLAMA: dict[str, Any] = {
     "model_type": "llama",

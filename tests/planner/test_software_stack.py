@@ -12,7 +12,7 @@ from ranks.cli import run_cli
 from support.planner_rows import GPT, write
 from trainingkit.core.errors import ConfigError
 from trainingkit.planner import Stack, plan
-from trainingkit.planner.score import score_file
+from trainingkit_lab.plan_score import score_file
 
 FSDP2 = {**GPT, "gpu": "H100", "precision": "fp8", "zero_or_fsdp": "fsdp2"}
 FASTER_AND_SLOWER = [

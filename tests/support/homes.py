@@ -13,8 +13,8 @@ from pathlib import Path
 
 from ranks.polling import until
 from support.system import require_program
-from trainingkit.netlab import Lab
-from trainingkit.netlab.process import HostProcess
+from trainingkit_lab.netlab import Lab
+from trainingkit_lab.netlab.process import HostProcess
 
 DEADLINE_S = 180.0
 HOME, ROUTER, FRIEND = range(3)

@@ -19,8 +19,8 @@ import tool_environments as environments
 from tool_environments import CACHE, Environment
 from tool_projects import ACCUMULATION, Tool
 
-from trainingkit.netlab import Lab, LabSpec
-from trainingkit.netlab.process import HostProcess
+from trainingkit_lab.netlab import Lab, LabSpec
+from trainingkit_lab.netlab.process import HostProcess
 
 HERE = Path(__file__).resolve().parent
 MODELS = CACHE / "models"

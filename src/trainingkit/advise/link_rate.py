@@ -21,8 +21,8 @@ from trainingkit.cluster.probe.collectives import (
 )
 from trainingkit.core.ring import ring_bytes
 from trainingkit.core.units import parse_seconds
-from trainingkit.netlab.spec import parse_rate
 from trainingkit.sync.auto.forecast import Link
+from trainingkit_lab.netlab.spec import parse_rate
 
 TCP_SHARE = 1448 / 1514
 """The fraction of a full Ethernet frame that is TCP payload."""

@@ -37,15 +37,15 @@ from trainingkit.core.logging import capture_output
 from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import Loader
-from trainingkit.launch.workers.jobfolder import JobFolder, job_folder
 from trainingkit.launch.workers.pool import launch
-from trainingkit.netlab import Lab, LabSpec
 from trainingkit.precision.compute import choose_compute
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import all_levels
 from trainingkit.sync.gradients.step_ddp import wrap_in_ddp
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.state.rng import seed_all
+from trainingkit_lab.jobfolder import JobFolder, job_folder
+from trainingkit_lab.netlab import Lab, LabSpec
 
 JOIN_S, TIMEOUT_S = 120.0, 300.0
 BATCHES = 4

@@ -15,9 +15,6 @@ from trainingkit.core.system import require_linux
 DATA_HELP = """Prepare data for training.
 
 Example: trainingkit data build books/ tokens/ --train-bpe 8192"""
-BENCH_HELP = """Benchmarks: compare ways to train, compress and recover on this machine, with 90 % intervals.
-
-Example: trainingkit bench network --hosts 4 --link 100mbit --page network.html"""
 FIRST_STEPS = """Start with: trainingkit train quickstart    (two workers, about a minute)
 Check a new GPU machine: trainingkit bench gpu
 See a command's options: trainingkit COMMAND --help"""
@@ -39,12 +36,12 @@ def make_app() -> App:
     from trainingkit.cli.export import export
     from trainingkit.cli.help import HelpFormatter
     from trainingkit.cli.join import join
+    from trainingkit.cli.lab import add_lab_commands
     from trainingkit.cli.launch import launch
     from trainingkit.cli.leave import clean, leave
     from trainingkit.cli.memory import memory
-    from trainingkit.cli.netlab import netlab
     from trainingkit.cli.options import convert_option
-    from trainingkit.cli.plan import plan, plan_score
+    from trainingkit.cli.plan import plan
     from trainingkit.cli.probe import probe
     from trainingkit.cli.recover import recover
     from trainingkit.cli.relay import relay
@@ -78,7 +75,7 @@ def make_app() -> App:
             "doctor": doctor,
         },
         "Plan and check": {"memory": memory, "advise": advise, "probe": probe, "tune": tune, "verify": verify},
-        "Develop": {"netlab": netlab},
+        "Develop": {},
         "Options": {},
     }
     panels = {title: cyclopts.Group(title, sort_key=position) for position, title in enumerate(groups)}
@@ -90,9 +87,8 @@ def make_app() -> App:
     app.command(data)
     planner = cyclopts.App(name="plan", help_epilogue="", group=panels["Plan and check"], sort_key=2, version_flags=())
     planner.default(plan)
-    planner.command(plan_score, name="score")
     app.command(planner)
-    app.command("trainingkit.cli.bench:bench", name="bench", help=BENCH_HELP, group=panels["Develop"])
+    add_lab_commands(app, panels["Develop"])
     app.register_install_completion_command(group=panels["Options"])
     app["--help"].group = app["--version"].group = panels["Options"]
     return app

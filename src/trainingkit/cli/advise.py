@@ -26,12 +26,12 @@ from trainingkit.core.units import format_bytes, format_count, format_seconds, p
 if TYPE_CHECKING:
     from trainingkit.advise.facts import ForecastInputs, StatedWorkload
     from trainingkit.config.recipe import Recipe
-    from trainingkit.netlab import LabSpec
     from trainingkit.sync.auto.advice import Advice, LevelForecast
     from trainingkit.sync.auto.forecast import Link
     from trainingkit.sync.auto.host_advice import NetworkKind
     from trainingkit.sync.auto.levels import Level
     from trainingkit.sync.section import SyncSection
+    from trainingkit_lab.netlab import LabSpec
 
 EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
 COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "extra steps")
@@ -319,8 +319,8 @@ class AdviseOptions:
 
     def lab_spec(self) -> LabSpec:
         """Return the settings of the requested network lab."""
-        from trainingkit.netlab import LabSpec
-        from trainingkit.netlab.spec import UNSHAPED
+        from trainingkit_lab.netlab import LabSpec
+        from trainingkit_lab.netlab.spec import UNSHAPED
 
         assert self.lab is not None
         return LabSpec(hosts=self.lab, link=self.link or UNSHAPED, delay_s=self._delay_s())
@@ -556,7 +556,7 @@ def _measurement_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
 def _describe_link(link: Link, notes: Mapping[str, Any]) -> str:
     """Format the rate and the delay. If the user gave the rate, also show how much is left after packet headers."""
     from trainingkit.advise.link_rate import STATED, wire_bps
-    from trainingkit.netlab.spec import format_rate
+    from trainingkit_lab.netlab.spec import format_rate
 
     payload = format_rate(8 * link.bytes_per_s)
     delay = format_seconds(link.latency_s)

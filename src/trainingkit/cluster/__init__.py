@@ -7,7 +7,7 @@ channel, messages, transfer          send JSON between launchers, and small valu
 membership/                          notice lost workers, and agree on the members of an elastic run
 machine, islands, probe/             describe and measure hosts and links
 allocator, garbage_collection        tune this process
-peak_memory, cpucap, worker_exit     measure, limit and end this process
+peak_memory, worker_exit             measure and end this process
 default_device                       keep a script's default device away from internal tensors
 """
 

@@ -19,7 +19,7 @@ from trainingkit.planner.layout import Layout, TrainingJob
 from trainingkit.planner.models import Transformer
 
 RESIDUALS_FILE = Path(__file__).with_name("residuals.csv")
-"""The residuals of the published runs, written by `python -m trainingkit.planner.score.refit`."""
+"""The residuals of the published runs, written by `python -m trainingkit_lab.plan_score.refit`."""
 QUANTILES = (0.05, 0.95)
 POOLED_SOURCES = 3.0
 """The weight, in sources, that the pool of all kinds has in each kind's interval. It dominates for rare kinds."""

@@ -21,7 +21,7 @@ from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.cluster.tunnel.tunnel import Tunnel
 from trainingkit.core.exchange_plan import plan_exchange
 from trainingkit.core.topology import Topology
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 HOSTS, FAST_HOST, DEADLINE_S = 4, 1, 120.0
 

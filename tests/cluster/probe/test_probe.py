@@ -18,7 +18,7 @@ from trainingkit.cluster.probe.collectives import COLLECTIVE_BYTES, PairLink, me
 from trainingkit.cluster.probe.compute import HostRates, measure_host
 from trainingkit.cluster.probe.inventory import describe_outliers, host_rates_bps, outliers
 from trainingkit.core.errors import ConfigError
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 
 def make_host_rates(rank: int, **more) -> HostRates:

@@ -9,7 +9,7 @@ import pytest
 
 from ranks.polling import until
 from trainingkit.cluster.tunnel.invitation import Invitation
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 DEADLINE_S = 120.0
 JOIN = """

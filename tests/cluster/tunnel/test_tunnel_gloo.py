@@ -22,7 +22,7 @@ from trainingkit.cluster.tunnel.tunnel import Tunnel
 from trainingkit.compat.distributed import PrefixStore, master_address
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.timing import WireMeter
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit_lab.netlab import Lab, LabSpec
 
 DEADLINE_S = 120.0
 PORT, STORE_PORT = 29400, 29500

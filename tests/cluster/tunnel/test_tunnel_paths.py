@@ -16,7 +16,7 @@ from support.elastic_runs import prepare
 from support.homes import DEADLINE_S, FRIEND, HOME, OUTER_SUBNET, ROUTER, Machines
 from support.system import require_program
 from trainingkit.cluster.tunnel.invitation import Invitation
-from trainingkit.netlab import Lab, LabSpec, PortMapping
+from trainingkit_lab.netlab import Lab, LabSpec, PortMapping
 
 pytestmark = pytest.mark.long
 HUB = """

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.bench.training import decoder_recipe
 from trainingkit.trainer.setup.planning import plan_recipe
+from trainingkit_lab.bench.training import decoder_recipe
 
 
 @pytest.mark.parametrize(("recompute", "expected"), [("none", {"none"}), ("full", set())])

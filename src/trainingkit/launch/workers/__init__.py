@@ -5,7 +5,7 @@ ending                  decide what follows once they have ended: the action, th
 pool, fork_server       start the worker processes, and forward signals to them
 elastic                 replace single workers of a run that continues without them
 job, job_monitor        run and watch one host's part of `launch --hosts`
-job_reports, jobfolder  what workers and their launcher tell each other
+job_reports             what workers and their launcher tell each other
 script_worker, program  run one rank of a script
 hand_over               follow a command to its trainer, which `child_commands` finds
 descendants             find process groups in the children that are not followed
