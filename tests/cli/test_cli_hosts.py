@@ -51,7 +51,7 @@ class Machines:
 
     def coordinate(self, host, *words, hosts=2):
         """Start the coordinating command on a host, and wait until it prints the address to join."""
-        run = self.start(host, *words, "--hosts", str(hosts), "--listen", "127.0.0.1:0")
+        run = self.start(host, *words, "--hosts", str(hosts), "--trusted-network", "--listen", "127.0.0.1:0")
         until(lambda: "Waiting for" in run.stdout() or run.process.poll() is not None, deadline_s=START_S, what="lobby")
         match = re.search(r"trainingkit join (\S+)", run.stdout())
         assert match, run.stderr()
@@ -112,8 +112,8 @@ def test_a_signal_stops_both_hosts_and_either_host_can_resume_the_run(machines, 
     wait_for_step(runs[0], 2)
     runs[host].signal(number)
     first, second = finish(75, *runs)
-    assert "trainingkit resume runs/job --hosts 2 --listen 127.0.0.1:0\n" in first.stdout
-    assert "trainingkit resume runs/job --hosts 2\n" in second.stdout
+    assert "trainingkit resume runs/job --hosts 2 --trusted-network --listen 127.0.0.1:0\n" in first.stdout
+    assert "trainingkit resume runs/job --hosts 2 --trusted-network\n" in second.stdout
     step = saved_step(machines.runs[0])
     assert saved_step(machines.runs[1]) == step >= 2
     resumed = machines.coordinate(host, "resume", "runs/job", "--set", f"run.steps={step + 2}")

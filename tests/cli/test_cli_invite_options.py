@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from trainingkit.cli.host_options import hide_invitation, parse_join_target
+from trainingkit.cli.host_options import hide_invitation, parse_host_options, parse_join_target
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, Invitation
 from trainingkit.launch.hosts.invitations import InviteOptions, describe_joining, find_mapped_port, read_invitation
@@ -47,8 +47,11 @@ def test_public_address_is_read_from_cloud_provider_environment_variables(enviro
     [
         ("train --share-data", "`--share-data` needs `--invite`"),
         ("train --listen :1", "`--listen` needs `--hosts`"),
-        ("train --hosts 2 --share-data", "`--share-data` needs `--invite`"),
-        ("train --hosts 2 --public 127.0.0.1:1", "`--public` needs `--invite`"),
+        ("train --trusted-network", "`--trusted-network` needs `--hosts`"),
+        ("doctor --trusted-network", "`--trusted-network` needs `--hosts`"),
+        ("train --hosts 2 --trusted-network --invite", "`--invite` needs an invitation"),
+        ("train --hosts 2 --trusted-network --share-data", "`--share-data` needs an invitation"),
+        ("train --hosts 2 --trusted-network --public 127.0.0.1:1", "`--public` needs an invitation"),
         ("train --hosts 2 --invite --public 127.0.0.1:1 --listen :0", "fixed port"),
         ("join ./missing", "cannot be read"),
         ("join", "No invitation or address"),
@@ -62,6 +65,13 @@ def test_public_address_is_read_from_cloud_provider_environment_variables(enviro
 def test_bad_options_are_named(command, words, message):
     ended = command(*words.split())
     assert ended.code == 2 and message in ended.stderr, ended.stderr
+
+
+@pytest.mark.parametrize("hosts", [2, "2", "1:2", "2:4"])
+def test_several_hosts_use_an_invitation_unless_the_network_is_trusted(hosts):
+    assert parse_host_options(hosts, None) == parse_host_options(hosts, None, invite=True)
+    assert parse_host_options(hosts, None, share_data=True).invite.share_data
+    assert parse_host_options(hosts, None, trusted_network=True).invite is None
 
 
 @pytest.mark.parametrize(

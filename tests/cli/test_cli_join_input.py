@@ -74,6 +74,7 @@ def test_remote_recipe_cannot_set_the_local_run_folder_or_trackers(tmp_path):
         ("train --hosts 0", "out of range"),
         ("train --listen 127.0.0.1", "needs `--hosts`"),
         ("train --hosts 2 --listen 127.0.0.1:{port}", "Cannot listen"),
+        ("train --hosts 2 --trusted-network --listen 127.0.0.1:{port}", "Cannot listen"),
         ("join 127.0.0.1:99999", "not valid"),
     ],
 )

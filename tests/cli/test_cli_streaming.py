@@ -64,7 +64,17 @@ def test_host_with_weight_streaming_joins_a_4bit_run_without_streaming(tmp_path)
     gpu = {"CUDA_VISIBLE_DEVICES": "0"}
     with contextlib.ExitStack() as stack:
         hosts = Hosts(tmp_path, stack)
-        hosts.start(0, *train, "--hosts", "1:2", "--listen", "127.0.0.1:0", *settings("membership.start_s=1"), env=gpu)
+        hosts.start(
+            0,
+            *train,
+            "--hosts",
+            "1:2",
+            "--trusted-network",
+            "--listen",
+            "127.0.0.1:0",
+            *settings("membership.start_s=1"),
+            env=gpu,
+        )
         address = hosts.expect(0, r"Hosts can join with: trainingkit join (\S+)\n")[1]
         hosts.expect(0, r"step +1/")
         hosts.start(1, "join", address, env=gpu | {"SIMULATED_CUDA_MEMORY": "5000000"})

@@ -88,7 +88,9 @@ def test_repeated_train_and_join_commands_resume_unless_the_new_flag_is_given(ho
     ("options", "full", "steps"),
     [
         pytest.param(("--invite",), 0, 14, marks=pytest.mark.long, id="elastic"),
-        pytest.param((), 1, 12, marks=pytest.mark.long, id="fixed, last snapshot in the background"),
+        pytest.param(
+            ("--trusted-network",), 1, 12, marks=pytest.mark.long, id="fixed, last snapshot in the background"
+        ),
     ],
 )
 def test_with_one_full_disk_the_other_host_saves_and_both_print_the_snapshot_location(

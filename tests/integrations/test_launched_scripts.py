@@ -499,7 +499,7 @@ def test_joining_needs_consent_and_a_waiting_job_can_be_stopped(job):
 def test_hosts_without_an_invitation_compress_only_on_request(can_lab, tmp_path, options, codec):
     with Lab(replace(lab_spec("direct", ["unshaped"] * 2), disks=tmp_path / "disks")) as lab:
         job = Job(lab, tmp_path, "test")
-        for host, role in enumerate([("--nnodes", "2", *options), ("--join", lab.address(0))]):
+        for host, role in enumerate([("--nnodes", "2", "--trusted-network", *options), ("--join", lab.address(0))]):
             job.put("train.py", scripts.HEADER + scripts.RESUMING, host)
             job.start(host, [*TRAININGKIT, "launch", *role, "train.py"])
         first, second = job.finish()

@@ -36,9 +36,9 @@ KINDS = {
     "job": (["launch", "--nproc-per-node", "2", "plain.py"], 1),
     "elastic": ([*RECIPE, "--workers", "1:2"], 75),
     "open": ([*RECIPE, "--invite", *LISTEN], 75),
-    "group": ([*RECIPE, "--hosts", "2", *LISTEN], 75),
+    "group": ([*RECIPE, "--hosts", "2", "--trusted-network", *LISTEN], 75),
     "script": (["train", "attached.py", "--workers", "2"], 75),
-    "range": (["launch", "--hosts", "2:3", "--start-wait", "1s", *LISTEN, "attached.py"], 0),
+    "range": (["launch", "--hosts", "2:3", "--start-wait", "1s", "--trusted-network", *LISTEN, "attached.py"], 0),
 }
 """The first host's command, and its exit code after a signal. `launch` passes on how its script has ended."""
 EVENTS = [
@@ -88,7 +88,7 @@ def test_job_with_a_range_of_hosts_shows_its_progress_and_stops_on_all_hosts(tmp
         write(tmp_path / host, {"attached.py": ATTACHED})
     with contextlib.ExitStack() as stack:
         hosts = Hosts(tmp_path, stack)
-        hosts.start(0, "launch", "--hosts", "1:2", *LISTEN, "attached.py")
+        hosts.start(0, "launch", "--hosts", "1:2", "--trusted-network", *LISTEN, "attached.py")
         hosts.start(1, "launch", "--join", hosts.expect(0, r"join (127\S+)\s")[1], "attached.py")
         run = RunFolder(next(tmp_path.glob("h0/runs/launch-*")))
         until(lambda: JobStatus.read(run).steps, deadline_s=DEADLINE_S, what="the first step")

@@ -17,15 +17,15 @@ from trainingkit.report.rundata import read_run
     [
         ("--hosts 2 --invite a.py --codec x -m 3 --detach", "--hosts 2 --invite -- a.py --codec x -m 3 --detach"),
         ("--share d --hosts=2 a.py --workers 8 -h", "--share d --hosts=2 -- a.py --workers 8 -h"),
-        ("a.py --lr 1 --hosts 2 --invite -- --workers 8", "--hosts 2 --invite -- a.py --lr 1 --workers 8"),
-        ("--new-invitation a.py --hosts 2 --invite", "--new-invitation --hosts 2 --invite -- a.py"),
+        ("--hosts 2 a.py --lr 1 --invite -- --workers 8", "--hosts 2 -- a.py --lr 1 --invite -- --workers 8"),
+        ("--hosts 2 --trusted-network a.py --listen x", "--hosts 2 --trusted-network -- a.py --listen x"),
         ("--hosts 2 --invite a.py --new-invitation", "--hosts 2 --invite -- a.py --new-invitation"),
         ("--workers 2 a.py --workers 8", "--workers 2 -- a.py --workers 8"),
         ("--max_restarts=1 --module a_b --x_y", "--max-restarts=1 -- -m a_b --x_y"),
         ("--hosts 2 -- a.py --workers 8", "--hosts 2 -- a.py --workers 8"),
     ],
 )
-def test_script_keeps_its_arguments_and_released_commands_keep_their_meaning(given, expected):
+def test_all_words_after_the_script_belong_to_it(given, expected):
     assert separate_script(given.split()) == expected.split()
 
 
@@ -33,10 +33,12 @@ def test_script_keeps_its_arguments_and_released_commands_keep_their_meaning(giv
     ("options", "message"),
     [
         ("--nnodes 2 --master_addr x", "no option `--master-addr`"),
-        ("--hosts 2 --share a.py", "`--share` needs `--invite`"),
+        ("--hosts 2 --trusted-network --share a.py", "`--share` needs an invitation"),
+        ("--standalone --share a.py", "add --hosts N"),
+        ("--standalone --trusted-network", "needs `--hosts`"),
         ("--hosts 2 --invite --listen 127.0.0.1:0 --share typo", "nothing to share"),
         ("--invite --max-restarts 1", "--hosts 2"),
-        ("--hosts 2 --new-invitation", "`--new-invitation` needs `--invite`"),
+        ("--hosts 2 --trusted-network --new-invitation", "`--new-invitation` needs an invitation"),
         ("--invite --new-invitation", "trainingkit resume --new-invitation"),
         ("--join 127.0.0.1 --codec none", "on the first machine"),
         ("--standalone --codec hidden(4)|all|int4", "Remove that setting"),

@@ -41,7 +41,7 @@ def run_both(lab, first, second, **second_environment):
 def diagnose(lab, code, *options, **environment):
     """Run `doctor` on both hosts and check that they agree. Return the report, and its problems by kind."""
     command = ["doctor", "--json", "out.json", *options]
-    codes, outputs = run_both(lab, [*command, "--hosts", "2"], command, **environment)
+    codes, outputs = run_both(lab, [*command, "--hosts", "2", "--trusted-network"], command, **environment)
     assert codes == [code, code], outputs
     first, second = (json.loads((lab.disk(host).work / "out.json").read_text()) for host in lab.hosts)
     assert first == second
@@ -86,7 +86,7 @@ def test_doctor_reports_nat(lab):
 def test_a_launch_behind_a_firewall_fails_with_one_error_per_host(lab):
     run_on_second_host(lab, "nft", FIREWALL)
     recipe = Path(__file__).parents[1] / "trainer" / "tiny.toml"
-    codes, outputs = run_both(lab, ["train", str(recipe), "--hosts", "2"], ["join"])
+    codes, outputs = run_both(lab, ["train", str(recipe), "--hosts", "2", "--trusted-network"], ["join"])
     assert codes == [1, 1], outputs
     for output in outputs:
         assert len(re.findall(rf"connect to h1 .* at {lab.address(1)}:\d+ \(timed out\)", output)) == 1, output

@@ -12,7 +12,8 @@ from ranks import until
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit_lab.netlab import Lab, LabSpec
 
-TRAIN = "train finetune --model ./base --data chats.jsonl --hosts 2 --set run.epochs=9999 --set run.log_every=1"
+TRAIN = "train finetune --model ./base --data chats.jsonl --hosts 2 --trusted-network"
+TRAIN += " --set run.epochs=9999 --set run.log_every=1"
 
 
 @pytest.mark.slow

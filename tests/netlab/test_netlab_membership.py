@@ -26,11 +26,11 @@ class Job:
         self.launchers = []
         for host in lab.hosts:
             prepare(lab.disk(host).work)
-            first = ["train", "job.toml", "--hosts", span, *settings(*overrides)]
+            first = ["train", "job.toml", "--hosts", span, "--trusted-network", *settings(*overrides)]
             words = ["join", lab.address(0), "--allow-code"] if host else first
             if not span:  # an open run
                 invitation = folder / "invitation"
-                first[2:4] = "--invite-file", str(invitation), "--public", lab.address(0)
+                first[2:5] = "--invite-file", str(invitation), "--public", lab.address(0)
                 if host:
                     until(invitation.exists, deadline_s=200, what="the invitation")
                     words[1] = str(invitation)

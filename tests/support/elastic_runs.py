@@ -83,7 +83,15 @@ class Hosts:
 
     def train(self, span: str, *overrides: str, strikes: Mapping[int, str] = {}, words: Sequence[str] = ()) -> None:
         """Start a run with `--hosts span` on the maximum number of hosts, which join in numerical order."""
-        first = (*(words or ("train", "job.toml")), "--hosts", span, "--listen", "127.0.0.1:0", *settings(*overrides))
+        first = (
+            *(words or ("train", "job.toml")),
+            "--hosts",
+            span,
+            "--trusted-network",
+            "--listen",
+            "127.0.0.1:0",
+            *settings(*overrides),
+        )
         self.start(0, *first, strike=strikes.get(0, ""))
         address = self.expect(0, r"trainingkit join (\S+)\n")[1]
         for host in range(1, int(span.rpartition(":")[2])):

@@ -69,7 +69,16 @@ class SplitRun:
             self._start(0, "train", recipe, "--workers", f"{self._workers // 2}:{self._workers}")
             return
         self._start(
-            0, "train", recipe, "--workers", str(self._workers), "--hosts", f"1:{count}", "--listen", "127.0.0.1:0"
+            0,
+            "train",
+            recipe,
+            "--workers",
+            str(self._workers),
+            "--hosts",
+            f"1:{count}",
+            "--trusted-network",
+            "--listen",
+            "127.0.0.1:0",
         )
         address = self.hosts.expect(0, r"trainingkit join (\S+)\n")[1]
         for host in range(1, count):
@@ -79,7 +88,18 @@ class SplitRun:
     def start_alone(self) -> None:
         """Start a run with a range of hosts on its only host."""
         recipe = write_recipe(self._folder(0), self._settings | {"membership.start_s": 1})
-        self._start(0, "train", recipe, "--workers", str(self._workers), "--hosts", "1:2", "--listen", "127.0.0.1:0")
+        self._start(
+            0,
+            "train",
+            recipe,
+            "--workers",
+            str(self._workers),
+            "--hosts",
+            "1:2",
+            "--trusted-network",
+            "--listen",
+            "127.0.0.1:0",
+        )
 
     def start_invited(self, route: Sequence[str]) -> None:
         """Start two hosts with an invitation. `route` has the options that make the first one reachable."""

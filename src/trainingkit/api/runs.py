@@ -60,7 +60,8 @@ def train(
         settings: Recipe settings, such as `{"run.epochs": 1}` or `{"run": {"epochs": 1}}`.
         folder: The run folder. Default: a new one in runs/.
         workers: Worker processes on this machine, or a range such as "2:4". Default: one per GPU.
-        hosts: The number of machines to wait for, including this one, or a range.
+        hosts: The number of machines to wait for, including this one, or a range. They need the printed invitation,
+            unless `trusted_network=True` is passed.
         invite: True prints an invitation with which other machines can join. A string is a relay's invitation.
         share_data: Let invited machines download the data.
         share_model: Let invited machines download a local model.

@@ -14,6 +14,7 @@ from trainingkit.cli.host_options import (
     Invite,
     InviteFile,
     Public,
+    TrustedNetwork,
     has_invitation,
     parse_host_options,
     parse_join_target,
@@ -44,6 +45,7 @@ def doctor(
     invite_file: InviteFile = None,
     public: Public = None,
     listen: str | None = None,
+    trusted_network: TrustedNetwork = False,
     folder: Path = Path("runs"),
     quick: Flag = False,
     wait: str = "10min",
@@ -56,9 +58,9 @@ def doctor(
 
     Examples:
       trainingkit doctor
-      trainingkit doctor --hosts 3 --invite      (first machine; prints the next line)
+      trainingkit doctor --hosts 3               (first machine; prints the next line)
       trainingkit doctor INVITE                  (each other machine)
-      trainingkit doctor --hosts 3 --listen 192.168.1.10 --json doctor.json
+      trainingkit doctor --hosts 3 --trusted-network --listen 192.168.1.10 --json doctor.json
 
     Exit codes: 0 ready to train, possibly with warnings; 1 a problem prevents training; 2 bad input, or different
     versions of TrainingKit.
@@ -82,12 +84,14 @@ def doctor(
     """
     from trainingkit.doctor import diagnose_alone, diagnose_group, inspect_host
 
-    is_first = hosts > 1 or invite or invite_file is not None
+    is_first = hosts > 1 or invite or invite_file is not None or trusted_network
     joins = address is not None or (has_invitation() and not is_first)
     _check_options(hosts, listen, is_first=is_first, joins=joins)
     options = None
     if not joins and (is_first or public):
-        options = parse_host_options(hosts, listen, invite=invite, invite_file=invite_file, public=public)
+        options = parse_host_options(
+            hosts, listen, invite=invite, invite_file=invite_file, trusted_network=trusted_network, public=public
+        )
     check_json_path(json)
     wait_s = parse_seconds(wait, field="--wait")
     host = inspect_host(folder)
@@ -104,7 +108,7 @@ def doctor(
 
 
 def _check_options(hosts: int, listen: str | None, *, is_first: bool, joins: bool) -> None:
-    usage = "Run `trainingkit doctor --hosts N --invite` on the first machine. It prints the command for the others."
+    usage = "Run `trainingkit doctor --hosts N` on the first machine. It prints the command for the others."
     if not 1 <= hosts <= MAX_HOSTS:
         raise ConfigError(
             "`--hosts` is out of range.", field="--hosts", found=hosts, expected=f"1 to {MAX_HOSTS}", next_step=usage
@@ -166,7 +170,7 @@ def _host_lines(diagnosis: Diagnosis, index: int) -> Iterator[str]:
 
 def _network_lines(diagnosis: Diagnosis) -> Iterator[str]:
     if not diagnosis.connections:
-        yield "To check the network between machines, run: trainingkit doctor --hosts N --invite"
+        yield "To check the network between machines, run: trainingkit doctor --hosts N"
         return
     working = sum(not connection.error for connection in diagnosis.connections)
     yield f"{working} of {len(diagnosis.connections)} connections between hosts succeeded."

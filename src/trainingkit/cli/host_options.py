@@ -51,8 +51,16 @@ Invite = Annotated[
     Parameter(
         negative="",
         help="Admit only machines that have the printed invitation, encrypt all traffic, and carry it over one port "
-        "of this machine. The others may be behind NAT. To use a relay or an earlier invitation, put its invitation "
-        f"after this option, or set {VARIABLE}.",
+        "of this machine. The others may be behind NAT. --hosts implies this option. To use a relay or an earlier "
+        f"invitation, put its invitation after this option, or set {VARIABLE}.",
+    ),
+]
+TrustedNetwork = Annotated[
+    bool,
+    Parameter(
+        negative="",
+        help="With --hosts, connect the machines directly, without an invitation. Nothing is encrypted, and anyone who "
+        "can reach the port can join. NCCL between machines needs this.",
     ),
 ]
 InviteFile = Annotated[
@@ -124,6 +132,7 @@ def parse_host_options(
     *,
     invite: bool = False,
     invite_file: Path | None = None,
+    trusted_network: bool = False,
     public: str | None = None,
     share_data: bool = False,
     share_model: bool = False,
@@ -132,6 +141,8 @@ def parse_host_options(
     max_hosts: int = MAX_HOSTS,
 ) -> HostOptions | None:
     """Validate `--hosts N` or `--hosts MIN:MAX` and the options that go with it. Return None for a single host.
+
+    Several hosts use an invitation, unless the user declares the network trusted.
 
     Args:
         may_be_open: Whether the command accepts `--invite` without `--hosts`.
@@ -152,7 +163,9 @@ def parse_host_options(
     min_hosts, hosts = int(match[1] or 0), int(match[2])
     inviting = _first_given({"--invite": invite, "--invite-file": invite_file})
     dependent = _first_given({"--public": public, "--share-data": share_data, "--share-model": share_model})
-    option = "--listen" if listen is not None else inviting or dependent
+    if trusted_network and (inviting or dependent):
+        raise needs_invitation(inviting or dependent)
+    option = _first_given({"--listen": listen, "--trusted-network": trusted_network}) or inviting or dependent
     is_open = may_be_open and bool(inviting or dependent)
     if not (2 if option and not is_open else 1) <= hosts <= max_hosts:
         raise ConfigError(
@@ -162,7 +175,7 @@ def parse_host_options(
             expected=f"the number of machines including this one, up to {max_hosts}",
             next_step=LARGE_JOB_ADVICE if hosts > MAX_HOSTS == max_hosts else "For two machines, pass --hosts 2.",
         )
-    if dependent and not inviting:
+    if hosts == 1 and dependent and not inviting:
         raise ConfigError(f"`{dependent}` needs `--invite`.", field=dependent, next_step="Add --invite.")
     if hosts == 1 and not is_open:
         if find_place().world_size > 1:
@@ -170,13 +183,22 @@ def parse_host_options(
         return None
     prepare_multi_host("--hosts" if hosts > 1 else inviting)
     address = parse_address(listen or "", field="--listen", listening=True)
-    if not inviting:
-        if _GIVEN.get() is not None:
-            sys.stdout.write("Note: The given invitation is not used without --invite.\n")
+    if trusted_network:
+        if has_invitation():
+            sys.stdout.write("Note: The given invitation is not used with --trusted-network.\n")
         return HostOptions(hosts, address, min_hosts)
     options = parse_invite_options(listen, public, invite_file, share_data=share_data)
     options = replace(options, share_model=share_model, new=new)
     return HostOptions(hosts, address, min_hosts, options)
+
+
+def needs_invitation(option: str) -> ConfigError:
+    """Return the error for an option that was combined with `--trusted-network`."""
+    return ConfigError(
+        f"`{option}` needs an invitation, which `--trusted-network` turns off.",
+        field=option,
+        next_step="Remove one of the two options.",
+    )
 
 
 def parse_invite_options(
@@ -269,7 +291,7 @@ def with_upload_limit(target: Address | InviteOptions, rate: str | None) -> Addr
         raise ConfigError(
             "`--max-upload` needs an invitation, because workers that join by address connect to each other directly.",
             field="--max-upload",
-            next_step="Start the run with --invite, or remove the option.",
+            next_step="Start the run without --trusted-network, or remove the option.",
         )
     return replace(target, max_upload=bits_per_s / 8, join_options=("--max-upload", rate))
 

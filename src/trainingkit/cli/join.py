@@ -76,8 +76,8 @@ def join(
     Parameters
     ----------
     address
-        The invitation, or a file that holds it. Default: the variable TRAININGKIT_INVITE. For a run without --invite,
-        the IP[:PORT] that one of its machines printed.
+        The invitation, or a file that holds it. Default: the variable TRAININGKIT_INVITE. For a run with
+        --trusted-network, the IP[:PORT] that one of its machines printed.
     model
         The model's folder on this machine.
     data

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -14,9 +14,11 @@ from trainingkit.cli.host_options import (
     Invite,
     InviteFile,
     Public,
+    TrustedNetwork,
     forget_given_invitation,
     given_invitation,
     has_invitation,
+    needs_invitation,
     parse_host_options,
     parse_join_target,
     prepare_multi_host,
@@ -30,22 +32,23 @@ from trainingkit.core.units import parse_seconds
 from trainingkit.launch import console
 from trainingkit.launch.workers.program import MODULE_OPTION, find_program
 
-USAGE = "Run `trainingkit launch --hosts N --invite SCRIPT` on the first machine. It prints the command for the others."
+USAGE = (
+    "Run `trainingkit launch --hosts N SCRIPT` on the first machine, with all options of `launch` before the script. "
+    "It prints the command for the others."
+)
 _RENEWAL_OPTION = "--new-invitation"
 _FLAGS = (
     "--invite",
     _RENEWAL_OPTION,
     "--detach",
     "--standalone",
+    "--trusted-network",
     "--allow-differences",
     "--verbose",
     "--help",
     "-h",
     "--version",
 )
-_VALUED = ("--hosts", "--invite-file", "--join", "--listen", "--public", "--workers", "--start-wait")
-_MAY_FOLLOW_SCRIPT = (*_VALUED, "--invite", "--help", "-h")
-"""Earlier releases had only these options, and accepted them after the script too."""
 _RENDEZVOUS_OPTIONS = ("--rdzv", "--master", "--node-rank", "--local-addr")
 
 MAX_LOCAL_STEPS = 64
@@ -69,19 +72,20 @@ def launch(
     join: str | None = None,
     listen: str | None = None,
     public: Public = None,
+    trusted_network: TrustedNetwork = False,
     start_wait: str | None = None,
     verbose: Flag = False,
 ) -> int:
     """Run an unchanged DDP, Accelerate or Lightning script as torchrun does, also across the internet.
 
-    With --invite, the other machines may be behind NAT, they receive the script, and DDP's gradients are compressed.
+    Invited machines may be behind NAT, they receive the script, and DDP's gradients are compressed.
     The script keeps its own loop and checkpoints, and each worker adds its own batch. For a Trainer or TRL script that
     you would start with `python`, use `trainingkit train SCRIPT`, which lets machines come and go.
 
     Examples:
-      trainingkit launch --hosts 2 --invite --share . --share data/ train.py --lr 0.001
+      trainingkit launch --hosts 2 --share . --share data/ train.py --lr 0.001
       trainingkit join INVITE --allow-code                           (each other machine)
-      trainingkit launch --hosts 3 --invite --max-restarts 5 --share out/ -m project.train --resume
+      trainingkit launch --hosts 3 --max-restarts 5 --share out/ -m project.train --resume
       trainingkit launch --join INVITE train.py --lr 0.001           (a machine with its own copy)
       trainingkit launch --nproc-per-node 2 train.py                 (this machine alone)
       trainingkit launch --invite uses_attach.py                     (machines come and go)
@@ -92,22 +96,21 @@ def launch(
     Parameters
     ----------
     script
-        A Python file or "-m MODULE", and its arguments. Put "--" before it if it has options with the same names as
-        these.
+        A Python file or "-m MODULE", and its arguments. All words after it belong to the script.
     hosts
         On the first machine: the number of machines, including this one. A script that calls `trainingkit.attach` may
         have a range such as 2:4, or --invite alone. It then continues when machines fail, and others can join later.
     share
-        With --invite, a file or folder that the other machines receive at each start, such as the data or the script's
+        A file or folder that invited machines receive at each start, such as the data or the script's
         checkpoints. "." sends the project, without large untracked or ignored files. May be repeated. The script and
         its modules are always sent. What the script writes to these paths reaches all machines at its barriers.
     env
-        With --invite, an environment variable that the script gets on all machines: NAME for this machine's
-        value, or NAME=VALUE. May be repeated.
+        An environment variable that the script gets on all invited machines: NAME for this machine's value, or
+        NAME=VALUE. May be repeated.
     codec
         How DDP's gradients are compressed: auto, none, or a codec such as "all|int4". With "stream(8)" or hidden,
         steps do not wait for the link. With auto+synchronous, auto takes no local steps, so all ranks always hold the
-        same weights. Default: auto with --invite, and otherwise none.
+        same weights. Default: auto with an invitation, and otherwise none.
     max_restarts
         How often the script starts again on all machines after a failure. The others wait for a lost machine or a
         replacement. The script must find its own checkpoint, in a folder that --share names.
@@ -121,7 +124,7 @@ def launch(
         Only warn if the ranks have different weights, optimizer states, dataset lengths or packages, or the same
         samples.
     new_invitation
-        With --hosts and --invite, replace the invitation's secret, to remove a machine. Stop the job first. Without
+        With --hosts, replace the invitation's secret, to remove a machine. Stop the job first. Without
         this option, an unfinished job keeps its invitation.
     join
         On a machine with its own copy of the script and the data: the invitation, a file that holds it, or the address
@@ -136,12 +139,13 @@ def launch(
     """
     set_verbose(verbose)
     _check_script(script)
-    if start_wait is not None and ":" not in str(hosts):
-        raise ConfigError("`--start-wait` needs `--hosts MIN:MAX`.", field="--start-wait", next_step="Remove it.")
+    _check_counts(hosts, start_wait, max_restarts)
     start_s = parse_seconds(start_wait or "60s", field="--start-wait")
-    is_invited = invite or invite_file is not None
     has_hosts = str(hosts) != "1"
+    is_invited = invite or invite_file is not None or (has_hosts and not trusted_network)
     is_first = has_hosts or is_invited
+    if trusted_network:
+        _check_trusted_network({"--share": share, "--env": env, _RENEWAL_OPTION: new_invitation}, has_hosts=has_hosts)
     is_joining = join is not None or (has_invitation() and not (is_first or standalone))
     has_count = workers is not None or nproc_per_node is not None
     is_alone = standalone or (has_count and not (is_first or is_joining))
@@ -152,7 +156,7 @@ def launch(
             next_step=USAGE,
         )
     if new_invitation:
-        _check_renewal(is_invited=is_invited, has_hosts=has_hosts)
+        _check_renewal(has_hosts=has_hosts)
         forget_given_invitation()
     elif is_invited and _RENEWAL_OPTION in script:
         print_line(f"Warning: The script gets {_RENEWAL_OPTION}. To replace the invitation, put it before the script.")
@@ -160,7 +164,13 @@ def launch(
     options = None
     if not is_joining:
         options = parse_host_options(
-            hosts, listen, invite=invite, invite_file=invite_file, public=public, may_be_open=True
+            hosts,
+            listen,
+            invite=invite,
+            invite_file=invite_file,
+            trusted_network=trusted_network,
+            public=public,
+            may_be_open=True,
         )
     if is_joining:
         advice = "Pass it to `launch` on the first machine."
@@ -172,11 +182,8 @@ def launch(
         _refuse_given(advice, share=share, env=env, max_restarts=max_restarts)
         if options.is_open:
             _refuse_given(advice, codec=codec, allow_differences=allow_differences)
-    if (share or env) and not is_invited:
-        option = "--share" if share else "--env"
-        raise ConfigError(f"`{option}` needs `--invite`.", field=option, next_step="Add --invite.")
-    if max_restarts < 0:
-        raise ConfigError("`--max-restarts` is negative.", field="--max-restarts", next_step="Remove it.")
+    elif options is None:
+        _refuse_given("Remove it, or add --hosts N.", share=share, env=env)
     find_program(script, Path.cwd())
     console.outlive_terminal("launch", detach=detach)
     print_detail("Loading PyTorch, which takes a few seconds.", brief="Loading PyTorch.")
@@ -199,8 +206,6 @@ def launch(
 def separate_script(words: Sequence[str]) -> list[str]:
     """Put "--" before the script in the arguments of `launch`, so that the script gets all that follows it.
 
-    A command that earlier releases accepted keeps its meaning: its options of `launch` may also follow the script.
-
     >>> separate_script(["--nproc_per_node=2", "-m", "pkg", "--workers", "4"])
     ['--nproc-per-node=2', '--', '-m', 'pkg', '--workers', '4']
     >>> separate_script(["-m", "--", "pkg"])
@@ -208,30 +213,14 @@ def separate_script(words: Sequence[str]) -> list[str]:
     """
     rest = list(words)
     options: list[str] = []
-    is_earlier_form = True
     while rest and rest[0].startswith("-") and rest[0] not in ("--", MODULE_OPTION, "--module"):
-        # Users add `--new-invitation` to their earlier command, whose other options must keep their meaning.
-        is_earlier_form &= _option_name(rest[0]) in (*_MAY_FOLLOW_SCRIPT, _RENEWAL_OPTION)
         options += _take_option(rest)
     if not rest or rest[0] == "--":
         return [*options, *rest]
     if rest[0].startswith("-"):
         module = rest[2:] if rest[1:2] == ["--"] else rest[1:]
         return [*options, "--", MODULE_OPTION, *module]
-    script = [rest.pop(0)]
-    while is_earlier_form and rest and rest[0] != "--":
-        name = _option_name(rest[0])
-        if name in _MAY_FOLLOW_SCRIPT and name not in map(_option_name, options):
-            if name == "--workers":
-                print_line(
-                    'Note: --workers counts the copies of the script. To pass it on, put "--" before the script.'
-                )
-            options += _take_option(rest)
-        else:
-            script.append(rest.pop(0))
-    if rest[:1] == ["--"]:
-        del rest[0]
-    return [*options, "--", *script, *rest]
+    return [*options, "--", *rest]
 
 
 def _option_name(word: str) -> str:
@@ -258,15 +247,24 @@ def _check_script(script: Sequence[str]) -> None:
         raise ConfigError(f"`launch` has no option `{option}`.", field=option, next_step=advice)
 
 
-def _check_renewal(*, is_invited: bool, has_hosts: bool) -> None:
+def _check_counts(hosts: int | str, start_wait: str | None, max_restarts: int) -> None:
+    if start_wait is not None and ":" not in str(hosts):
+        raise ConfigError("`--start-wait` needs `--hosts MIN:MAX`.", field="--start-wait", next_step="Remove it.")
+    if max_restarts < 0:
+        raise ConfigError("`--max-restarts` is negative.", field="--max-restarts", next_step="Remove it.")
+
+
+def _check_trusted_network(invitation_options: Mapping[str, object], *, has_hosts: bool) -> None:
+    if not has_hosts:
+        raise ConfigError("`--trusted-network` needs `--hosts`.", field="--hosts", next_step=USAGE)
+    for option, value in invitation_options.items():
+        if value:
+            raise needs_invitation(option)
+
+
+def _check_renewal(*, has_hosts: bool) -> None:
     from trainingkit.launch.hosts.reconnect import refuse_renewal_for_relay
 
-    if not is_invited:
-        raise ConfigError(
-            "`--new-invitation` needs `--invite`.",
-            field="--new-invitation",
-            next_step="Use both on the machine that invites the others.",
-        )
     if not has_hosts:
         raise ConfigError(
             "`--new-invitation` applies to `launch --hosts N`.",

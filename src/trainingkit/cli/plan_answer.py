@@ -152,4 +152,6 @@ def _print_train_options(answer: Answer) -> None:
         if answer.cluster.host_count > MAX_HOSTS:
             sys.stdout.write(f"--hosts starts up to {MAX_HOSTS} machines. {LARGE_JOB_ADVICE}\n")
         elif any("--hosts" in line for line in lines):
-            sys.stdout.write("Outside a trusted network, or behind NAT, add --invite.\n")
+            sys.stdout.write(
+                "The prediction assumes direct connections. In a trusted network, add --trusted-network.\n"
+            )

@@ -16,6 +16,7 @@ from trainingkit.cli.host_options import (
     Public,
     ShareData,
     ShareModel,
+    TrustedNetwork,
     forget_given_invitation,
     has_invitation,
     parse_host_options,
@@ -63,6 +64,7 @@ def resume(
     invite_file: InviteFile = None,
     public: Public = None,
     listen: str | None = None,
+    trusted_network: TrustedNetwork = False,
     workers: str | None = None,
     set_: Settings = None,
     detach: Detach = False,
@@ -99,11 +101,11 @@ def resume(
     hosts
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
         With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
-        With --invite, N alone starts with N machines and continues with as few as one; N:N waits for a replacement.
+        N alone continues with as few as one, or with --trusted-network, needs all N. N:N waits for a replacement.
         --invite without --hosts starts an open run: it trains at once, and invited machines join at any time.
     listen
-        With --hosts or --invite, the [IP][:PORT] on which this machine listens. Default: port 29400 of the default
-        route's address, or with --invite, of all addresses.
+        With --hosts or --invite, the [IP][:PORT] on which this machine listens. Default: port 29400 of all
+        addresses, or with --trusted-network, of the default route's address.
     workers
         Worker processes on this machine, as a number or a range such as 2:4 (see `train`). If the number changes, the
         journal is not replayed.
@@ -119,7 +121,7 @@ def resume(
     if record := ScriptRecord.read(folder):
         refuse_recipe_options(tokens=tokens, hosts=str(hosts) != "1", share_data=share_data, share_model=share_model)
         prepare_multi_host("resume")
-    given = _Connection(hosts, invite, invite_file, listen, public, share_data, share_model)
+    given = _Connection(hosts, invite, invite_file, listen, public, share_data, share_model, trusted_network)
     if alone and (new_invitation or given != _Connection()):
         advice = "Remove it, or the options that connect machines."
         raise ConfigError("`--alone` connects to no other machine.", field="--alone", next_step=advice)
@@ -174,11 +176,12 @@ class _Connection:
     public: str | None = None
     share_data: bool = False
     share_model: bool = False
+    trusted_network: bool = False
 
     @property
     def chooses_hosts(self) -> bool:
         """Whether the user has said which machines train, so that the run's earlier options do not apply."""
-        return self.hosts is not _DEFAULT_HOSTS or self.invite or self.invite_file is not None
+        return self.hosts is not _DEFAULT_HOSTS or self.invite or self.invite_file is not None or self.trusted_network
 
     def completed_by(self, record: HostRecord) -> _Connection:
         """Add the options of the run's latest launch. The hub finds its addresses and its relay by itself."""
@@ -202,6 +205,7 @@ class _Connection:
             self.listen,
             invite=self.invite,
             invite_file=self.invite_file,
+            trusted_network=self.trusted_network,
             public=self.public,
             share_data=self.share_data,
             share_model=self.share_model,

@@ -22,6 +22,7 @@ from trainingkit.cli.host_options import (
     Public,
     ShareData,
     ShareModel,
+    TrustedNetwork,
     parse_host_options,
     prepare_multi_host,
 )
@@ -100,6 +101,7 @@ def train(
     invite_file: Annotated[InviteFile, _MACHINES] = None,
     public: Annotated[Public, _MACHINES] = None,
     listen: Annotated[str | None, _MACHINES] = None,
+    trusted_network: Annotated[TrustedNetwork, _MACHINES] = False,
     resume: Annotated[Flag, _STARTING] = False,
     new: Annotated[Flag, _STARTING] = False,
     workers: Annotated[str | None, _WORKERS] = None,
@@ -126,7 +128,7 @@ def train(
       trainingkit train my.toml --workers 4 --set optimizer.lr=0.001
 
     Exit codes: 0 finished, 1 training failed, 2 bad input, 75 stopped and saved (by `trainingkit stop`, SIGTERM,
-    SIGUSR1 or Ctrl-C). With --invite, SIGTERM and Ctrl-C make only this machine leave the run, also with code 75.
+    SIGUSR1 or Ctrl-C). With an invitation, SIGTERM and Ctrl-C make only this machine leave, also with code 75.
     A script that fails keeps its own exit code.
 
     Parameters
@@ -164,15 +166,15 @@ def train(
     tokenizer
         A tokenizer's Hub name or folder. Default: the model's, or with pretrain, one that is trained on the data.
     hosts
-        Wait for this many machines, including this one. Without it, --invite trains at once.
-          N: need all N to continue.
-          N with --invite: continue while one remains.
+        Print an invitation, and wait for this many machines, including this one. --invite alone trains at once.
+          N: continue while one remains.
+          N with --trusted-network: need all N to continue.
           MIN:MAX: continue while MIN remain.
           N:N: wait for a lost machine's replacement.
         Machines that pool their memory for one model always wait for a lost one.
     listen
-        With --hosts or --invite, the [IP][:PORT] on which this machine listens. Default: port 29400 of the default
-        route's address, or with --invite, of all addresses.
+        With --hosts or --invite, the [IP][:PORT] on which this machine listens. Default: port 29400 of all
+        addresses, or with --trusted-network, of the default route's address.
     resume
         Continue the run if it has a snapshot, and start it otherwise; useful for jobs that are requeued. The run folder
         is run.folder, or runs/NAME with the recipe's name.
@@ -206,6 +208,7 @@ def train(
         refuse_recipe_options(
             **inputs, hosts=str(hosts) != "1", share_data=share_data, share_model=share_model, dry_run=dry_run
         )
+        refuse_recipe_options(trusted_network=trusted_network)
         prepare_multi_host("train SCRIPT")
         for option, value in {"--share": share, "--env": env, "--listen": listen}.items():
             if value and not (invite or invite_file):
@@ -227,6 +230,7 @@ def train(
         listen,
         invite=invite,
         invite_file=invite_file,
+        trusted_network=trusted_network,
         public=public,
         share_data=share_data,
         share_model=share_model,
@@ -313,7 +317,7 @@ def refuse_recipe_options(**options: object) -> None:
         if name == "hosts":
             advice = (
                 "Use --invite alone. The script then trains at once, and machines join at any time. "
-                "For a torchrun script, use `trainingkit launch --hosts N --invite SCRIPT`."
+                "For a torchrun script, use `trainingkit launch --hosts N SCRIPT`."
             )
         elif name.startswith("share"):
             advice = "Name each file or folder with `train SCRIPT --share PATH`."

@@ -151,7 +151,7 @@ class Backends:
                 field="parallel",
                 found=f"the {needs_nccl[0]} axis spans hosts, which needs NCCL between them",
                 expected="only pipeline stages and replicas on different hosts",
-                next_step="Use parallel.pipeline between hosts, or --hosts without --invite on a trusted network.",
+                next_step="Use parallel.pipeline between hosts, or, in a trusted network, add --trusted-network.",
             )
         # PyTorch's releases create and name the groups of a mesh differently.
         compared = (lambda host: host.versions) if needs_nccl else (lambda host: host.torch)

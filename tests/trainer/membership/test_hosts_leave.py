@@ -120,7 +120,7 @@ def test_run_killed_after_a_membership_change_resumes_from_the_journal(hosts):
     hosts.expect(1, "step 38/")
     hosts.commands[1].kill()
     hosts.commands[2].kill()
-    hosts.start(1, "resume", "runs/job", "--hosts", "1:2", "--listen", "127.0.0.1:0")
+    hosts.start(1, "resume", "runs/job", "--hosts", "1:2", "--trusted-network", "--listen", "127.0.0.1:0")
     hosts.start(2, "join", hosts.expect(1, r"trainingkit join (\S+)\n")[1], "--allow-code")
     hosts.finish(0, 1, 2)
     assert "replayed from the journal" in hosts.commands[1].stdout()
@@ -160,7 +160,16 @@ def test_the_new_first_host_takes_over_the_tracker(hosts):
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     tracker = settings("trackers=tensorboard")
     hosts.start(
-        0, "train", "job.toml", "--hosts", "1:2", "--listen", "127.0.0.1:0", *tracker, strike="forward:5:SIGKILL"
+        0,
+        "train",
+        "job.toml",
+        "--hosts",
+        "1:2",
+        "--trusted-network",
+        "--listen",
+        "127.0.0.1:0",
+        *tracker,
+        strike="forward:5:SIGKILL",
     )
     hosts.start(1, "join", hosts.expect(0, r"trainingkit join (\S+)\n")[1], "--allow-code", *tracker)
     hosts.finish(0, 1)

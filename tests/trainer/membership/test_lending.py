@@ -237,7 +237,17 @@ def test_preview_of_a_script_provides_its_code_and_leave_frees_its_lender(open_r
 
 @pytest.mark.long
 def test_leave_refuses_a_run_that_needs_every_machine(hosts: Hosts, open_run):
-    open_run.start(OWNER, "train", "job.toml", *settings(*SETTINGS, ENDLESS), "--hosts", "2", "--listen", "127.0.0.1:0")
+    open_run.start(
+        OWNER,
+        "train",
+        "job.toml",
+        *settings(*SETTINGS, ENDLESS),
+        "--hosts",
+        "2",
+        "--trusted-network",
+        "--listen",
+        "127.0.0.1:0",
+    )
     open_run.start(LENDER, "join", hosts.expect(OWNER, r"trainingkit join (\S+)\n")[1], "--allow-code")
     open_run.expect(LENDER, TWO_STEPS)
     refusal = run_beside(open_run, LENDER, "leave", code=2)

@@ -124,7 +124,7 @@ class LabLauncher:
         self._size, wraps = size, wraps or [list] * len(self.alive)
         train = [*TRAININGKIT, "train", *arguments, *(["--hosts", size] if size else [])]
         if self._route == DIRECT:
-            self.start(0, wraps[0](train))
+            self.start(0, wraps[0]([*train, "--trusted-network"] if size else train))
         elif self._route == HUB:
             self._start_hub(wraps[0]([*train, "--invite"]))
         else:

@@ -175,6 +175,6 @@ def _refuse_library(name: str, /, *_: object, **__: object) -> NoReturn:
     refuse(
         f"{name} cannot run across invited hosts in this form, because its traffic cannot be compressed.",
         next_step=f"Use DDP, or shard with FSDP2 inside each host: {HYBRID_SHARDING}. On a fast private network, you "
-        "can remove --invite instead. If the model fits on no host, a recipe can pool their memory "
+        "can use --trusted-network instead. If the model fits on no host, a recipe can pool their memory "
         "(docs/reference/parallel.md).",
     )

@@ -66,7 +66,7 @@ FINISHED_LAUNCH = "finished"
 """The hub of a finished open run claims the training lock with this ID. The other agents remember it after its exit."""
 OPEN_PORT_WARNING = (
     "Warning: Anyone who can reach port {port} of this machine can join and read the recipe and the model, and "
-    "nothing is encrypted. Outside a trusted network, start the run with --invite."
+    "nothing is encrypted. To prevent both, start the run without --trusted-network."
 )
 
 

@@ -286,11 +286,11 @@ def require_reachable(group: HostGroup) -> None:
     with open_endpoints(group) as endpoints:
         findings = diagnose_connections(group.names, endpoints, connect_all(group, endpoints))
     if findings:
-        invite = " --invite" if agent_for(group.local_ip) else ""
+        option = "" if agent_for(group.local_ip) else " --trusted-network"
         raise ClusterError(
             "\n".join(finding.problem for finding in findings),
             next_step=" ".join(dict.fromkeys(finding.next_step for finding in findings))
-            + f" Check the result with `trainingkit doctor --hosts {len(group.names)}{invite}`.",
+            + f" Check the result with `trainingkit doctor --hosts {len(group.names)}{option}`.",
         )
 
 
@@ -378,11 +378,11 @@ def _diagnose_failure(host: str, endpoint: Endpoint, failure: str, translated: s
         return Finding(
             "nat",
             f"{failure} That host is behind NAT: its connections arrive from {translated}.",
-            "Add --invite on the first host. It needs only one reachable port, which --public HOST:PORT can name.",
+            "Remove --trusted-network on the first host. It then needs only one port, which --public can name.",
         )
     return Finding(
         "blocked",
         f"{failure} A firewall blocks the port, or there is no route.",
         "Allow all TCP ports between the hosts, in both directions: Gloo and NCCL listen on random ports. "
-        "Or add --invite on the first host, which needs only one port.",
+        "Or remove --trusted-network on the first host, which then needs only one port.",
     )

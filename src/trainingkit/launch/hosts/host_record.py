@@ -31,7 +31,7 @@ class HostOptions:
     Args:
         count: N, or MAX of a range.
         min_hosts: MIN of a range, or 0.
-        invite: None without an invitation.
+        invite: None with `--trusted-network`.
     """
 
     count: int
@@ -105,7 +105,7 @@ class HostRecord:
         if self.hosts == 1:
             return []
         if not self.invited:
-            options = ["--hosts", self.option]
+            options = ["--hosts", self.option, "--trusted-network"]
             if self.listen:
                 options += ["--listen", self.listen]
             return options

@@ -66,7 +66,7 @@ LAUNCH = "launch"
 JOIN_COMMANDS = {"train": "join", DOCTOR: DOCTOR, LAUNCH: "launch --join"}
 """The commands of a first host, and the command that joins each."""
 _TASKS = {"train": "load the model and data", DOCTOR: "answer", LAUNCH: "get ready"}
-NAT_ADVICE = "If either machine is behind NAT or in a container, add --invite on the first machine."
+NAT_ADVICE = "If either machine is behind NAT or in a container, remove --trusted-network on the first machine."
 
 Notify = Callable[[str], None]
 
@@ -346,7 +346,7 @@ class LobbyClient:
             field="ADDRESS",
             found="a disconnect or unreadable data" if message.kind == CLOSED else "an unexpected message",
             expected=f"messages of at most {MAX_LINE_BYTES >> 20} MiB from `trainingkit {self._command} --hosts N`",
-            next_step=f"{next_step} If that host uses --invite, pass the invitation instead of its address.",
+            next_step=f"{next_step} Unless that host has --trusted-network, pass its invitation, not its address.",
         )
 
 
@@ -477,7 +477,7 @@ def _listen(address: Address) -> socket.socket:
         found=reason,
         expected=f"a free port on an IP address of this host: {', '.join(own)}",
         next_step=f"Choose another address or port; --listen {Address(own[0], 0)} selects a free port. "
-        "If a router or a provider maps a public port to this machine, add --invite --public HOST:PORT instead.",
+        "If a router or a provider maps a public port to this machine, use an invitation with --public HOST:PORT.",
     )
 
 
@@ -494,10 +494,11 @@ def _connect(address: Address, notify: Notify, command: str, deadline: float) ->
                     "The first host's name cannot be resolved.",
                     field="ADDRESS",
                     found=address.host,
-                    next_step=f"Use the IP address that `trainingkit {command} --hosts N` printed.",
+                    next_step=f"Use the IP address that `trainingkit {command} --hosts N --trusted-network` printed.",
                 ) from error
             target = f"{address} ({error.strerror or error})"
-            advice = f"Start `trainingkit {command} --hosts N` there, or check the address and the firewall. "
+            advice = f"Start `trainingkit {command} --hosts N --trusted-network` there, "
+            advice += "or check the address and the firewall. "
             advice += NAT_ADVICE
             if time.monotonic() >= deadline:
                 raise ClusterError(f"Cannot connect to {target}.", next_step=advice) from error

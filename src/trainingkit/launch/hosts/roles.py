@@ -528,12 +528,12 @@ def _prepare_and_train(
     """Check and load the inputs of a joining host, and train. The run folder stays locked until `stack` closes."""
     if not access.invited:
         print_line(
-            "Warning: This run has no --invite. Anyone who can reach its port can join, and nothing is encrypted."
+            "Warning: This run has no invitation. Anyone who can reach its port can join, and nothing is encrypted."
         )
         if offer.seen_as not in ("", lobby.local_ip):
             print_line(
                 f"Warning: This host is behind NAT: its connections arrive from {printable(offer.seen_as)}. It is "
-                "admitted only if the other hosts can connect to it. Otherwise resume the run with --invite."
+                "admitted only if the other hosts can connect to it. Otherwise resume the run with an invitation."
             )
     with _reporting_failure(lobby):
         check_worker_count(offer, recipe)

@@ -178,7 +178,7 @@ def _start(launcher: LabLauncher, job: ScriptJob, contender: str, wraps: Sequenc
         launcher.alive = {0}
         launcher.start(0, wraps[0]([sys.executable, "-u", *command, *shlex.split(job.alone)]))
     elif contender == UNINVITED:
-        for host, role in enumerate((("--hosts", "2"), ("--join", address))):
+        for host, role in enumerate((("--hosts", "2", "--trusted-network"), ("--join", address))):
             launcher.start(host, wraps[host]([*TRAININGKIT, "launch", *role, "--", *command]))
     elif contender in (DDP, POWERSGD):
         if contender == POWERSGD:
