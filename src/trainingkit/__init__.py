@@ -5,10 +5,8 @@ The public names are loaded on first use, so `import trainingkit` is quick and p
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, Any
 
-from trainingkit.core import aliases
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.version import __version__ as __version__
 
@@ -43,8 +41,6 @@ __all__ = [
     "small_states",
     "train",
 ]
-
-sys.meta_path.insert(0, aliases.AliasFinder(aliases.read_table()))
 
 
 def __getattr__(name: str) -> Any:

@@ -1,22 +1,19 @@
 """What people type, as a table: commands and options, recipe keys, functions with their arguments, exit codes.
 
-    PYTHONPATH=RELEASE/src python tests/released/interface.py > tests/released/interface-COMMIT.json
-    PYTHONPATH=RELEASE/src python tests/released/interface.py imports > tests/released/imports-COMMIT.txt
+    PYTHONPATH=RELEASE/src python tests/released/interface.py > tests/released/interface.json
 
-`interface.json` is the table of c1a6aa3. `test_interface.py` compares today's with it and with those of later releases.
+`interface.json` is the table of the last release, 2ec7229a. `test_interface.py` compares today's with it.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import doctest
-import importlib
 import inspect
 import json
 import pkgutil
 import re
-import sys
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
 from pydantic import BaseModel
@@ -24,30 +21,9 @@ from pydantic_core import PydanticUndefined
 
 NEEDED = "(needed)"
 """In place of a default."""
-NO_COMMAND = ("-",)
-"""What an app lists besides its commands begins so."""
-NAMED_PATHS = (
-    # Documented.
-    "trainingkit.codec.size:message_bytes",
-    "trainingkit.data.loader:Loader",
-    "trainingkit.optim.registry:OPTIMIZERS",
-    "trainingkit.optim.registry:OptimizerSection",
-    "trainingkit.optim.registry:SCHEDULES",
-    "trainingkit.optim.registry:ScheduleSection",
-    "trainingkit.trainer.kit:Kit",
-    "trainingkit.trainer.trainer:FitResult",
-    "trainingkit.sync.contract:Sync",
-    "trainingkit:__version__",
-    # Pickled by path when a script saves its whole model.
-    "trainingkit.sync.hooks:ModuleHook",
-    "trainingkit.sync.hooks:nothing",
-    # Run with `python -m`.
-    "trainingkit:__main__",
-    "trainingkit.planner.score.refit:__main__",
-    "trainingkit.config.compatibility_page:__main__",
-    "trainingkit.trainer.worker:__main__",
-)
-"""Public paths that no `__all__` lists."""
+NO_COMMAND = ("-", "bench")
+"""An app lists options beside its commands, and the benchmarks promise nothing."""
+USER_PAGES = ("README.md", "docs/tutorials/*.md", "docs/guides/*.md", "docs/reference/*.md", "examples/**/*.py")
 
 
 def interface() -> dict[str, Any]:
@@ -61,6 +37,7 @@ def interface() -> dict[str, Any]:
         "names": _names(),
         "attach": _plain(_attach_defaults()),
         "python": {name: _arguments(function) for name, function in _functions()},
+        "imports": {path: _signature(pkgutil.resolve_name(path)) for path in documented_imports()},
         "fields": _fields(),
         "exit codes": {name: value for name, value in vars(exitcodes).items() if name.isupper()},
     }
@@ -193,21 +170,20 @@ def _fields() -> dict[str, Any]:
     return table
 
 
-def import_paths() -> list[str]:
-    """Return the public names as `module:name`. The name `__main__` stands for running the module."""
+def documented_imports() -> list[str]:
+    """Return the names, as `module:name`, that the user docs import or list as supported."""
     import trainingkit
-    from trainingkit.core import errors
 
-    modules = pkgutil.walk_packages(trainingkit.__path__, "trainingkit.")
-    paths = set(NAMED_PATHS)
-    for name in ("trainingkit", "trainingkit.config.recipe", *(each.name for each in modules if each.ispkg)):
-        module = importlib.import_module(name)
-        paths |= {f"{name}:{member}" for member in getattr(module, "__all__", ())}
-        for example in doctest.DocTestParser().get_examples(module.__doc__ or ""):
-            if match := re.match(r"from (trainingkit\S*) import (.+)", example.source):
-                paths |= {f"{match[1]}:{member}" for member in match[2].split(", ")}
-    classes = inspect.getmembers(errors, lambda member: inspect.isclass(member) and issubclass(member, Exception))
-    return sorted(paths | {f"{errors.__name__}:{name}" for name, _ in classes})
+    root = Path(trainingkit.__file__).parents[2]
+    text = "\n".join(page.read_text(encoding="utf-8") for pattern in USER_PAGES for page in root.glob(pattern))
+    imports = re.findall(r"from (trainingkit[\w.]*) import ([\w, ]+)", text)
+    imports += re.findall(r"(?m)^\| `(trainingkit[\w.]*)` \| (`[\w`, ]+`) \|$", text)
+    return sorted({f"{module}:{name}" for module, names in imports for name in re.findall(r"\w+", names)})
+
+
+def _signature(member: Any) -> dict[str, Any]:
+    """Return the arguments of a function or class, and nothing for another value."""
+    return _arguments(member) if inspect.isfunction(member) or inspect.isclass(member) else {}
 
 
 def _arguments(function: Any) -> dict[str, Any]:
@@ -243,4 +219,4 @@ def _plain(value: Any) -> Any:
 
 
 if __name__ == "__main__":
-    print("\n".join(import_paths()) if sys.argv[1:] == ["imports"] else json.dumps(interface(), indent=1))
+    print(json.dumps(interface(), indent=1))

@@ -19,12 +19,18 @@ PICKLED_BY_PATH = [
     "models.masking:MaskInputs",
     "models.quantization:QuantizedLinear",
     "parallel.recompute:CheckpointedBlock",
+    "precision.formats:Format",
     "precision.matmuls:Autocast",
     "precision.matmuls:FakeQuantized",
     "precision.override:FormatOverride",
     "precision.override:_with_own_weights_in_fp32",
+    "sync.hooks:_call_bucket_hook",
+    "sync.local_steps.synchronizer:_clear_flag",
+    "sync.modes.local:_clear_flag",
+    "trainer.tuning.compiled_forward:CompiledForward",
+    "trainer.tuning.compiling:CompiledForward",
 ]
-"""What the trainer leaves in a model, under the paths of 2ec2c02."""
+"""What the releases leave in a model, besides the hooks of the stored files."""
 
 
 def load_and_compare(context, name):

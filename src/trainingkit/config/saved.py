@@ -18,6 +18,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, choose
 from trainingkit.core.units import report_reading
 from trainingkit.sync.codec_setting import AUTO_CODEC
+from trainingkit.upgrade.recipes import upgrade_recipe
 
 _CHECKSUM = re.compile(rb"# crc32 ([0-9a-f]{8}) of what follows[^\n]*\n")
 _ADVICE = "change settings with `trainingkit resume RUN --set section.key=value`"
@@ -83,7 +84,7 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
 def as_saved(run: RunFolder) -> list[str]:
     """Return overrides that restore a saved recipe's original defaults and update the paths of moved inputs."""
     table = toml.load(run.recipe)
-    overrides = as_overrides({f"data.{key}": value for key, value in _older_defaults(table.get("data", {})).items()})
+    overrides = as_overrides({f"data.{key}": value for key, value in _older_defaults(table).items()})
     for name, values in _versioned_settings(table).items():
         overrides += as_overrides({f"{name}.{key}": values[key] for key in values if key not in table.get(name, {})})
     optimizer = table.get("optimizer", {})
@@ -118,7 +119,7 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherited: Co
             recipe = recipe.model_copy(update={name: given.model_copy(update=unset)})
         elif given.get("kind") == stored[name]["kind"]:
             recipe = recipe.model_copy(update={name: {**values, **given}})
-    stored["data"] = {**stored.get("data", {}), **_older_defaults(stored.get("data", {}))}
+    stored["data"] = {**stored.get("data", {}), **_older_defaults(stored)}
     if stored["data"]["preprocessing"] != "plain":
         return recipe
     update: dict[str, Any] = {}
@@ -172,12 +173,9 @@ def _resumed_accumulation(recipe: Recipe, stored: Mapping[str, Any]) -> int:
     return stored.get("step", {}).get("accumulate", 1) if is_split and not is_given else recipe.step.accumulate
 
 
-def _older_defaults(data: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the old defaults of the settings that are missing from a [data] table saved by an earlier release."""
-    defaults: dict[str, Any] = {"preprocessing": "plain"}
-    if data.get("kind") == "text":
-        defaults |= {"raw": True, "legacy_tables": "preprocessing" not in data}
-    return {key: value for key, value in defaults.items() if key not in data}
+def _older_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that are missing from a [data] table saved by an earlier release."""
+    return {key: value for key, value in upgrade_recipe(stored).get("data", {}).items() if key not in stored["data"]}
 
 
 def _versioned_settings(stored: Mapping[str, Any]) -> dict[str, dict[str, Any]]:

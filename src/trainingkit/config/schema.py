@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import math
+import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Self
 
-from pydantic import Field, ValidationInfo, field_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from trainingkit.config.sections import (
     AUTO_BALANCE,
@@ -37,6 +39,7 @@ from trainingkit.sync.auto.extra_steps import LARGE_BATCH_TOKENS, Pretraining
 from trainingkit.sync.auto.levels import MAX_EVERY
 from trainingkit.sync.section import SyncSection
 from trainingkit.trackers import TRACKERS
+from trainingkit.upgrade.recipes import drop_retired_keys
 
 if TYPE_CHECKING:
     from torch import nn
@@ -48,6 +51,11 @@ REGISTRIES: dict[str, Registry[Any]] = {
     "schedule": SCHEDULES,
 }
 """The registry in which each table's `kind` is looked up."""
+
+
+@functools.cache  # One command validates its recipe several times.
+def _note_retired_keys(keys: str) -> None:
+    sys.stderr.write(f"Note: These settings no longer have an effect, and are ignored: {keys}.\n")
 
 
 class KitConfig(Section):
@@ -71,6 +79,16 @@ class KitConfig(Section):
     membership: MembershipSection = MembershipSection()
     script: ScriptSection = ScriptSection()
     trackers: list[dict[str, Any]] = Field(default=[], description="experiment trackers; `kind` selects each one")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _ignore_retired_keys(cls, values: Any) -> Any:
+        if not isinstance(values, Mapping):
+            return values
+        kept, retired = drop_retired_keys(values)
+        if retired:
+            _note_retired_keys(", ".join(retired))
+        return kept
 
     @field_validator("trackers", mode="before")
     @classmethod

@@ -1,7 +1,7 @@
 """Module hooks and DDP's communication hook, in forms that are safe to copy and do not leak the model.
 
 `copy.deepcopy`, `AveragedModel` and `torch.save(model)` keep working on a hooked model. Files written by
-`torch.save(model)` refer to this module's hooks by import path, so a renamed one needs a row in `core/aliases.txt`.
+`torch.save(model)` refer to this module's hooks by import path, so a renamed one must stay importable.
 """
 
 from __future__ import annotations
@@ -33,6 +33,11 @@ class ModuleHook:
 
 def nothing(*_: Any) -> None:
     """Do nothing. This replaces a `ModuleHook`'s function in a copied module."""
+
+
+def clear_sync_flag(module: DistributedDataParallel, _inputs: object) -> None:
+    """Keep DDP from exchanging the gradients of the forward pass that follows."""
+    module.require_backward_grad_sync = False
 
 
 def call_uncompiled(function: Callable[[], object]) -> None:
@@ -100,3 +105,6 @@ def register_bucket_hook(ddp: DistributedDataParallel, on_bucket: Callable[[Any]
 
 def _call_bucket_hook(receiver, bucket):  # no annotations, because DDP's signature check rejects postponed ones
     return receiver.target()(bucket)
+
+
+_hand_over = _call_bucket_hook  # Files of `torch.save(model)` name it so.

@@ -34,6 +34,7 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.contract import SyncStats, is_local_steps, log_detached, was_detached
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec, is_sparse_stream
+from trainingkit.sync.hooks import clear_sync_flag
 from trainingkit.sync.local_steps.bucket import sample_crc32
 from trainingkit.sync.local_steps.fragment import Fragment, group_by_holders, named_parameters
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, scales_mean
@@ -393,9 +394,8 @@ def disable_gradient_sync(module: nn.Module) -> None:
     """
     if not isinstance(module, DistributedDataParallel) or hasattr(module, EXCHANGE_OFF):
         return
-    setattr(
-        module, EXCHANGE_OFF, (module.register_forward_pre_hook(_clear_flag, prepend=True), first_exchange_done(module))
-    )
+    handle = module.register_forward_pre_hook(clear_sync_flag, prepend=True)
+    setattr(module, EXCHANGE_OFF, (handle, first_exchange_done(module)))
     module.require_backward_grad_sync = False
     set_first_exchange_done(module, True)
 
@@ -427,5 +427,4 @@ def never_exchanged(module: nn.Module) -> bool:
     )
 
 
-def _clear_flag(module: DistributedDataParallel, _inputs: object) -> None:
-    module.require_backward_grad_sync = False
+_clear_flag = clear_sync_flag  # Files of `torch.save(model)` name it so.
