@@ -94,10 +94,11 @@ def test_image_model_resumes_exactly_and_its_export_classifies_files(command, mo
     assert [classify(f"pictures/{name}/0.png")[0]["label"] for name in COLORS] == list(COLORS)
 
 
-def test_resnet_has_the_requested_size_and_its_advice_removes_flips(command):
+def test_resnet_has_the_requested_size_and_images_are_flipped_only_on_request(command):
     words = ("train", "pretrain", "--data", "pictures", "--size", "2M", "--dry-run")
-    assert """--set 'data.augment=["crop"]'""" in command(*words).stdout
-    output = command(*words, "--set", 'data.augment=["crop"]').stdout
+    flipping = command(*words, "--set", 'data.augment=["crop", "flip"]').stdout
+    assert tomllib.loads(flipping)["data"]["augment"] == ["crop", "flip"]
+    output = command(*words).stdout
     assert tomllib.loads(output)["data"]["augment"] == ["crop"]
 
     config = transformers.AutoConfig.for_model(**json.loads(tomllib.loads(output)["model"]["config"]))

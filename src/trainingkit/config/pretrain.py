@@ -344,8 +344,6 @@ def _with_image_plan(recipe: Recipe, info: DataInfo, parameters: int) -> DataInf
     batch = recipe.samples_per_step(recipe.workers)
     shape = " x ".join(map(str, info.image_shape or ()))
     augmentation = ", ".join(recipe.data.get("augment") or ["none"])
-    if "flip" in augmentation:
-        augmentation += """; for digits or text, add --set 'data.augment=["crop"]'"""
     lines = [
         f"Images:     {info.train_samples:,} for training and {info.validation_samples:,} for validation, "
         f"{shape}, in {info.classes} classes",
