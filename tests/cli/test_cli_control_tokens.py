@@ -122,5 +122,5 @@ def test_export_keeps_updates_that_bf16_would_erase_without_needing_the_dataset(
     printed, model = export("rounded", "--dtype", "bf16")
     assert "Rounding erases" in printed and "Warning: Rounding" in printed and model.dtype == torch.bfloat16
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
-    printed, model = export("small")
-    assert "too little space" in printed and "Warning: Rounding" in printed and model.dtype == torch.bfloat16
+    refused = command("export", run, "small", "--merge")
+    assert refused.code == 2 and "too little space" in refused.stderr and not (tmp_path / "small").exists()

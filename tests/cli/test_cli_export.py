@@ -465,6 +465,7 @@ def test_new_tokens_templates_and_quantized_bases_reach_the_export(command, tmp_
     [
         ([1.03, 1.0], 1.015, True),  # half of a short fine-tune's gain
         ([2.0, 1.0], 1.015, False),
+        ([1.2, 1.0], 1.01, True),  # a twentieth of the gain
         ([1.03, 1.0, 0.5], 1.015, True),  # a later step is not exported
         ([0.9, 1.0], 1.001, False),
         ([], 1.015, False),

@@ -2,16 +2,21 @@
 
 import json
 import logging
+from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from transformers import ViTConfig, ViTForImageClassification
 
+from ranks.cli import run_cli
+from support.pretrained import tiny_chat_model, tiny_encoder, write_chats
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.models.kinds.hf import HfSection
 from trainingkit.models.kinds.llama import LlamaSection
+from trainingkit.models.new_tensors import NEW_TENSORS, restoring_snapshot
 
 TEXT = DataInfo("text", "language", "", "", 10, 10, vocab_size=32, seq_len=8)
 
@@ -31,13 +36,33 @@ def test_pickled_weights_are_refused_not_ignored(folder):
     assert HfSection(path=folder, from_scratch=True).build(TEXT) is not None
 
 
-def test_missing_weights_are_reported(folder, caplog):
+def remove_tensors(folder, part):
     weights = load_file(folder / "model.safetensors")
-    del weights["model.norm.weight"]
-    save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
-    with caplog.at_level(logging.WARNING, logger="trainingkit"):
-        HfSection(path=folder).build(TEXT)
-    assert "1 tensors are not in the checkpoint and are randomly initialized: model.norm.weight" in caplog.text
+    kept = {name: tensor for name, tensor in weights.items() if part not in name}
+    assert len(kept) < len(weights)
+    save_file(kept, folder / "model.safetensors", metadata={"format": "pt"})
+
+
+@pytest.mark.parametrize("name", ["model.norm.weight", "model.layers.0.mlp.up_proj.weight", "lm_head.weight"])
+def test_missing_tensors_are_refused_unless_a_snapshot_replaces_them(tmp_path, name):
+    section = HfSection(path=tiny_chat_model(tmp_path, tie_word_embeddings=False))
+    remove_tensors(tmp_path, name)
+    for build in (section.build, partial(section.build_deferred, weights=True)):
+        with pytest.raises(ModelError) as caught:
+            build(TEXT)
+        assert name in str(caught.value.found)
+    with restoring_snapshot():
+        assert getattr(section.build(TEXT), NEW_TENSORS) == [name]
+
+
+def test_only_a_new_head_and_its_pooler_are_initialized_randomly(tmp_path):
+    section = HfSection(path=tiny_encoder(tmp_path))
+    info = replace(TEXT, classes=3, model_class="AutoModelForSequenceClassification")
+    modules = {name.rpartition(".")[0] for name in getattr(section.build(info), NEW_TENSORS)}
+    assert modules == {"classifier", "bert.pooler.dense"}
+    remove_tensors(tmp_path, "position_embeddings")
+    with pytest.raises(ModelError, match="position_embeddings"):
+        section.build(info)
 
 
 def rename(name):
@@ -69,6 +94,7 @@ def truncate_weights(folder):
         (rename("model.safetensors.incomplete"), "incomplete, without"),
         (rename("tf_model.h5"), "tf_model.h5, without"),
         (rename("adapter_model.safetensors"), "merge_and_unload"),
+        (lambda folder: (folder / "model.safetensors").unlink(), "has no weights"),
         (omit_second_shard, "model-00002-of-00002.safetensors"),
         (write_lfs_pointer, "git lfs pull"),
         (truncate_weights, "cut off"),
@@ -76,7 +102,7 @@ def truncate_weights(folder):
 )
 def test_incomplete_weights_are_refused_before_launch(folder, damage, said):
     damage(folder)
-    for use in (HfSection(path=folder).parameter_count, HfSection(path=folder).build):
+    for use in (lambda _: HfSection(path=folder).check_local_weights(), HfSection(path=folder).build):
         with pytest.raises(ModelError) as caught:
             use(TEXT)
         assert said in str(caught.value) and "from_scratch = true" in str(caught.value)
@@ -84,11 +110,15 @@ def test_incomplete_weights_are_refused_before_launch(folder, damage, said):
     assert HfSection(path=folder).without_weights().build(TEXT) is not None
 
 
-def test_config_only_folder_is_randomly_initialized_with_a_note(folder):
-    assert HfSection(path=folder).notes() == ()
-    (folder / "model.safetensors").unlink()
-    assert "randomly initialized" in HfSection(path=folder).notes()[0]
-    assert HfSection(path=folder / "config.json").build(TEXT) is not None
+@pytest.mark.long
+def test_finetune_refuses_an_interrupted_download(tmp_path):
+    base = tiny_chat_model(tmp_path / "base")
+    (base / ".cache").mkdir()
+    (base / "model.safetensors").rename(base / ".cache/weights.incomplete")
+    write_chats(tmp_path / "chats.jsonl")
+    done = run_cli(["train", "finetune", "--model=base", "--data=chats.jsonl", "--output_dir=run"], cwd=tmp_path)
+    assert done.code == 2 and "model.from_scratch" in done.stderr
+    assert not (tmp_path / "run/snapshots").exists()
 
 
 def test_classifier_head_is_resized_to_the_data(tmp_path, caplog):

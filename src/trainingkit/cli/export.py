@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import difflib
 import shlex
 from pathlib import Path
@@ -70,10 +71,12 @@ def export(
         Merge the LoRA adapters into the base model and write the complete model.
     dtype
         The dtype of the saved weights. "auto" is the pretrained model's dtype, or fp32 for an adapter or a model
-        trained from scratch. Without --gguf, it is also fp32 if rounding would undo a notable part of the training.
+        trained from scratch. It is also fp32 if rounding would undo over 3% of what training gained, unless --gguf
+        names a type.
     gguf
-        Also write a GGUF file and a Modelfile for Ollama. This implies --merge. The type is optional: auto (16 bits),
-        f32, f16, bf16 or q8_0, and with llama-quantize also q6_k, q5_k_m, q4_k_m and others.
+        Also write a GGUF file and a Modelfile for Ollama. This implies --merge. The type is optional: auto (16 bits,
+        or f32 by the rule of --dtype), f32, f16, bf16 or q8_0, and with llama-quantize also q6_k, q5_k_m, q4_k_m and
+        others.
     llama_cpp
         A checkout of llama.cpp, for --gguf. Default: look for convert_hf_to_gguf.py on the PATH.
     push_to_hub
@@ -107,7 +110,12 @@ def export(
         merge = merge or (programs is not None and trained.recipe.lora.rank > 0)
         if programs is not None and dtype == "auto" and programs.kind in ("f32", "f16"):
             dtype = "fp32"  # Rounding to the base's bf16 first would waste the precision of these types.
-        is_adapter = export_model(trained, target, merge=merge, dtype=dtype, notify=print_line, may_widen=gguf is None)
+        may_widen = programs is None or programs.kind == "auto"
+        is_adapter, is_widened = export_model(
+            trained, target, merge=merge, dtype=dtype, notify=print_line, may_widen=may_widen
+        )
+        if programs is not None and is_widened:
+            programs = dataclasses.replace(programs, kind="f32")
     print_line(f"{'Adapter' if is_adapter else 'Model'} of step {trained.step}: {target}")
     if is_adapter:
         print_line("Loading it requires peft and the base model. Use --merge for a standalone model.")

@@ -169,10 +169,12 @@ def _has_disk_snapshots(run: RunFolder) -> bool:
 
 def _check_inputs(recipe: Recipe, run: RunFolder, *, hosts: int, may_split: bool, shows_data: bool = True) -> DataInfo:
     require_working_driver(recipe.run.device, resuming=_has_disk_snapshots(run))
+    model = recipe.model_section()
+    if recipe.freezes_weights or not _has_disk_snapshots(run):  # Otherwise, a snapshot replaces all weights.
+        model.check_local_weights()
     info = open_data(recipe).info
     if not shows_data:
         info = dataclasses.replace(info, overview=(), warnings=())
-    model = recipe.model_section()
     parameters = model.parameter_count(info)
     if shows_data:
         info = with_pretraining_plan(recipe, info, parameters)

@@ -8,7 +8,7 @@ import json
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from trainingkit.compat.transformers import hide_torchao_import_warnings
 from trainingkit.core import hub
@@ -177,20 +177,19 @@ def mask_token(folder: Path, config: Any, vocab_size: int | None, *, bytes_are_t
     )
 
 
-def has_weights(folder: Path) -> bool:
-    """Return True if the folder has complete weights, or False if it has no weight files at all.
+def check_weights(folder: Path) -> None:
+    """Check that the folder has complete weights.
 
     Raises:
-        ModelError: If weights are partly missing, truncated, git-lfs pointers, pickled, or have unsupported names.
+        ModelError: If weights are absent, partly missing, truncated, git-lfs pointers, pickled, or have unsupported
+            names.
     """
     if (folder / WEIGHTS_INDEX).is_file():
         _check_index(folder)
     elif (folder / WEIGHTS_FILE).is_file():
         check_weight_file(folder / WEIGHTS_FILE)
     else:
-        _check_no_unsupported_weights(folder)
-        return False
-    return True
+        _refuse_without_weights(folder)
 
 
 def weight_files(folder: Path) -> list[Path]:
@@ -234,8 +233,8 @@ def check_weight_file(path: Path) -> None:
     raise _incomplete_error(path, f"{size} bytes, cut off or damaged")
 
 
-def _check_no_unsupported_weights(folder: Path) -> None:
-    """Raise ModelError if the folder has weights only in a form that cannot be loaded."""
+def _refuse_without_weights(folder: Path) -> NoReturn:
+    """Raise a ModelError that says what the folder has in place of weights that can be loaded."""
     names = sorted(path.name for path in folder.iterdir() if path.is_file())
     pickled = next((name for name in PICKLE_FILES if name in names), None)
     if pickled is not None:
@@ -258,6 +257,13 @@ def _check_no_unsupported_weights(folder: Path) -> None:
     others += [name for name in names if Path(name).suffix.lower() in PARTIAL_DOWNLOAD_SUFFIXES and name not in others]
     if others:
         raise _incomplete_error(folder, f"{format_names(others, 3)}, without {WEIGHTS_FILE} or {WEIGHTS_INDEX}")
+    raise ModelError(
+        "The model folder has no weights.",
+        field="model.path",
+        found=f"{folder}, with {format_names(names, 4)}",
+        expected=f"{WEIGHTS_FILE}, or {WEIGHTS_INDEX} with all files that it names",
+        next_step=f"Finish the download, use the pretrain recipe, {FROM_SCRATCH_HINT}.",
+    )
 
 
 def _incomplete_error(path: Path, problem: str) -> ModelError:

@@ -6,12 +6,9 @@ import contextlib
 import logging
 from collections.abc import Iterator
 
-from trainingkit.core.logging import LOG
+from trainingkit.models.new_tensors import restoring_snapshot
 
-TENSOR_NOTICE = "%s: %d tensors %s: %s"
-"""The notice about tensors that are missing from a pretrained checkpoint, resized or unused."""
-NEW_TENSORS = "trainingkit_new_tensors"
-"""The model attribute that names the tensors which its pretrained checkpoint did not provide."""
+without_tensor_notices = restoring_snapshot
 
 
 @contextlib.contextmanager
@@ -29,13 +26,8 @@ def without_progress_bars() -> Iterator[None]:
 
 
 def without_load_report() -> contextlib.AbstractContextManager[None]:
-    """Hide transformers' table of the tensors that `TENSOR_NOTICE` also names."""
+    """Hide transformers' table of the tensors that `report_new_tensors` also names."""
     return _withhold(logging.getLogger("transformers.modeling_utils"), "LOAD REPORT")
-
-
-def without_tensor_notices() -> contextlib.AbstractContextManager[None]:
-    """Hide `TENSOR_NOTICE`, for a model whose randomly initialized tensors a snapshot will replace."""
-    return _withhold(LOG, TENSOR_NOTICE)
 
 
 @contextlib.contextmanager

@@ -79,13 +79,12 @@ class ModelSection(Section):
         """
         return {}
 
-    def notes(self) -> tuple[str, ...]:
-        """Return notices about the model to show before training."""
-        return ()
+    def check_local_weights(self) -> None:
+        """Raise ModelError if pretrained weights that should be on this disk are absent or incomplete."""
 
     def training_warnings(self, info: DataInfo) -> tuple[str, ...]:
-        """Return `notes`, and any warnings about the model that is built for this data."""
-        return self.notes()
+        """Return warnings about the model that is built for this data."""
+        return ()
 
     def without_weights(self) -> ModelSection:
         """Return settings that build the same architecture without loading pretrained weights."""

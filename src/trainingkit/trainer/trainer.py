@@ -34,9 +34,9 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.device import is_gpu
 from trainingkit.models.deferred import has_regions
+from trainingkit.models.new_tensors import NEW_TENSORS, restoring_snapshot
 from trainingkit.models.parameters import describe_model
 from trainingkit.models.proxy_weights import skip_random_draws
-from trainingkit.models.quiet_loading import NEW_TENSORS, without_tensor_notices
 from trainingkit.models.token_rows import describe_token_rows
 from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS
 from trainingkit.recovery.layout import PUBLISHED, list_snapshot_folders, verify_snapshot
@@ -330,7 +330,7 @@ def _warn_of_high_rate(recipe: Recipe) -> list[str]:
 def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
     """Build the recipe's model. The pretrained weights may be missing if a snapshot replaces all of them."""
     try:
-        with without_tensor_notices() if list_snapshot_folders(run.snapshots) else contextlib.nullcontext():
+        with restoring_snapshot() if list_snapshot_folders(run.snapshots) else contextlib.nullcontext():
             return build_initial_model(recipe, corpus.info)
     except (ModelError, ConfigError):
         resumable = any(

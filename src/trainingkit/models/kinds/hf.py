@@ -31,9 +31,9 @@ from trainingkit.models.masking import MaskInputs
 from trainingkit.models.model_folder import (
     bitsandbytes_format,
     check_weight_file,
+    check_weights,
     config_folder,
     download_absent_shards,
-    has_weights,
     mask_token,
     model_files,
     model_folder,
@@ -41,7 +41,8 @@ from trainingkit.models.model_folder import (
     recorded_pretraining_lr,
     weight_files,
 )
-from trainingkit.models.quiet_loading import NEW_TENSORS, TENSOR_NOTICE, without_load_report, without_progress_bars
+from trainingkit.models.new_tensors import NEW_TENSORS, head_names, report_new_tensors
+from trainingkit.models.quiet_loading import without_load_report, without_progress_bars
 from trainingkit.models.registry import INIT_DESCRIPTION, MODELS, Initialization, ModelSection
 
 if TYPE_CHECKING:
@@ -101,10 +102,10 @@ class HfSection(ModelSection):
         return {"path": str(folder), "from_scratch": True}
 
     def build(self, info: DataInfo) -> nn.Module:
-        """Build the model in fp32, loading pretrained weights unless `from_scratch` is set or there are none.
+        """Build the model in fp32, loading pretrained weights unless `from_scratch` is set.
 
         Raises:
-            ModelError: If transformers cannot build it, or its weights are incomplete or pickled.
+            ModelError: If transformers cannot build it, or its weights are absent, incomplete or pickled.
         """
         return self._build(info, deferred=False)
 
@@ -134,7 +135,11 @@ class HfSection(ModelSection):
         config = self._build_config(info)
         loader = self._model_class(info, config)
         absent = self._absent_files() if deferred else []
-        loaded, declared = bool(absent) or self._uses_pretrained_weights(), str(config.dtype).removeprefix("torch.")
+        loaded = not self.from_scratch
+        if loaded and not absent:
+            self.download()
+            check_weights(self.pretrained_folder())
+        declared = str(config.dtype).removeprefix("torch.")
         with self._translate_build_errors():
             if loaded:
                 model, new_tensors = self._load(loader, config, info, absent, deferred=deferred)
@@ -144,16 +149,14 @@ class HfSection(ModelSection):
                 if not deferred:
                     materialize(model)
             add_token_rows(model, info, has_weights=loaded)
-        if not self.from_scratch and not loaded:
-            LOG.warning("%s", self.notes()[0])
         setattr(model, NEW_TENSORS, sorted(new_tensors))
-        heads = _head_names(model) if info.classes is not None else []
+        heads = head_names(model) if info.classes is not None else []
         setattr(model, TASK_MODULES, sorted({*heads, *(name.rpartition(".")[0] for name in new_tensors)} - {""}))
         if self.whole_checkpoint and info.task == "language":
             _freeze_other_modalities(model)
         if loaded or self._omits_weights:
             _record_stored_dtypes(model, declared=declared, has_weights=loaded)
-        elif self.from_scratch and self.balance_experts:
+        elif self.balance_experts:
             balance_experts(model)
         if type(model).__name__.endswith("ForMaskedLM") and info.objective != "masked_lm":
             by_bytes = info.bytes_per_token == 1.0
@@ -162,27 +165,24 @@ class HfSection(ModelSection):
         return model
 
     def parameter_count(self, info: DataInfo) -> int | None:
-        """Count parameters on the meta device. Also verifies local weights, but does not download any."""
+        """Count parameters on the meta device, without reading or downloading any weights."""
         import torch
 
         config = self._build_config(info)
         loader = self._model_class(info, config)
-        if not self._on_hub():
-            self._uses_pretrained_weights()
         self._check_quantization()
         with torch.device("meta"), self._translate_build_errors():
             model = _from_config(loader, config)
         return sum(p.numel() for p in model.parameters())
 
-    def notes(self) -> tuple[str, ...]:
-        """Warn if the folder has no weights and `from_scratch` is not set."""
-        if self.from_scratch or self._on_hub() or self._uses_pretrained_weights():
-            return ()
-        return (f"{self.path} has no weights: the model is randomly initialized.",)
+    def check_local_weights(self) -> None:
+        """Raise ModelError unless a local folder has complete weights, or `from_scratch` is set."""
+        if not self.from_scratch and not self._on_hub():
+            check_weights(self.pretrained_folder())
 
     def training_warnings(self, info: DataInfo) -> tuple[str, ...]:
-        """Also warn if `init` has no effect, or if a new mixture of experts cannot be balanced."""
-        return (*self.notes(), *self._init_warnings(info), *self._balance_warnings(info))
+        """Warn if `init` has no effect, or if a new mixture of experts cannot be balanced."""
+        return (*self._init_warnings(info), *self._balance_warnings(info))
 
     def _init_warnings(self, info: DataInfo) -> tuple[str, ...]:
         if self.init != "deferred" or self.defers_random_weights(info):
@@ -325,10 +325,6 @@ class HfSection(ModelSection):
     def _on_hub(self) -> bool:
         return hub.is_hub_name(self.path, self.revision)
 
-    def _uses_pretrained_weights(self) -> bool:
-        self.download()
-        return not self.from_scratch and has_weights(self.pretrained_folder())
-
     def _load(
         self, loader: Any, config: Any, info: DataInfo, absent: Sequence[hub.HubFile], *, deferred: bool
     ) -> tuple[nn.Module, list[str]]:
@@ -340,13 +336,14 @@ class HfSection(ModelSection):
             self.download()
             mismatched = with_shapes(model, mismatched, weight_files(self.pretrained_folder()))
         resized = self._resized_head_tensors(mismatched, info)
-        for problem, names in (
-            ("are not in the checkpoint and are randomly initialized", sorted(report["missing_keys"])),
-            (f"do not match the data's {info.classes} classes and are randomly initialized", resized),
-            ("are not used", sorted(report["unexpected_keys"])),
-        ):
-            if names:
-                LOG.warning(TENSOR_NOTICE, self.path, len(names), problem, ", ".join(names[:5]))
+        report_new_tensors(
+            model,
+            self.path,
+            info,
+            missing=sorted(report["missing_keys"]),
+            resized=resized,
+            unused=sorted(report["unexpected_keys"]),
+        )
         return model, [*report["missing_keys"], *resized]
 
     def _resized_head_tensors(self, mismatched: Any, info: DataInfo) -> list[str]:
@@ -432,14 +429,6 @@ class HfSection(ModelSection):
                 next_step="Name the class that computes the loss.",
             )
         return model_class
-
-
-def _head_names(model: Any) -> list[str]:
-    """Return the top-level modules with parameters outside the model's backbone."""
-    backbone = model.base_model
-    if backbone is model:
-        return []
-    return [name for name, child in model.named_children() if child is not backbone and list(child.parameters())]
 
 
 def _language_class(config: Any) -> str:

@@ -7,7 +7,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -32,7 +32,7 @@ from trainingkit.models.export_shards import (
     save_weights,
 )
 from trainingkit.models.lora import remove_adapters
-from trainingkit.models.model_folder import PRETRAINING_LR, has_weights, read_config
+from trainingkit.models.model_folder import PRETRAINING_LR, check_weights, read_config
 from trainingkit.models.quiet_loading import without_progress_bars
 from trainingkit.tasks.chat_template import TEMPLATE_DATE
 from trainingkit.trainer.evaluate import eval_limit
@@ -46,7 +46,7 @@ ROUNDING_CHECK_S = 5.0
 Notify = Callable[[str], object]
 NOTABLE_LOSS_RATIO = 1.02
 """Rounding the weights is harmful if it raises the validation loss by more than this factor."""
-NOTABLE_SHARE_OF_GAIN = 0.25
+NOTABLE_SHARE_OF_GAIN = 0.03
 """It is also harmful if the rise exceeds this share of what training gained, which is little in a short fine-tune."""
 COMPARED_MATRICES = 8
 """The number of matrices that are compared with the base model's to see how much of their update survives rounding."""
@@ -56,9 +56,16 @@ VLLM_MAX_RANK = 16
 """The default of vLLM's --max-lora-rank."""
 
 
+class Exported(NamedTuple):
+    """Whether an export is an adapter, and whether it is in fp32 because rounding would have harmed it."""
+
+    is_adapter: bool
+    is_widened: bool
+
+
 def export_model(
-    trained: TrainedModel, folder: Path, *, merge: bool, dtype: str, notify: Notify, may_widen: bool = False
-) -> bool:
+    trained: TrainedModel, folder: Path, *, merge: bool, dtype: str, notify: Notify, may_widen: bool = True
+) -> Exported:
     """Write the model with its base's other files and a model card. This modifies `trained.model`.
 
     Args:
@@ -69,8 +76,8 @@ def export_model(
         notify: Receives messages for the user.
         may_widen: Whether "auto" means fp32 if rounding would undo a notable part of the training.
 
-    Returns:
-        Whether the folder holds an adapter rather than a complete model.
+    Raises:
+        ModelError: If the model needs fp32, and the disk has no room for that.
     """
     model: Any = trained.model
     recipe, section = trained.recipe, trained.recipe.model_section()
@@ -100,6 +107,7 @@ def export_model(
         layout = _match_base(trained, base, notify)
         _restore_towers(model, layout, unused)
     forced = export.DTYPES.get(dtype)
+    is_widened = False
     if forced or recipe.model["kind"] != "python":
         targets = {
             parameter: forced or layout.dtypes.get(name, layout.dtype)
@@ -131,7 +139,7 @@ def export_model(
     for note in _save_generation_files(model, trained.info, tokenizer, folder, base, token_ids):
         notify(f"Note: {note}")
     write_model_card(trained, folder, is_adapter=is_adapter)
-    return is_adapter
+    return Exported(is_adapter, is_widened)
 
 
 def _record_pretraining_lr(trained: TrainedModel, config: Path) -> None:
@@ -240,10 +248,8 @@ def _match_base(trained: TrainedModel, base: Path, notify: Notify) -> Checkpoint
     """Map the model's tensors to the base model's checkpoint, which may be missing if all weights were trained."""
     try:
         trained.recipe.model_section().download()
-        available = has_weights(base)
+        check_weights(base)
     except ModelError:
-        available = False
-    if not available:
         notify("Note: The base model's weights are not available, so the export has only the trained model's tensors.")
         dtype = read_config(base).dtype
         return CheckpointLayout(dtype=dtype if dtype in export.DTYPES.values() else torch.float32)
@@ -295,8 +301,9 @@ def _cast(
         trained.model.float()
         exact = {p: p.data for p in targets if free_bytes is not None}  # Those of a large model are still on disk.
         if _round_and_compare(trained, targets, layout, notify):
-            needed = 4 * sum(math.prod(each.shape) for each in (*targets, *layout.copied))
-            if free_bytes is not None and needed + OTHER_FILES_BYTES <= free_bytes:
+            if free_bytes is not None:
+                needed = 4 * sum(math.prod(each.shape) for each in (*targets, *layout.copied))
+                _require_space(needed + OTHER_FILES_BYTES, free_bytes, name)
                 for parameter, values in exact.items():
                     parameter.data = values
                 notify(
@@ -304,8 +311,6 @@ def _cast(
                     f"Load the model in fp32 too. For half the size, pass --dtype {name}."
                 )
                 return True
-            if free_bytes is not None:
-                notify(f"The disk has too little space for the model in fp32, which takes {format_bytes(needed)}.")
             adapter = ", or export the adapter without --merge" if trained.recipe.lora.rank and layout.sources else ""
             notify(
                 "Warning: Rounding has undone a notable part of the training. Export with --dtype fp32 and load the "
@@ -314,6 +319,17 @@ def _cast(
     for parameter, dtype in targets.items():
         parameter.data = parameter.data.to(dtype)
     return False
+
+
+def _require_space(needed_bytes: int, free_bytes: int, narrow_dtype: str) -> None:
+    if needed_bytes > free_bytes:
+        raise ModelError(
+            f"The disk has too little space for fp32, and {narrow_dtype} would undo a notable part of the training.",
+            field="--output",
+            found=f"{format_bytes(free_bytes)} free",
+            expected=format_bytes(needed_bytes),
+            next_step=f"Free up disk space, or choose another disk. To accept the loss, pass --dtype {narrow_dtype}.",
+        )
 
 
 def _round_and_compare(
