@@ -7,8 +7,11 @@ import shutil
 import pytest
 import torch
 
+from support.disk_faults import failing_reads
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery import Snapshots, find, layout, load, load_new, newest_good
+from trainingkit.recovery.locate import locate
+from trainingkit.recovery.reading import IMPROVEMENTS, best_snapshot
 
 TENSORS = {"w": torch.arange(3000.0), "b": torch.arange(3000.0) + 1}
 
@@ -64,8 +67,6 @@ DAMAGES = {
     "gone": lambda path, rng: path.unlink(),
     "swapped": swap,
     "of another step": from_other_step,
-    "extra file": lambda path, rng: (path.parent / rng.choice(["x.safetensors", ".hidden"])).touch(),
-    "extra folder": lambda path, rng: (path.parent / "sub").mkdir(),
 }
 
 
@@ -177,3 +178,97 @@ def test_saving_an_earlier_step_does_not_prune_it(folder):
     with Snapshots(folder, keep=1) as snapshots:
         snapshots.save(1, TENSORS, {"again": True}, wait=True)
     assert [f.step for f in find(folder)] == [2, 1]
+
+
+UNLISTED = ("notes.txt", ".DS_Store", "._model-00000.safetensors", "merged.safetensors", "plots/loss.png")
+
+
+def add_unlisted(snapshot):
+    for name in UNLISTED:
+        (snapshot / name).parent.mkdir(exist_ok=True)
+        (snapshot / name).write_text(name)
+
+
+def read_files(snapshot):
+    return {str(path.relative_to(snapshot)): path.read_bytes() for path in snapshot.rglob("*") if path.is_file()}
+
+
+def test_unlisted_files_are_ignored_when_loading(folder):
+    add_unlisted(folder / "step-00000002")
+    found, passed_over = newest_good(folder)
+    assert (found.step, passed_over) == (2, [])
+    assert load_new(found.path)[0]["w"].equal(TENSORS["w"] + 2)
+
+
+@pytest.mark.parametrize("lacks_manifest", [False, True])
+def test_unlisted_files_outlast_their_snapshot(folder, lacks_manifest):
+    old = folder / "step-00000001"
+    add_unlisted(old)
+    if lacks_manifest:
+        (old / "manifest.json").unlink()
+    assert list(layout.prune(folder, keep=1, just_written=2)) == [old]
+    assert read_files(old) == {name: name.encode() for name in UNLISTED}
+    assert [each.step for each in find(folder)] == [2]
+
+
+@pytest.mark.parametrize("was_pruned", [False, True])
+def test_saving_a_step_again_keeps_its_unlisted_files(folder, was_pruned):
+    old = folder / "step-00000001"
+    add_unlisted(old)
+    if was_pruned:
+        layout.prune(folder, keep=1, just_written=2)
+    with Snapshots(folder, keep=2) as snapshots:
+        snapshots.save(1, TENSORS, {"again": True}, wait=True)
+    assert load_new(old)[1] == {"again": True}
+    assert read_files(old).items() >= {name: name.encode() for name in UNLISTED}.items()
+
+
+def test_link_to_a_snapshot_on_another_disk_is_not_pruned(folder, tmp_path):
+    link = folder / "step-00000001"
+    link.symlink_to(link.rename(tmp_path / "archive"))
+    assert layout.prune(folder, keep=1, just_written=2) == {}
+    assert load_new(link)[1] == {"step": 1}
+
+
+@pytest.mark.parametrize("name", ["manifest.json", "rank-0.json", "model-", "state-"])
+@pytest.mark.parametrize("earlier_reads", range(3))
+def test_one_read_error_is_retried(folder, name, earlier_reads):
+    with failing_reads(f"step-00000002/{name}", times=1, after=earlier_reads):
+        found, passed_over = newest_good(folder)
+        tensors, state = load_new(found.path)
+    assert (passed_over, state) == ([], {"step": 2})
+    assert tensors["w"].equal(TENSORS["w"] + 2)
+
+
+def test_unreadable_snapshot_is_not_replaced_by_an_older_one(folder):
+    with Snapshots(folder, keep=5) as snapshots:
+        snapshots.save(3, TENSORS, {}, shared={IMPROVEMENTS: [(2, 0.1), (1, 0.5)]}, wait=True)
+        with failing_reads("step-00000002/rank-0.json"), pytest.raises(CheckpointError, match="cannot be read"):
+            best_snapshot(folder)
+        with failing_reads("step-00000003/rank-0.json"):
+            for choose in (lambda: newest_good(folder), lambda: locate(snapshots.target, print)):
+                with pytest.raises(CheckpointError, match="step-00000003 cannot be read"):
+                    choose()
+        snapshots.save(4, TENSORS, {}, wait=True)
+    assert [(each.step, each.problem) for each in find(folder)] == [(step, None) for step in (4, 3, 2, 1)]
+
+
+def test_unreadable_snapshot_is_kept_and_does_not_count(folder):
+    warnings = []
+    with Snapshots(folder, keep=2, warn=warnings.append) as snapshots, failing_reads("step-00000002/manifest.json"):
+        snapshots.save(3, TENSORS, {}, wait=True)
+    assert [(each.step, each.problem) for each in find(folder)] == [(3, None), (2, None), (1, None)]
+    assert len(warnings) == 1
+
+
+@pytest.mark.parametrize("protection", [{"best_steps": [2, 1]}, {"stable_step": 2}])
+def test_damaged_protected_snapshot_is_kept_with_the_next_best_and_reported_once(folder, protection):
+    (folder / "step-00000002" / "rank-0.json").unlink()
+    remains = read_files(folder / "step-00000002")
+    warnings = []
+    with Snapshots(folder, keep=1, warn=warnings.append) as snapshots:
+        for step in (3, 4):
+            snapshots.save(step, TENSORS, {}, wait=True, **protection)
+    assert [(each.step, each.problem is None) for each in find(folder)] == [(4, True), (2, False), (1, True)]
+    assert read_files(folder / "step-00000002") == remains
+    assert len(warnings) == 1 and "step 2" in warnings[0]

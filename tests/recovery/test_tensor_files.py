@@ -51,7 +51,8 @@ def test_casting_and_transposing_allocate_two_chunks_and_reading_allocates_none(
     weight, target = torch.randn(300, 200).t(), torch.empty(200, 300, dtype=torch.bfloat16)
     assert allocator_peak(lambda: write(tmp_path, {"w": weight}, torch.bfloat16)) <= 2 * 4096
     mapped_bytes = (tmp_path / FILE).stat().st_size
-    assert allocator_peak(lambda: target.copy_(reading.open_tensors(lambda: tmp_path)["w"])) <= mapped_bytes + 4096
+    peak_bytes = allocator_peak(lambda: target.copy_(reading.open_tensors(lambda: tmp_path, files=[FILE])["w"]))
+    assert peak_bytes <= mapped_bytes + 4096
     assert target.equal(weight.bfloat16())
 
 
@@ -59,7 +60,7 @@ def test_casting_and_transposing_allocate_two_chunks_and_reading_allocates_none(
 def test_lazily_opened_tensors_match_loaded_tensors(tmp_path: Path, others: int) -> None:
     saved = every_kind() | {f"small-{number}": torch.tensor(number) for number in range(others)}
     write(tmp_path, saved | {"rank-1/own": torch.ones(1)})
-    opened = reading.open_tensors(lambda: tmp_path)
+    opened = reading.open_tensors(lambda: tmp_path, files=[FILE])
     assert isinstance(opened["tied"].detach(), reading.StoredTensor)
     assert (opened["tied"].view(-1)[2:] * 2).equal(saved["tied"].view(-1)[2:] * 2)
     loaded = reading.materialize(opened)
@@ -69,7 +70,7 @@ def test_lazily_opened_tensors_match_loaded_tensors(tmp_path: Path, others: int)
 
 def test_a_stored_tensor_refuses_writes_and_reports_a_lost_file(tmp_path: Path) -> None:
     write(tmp_path, {"w": torch.ones(3)})
-    stored = reading.open_tensors(lambda: tmp_path)["w"]
+    stored = reading.open_tensors(lambda: tmp_path, files=[FILE])["w"]
     with pytest.raises(AssertionError, match="would modify"):
         stored.add_(1)
     (tmp_path / FILE).unlink()

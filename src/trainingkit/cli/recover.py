@@ -272,6 +272,8 @@ def print_survey(survey: Survey, run: RunFolder) -> None:
 def _describe_snapshot(point: RecoveryPoint) -> str:
     snapshot = point.found
     if snapshot.problem is not None:
+        if snapshot.unreadable:
+            return f"step {snapshot.step}: not checked: {snapshot.problem}"
         return f"step {snapshot.step}: {'not finished' if snapshot.unfinished else 'damaged'}: {snapshot.problem}"
     intact = (
         f"step {snapshot.step}: intact, written by {snapshot.world_size} rank{'s' if snapshot.world_size != 1 else ''}"

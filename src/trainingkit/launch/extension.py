@@ -108,7 +108,7 @@ def rewind_if_extended(run: RunFolder, recipe: Recipe, *, has_peers: bool = Fals
     start = stored.schedule_section().decay_start(before)
     if start is None or after <= before or _newest_step(run) <= start:
         return
-    step = max((each.step for each in find(run.snapshots) if each.problem is None and each.step <= start), default=0)
+    step = next((each.step for each in find(run.snapshots) if each.step <= start and each.is_intact()), 0)
     if not step:
         print_line("Note: This host has no snapshot from before the decay phase, so the run continues from its newest.")
         return

@@ -25,6 +25,7 @@ from trainingkit.recovery.file_copies import copy_from_peers
 from trainingkit.recovery.file_plan import list_shards, plan_frozen_files
 from trainingkit.recovery.layout import SnapshotFolder, SnapshotStatus, find, verify_snapshot
 from trainingkit.recovery.manifest import FROZEN, MODEL, PER_RANK, STATE, FileRecord, Index, Manifest, read_index
+from trainingkit.recovery.read_errors import unreadable_error
 from trainingkit.recovery.reading import Placer, SameShards, open_tensors, unsharded_template
 from trainingkit.recovery.staging import EarlierFiles, FrozenTensors, link_or_copy
 from trainingkit.recovery.store import SUFFIX
@@ -185,6 +186,9 @@ def locate(
 
     Returns:
         The snapshot or None, and the damaged, unfinished or incomplete snapshots that were skipped.
+
+    Raises:
+        CheckpointError: If a newer snapshot cannot be read.
     """
     listings = on_all_ranks(target.group, lambda: _list_local_folders(target, step), doing=_LOCATING)
     skipped: list[SnapshotStatus] = []
@@ -201,6 +205,9 @@ def locate(
                 "folders with `trainingkit recover RUN --collect COPY`"
             )
             skipped.append(SnapshotStatus(candidate, layout.published_path(target.folder, candidate), problem))
+        for status in rejected:
+            if status.unreadable:
+                raise unreadable_error(status.path, str(status.problem))
     return None, skipped
 
 
@@ -271,7 +278,7 @@ def _verify_copies(
             target.distrusted.discard(own.path)
         intact |= {leader: entry.path.name for leader, entry in entries.items() if leader not in failed}
         for leader, status in failed.items():
-            if leader == disks.leader and not status.unfinished:
+            if leader == disks.leader and not (status.unfinished or status.unreadable):
                 target.distrusted.add(entries[leader].path)
             where = "" if is_shared else f" (on the disk of rank {leader})"
             rejected[leader].append(dataclasses.replace(status, problem=f"{status.problem}{where}"))
@@ -381,6 +388,6 @@ def collect_shards(folder: Path, sources: Sequence[Path]) -> Iterator[CollectedS
 
 def _find_intact_snapshots(folder: Path) -> dict[tuple[int, float], tuple[Path, Manifest]]:
     """Return the newest intact snapshot of each step, keyed by the step and time that identify it across disks."""
-    paths = {status.step: status.path for status in reversed(find(folder)) if status.problem is None}
+    paths = {status.step: status.path for status in reversed(find(folder)) if status.is_intact()}
     manifests = {path: manifest.read(path) for path in paths.values()}
     return {(snapshot.step, snapshot.time_s): (path, snapshot) for path, snapshot in manifests.items()}

@@ -2,7 +2,8 @@
 
 `manifest.json` is written last, so its presence marks the snapshot as complete. It lists every other file in the folder
 with its size and CRC-32, and carries a CRC-32 of its own content. A reader accepts only the exact text that this
-version would write, so it detects any flipped bit.
+version would write, so it detects any flipped bit. A file that it does not list, such as a user's note, is no part of
+the snapshot, and is neither read nor deleted.
 
 `index.json` is the same on every disk and lists the tensor files of all of them. Files of the same name are
 interchangeable between disks. A snapshot that was written to a single disk has no index. If its ranks held different
@@ -19,11 +20,13 @@ import stat
 import zlib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from trainingkit.core.files import crc32_of
 from trainingkit.recovery.heartbeat import keep_alive
+from trainingkit.recovery.read_errors import ABSENT, retrying
 
 MANIFEST = "manifest.json"
 FORMAT = 1
@@ -40,6 +43,9 @@ STATE = "state"
 PER_RANK = "rank"
 """File name prefix for tensors that belong to one rank, such as its residuals."""
 _RANK_FILE = re.compile(r"rank-(\d+)(?:\.json|-\d+\.safetensors)")
+_FILE_NAME = r"(model|state|frozen|rank-\d+)-[0-9a-f]{5,}\.safetensors|(rank-\d+|shared|index|holders|manifest)\.json"
+_WRITTEN_NAME = re.compile(rf"{_FILE_NAME}|\.({_FILE_NAME})\.\d+\.tmp|\.[0-9a-f]{{16}}\.partial")
+"""The names of a snapshot's files, and those that they have while they are written or received."""
 
 
 def owner_of_file(name: str) -> int | None:
@@ -121,13 +127,16 @@ def parse(raw: bytes) -> Manifest:
 
 
 def read(folder: Path) -> Manifest:
-    """Read a snapshot folder's manifest. Raise BadManifest if it is missing, unreadable or damaged."""
+    """Read a snapshot folder's manifest.
+
+    Raises:
+        BadManifest: If it is missing or damaged.
+        OSError: If it cannot be read in several attempts.
+    """
     try:
-        return parse((folder / MANIFEST).read_bytes())
-    except FileNotFoundError as error:
+        return parse(retrying((folder / MANIFEST).read_bytes))
+    except ABSENT as error:
         raise BadManifest("there is none, so the snapshot was not finished") from error
-    except OSError as error:
-        raise BadManifest(f"it cannot be opened ({error.strerror})") from error
 
 
 def mismatch(
@@ -135,55 +144,47 @@ def mismatch(
 ) -> str | None:
     """Describe the first difference between a folder and its manifest, or return None.
 
-    Names, kinds and sizes are compared first; contents are read afterwards.
+    Names, kinds and sizes are compared first; contents are read afterwards. Unlisted files make no difference.
 
     Args:
         checksums_of: The files whose checksums to verify, or None for all.
-        lists_folder: False if another rank lists the folder. Only the files in `checksums_of` are then examined.
+        lists_folder: False if another rank checks all sizes. Only the files in `checksums_of` are then examined.
+
+    Raises:
+        OSError: If a file cannot be read in several attempts, so that the result is not known.
     """
     checked = {name: each for name, each in manifest.files.items() if checksums_of is None or name in checksums_of}
+    sized = manifest.files if lists_folder else checked
+    return _differing_sizes(folder, sized) or _differing_content(folder, checked)
+
+
+def own_names(folder: Path) -> set[str]:
+    """Return the names of the entries that belong to a snapshot. Raise OSError if the folder cannot be read."""
+    present = {path.name for path in retrying(lambda: list(folder.iterdir()))}
     try:
-        return (
-            (_differing_names(folder, manifest) if lists_folder else None)
-            or _differing_sizes(folder, manifest.files if lists_folder else checked)
-            or _differing_content(folder, checked)
-        )
-    except OSError as error:
-        return f"{error.filename or folder} cannot be read ({error.strerror})"
+        return present & {MANIFEST, *read(folder).files}
+    except BadManifest:
+        return set(filter(_WRITTEN_NAME.fullmatch, present))
 
 
 def checksum(path: Path) -> int:
     """Compute the CRC-32 of a file, with heartbeats."""
-    return crc32_of(path, keep_alive)
+    return retrying(lambda: crc32_of(path, keep_alive))
 
 
 def is_intact(path: Path, record: FileRecord) -> bool:
-    """Return whether a file exists and has the recorded size and checksum."""
-    try:
-        return path.stat().st_size == record.bytes and checksum(path) == record.crc32
-    except OSError:
-        return False
-
-
-def _differing_names(folder: Path, manifest: Manifest) -> str | None:
-    present: set[str] = set()
-    with os.scandir(folder) as entries:
-        for entry in entries:
-            keep_alive()
-            present.add(entry.name)
-    missing = sorted(set(manifest.files) - present)
-    if missing:
-        return f"{missing[0]} is missing, expected {manifest.files[missing[0]].bytes} bytes"
-    extra = sorted(present - set(manifest.files) - {MANIFEST})
-    if extra:
-        return f"{extra[0]} is not listed in the manifest, expected only the {len(manifest.files)} files it lists"
-    return None
+    """Return whether a file exists and has the recorded size and checksum. Raise OSError if it cannot be read."""
+    files = {path.name: record}
+    return not (_differing_sizes(path.parent, files) or _differing_content(path.parent, files))
 
 
 def _differing_sizes(folder: Path, files: Mapping[str, FileRecord]) -> str | None:
     for name, record in files.items():
         keep_alive()
-        status = os.lstat(f"{folder}/{name}")
+        try:
+            status = retrying(partial(os.lstat, f"{folder}/{name}"))
+        except ABSENT:
+            return f"{name} is missing, expected {record.bytes} bytes"
         if not stat.S_ISREG(status.st_mode):
             return f"{name} is not a regular file"
         if status.st_size != record.bytes:
@@ -193,7 +194,10 @@ def _differing_sizes(folder: Path, files: Mapping[str, FileRecord]) -> str | Non
 
 def _differing_content(folder: Path, files: Mapping[str, FileRecord]) -> str | None:
     for name, record in files.items():
-        crc = checksum(folder / name)
+        try:
+            crc = checksum(folder / name)
+        except ABSENT:
+            return f"{name} is missing, expected {record.bytes} bytes"
         if crc != record.crc32:
             return f"{name} has changed: found CRC-32 {crc:08x}, expected {record.crc32:08x}"
     return None
@@ -262,14 +266,16 @@ class Index:
 
 def read_index(snapshot: Path) -> Index | None:
     """Return the index of a verified snapshot folder, or None if the snapshot was written to a single disk."""
-    path = snapshot / INDEX
-    return Index.parse(path.read_bytes()) if path.exists() else None
+    return _read_listing(snapshot / INDEX)
 
 
 def read_holders(snapshot: Path) -> Index | None:
     """Return which ranks held the files of a verified snapshot, on any number of disks, or None if it does not say."""
-    path = snapshot / HOLDERS
-    return Index.parse(path.read_bytes()) if path.exists() else read_index(snapshot)
+    return _read_listing(snapshot / HOLDERS) or read_index(snapshot)
+
+
+def _read_listing(path: Path) -> Index | None:
+    return Index.parse(retrying(path.read_bytes)) if retrying(path.exists) else None
 
 
 def absent_shards(snapshot: Path, *kinds: str) -> set[str]:

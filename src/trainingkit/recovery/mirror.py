@@ -124,11 +124,16 @@ def reconcile_folders(
 
 
 def _folder_state(run: RunFolder) -> _FolderState:
-    manifests = []
+    newest = -1
+    times = []
     for path in layout.published_paths(run.snapshots):
-        with contextlib.suppress(manifest.BadManifest):
-            manifests.append(manifest.read(path))
-    newest, times = max((each.step for each in manifests), default=-1), [each.time_s for each in manifests]
+        try:
+            times.append(manifest.read(path).time_s)
+        except manifest.BadManifest:
+            continue
+        except OSError:
+            pass  # It may be intact, so this folder must not pass for an empty one.
+        newest = max(newest, layout.step_of(path) or 0)
     return _FolderState(
         socket.gethostname(), read_history(run), newest, times, _text_or_none(run.skips), _text_or_none(run.choices)
     )

@@ -18,7 +18,7 @@ from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.core.errors import CheckpointError
 from trainingkit.models.deferred import DeferredTensor, absent_files, value_chunks
 from trainingkit.models.partial_checkpoint import allows_absent_files
-from trainingkit.recovery import store
+from trainingkit.recovery import manifest, store
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.file_plan import owner_of
 from trainingkit.recovery.manifest import STATE, owner_of_file
@@ -120,7 +120,7 @@ def load_weights(snapshot: Path, model: nn.Module, *, preferred_prefix: str = "m
     tensors = {f"model/{name}": tensor for name, tensor in model_tensors(model).items() if name not in omitted}
     check_all_shards(snapshot)
     # The optimizer's files and those of other ranks hold most of a snapshot's header entries.
-    names = [path.name for path in snapshot.iterdir() if not path.name.startswith(STATE)]
+    names = [name for name in manifest.read(snapshot).files if not name.startswith(STATE)]
     reader = store.Reader(
         snapshot, (name for name in names if owner_of_file(name) in (None, owner_of(preferred_prefix)))
     )

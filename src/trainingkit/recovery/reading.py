@@ -37,6 +37,7 @@ from trainingkit.recovery.manifest import (
     read_holders,
     read_index,
 )
+from trainingkit.recovery.read_errors import retrying
 from trainingkit.recovery.store import Reader, TensorSpec, spec_of
 from trainingkit.recovery.writing import SHARED, rank_file
 
@@ -123,14 +124,14 @@ def read_states(path: Path, ranks: int) -> list[dict[str, Any]]:
 
 def read_state(path: Path, rank: int) -> dict[str, Any]:
     """Return the JSON state of one rank, without verifying it."""
-    return jsonstate.loads((path / rank_file(rank)).read_bytes(), where=rank_file(rank))
+    return jsonstate.loads(retrying((path / rank_file(rank)).read_bytes), where=rank_file(rank))
 
 
 def read_shared(path: Path, *, verify: bool = True) -> dict[str, Any]:
     """Return the state that was equal on all ranks. With `verify`, raise CheckpointError if any file is damaged."""
     if verify:
         _verify(path, 0, 1, None)
-    return jsonstate.loads((path / SHARED).read_bytes(), where="shared")
+    return jsonstate.loads(retrying((path / SHARED).read_bytes), where="shared")
 
 
 def read_improvements(folder: Path) -> list[tuple[int, float]]:
@@ -144,12 +145,12 @@ def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
     improvements = read_improvements(folder)
     entries = [entry for entry in layout.list_snapshot_folders(folder) if entry.kind != "removed"]
     ranked = ((verify_snapshot(entry), loss) for step, loss in improvements for entry in entries if entry.step == step)
-    return next(((status, loss) for status, loss in ranked if status.problem is None), None)
+    return next(((status, loss) for status, loss in ranked if status.is_intact()), None)
 
 
 def _open_reader(path: Path, rank: int, files: Iterable[str] | None = None) -> Reader:
     """Open all files of a verified snapshot, except those with the tensors of other ranks."""
-    names = (file.name for file in path.iterdir()) if files is None else files
+    names = manifest.read(path).files if files is None else files
     return Reader(path, (name for name in names if owner_of_file(name) in (None, rank)))
 
 
@@ -213,9 +214,9 @@ def _verify(path: Path, rank: int, world_size: int, group: ProcessGroup | None) 
     entry = SnapshotFolder(layout.step_of(path) or 0, PUBLISHED, path)
 
     def check() -> Manifest:
-        problem = verify_snapshot(entry, rank=rank, ranks=range(world_size), world_size=world_size).problem
-        if problem is not None:
-            raise _damaged_error(path, problem)
+        status = verify_snapshot(entry, rank=rank, ranks=range(world_size), world_size=world_size)
+        if not status.is_intact():
+            raise _damaged_error(path, str(status.problem))
         return manifest.read(path)
 
     return run_together(group, check, doing=_READING)
@@ -304,7 +305,7 @@ def open_tensors(
         folder: Returns the snapshot's folder, which can be renamed when files arrive from a peer.
         place: Returns a meta tensor or DTensor that describes the wanted shard, or None to skip the tensor.
         same: Open only the files that this rank held, unless they turn out to lack something.
-        files: The names in the manifest, which spare thousands of ranks a listing of the folder.
+        files: The names in the manifest, which spare thousands of ranks from reading it again.
 
     Raises:
         CheckpointError: If a shard is missing.

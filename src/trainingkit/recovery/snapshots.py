@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 import threading
 import time
@@ -63,6 +64,7 @@ class Snapshots:
         disks: Which ranks see the same `folder`. By default, all do.
         after_write: Runs in the writer thread of every rank after each snapshot, and may use `group`. Its argument
             says whether the snapshot went to memory.
+        warn: Called in the writer thread, once for each kept snapshot that is found damaged or unreadable.
 
     Attributes:
         stageable_bytes: The smallest `staging_bytes` that would have let the latest save return without waiting for the
@@ -82,6 +84,7 @@ class Snapshots:
         group: ProcessGroup | None = None,
         disks: Disks | None = None,
         after_write: Callable[[bool], None] = lambda _in_memory: None,
+        warn: Callable[[str], None] = LOG.warning,
     ) -> None:
         if keep < 1:
             raise ConfigError(
@@ -92,7 +95,8 @@ class Snapshots:
                 next_step="Set snapshot.keep = 1.",
             )
         assert group is not None or world_size == 1, "a process group goes with several ranks"
-        self._target = SnapshotTarget(folder, keep, disks or Disks.single(rank, world_size), group)
+        warn_once = functools.cache(warn)
+        self._target = SnapshotTarget(folder, keep, disks or Disks.single(rank, world_size), group, warn=warn_once)
         self._after_write = after_write
         self._frozen_digests: dict[str, str | None] = {}
         self._staging = Staging()

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import os
@@ -156,15 +157,16 @@ class EarlierFiles:
         """Find a file and verify its checksum, so that a new snapshot inherits no damage."""
         for snapshot in self._snapshots:
             records = self._read_records(snapshot)
-            if name in records and manifest.is_intact(snapshot / name, records[name]):
-                return snapshot / name, records[name]
+            with contextlib.suppress(OSError):  # The caller then writes or fetches the file again.
+                if name in records and manifest.is_intact(snapshot / name, records[name]):
+                    return snapshot / name, records[name]
         return None
 
 
 def _read_records(snapshot: Path) -> Mapping[str, FileRecord]:
     try:
         return manifest.read(snapshot).files
-    except BadManifest:
+    except (BadManifest, OSError):
         return {}
 
 

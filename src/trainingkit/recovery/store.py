@@ -35,6 +35,7 @@ from trainingkit.core.directio import DirectWriter
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.recovery.manifest import FileRecord, read_holders
+from trainingkit.recovery.read_errors import retrying
 
 CHUNK_BYTES = 4 << 20
 
@@ -191,7 +192,7 @@ class Reader:
         try:
             for name in sorted((path.name for path in folder.iterdir()) if files is None else files):
                 if name.endswith(SUFFIX):
-                    self._parse_header(name)
+                    retrying(functools.partial(self._parse_header, name))
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise _unreadable_error(folder, f"{type(error).__name__}: {error}") from error
         index = read_holders(folder)
@@ -258,11 +259,14 @@ class Reader:
         try:
             for read in reads:
                 target = shards[read.name][_slices(read.target_offsets, read.lengths)]
-                with open(folder / read.source.file, "rb", buffering=0) as file:
-                    stored = TensorSpec(read.source.shape, self._dtypes[read.name])
-                    _read_box(file, read.source.start, stored, read.source_offsets, target)
+                retrying(functools.partial(self._read_shard, folder, read, target))
         except OSError as error:
             raise _unreadable_error(folder, f"{type(error).__name__}: {error}") from error
+
+    def _read_shard(self, folder: Path, read: ShardRead, target: Tensor) -> None:
+        with open(folder / read.source.file, "rb", buffering=0) as file:
+            stored = TensorSpec(read.source.shape, self._dtypes[read.name])
+            _read_box(file, read.source.start, stored, read.source_offsets, target)
 
 
 def _extent(shards: Sequence[_StoredShard]) -> list[int]:

@@ -57,6 +57,7 @@ class SnapshotTarget:
     Args:
         distrusted: Snapshot folders that were found damaged. They do not count toward `keep`.
         plans: The latest file plan, under the digest of this rank's shards.
+        warn: Receives retention's warnings, in the writer thread.
     """
 
     folder: Path
@@ -65,6 +66,7 @@ class SnapshotTarget:
     group: ProcessGroup | None
     distrusted: set[Path] = field(default_factory=set)
     plans: dict[str, _CachedPlan] = field(default_factory=dict)
+    warn: Callable[[str], None] = LOG.warning
 
     @property
     def rank(self) -> int:
@@ -466,6 +468,7 @@ def _prune(target: SnapshotTarget, content: SnapshotContent) -> None:
             distrusted=target.distrusted,
             best=content.best_steps,
             stable=content.stable_step,
+            warn=target.warn,
         )
         for path, reason in removed.items():
             LOG.info("removed %s: %s", path.name, reason)

@@ -119,7 +119,6 @@ def next_step(run: RunFolder, otherwise: str) -> str:
 
 def newest_step(run: RunFolder) -> int | None:
     """Return the step of the latest snapshot whose files all exist with the right sizes. Contents are not verified."""
-    from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
+    from trainingkit.recovery.layout import newest_complete_step
 
-    newest_first = list_snapshot_folders(run.snapshots)
-    return next((each.step for each in newest_first if verify_snapshot(each, contents=False).problem is None), None)
+    return newest_complete_step(run.snapshots)

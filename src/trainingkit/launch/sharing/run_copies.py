@@ -44,8 +44,7 @@ _STAGING_PREFIX = ".result-"
 
 def stored_step(run: RunFolder) -> int:
     """Return the step of the newest complete snapshot, or 0."""
-    folders = layout.list_snapshot_folders(run.snapshots)
-    return next((each.step for each in folders if layout.verify_snapshot(each, contents=False).problem is None), 0)
+    return layout.newest_complete_step(run.snapshots) or 0
 
 
 def list_served(run: RunFolder, *, is_result: bool) -> dict[str, Path]:

@@ -31,6 +31,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import list_ranks
 from trainingkit.recovery import jsonstate
 from trainingkit.recovery.heartbeat import keep_alive
+from trainingkit.recovery.read_errors import retrying
 
 RECORD_MAGIC = b"TKJR"
 _FRONT = struct.Struct("<4sI")
@@ -257,6 +258,13 @@ class Scan:
 
 def scan(slot: Slot) -> Scan:
     """Read a segment and verify every record, without modifying the file."""
+    try:
+        return retrying(lambda: _scan_once(slot))
+    except OSError as error:
+        return Scan(slot, None, (), f"it cannot be read ({error.strerror})", False, 0)
+
+
+def _scan_once(slot: Slot) -> Scan:
     entries: list[Entry] = []
     origin: Origin | None = None
     size = offset = 0
@@ -275,8 +283,6 @@ def scan(slot: Slot) -> Scan:
     except BadFrame as error:
         where = f"at byte {offset} of {size}" if offset else "at its beginning"
         return Scan(slot, origin, tuple(entries), f"{where}: {error}", error.cut, size)
-    except OSError as error:
-        return Scan(slot, origin, tuple(entries), f"it cannot be read ({error.strerror})", False, size)
     return Scan(slot, origin, tuple(entries), None, False, size)
 
 

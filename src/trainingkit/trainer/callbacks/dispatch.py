@@ -104,7 +104,7 @@ class Dispatcher:
         """Report a snapshot that blocked training for `waited_s` seconds. If `durable`, it is already on disk."""
         if self._kit.rank == 0:
             size = None
-            with contextlib.suppress(manifest.BadManifest):
+            with contextlib.suppress(manifest.BadManifest, OSError):
                 size = manifest.read(layout.published_path(self._run.snapshots, step)).total_bytes if durable else None
             what = f"Snapshot of step {step}" if size is None else f"Snapshot of step {step}, {format_bytes(size)}"
             text = f"{what}: training waited {format_seconds(waited_s)} for it."

@@ -136,6 +136,7 @@ class Checkpointer:
             group=session.snapshot_group,
             disks=session.disks,
             after_write=self._after_write,
+            warn=lambda text: notify("damaged", f"Warning: {text}"),
         )
         self._collector: ShardCollector | None = None
         if isinstance(config, Recipe) and section.collect and spans_disks(session):

@@ -195,7 +195,7 @@ def _find_snapshot(run: RunFolder, step: int | None) -> SnapshotStatus:
         raise no_snapshot_error(run, damaged)
     entries = [entry for entry in list_snapshot_folders(run.snapshots) if entry.step == step]
     at_step = [verify_snapshot(entry) for entry in entries if entry.kind not in ("partial", "removed")]
-    intact = next((place for place in at_step if place.problem is None), None)
+    intact = next((place for place in at_step if place.is_intact()), None)
     if intact is None:
         others = {place.step for place in find(run.snapshots) if place.problem is None}
         raise _missing_snapshot_error(step, at_step, sorted(others))
@@ -205,7 +205,7 @@ def _find_snapshot(run: RunFolder, step: int | None) -> SnapshotStatus:
 def _with_all_adapters(run: RunFolder, newest: SnapshotStatus) -> SnapshotStatus:
     """Fall back to an earlier snapshot if the other hosts' adapters of the newest one have not arrived."""
     for each in find(run.snapshots) if absent_shards(newest.path, MODEL) else ():
-        if each.problem is None and not absent_shards(each.path, MODEL):
+        if each.is_intact() and not absent_shards(each.path, MODEL):
             LOG.warning("This host lacks some adapters of step %d, so step %d is used.", newest.step, each.step)
             return each
     return newest
