@@ -268,7 +268,7 @@ def test_blank_questions_are_dropped_or_reported(read) -> None:
 
 def test_damaged_rows_raise_only_value_errors() -> None:
     tokenizer = tiny_tokenizer(["<|im_start|>", "<|im_end|>"], eos_token="<|im_end|>", chat_template=TEMPLATE)
-    encoder = ChatEncoder(tokenizer, chat_rows.OPENAI_LAYOUT, 999, named=False, variables={})
+    encoder = ChatEncoder(tokenizer, 999, named=False, variables={})
     draw, originals = random.Random(0), [*VENDORS.values(), *VENDORS.values(), *PAIRS, *random_trees(3)[0]]
 
     def places(value):

@@ -1,22 +1,17 @@
-"""Templates by name, added tokens, several files, limits, worker processes, and the preparation of stored runs."""
+"""Templates by name, added tokens, several files, limits and worker processes."""
 
 import json
 import os
-import shutil
-import tomllib
-from pathlib import Path
 
 import pytest
 from transformers import AutoTokenizer
 
-from ranks.cli import run_cli
 from support.mock_hub import NAME, mock_hub
 from support.pretrained import CHATML, chat, tiny_chat_model, tiny_tokenizer, write_chats, write_rows
 from support.task_oracles import chat_labels
 from trainingkit.cli.recipe_options import path_overrides
-from trainingkit.config.recipe import load_recipe, load_run_recipe, save_recipe, source_overrides
+from trainingkit.config.recipe import load_recipe, source_overrides
 from trainingkit.core.errors import ConfigError, DataError
-from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.offer import Offer, local_recipe, local_run_folder, shared_table
 from trainingkit.tasks import encoding, opening
 from trainingkit.tasks.chat_template import ChatTemplate
@@ -154,44 +149,6 @@ def test_worker_processes_give_the_same_samples_and_errors(prepare, tmp_path, mo
         list(encoding.map_in_order(os._exit, [1]))
 
 
-@pytest.mark.parametrize(
-    ("rows", "differing"),
-    [
-        ([{"messages": chat(n)} for n in range(5)], 0),
-        (
-            [{"messages": chat(n)} for n in range(3)]
-            + [{"messages": [*chat(1), *chat(2)], "history": [["a", "b"]]}] * 2,
-            2,
-        ),
-        ([{"prompt": "Hi", "completion": "No", "label": n > 2} for n in range(5)], 3),
-        ([{"text": "<s><|im_start|>user Hi<|im_end|>"}] * 5, 5),
-    ],
-    ids=["unchanged", "history", "preferences", "preformatted"],
-)
-def test_older_run_keeps_legacy_preprocessing_and_warns_with_the_affected_row_count(
-    rows, differing, models, tmp_path
-) -> None:
-    path, run = write_rows(tmp_path / "a.jsonl", rows), RunFolder(tmp_path / "run")
-    run.root.mkdir()
-    save_recipe(
-        run, load_recipe("finetune", source_overrides("finetune", model=str(models["decoder"]), data=str(path)))
-    )
-    assert tomllib.loads(run.recipe.read_text())["data"]["preparation"] == 6
-    lines = run.recipe.read_text().splitlines(keepends=True)[1:]
-    run.recipe.write_text("".join(line for line in lines if not line.startswith("preparation")))
-    info = open_data(load_run_recipe(run)).info
-    assert [f"This affects {differing} rows" in each and "started with" in each for each in info.warnings] == [
-        True
-    ] * bool(differing)
-
-
-def test_resuming_a_released_run_says_that_its_masks_are_wrong(tmp_path) -> None:
-    saved = shutil.copytree(Path(__file__).parents[1] / "released/saved-2ec2c02", tmp_path / "saved")
-    rows = len((saved / "tools.jsonl").read_text().splitlines())
-    ended = run_cli(["resume", "lora-reasoning", "--set", "run.steps=5"], cwd=saved, deadline_s=200)
-    assert ended.code == 0 and f"This affects {rows} rows (first: tools.jsonl, line 1)" in ended.stdout + ended.stderr
-
-
 def test_self_instruct_instances_are_trained_like_alpaca_rows(prepare, models, tmp_path) -> None:
     instances = [{"input": "", "output": "Late."}, {"input": "Shelf 3", "output": "Early."}]
     nested = write_rows(tmp_path / "nested.jsonl", [{"instruction": "When?", "instances": instances}] * 4)
@@ -202,4 +159,3 @@ def test_self_instruct_instances_are_trained_like_alpaca_rows(prepare, models, t
         return {tuple(train.sample(index)["input_ids"].tolist()) for index in range(len(train))}
 
     assert samples(nested) == samples(flat) and len(samples(flat)) == 2
-    assert len(samples(nested, preparation=5)) == 1

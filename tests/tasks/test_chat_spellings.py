@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from support.pretrained import tiny_tokenizer, write_rows
 from trainingkit.core.errors import DataError
-from trainingkit.data.chats import pair_format
-from trainingkit.data.conversations import detect_layout, read_conversation
+from trainingkit.data.chats import detect_format
+from trainingkit.data.conversations import read_conversation
 from trainingkit.data.rows import Row
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.sample_cache import DroppedRow
@@ -191,7 +191,7 @@ COLUMNS = st.sampled_from(["tools", "history", "system", "chat_template_kwargs",
 
 def test_a_malformed_row_never_crashes_the_encoder() -> None:
     tokenizer = tiny_tokenizer(["<|im_start|>", "<|im_end|>"], eos_token="<|im_end|>", chat_template=TEMPLATE)
-    encode = ChatEncoder(tokenizer, pair_format("prompt", "completion"), 64, named=False, variables={})
+    encode = ChatEncoder(tokenizer, 64, named=False, variables={})
 
     @settings(max_examples=150)
     @given(st.lists(FIELDS, min_size=4, max_size=4), st.dictionaries(COLUMNS, VALUES, max_size=3))
@@ -218,12 +218,12 @@ def test_a_malformed_row_never_crashes_the_encoder() -> None:
 def test_prompt_text_resembling_a_message_list_is_not_parsed(text):
     for prompt, answer in ((text, "Done."), ("Write it as JSON.", text)):
         row = Row({"prompt": prompt, "completion": answer}, Path("chats.jsonl"), 1)
-        messages = read_conversation(row, detect_layout(row)).messages
+        messages = read_conversation(row, detect_format(row.values)).messages
         assert messages == [say("user", prompt), say("assistant", answer)]
 
 
 @pytest.mark.parametrize("column", [{"history": "asthma since 2010"}, {"tools": "hammer, saw"}, {"video": "Lecture 3"}])
 def test_free_text_in_a_reserved_chat_column_is_reported(column):
     row = Row({"prompt": "Saws?", "completion": "Yes.", **column}, Path("chats.jsonl"), 1)
-    conversation = read_conversation(row, detect_layout(row))
+    conversation = read_conversation(row, detect_format(row.values))
     assert conversation.messages == [Q, YES] and "plain text" in conversation.notes[0]

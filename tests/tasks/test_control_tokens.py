@@ -58,10 +58,9 @@ def test_all_data_formats_give_the_same_trainable_tokens_prompt_and_stop_token(t
     assert corpus.info.is_chat and corpus.info.end_of_turn_id == ids[-1] and render_prompt(corpus, QUESTION) == PROMPT
 
 
-@pytest.mark.parametrize(("version", "more"), [(2, []), (3, ["<call>", "</call>", "<spare0>"])])
-def test_added_and_reserved_tokens_are_trained_since_preparation_version_3(tmp_path, base, version, more):
-    settings = ("data.added_tokens=['<spare0>']", f"data.preparation={version}")
-    assert trained_tokens(*prepare(tmp_path, base, [MESSAGES], *settings)) == ["<|im_end|>", *more]
+def test_added_and_reserved_tokens_are_trained(tmp_path, base):
+    prepared = prepare(tmp_path, base, [MESSAGES], "data.added_tokens=['<spare0>']")
+    assert trained_tokens(*prepared) == ["<|im_end|>", "<call>", "</call>", "<spare0>"]
 
 
 def test_warning_lists_tokens_with_frozen_embeddings(tmp_path, base):

@@ -112,12 +112,11 @@ def write_feather(path, **columns):
 
 
 @pytest.mark.parametrize("name", ["rows.feather", "rows.arrow"])
-def test_arrow_files_keep_class_names_except_in_stored_runs(name, prepare, tmp_path) -> None:
+def test_arrow_files_keep_class_names(name, prepare, tmp_path) -> None:
     path = write_feather(tmp_path / name, text=[sentence(n) for n in range(4)])
-    for settings, names in (({}, ("zebra", "ant")), ({"preparation": 3}, ("0", "1"))):
-        corpus = prepare(path, "encoder", validation_path=path, **settings)
-        assert corpus.info.label_names == names
-        assert [each["labels"] for each in samples(corpus.train)] == [0, 1, 1, 0]
+    corpus = prepare(path, "encoder", validation_path=path)
+    assert corpus.info.label_names == ("zebra", "ant")
+    assert [each["labels"] for each in samples(corpus.train)] == [0, 1, 1, 0]
 
 
 def test_a_feather_file_of_images_keeps_class_names(prepare, tmp_path) -> None:
@@ -126,15 +125,14 @@ def test_a_feather_file_of_images_keeps_class_names(prepare, tmp_path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["text", "auto", "hf"])
-def test_a_linked_validation_table_is_excluded_except_in_stored_runs(kind, tmp_path) -> None:
+def test_a_linked_validation_table_is_excluded(kind, tmp_path) -> None:
     (folder := tmp_path / "set/train").mkdir(parents=True)
     for letter in "ab":
         write_rows(folder / f"{letter}.jsonl", [{"text": letter * 40}] * 2)
     (link := tmp_path / "b.jsonl").symlink_to(folder / "b.jsonl")
     given = {"path": str(folder.parent), "validation_path": str(link), "text_column": "text", "seq_len": 8}
-    for settings, letters in (({}, b"a"), ({"preparation": 3}, b"ab")):
-        train = SOURCES.get(kind)(**given, **settings).open().train
-        assert {token for each in samples(train) for token in each["input_ids"]} - {0} == set(letters)
+    train = SOURCES.get(kind)(**given).open().train
+    assert {token for each in samples(train) for token in each["input_ids"]} - {0} == set(b"a")
 
 
 @pytest.mark.parametrize("order", [1, -1])

@@ -50,16 +50,3 @@ def test_a_dry_run_shows_the_rows_and_the_loss_tokens(models, tmp_path) -> None:
     assert result.code == 0, result.stderr
     for shown in ("columns used: 'messages'; ignored: 'id'", "24 read", "[[It is on shelf", "5 steps"):
         assert shown in result.stdout
-
-
-def test_older_run_resumes_with_the_original_table_reader_and_learning_rate(models, tmp_path) -> None:
-    (tmp_path / "rows.csv").write_text("id,text\n" + "".join(f"{n},It is parcel {n}, unquoted\n" for n in range(100)))
-    script = [*COMMON, "data.kind=text", f"data.path={tmp_path / 'rows.csv'}", "data.seq_len=16"]
-    script += [f"model.path={models['decoder']}", "schedule.kind=constant", f"run.folder={tmp_path}/run"]
-    older = [*script, "data.preprocessing=plain", "data.legacy_tables=true", "optimizer.lr=0.003"]
-    whole = Trainer("finetune", [*older, f"run.folder={tmp_path}/whole"]).fit()
-    stored = Trainer("finetune", [*older, "run.steps=1"]).fit().run.recipe
-    newer_keys = r"(?m)^(# crc32|(preprocessing|legacy_tables|per_host) =).*\n|^\[lora\]\n(.+\n)*"
-    stored.write_text(re.sub(newer_keys, "", stored.read_text()))
-    Trainer("finetune", [*script, "run.steps=2"]).fit()
-    assert Trainer("finetune", script).fit().metrics == whole.metrics

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from support.chat_templates import FOLDER, NAMES, tokenizer_for
-from trainingkit.data.chats import conversation_format
 from trainingkit.data.rows import Row
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.sample_cache import EncodedRow
@@ -67,7 +66,7 @@ def decode_spans(tokenizer, ids, mask) -> list[tuple[bool, str]]:
 
 def encode(tokenizer, messages, tools):
     """Return the (prompt, completion) of each answer, the warnings, and the stop token."""
-    encoder = ChatEncoder(tokenizer, conversation_format("messages", []), 8192, named=False, variables={})
+    encoder = ChatEncoder(tokenizer, 8192, named=False, variables={})
     (row,) = encoder([Row({"messages": messages, "tools": tools}, Path("rows.jsonl"), 1)])
     assert isinstance(row, EncodedRow) and not row.truncated
     answers = []

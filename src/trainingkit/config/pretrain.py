@@ -245,7 +245,7 @@ def _prepare_tokenizer(data: CorpusData, *, is_masked: bool) -> tuple[CorpusData
     update: dict[str, Any] = {"vocab_digest": vocabulary_digest(tokenizer)}
     if tokens or data.tokenizer:
         update["vocab_size"] = max(entries, MIN_BPE_VOCAB)
-    prefix = prompt_prefix(tokenizer) if data.preparation >= 5 else []
+    prefix = prompt_prefix(tokenizer)
     start = prefix[0] if prefix else end
     settings = {"vocab_size": entries, "bos_token_id": start, "eos_token_id": end, "pad_token_id": None}
     if is_masked:  # The tokenizer gets the same tokens in `tasks.kinds.masked_lm.add_missing_tokens`.

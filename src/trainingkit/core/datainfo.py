@@ -6,12 +6,6 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any
 
-OUTDATED_ROWS = (
-    "This run keeps the tokens and loss masks that it started with, but some are wrong. To correct them, start a new "
-    "run, without setting data.preparation."
-)
-"""The start of the warning about rows that a stored run prepares differently than a new one. A resume repeats it."""
-
 
 @dataclass(frozen=True)
 class DataInfo:
@@ -23,6 +17,7 @@ class DataInfo:
         sha256: Hex digest of the content. It is the same on every machine.
         licence: SPDX identifier or a sentence; "not stated" for the user's own data.
         train_samples, validation_samples: Sizes of the two splits.
+        rows_read, rows_dropped: The rows of tables in both splits, and those of them that gave no sample.
         vocab_size: Number of token ids.
         seq_len: Tokens per sample, or in the longest sample if their lengths differ.
         bytes_per_token: Mean bytes of text per token (1.0 for byte tokens), used to compute bits per byte.
@@ -77,6 +72,8 @@ class DataInfo:
     system_prompt: str | None = None
     tools: tuple[Any, ...] = ()
     question_format: str | None = None
+    rows_read: int | None = None
+    rows_dropped: int | None = None
 
     def summary(self, *, for_export: bool = False) -> dict[str, Any]:
         """Return the fields that are set, for the run's records.

@@ -1,7 +1,6 @@
 """Convert a row in any supported chat layout to rows in OpenAI's layout, and list the fields that are left out.
 
-New layouts belong here. Runs with `data.preparation` below 3 skip this step and pass their rows directly to
-`trainingkit.data.chats` and `trainingkit.data.conversations`, whose results therefore must not change.
+New layouts belong here.
 """
 
 from __future__ import annotations
@@ -136,14 +135,12 @@ class ChatRowConverter:
         named: Whether the user named the columns, so that no other layout is detected.
         system: The column that the user named as the system prompt.
         template: The source of the chat template, which may print further keys of a message.
-        reads_instances: Whether to read Self-Instruct's layout, which runs with `data.preparation` below 6 did not.
     """
 
     layouts: Sequence[ChatFormat]
     named: bool = False
     system: str | None = None
     template: str = ""
-    reads_instances: bool = False
 
     def __call__(self, row: Row) -> ConvertedRow:
         """Convert one row, or raise ValueError if it is malformed."""
@@ -178,7 +175,7 @@ class ChatRowConverter:
         history, tools, variables = map(pop_first_present, OPTIONAL_NAMES[1:])
         prefix = "" if GROUPED in values else f"{layout.body[0]}[]."
         turns = _read_turns(row, layout, history, rest)
-        if self.reads_instances and _has_instances(layout, turns, rest):
+        if _has_instances(layout, turns, rest):
             instruction = rest.pop("instruction")
             branches = [_convert_turn({"instruction": instruction} | each, prefix, unused) for each in turns]
         else:

@@ -36,8 +36,6 @@ MAX_REPR_CHARS = 1 << 22
 # NumPy separates the elements of an array by line breaks, which never occur inside the repr of a string.
 _ARRAY_GAP = re.compile(r"""(?<=[}\])'"])\r?\n +(?=[{\['"]|array\(|list\()""")
 
-EXTRA_COLUMNS = ("history", "tools", "functions", "chat_template_kwargs")
-"""The columns that are read besides those of the layout."""
 MEDIA_COLUMNS = ("image", "images", "audio", "audios", "video", "videos")
 MEDIA_ADVICE = "Only text is supported. Remove the images, audio and video, or fine-tune on them with TRL."
 PREFERENCE_ADVICE = "Preference tuning is not supported; use TRL with trainingkit.compress for it."
@@ -93,11 +91,6 @@ def plain_row(row: Row) -> Row:
         if name.strip().lower() in chats.CONVERSATION_COLUMNS:
             values[name] = columns_to_messages(decode_cell(value))
     return Row(values, row.path, row.line, row.unit)
-
-
-def detect_layout(row: Row) -> ChatFormat | None:
-    """Return the chat format of a row that `plain_row` has converted, or None if the row is not a chat."""
-    return chats.detect_format({name: value for name, value in row.values.items() if value is not None})
 
 
 def as_turns(value: Any) -> list[Any] | None:

@@ -14,7 +14,6 @@ from typing import Any, Literal
 
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
-from trainingkit.core.units import format_names
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.images.folders import IMAGE_SUFFIXES
 from trainingkit.data.images.idx import find_idx_folder
@@ -40,7 +39,7 @@ class DatasetFiles:
         max_rows: The number of training rows to read, or None for all.
         max_row_chars: The size above which a row is refused.
         select: Adds the columns that the settings define by a path or a format string.
-        legacy_features: Ignore the column types of Feather files, as runs with `data.preparation` below 4 do.
+        encoding: The encoding of the text files that have no byte-order mark.
     """
 
     path: str
@@ -52,7 +51,7 @@ class DatasetFiles:
     max_rows: int | None = None
     max_row_chars: int | None = None
     select: Callable[[Row], Row] | None = None
-    legacy_features: bool = False
+    encoding: str = "utf-8"
 
     @cached_property
     def head(self) -> list[Row]:
@@ -117,13 +116,10 @@ class DatasetFiles:
         """The column types that `datasets` stored in a Parquet or Arrow file, including class names."""
         if not self.head or (kind := table_format(path := self.train[0].path)) not in ("Parquet", "Arrow"):
             return {}
-        if self.legacy_features and path.suffix not in (".parquet", ".arrow"):
-            return {}
-        from pyarrow import ipc, parquet
+        from pyarrow import parquet
 
-        open_reader = ipc.open_stream if self.legacy_features else open_arrow
         with contextlib.suppress(KeyError, ValueError, TypeError), open(path, "rb") as file:
-            schema = parquet.read_schema(file) if kind == "Parquet" else open_reader(file).schema
+            schema = parquet.read_schema(file) if kind == "Parquet" else open_arrow(file).schema
             stored = json.loads(schema.metadata[b"huggingface"])["info"]["features"]
             return {name: each if isinstance(each, dict) else {"feature": each} for name, each in stored.items()}
         return {}
@@ -143,11 +139,10 @@ def cell(row: Row, column: str) -> Any:
     return nested.get(key) if isinstance(nested, dict) else None
 
 
-def find_dataset_files(path: str, validation_path: str | None = None, *, infer_train: bool = False) -> DatasetFiles:
+def find_dataset_files(path: str, validation_path: str | None = None) -> DatasetFiles:
     """Find the files of a dataset (a file, folder or glob), and classify it by its predominant file type.
 
-    Args:
-        infer_train: If no split is named like "train", hold out the validation split and train on the other tables.
+    If no split is named like "train", the validation split is held out and the other tables are trained on.
 
     Raises:
         DataError: If a path is missing or empty, or holds several datasets.
@@ -163,7 +158,7 @@ def find_dataset_files(path: str, validation_path: str | None = None, *, infer_t
     tables = [file for file in files if is_table(file.path)]
     if 2 * total_bytes(tables) <= total_bytes(files):
         return DatasetFiles(path, "text")
-    train, validation = _group_by_split(tables, infer_train=infer_train)
+    train, validation = _group_by_split(tables, infer_train=True)
     if validation_path is not None:
         validation = _validation_tables(validation_path)
         train = without_files(train, validation)
@@ -178,29 +173,6 @@ def is_token_folder(path: str) -> bool:
     """Return whether `trainingkit data build` wrote this folder."""
     root = Path(path).expanduser()
     return (root / MANIFEST_NAME).is_file() and (root / "tokenizer").is_dir()
-
-
-def corpus_files(
-    path: str, field: str, *, infer_train: bool = False
-) -> tuple[list[DataFile], list[DataFile], list[str]]:
-    """Return the training files of a text corpus, those of its own validation split if any, and warnings.
-
-    Names such as "train" and "test" denote splits only if those hold most of the data, unlike in a source tree.
-    `infer_train` applies to a corpus of tables, as in `find_dataset_files`. Only runs with `data.preparation` below 5
-    use these rules. `trainingkit.data.text.named_splits` has the current ones.
-    """
-    files = find_files(path, field=field)[0]
-    content = without_metadata(files)
-    is_tables = 2 * total_bytes(file for file in content if is_table(file.path)) > total_bytes(content)
-    try:
-        train, validation = _group_by_split(content, dotted=True, infer_train=infer_train and is_tables)
-    except DataError:  # There are several subsets, all of which are text to learn from.
-        train, validation = content, []
-    if 2 * total_bytes(train) <= total_bytes(content) or not validation:
-        return content if is_tables else files, [], []
-    unread = sorted(repr(file.name) for file in set(content) - {*train, *validation})
-    warning = f"Skipped {len(unread)} file(s) outside the training and validation splits: {format_names(unread, 5)}"
-    return train, validation, [warning] if unread else []
 
 
 def without_metadata(files: Sequence[DataFile]) -> list[DataFile]:
@@ -226,13 +198,10 @@ def _validation_tables(path: str) -> list[DataFile]:
     return validation or train
 
 
-def _group_by_split(
-    tables: list[DataFile], *, dotted: bool = False, infer_train: bool = False
-) -> tuple[list[DataFile], list[DataFile]]:
+def _group_by_split(tables: list[DataFile], *, infer_train: bool = False) -> tuple[list[DataFile], list[DataFile]]:
     """Return the training and validation tables. By default, all are training data if none is named like "train".
 
     Args:
-        dotted: Also look for the split between dots, as in wiki.train.raw.
         infer_train: Hold out a split named by one word, such as "validation", even without a training split.
     """
     splits: dict[str, list[DataFile]] = {}
@@ -240,7 +209,6 @@ def _group_by_split(
     for file in tables:
         *folders, name = file.name.split("/")
         parts = [*folders, re.sub(r"-\d+-of-\d+.*|[-_]?\d+$", "", name.partition(".")[0])]
-        parts += name.split(".")[1:-1] if dotted else []
         depth = next((depth for depth, part in enumerate(parts) if any(find_splits([part]))), len(folders))
         splits.setdefault(parts[depth], []).append(file)
         subsets.setdefault(parts[depth], set()).add("/".join(parts[:depth]) or ".")

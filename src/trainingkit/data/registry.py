@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, Literal, Self
 
 from pydantic import Field
 
@@ -21,9 +21,6 @@ from trainingkit.core.section import Section
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.rows import is_table
-
-CURRENT_PREPARATION = 6
-"""The `data.preparation` of new runs. Increase it whenever a file that is accepted today would give other tokens."""
 
 
 class DataSection(Section):
@@ -58,20 +55,13 @@ class DataSection(Section):
 class FileSection(DataSection):
     """The settings of a source that reads files."""
 
-    OLDER_DEFAULTS: ClassVar = {"preparation": 1}
-
     path: str
     validation_path: str | None = Field(
         default=None,
         min_length=1,
         description="validation data in the format of `path`; nothing is then held out",
     )
-    preparation: int = Field(
-        default=CURRENT_PREPARATION,
-        ge=1,
-        le=CURRENT_PREPARATION,
-        description="version of the rules that turn chats and text rows into samples; a stored run keeps its own",
-    )
+    skip_unusable: bool = Field(default=False, description="skip data that cannot be used, instead of stopping")
 
     def digest(self, *groups: Sequence[DataFile]) -> str:
         """Return the digest of the training files and any validation files.

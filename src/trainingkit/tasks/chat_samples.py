@@ -21,12 +21,12 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.data.chats import ChatFormat, Message
+from trainingkit.data.chat_rows import OPENAI_LAYOUT
+from trainingkit.data.chats import Message
 from trainingkit.data.contract import IGNORED
 from trainingkit.data.conversations import (
     REASONING_KEYS,
     Conversation,
-    detect_layout,
     is_answer,
     plain_row,
     read_conversation,
@@ -66,19 +66,17 @@ class TextSample:
 
 
 class ChatEncoder:
-    """Tokenizes chat rows.
+    """Tokenizes chat rows in OpenAI's layout.
 
     Args:
-        layout: The layout of all rows if `named`, and otherwise of the rows in which none is detected.
         named: Whether the user named the columns.
         variables: Template arguments for all rows. A row's own take precedence.
     """
 
-    def __init__(
-        self, tokenizer: Any, layout: ChatFormat, seq_len: int, *, named: bool, variables: dict[str, Any]
-    ) -> None:
+    def __init__(self, tokenizer: Any, seq_len: int, *, named: bool, variables: dict[str, Any]) -> None:
         self.template = ChatTemplate(tokenizer)
-        self._tokenizer, self._layout, self._seq_len = tokenizer, layout, seq_len
+        self._tokenizer = tokenizer
+        self._seq_len = seq_len
         self._named, self._variables = named, variables
         self._discarded_by_shape: dict[Any, list[str]] = {}
 
@@ -105,9 +103,8 @@ class ChatEncoder:
 
     def _read_conversation(self, row: Row) -> Conversation:
         row = plain_row(row)
-        layout = (None if self._named else detect_layout(row)) or self._layout
         try:
-            chat = read_conversation(row, layout, named=self._named)
+            chat = read_conversation(row, OPENAI_LAYOUT, named=self._named)
         except RecursionError:
             raise ValueError("the row is nested too deeply") from None
         unread = [name for name in chat.variables if name not in self.template.source(chat)]

@@ -16,6 +16,7 @@ from typing import Any
 import jinja2
 
 from trainingkit.core.errors import ConfigError, ModelError
+from trainingkit.core.textfile import read_text
 from trainingkit.data.chats import Message
 from trainingkit.data.conversations import REASONING_KEYS, ROLES, Conversation, split_reasoning
 from trainingkit.data.rows.row import RowError
@@ -58,7 +59,7 @@ def install_template(model: Pretrained, settings: AutoData) -> str:
         )
     bos = "{{ bos_token }}" if tokenizer.bos_token_id in model.special_affixes[0] else ""
     if name is None:
-        if not tokenizer.chat_template and settings.preparation > 1:
+        if not tokenizer.chat_template:
             tokenizer.chat_template = _processor_template(model.tokenizer_folder)
         if tokenizer.chat_template:
             return "the model's chat template"
@@ -377,7 +378,7 @@ def _read_template(path: Path) -> str:
             raise template_error(f"{str(path)[:200]} is neither a known name nor a file")
         if path.stat().st_size > MAX_TEMPLATE_BYTES:
             raise template_error(f"{str(path)[:200]} is larger than 1 MB")
-        return path.read_text(encoding="utf-8-sig")
+        return read_text(path, field="data.chat_template").replace("\r\n", "\n")
     except (OSError, ValueError) as error:
         raise template_error(str(error)[:200]) from error
 

@@ -26,7 +26,6 @@ from typing import Any, TypeVar
 import numpy as np
 
 from trainingkit.cluster.machine import usable_cores
-from trainingkit.core.datainfo import OUTDATED_ROWS
 from trainingkit.core.errors import DataError
 from trainingkit.core.status import with_progress
 from trainingkit.data.dataset_files import HEAD_ROWS, DatasetFiles, cell
@@ -108,14 +107,23 @@ class EncodedSplits:
         """A digest of the samples and of how they are split."""
         return json_digest([[stats.sha256 for stats in self.stats], len(self.validation.rows)])
 
+    @property
+    def rows_dropped(self) -> int:
+        """The number of rows that gave no sample."""
+        return sum(count for stats in self.stats for count, _ in stats.dropped.values())
+
+    @property
+    def rows_read(self) -> int:
+        """The number of rows in both splits, with those that gave no sample."""
+        return sum(stats.kept for stats in self.stats) + self.rows_dropped
+
     def counts(self) -> str:
         """Summarize how many rows were read, dropped and truncated."""
         train, validation = (len(np.unique(each.origins)) for each in (self.train, self.validation))
         samples = len(self.train.rows) + len(self.validation.rows)
-        dropped = sum(count for stats in self.stats for count, _ in stats.dropped.values())
         truncated = sum(stats.truncated for stats in self.stats)
         return (
-            f"{train + validation + dropped} read, {dropped} dropped, {truncated} truncated; "
+            f"{self.rows_read} read, {self.rows_dropped} dropped, {truncated} truncated; "
             f"{train} for training, {validation} for validation"
         ) + (f"; {samples} samples, from branches or rewritten turns" if samples > train + validation else "")
 
@@ -145,7 +153,7 @@ def encode_for_model(
         return results
 
     share = data.settings.validation_share
-    keys = [data.model.cache_key(), data.seq_len, data.settings.preparation, data.selectors, *key]
+    keys = [data.model.cache_key(), data.seq_len, data.selectors, *key]
     return encode_tables(data.files, share, checked, keys, report=report, group=group)
 
 
@@ -157,8 +165,6 @@ def encode_columns(
     Args:
         inputs: For each value that `encode` reads, the columns of which it takes the first that is not blank.
     """
-    if not data.is_current:
-        return encode_for_model(data, encode, inputs, *key)
 
     def unused(row: Row) -> dict[str, str]:
         read = (next((name for name in names if not is_blank(cell(row, name))), names[0]) for names in inputs)
@@ -168,27 +174,6 @@ def encode_columns(
         return [replace(result, unused=unused(row)) for row, result in zip(rows, encode(rows), strict=True)]
 
     return encode_for_model(data, with_unused, inputs, *key, report=report)
-
-
-def flag_outdated_rows(legacy: Encode, current: Encode | None) -> Encode:
-    """Return an encoder that encodes rows with `legacy`, and flags those that `current` would encode differently."""
-
-    def differs(row: Row, old: EncodedRow | DroppedRow) -> bool:
-        try:
-            return current is None or _as_lists(old) != _as_lists(current([row])[0])
-        except ValueError:
-            return True
-
-    def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
-        pairs = zip(rows, legacy(rows), strict=True)
-        return [replace(old, notes=(*old.notes, OUTDATED_ROWS)) if differs(row, old) else old for row, old in pairs]
-
-    return encode
-
-
-def _as_lists(row: EncodedRow | DroppedRow) -> list[dict[str, list[int]]]:
-    samples = (row.sequences, *row.more) if isinstance(row, EncodedRow) else ()
-    return [{name: np.asarray(values).tolist() for name, values in sample.items()} for sample in samples]
 
 
 def encode_tables(
@@ -218,7 +203,7 @@ def encode_tables(
 
     def cached(tables: Sequence[DataFile], field: str, min_rows: int) -> SampleCache:
         limit = files.max_rows if field == "data.path" else None
-        digest = json_digest([key, files_cache_key(tables), limit])
+        digest = json_digest([key, files_cache_key(tables), files.encoding, limit])
         cache = cached_samples(digest, lambda: _encode_rows(read, tables, limit, encode, field))
         if cache.stats.kept < min_rows:
             advice = "Add rows. If rows were dropped for their length, increase data.seq_len."

@@ -36,7 +36,7 @@ def ignored_label_warnings(data: TaskInput) -> list[str]:
 
 def _find_class_columns(data: TaskInput) -> list[str]:
     """Return the unused columns that could hold classes, unless the user has chosen the task."""
-    if data.settings.task.lower() != "auto" or data.files.layout != "tables" or not data.is_current:
+    if data.settings.task.lower() != "auto" or data.files.layout != "tables":
         return []
     used = () if data.is_tokenized else selected_paths(*find_text_columns(data))
     unused = [column for column in data.files.columns if column not in used]

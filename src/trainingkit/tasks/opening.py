@@ -56,7 +56,7 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
     Raises:
         DataError, ModelError, ConfigError: If the data cannot be read or do not suit the model.
     """
-    if section.preprocessing == "plain" or (isinstance(section, TextData) and (section.raw or section.legacy_tables)):
+    if section.preprocessing == "plain" or (isinstance(section, TextData) and section.raw):
         return _open_without_preprocessor(section)
     model = _find_pretrained(section, model_section)
     if isinstance(section, CorpusData):
@@ -177,11 +177,11 @@ def _task_input(section: DataSection, model: Pretrained, fixed_length: bool) -> 
 
 def _prepare_task_corpus(data: TaskInput) -> Corpus:
     model, settings = data.model, data.settings
-    limits = {"max_rows": settings.max_rows, "max_row_chars": None if data.is_legacy else MAX_ROW_CHARS}
+    limits = {"max_rows": settings.max_rows, "max_row_chars": MAX_ROW_CHARS}
     data = dataclasses.replace(data, files=dataclasses.replace(data.files, **limits))
-    if data.is_current and data.files.layout == "tables":
+    if data.files.layout == "tables":
         data.check_selectors()
-        data = data.as_current()
+        data = data.with_selected_columns()
     warnings = []
     if (settings.added_tokens or settings.special_tokens) and model.family == "vision":
         warnings.append("data.added_tokens and data.special_tokens have no effect on an image model.")
@@ -190,10 +190,10 @@ def _prepare_task_corpus(data: TaskInput) -> Corpus:
     name = choose_task(data)
     task = TASKS.get(name)()
     corpus = task.prepare(data)
-    if name in ("sft", "causal_lm") and data.is_current:
+    if name in ("sft", "causal_lm"):
         corpus = describe_control_tokens(data, corpus)
     if corpus.info.task == "language":
-        listed = model.tokenizer.convert_tokens_to_ids(list(settings.added_tokens or ())) if data.is_current else []
+        listed = model.tokenizer.convert_tokens_to_ids(list(settings.added_tokens or ()))
         corpus = dataclasses.replace(corpus, preprocessor=model.tokenizer).with_info(
             vocab_size=min(len(model.tokenizer), model.vocab_size),
             pad_token_id=model.pad_token_id,
@@ -268,9 +268,7 @@ def _open_user_samples(
 def _labeled_rows(section: HfData, labels: Labels, pad_token_id: int, fixed_length: bool) -> Corpus:
     """Keep one sample per row, because packing the rows would lose their labels and masks."""
     assert section.input_ids_column is not None
-    files = find_dataset_files(
-        section.local_path(), section.local_validation_path(), infer_train=section.preparation >= 4
-    )
+    files = find_dataset_files(section.local_path(), section.local_validation_path())
     encode = TokenRows(token_columns(files.head[0], section.input_ids_column), labels, section.seq_len)
     splits = encode_tables(files, section.validation_share, encode, repr(encode))
     corpus = row_corpus(

@@ -75,21 +75,10 @@ class TaskInput:
             )
         return requested
 
-    @property
-    def is_legacy(self) -> bool:
-        """Whether rows use the legacy preprocessing, which runs from older releases need in order to resume."""
-        return self.settings.preparation == 1
-
-    @property
-    def is_current(self) -> bool:
-        """Whether rows use the current preprocessing, which is the same for `data.preparation` 3 to 5."""
-        return self.settings.preparation >= 3
-
-    def as_current(self) -> TaskInput:
-        """Return a copy that uses the current preprocessing, and adds a column for each of `selectors`."""
-        settings = self.settings.model_copy(update={"preparation": max(self.settings.preparation, 3)})
+    def with_selected_columns(self) -> TaskInput:
+        """Return a copy whose rows have a column for each of `selectors`."""
         select = partial(with_selected, list(self.selectors.values()))
-        return replace(self, settings=settings, files=replace(self.files, select=select))
+        return replace(self, files=replace(self.files, select=select))
 
     @property
     def selectors(self) -> dict[str, str]:

@@ -108,6 +108,8 @@ def table_info(
         "not stated",
         len(splits.train.rows),
         len(splits.validation.rows),
+        rows_read=splits.rows_read,
+        rows_dropped=splits.rows_dropped,
         notes=warnings,
         warnings=warnings,
         overview=(format_line(files, layout, columns), overview_detail("rows", splits.counts())),

@@ -25,7 +25,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit.data.fields import FieldStats, count_unused
 
-VERSION = 3
+VERSION = 4
 """Part of every cache key. Increase it when the layout or the encoding of any task changes."""
 CLASS_KEY = "class"
 

@@ -54,12 +54,8 @@ class FramedWindows:
         return {"input_ids": ids, "labels": ids.copy()}
 
 
-def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int], *, outdated: bool = False) -> Corpus:
-    """Build windows from text files, a text column or a token folder, each between `prefix` and `suffix`.
-
-    Args:
-        outdated: Whether a new run would not cut these rows into windows.
-    """
+def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int]) -> Corpus:
+    """Build windows from text files, a text column or a token folder, each between `prefix` and `suffix`."""
     if isinstance(data.source, TokensData):
         stored = _open_token_folder(data, data.source)
         if not prefix and not suffix:
@@ -67,7 +63,7 @@ def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int],
         assert isinstance(stored.train, Windows) and isinstance(stored.validation, Windows)
         streams, info = [stored.train.stream, stored.validation.stream], stored.info
     else:
-        splits, info = _encode_column(data, outdated) if data.files.layout == "tables" else _encode_files(data)
+        splits, info = _encode_column(data) if data.files.layout == "tables" else _encode_files(data)
         streams = [splits.train.token_stream(), splits.validation.token_stream()]
         stats = splits.validation.cache.stats
         info = dataclasses.replace(info, bytes_per_token=stats.text_bytes / max(1, stats.totals["input_ids"]))
@@ -95,19 +91,18 @@ def _text_row(text: str, ids: list[int]) -> EncodedRow:
     return EncodedRow({"input_ids": ids}, text_bytes=len(text.encode()))
 
 
-def _encode_column(data: TaskInput, outdated: bool) -> tuple[encoding.EncodedSplits, DataInfo]:
+def _encode_column(data: TaskInput) -> tuple[encoding.EncodedSplits, DataInfo]:
     tokenizer, columns = data.model.tokenizer, find_text_columns(data)
     bos, separator = tokenizer.decode(data.model.special_affixes[0]), _separator(tokenizer)
 
-    def encode(rows: Sequence[Row], *, keeps_special: bool = False) -> list[EncodedRow | DroppedRow]:
+    def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         texts = [encoding.text_of(row, *columns) for row in rows]
-        if not keeps_special:  # Windows get their own BOS, and documents their own EOS.
-            texts = [text.removeprefix(bos).removesuffix(tokenizer.eos_token or "") for text in texts]
+        # Windows get their own BOS, and documents their own EOS.
+        texts = [text.removeprefix(bos).removesuffix(tokenizer.eos_token or "") for text in texts]
         pairs = zip(texts, _tokenize(tokenizer, texts), strict=True)
         return [_text_row(text, ids + separator) if text else DroppedRow("no text") for text, ids in pairs]
 
-    stored = encoding.flag_outdated_rows(partial(encode, keeps_special=data.is_legacy), None if outdated else encode)
-    splits = encode_text_column(data, stored if data.is_legacy or outdated else encode, columns, "documents", outdated)
+    splits = encode_text_column(data, encode, columns, "documents")
     return splits, table_info(data.files, splits, "text", columns, data.seq_len)
 
 

@@ -7,11 +7,14 @@ from typing import Any
 
 from trainingkit.core.toml import Table
 
-RETIRED_KEYS: tuple[str, ...] = ()
+RETIRED_KEYS: tuple[str, ...] = (
+    "data.preparation",
+    "data.legacy_tables",
+)
 """Keys, as `table.key`, that are accepted and ignored."""
 
 _IMPLIED_VALUES: dict[tuple[str, str | None], Table] = {
-    ("data", None): {"preprocessing": "plain", "preparation": 1},
+    ("data", None): {"preprocessing": "plain"},
     ("data", "text"): {"raw": True},
     ("model", "hf"): {"whole_checkpoint": False, "balance_experts": False, "init": "eager"},
     ("model", "llama"): {"init": "eager"},
@@ -45,8 +48,6 @@ def upgrade_recipe(stored: Mapping[str, Any]) -> Table:
     A stored recipe lists all defaults, so a missing key is one that its release did not have.
     """
     recipe = dict(stored)
-    if (data := recipe.get("data", {})).get("kind") == "text":
-        recipe["data"] = {"legacy_tables": "preprocessing" not in data, **data}
     for name, implied in _implied_values(recipe).items():
         recipe[name] = implied | recipe[name]
     return drop_retired_keys(recipe)[0]

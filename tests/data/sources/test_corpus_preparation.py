@@ -1,4 +1,4 @@
-"""Corpora as people store them: named splits, several sources, duplicates, scripts, encodings and stored runs."""
+"""Corpora as people store them: named splits, several sources, duplicates, scripts and encodings."""
 
 import json
 import random
@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer, processors
 
-from trainingkit.config.recipe import load_recipe, read_recipe, save_recipe
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import DataError
-from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.textfile import SAMPLE_BYTES
 from trainingkit.data.sources.corpus import CorpusData
 from trainingkit.data.sources.text import TextData
@@ -17,8 +16,6 @@ from trainingkit.data.text.build import BuildOptions, build_tokens
 from trainingkit.data.text.tokenizer import train_bpe
 
 END = "<|endoftext|>"
-RELEASED_DIGESTS = ("86127cd63201360c8229c1f7fe35ec35", "4eb733ea31edf7e0673154cd620dc312")
-"""The digests of the tokens and the tokenizer that release 0.4.0 made of the last test's corpus."""
 
 
 @pytest.fixture(autouse=True)
@@ -200,17 +197,3 @@ def test_archives_and_misnamed_tables_get_advice():
     Path("corpus/books.zip").write_bytes(b"PK\x03\x04\0\0")
     warnings = prepare()[2]
     assert "unpack them first): books.zip" in warnings and "rename them to .jsonl: rows.txt" in warnings
-
-
-def test_stored_run_keeps_the_tokens_and_splits_of_release_0_4():
-    write("train_a.txt", lines_of("किताब", 200))
-    write("train_b.jsonl", [line + END for line in BOOK[:200]])
-    write("valid.txt", BOOK[:150])
-    given = ["data.path=corpus", "data.vocab_size=300"]
-    assert load_recipe("pretrain", given).data_section().open().info.sha256[:32] not in RELEASED_DIGESTS
-    (run := RunFolder(Path("run"))).create()
-    (run.snapshots / "step-00000001").mkdir(parents=True)
-    save_recipe(run, load_recipe("pretrain", [*given, "data.preparation=4"]))
-    for recipe in (load_recipe(str(run.recipe)), read_recipe("pretrain", given, run=run)):
-        info = recipe.data_section().open().info
-        assert (info.sha256[:32], info.tokenizer_sha256) == RELEASED_DIGESTS

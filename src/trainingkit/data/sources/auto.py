@@ -128,10 +128,8 @@ class AutoData(HubDatasetSection):
         """Find the files, downloading a Hub dataset if necessary."""
         validation = self.local_validation_path()
         paths = [self.local_path(), *(self.extra_paths or ())]
-        parts = (find_dataset_files(path, validation, infer_train=self.preparation >= 4) for path in paths)
+        parts = (find_dataset_files(path, validation) for path in paths)
         files = reduce(DatasetFiles.join, parts)
-        if self.preparation < 4:
-            return replace(files, legacy_features=True)
         train = without_files(list(files.train), files.validation)  # One of the paths may be the validation file.
         return replace(files, train=train, joined=[file for file in files.joined if file in train[1:]])
 

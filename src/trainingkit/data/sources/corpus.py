@@ -15,13 +15,13 @@ from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.units import format_bytes, format_count, format_plural
 from trainingkit.data.contract import Corpus
-from trainingkit.data.dataset_files import corpus_files, is_token_folder
+from trainingkit.data.dataset_files import is_token_folder
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.registry import SOURCES, HubDatasetSection
 from trainingkit.data.sources.tokens import TokensData
 from trainingkit.data.text.build import tokenization_notes
 from trainingkit.data.text.conversion import convert_files
-from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, split_documents, split_tail, whole_files
+from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, split_tail, whole_files
 from trainingkit.data.text.holdout import hold_out, without_copies
 from trainingkit.data.text.named_splits import group_by_split, is_validation_path
 from trainingkit.data.text.streams import language_corpus, language_info
@@ -99,8 +99,8 @@ class CorpusData(HubDatasetSection):
                 "the run with --tokenizer.",
             )
         _, separator_id = find_separator(tokenizer, path, None)
-        train, trained = cached_tokens(text.train, tokenizer, separator_id, preparation=self.preparation)
-        validation, held_out = cached_tokens(text.validation, tokenizer, separator_id, preparation=self.preparation)
+        train, trained = cached_tokens(text.train, tokenizer, separator_id)
+        validation, held_out = cached_tokens(text.validation, tokenizer, separator_id)
         lossy = tokenization_notes(trained.text_bytes, trained.replaced, trained.tokens, trained.unknown)
         warnings = (*text.warnings, *(note.replace("or --train-bpe", "or omit --tokenizer") for note in lossy))
         files = format_plural(len({span.file.path for span in (*text.train, *text.validation)}), "file")
@@ -141,7 +141,7 @@ class CorpusData(HubDatasetSection):
             return self._resolve_tokenizer().path
         if self.vocab_digest and os.access(stored_tokenizer(self.vocab_digest), os.R_OK):
             return stored_tokenizer(self.vocab_digest)
-        return trained_tokenizer(self.read_text().train, self.vocab_size, preparation=self.preparation)
+        return trained_tokenizer(self.read_text().train, self.vocab_size)
 
     def read_text(self) -> CorpusText:
         """Find the files, convert them to UTF-8 text if necessary, and split them."""
@@ -152,12 +152,7 @@ class CorpusData(HubDatasetSection):
             if not files:
                 return []
             converted, read, skipped = convert_files(
-                files,
-                path,
-                self.text_column,
-                field=field,
-                column_field="data.text_column",
-                preparation=self.preparation,
+                files, path, self.text_column, field=field, column_field="data.text_column"
             )
             notes.extend(read)
             warnings.extend(skipped)
@@ -165,22 +160,22 @@ class CorpusData(HubDatasetSection):
 
         train, validation, field = [], [], "data.path"
         for number, path in enumerate((self.local_path(), *(self.extra_paths or ()))):
-            train_files, validation_files, skipped = self._find_splits(path, field, infer_train=True)
-            if number and self.preparation >= 5 and not self.validation_path and is_validation_path(path):
+            train_files, validation_files, skipped = group_by_split(find_files(path, field=field)[0])
+            if number and not self.validation_path and is_validation_path(path):
                 train_files, validation_files, skipped = [], [*train_files, *validation_files], []
             warnings += skipped
             train.append((path, train_files))
             validation.append((path, validation_files))
         if path := self.local_validation_path():
             field = "data.validation_path"
-            train_files, validation_files, _ = self._find_splits(path, field, infer_train=False)
+            train_files, validation_files, _ = group_by_split(find_files(path, field=field)[0], infer_train=False)
             validation = [(path, validation_files or train_files)]
         # Compare the original files, because a file and a link to it are converted separately.
         kept = set(without_files([f for _, each in train for f in each], (f for _, each in validation for f in each)))
         sources = [convert([f for f in each if f in kept], path, "data.path") for path, each in train]
         held_out = whole_files([file for path, each in validation for file in convert(each, path, field)])
         undivided = [bool(held_out)] * len(sources)
-        if self.preparation >= 5 and not self.validation_path and all(sources):
+        if not self.validation_path and all(sources):
             undivided = [bool(files) for _, files in validation]  # A path without a validation split contributes too.
         if all(undivided) and self.validation_share:
             warnings.append("data.validation_share has no effect, because the data has a validation split.")
@@ -188,24 +183,14 @@ class CorpusData(HubDatasetSection):
         if divided := [files for files, is_whole in zip(sources, undivided, strict=True) if files and not is_whole]:
             trained, drawn = self._split(divided)
             spans, held_out = spans + trained, held_out + drawn
-        if self.preparation >= 5:
-            spans = _remove_copies(spans, held_out, warnings, may_remove=bool(divided))
+        spans = _remove_copies(spans, held_out, warnings, may_remove=bool(divided))
         return CorpusText(spans, held_out, tuple(notes), tuple(dict.fromkeys(warnings)))
-
-    def _find_splits(
-        self, path: str, field: str, *, infer_train: bool
-    ) -> tuple[list[DataFile], list[DataFile], list[str]]:
-        if self.preparation < 5:
-            return corpus_files(path, field, infer_train=infer_train and self.preparation == 4)
-        return group_by_split(find_files(path, field=field)[0], infer_train=infer_train)
 
     def _split(self, sources: list[list[DataFile]]) -> tuple[list[Span], list[Span]]:
         files = [file for each in sources for file in each]
         total = total_bytes(files)
         share = self.validation_share or min(VALIDATION_SHARE, MAX_VALIDATION_BYTES / total)
-        parts = (
-            [hold_out(each, share) for each in sources] if self.preparation >= 5 else [split_documents(files, share)]
-        )
+        parts = [hold_out(each, share) for each in sources]
         train, validation = ([span for spans in split for span in spans] for split in zip(*parts, strict=True))
         if not share / 3 < span_bytes(validation) / total < 2 * share:  # A file or a line is too long.
             train, validation = split_tail(files, share, reach=min(4 + int(share * total / 2), BLOCK_BYTES))

@@ -75,9 +75,8 @@ class HfData(HubDatasetSection):
                 next_step='Add one, for example text_column = "text".',
             )
         files, held_out = self._data_files()
-        excluded = held_out if self.preparation >= 4 else ()
         train, validation, notes = open_splits(
-            self.local_path(), self.validation_share, self.local_validation_path(), excluded=excluded
+            self.local_path(), self.validation_share, self.local_validation_path(), excluded=held_out
         )
         name = f"data set {Path(self.path).name}"
         read = readers[columns_set[0]]

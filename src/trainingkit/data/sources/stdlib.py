@@ -25,8 +25,6 @@ EXCLUSION_NOTE = (
     "Tests, installed packages and files made for one machine (_sysconfigdata*, config-*) are left out, "
     "so that installs of one version agree."
 )
-BENCHMARK_PREPARATION = 4
-"""The `data.preparation` of pretraining benchmarks, whose results compare only with the same tokens and split."""
 
 
 @SOURCES.register("stdlib")

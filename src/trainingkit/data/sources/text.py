@@ -41,7 +41,6 @@ class TextData(FileSection):
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out for validation")
     text_column: str | None = Field(default=None, description="column to read from tables; default: detected")
     raw: bool = Field(default=False, description="use the bytes of every file as tokens, without any conversion")
-    legacy_tables: bool = Field(default=False, description="read tables without checks, as bytes; set for older runs")
 
     def open(self) -> Corpus:
         """Find the text files, which are memory-mapped on first use.
@@ -66,7 +65,7 @@ class TextData(FileSection):
     def _find_files(self) -> tuple[list[DataFile], list[DataFile], DataInfo]:
         paths = [(self.path, "data.path"), *((path, "data.extra_paths") for path in self.extra_paths or ())]
         excluded: set[DataFile] = set()
-        if self.validation_path is not None and self.preparation >= 4:
+        if self.validation_path is not None:
             # Compare the original files, because a file and a link to it are converted separately.
             originals = [file for path, field in paths for file in find_files(path, field=field)[0]]
             validation, _ = find_files(self.validation_path, field="data.validation_path")
@@ -75,7 +74,7 @@ class TextData(FileSection):
         for path, field in paths:
             found, file_notes = find_files(path, field=field)
             train, named = [file for file in found if file not in excluded], []
-            if self.preparation >= 5 and not self.raw and train:
+            if not self.raw and train:
                 grouped, named, skipped = group_by_split(train)
                 train, warnings = grouped if named else train, (*warnings, *skipped)
             for split, originals in ((files, train), (held_out, [] if self.validation_path else named)):
@@ -100,15 +99,7 @@ class TextData(FileSection):
     ) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
         if self.raw or not files:
             return files, (), ()
-        return convert_files(
-            files,
-            path,
-            self.text_column,
-            field=field,
-            column_field="data.text_column",
-            legacy=self.legacy_tables,
-            preparation=self.preparation,
-        )
+        return convert_files(files, path, self.text_column, field=field, column_field="data.text_column")
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:

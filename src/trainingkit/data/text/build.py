@@ -231,7 +231,7 @@ def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Pro
             progress("train tokenizer", done, total)
             yield sampler(piece.text, done / total)
 
-    tokenizer = train_bpe(texts(), options.train_bpe, keep_marks=True)
+    tokenizer = train_bpe(texts(), options.train_bpe)
     if not sampler.skipped_bytes:
         return tokenizer, ()
     skipped = format_bytes(sampler.skipped_bytes)

@@ -28,7 +28,6 @@ from trainingkit.core.textfile import (
     likely_encoding,
 )
 from trainingkit.core.units import format_bytes
-from trainingkit.data import legacy_tables
 from trainingkit.data.files import (
     READ_ERRORS,
     DataFile,
@@ -36,7 +35,6 @@ from trainingkit.data.files import (
     files_cache_key,
     open_decompressed,
 )
-from trainingkit.data.registry import CURRENT_PREPARATION
 from trainingkit.data.rows import TableError, is_table, table_format
 from trainingkit.data.text.tables import NoTextColumn, TableSummary, describe_tables, table_texts
 
@@ -45,7 +43,7 @@ MAGIC = (b"%PDF", b"PK\x03\x04", b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"SQLite"
 """The first bytes of common file formats that are not plain text."""
 ARCHIVE_SUFFIXES = {".zip", ".tar", ".tgz", ".7z", ".rar"}
 BLOCK_CHARS = 1 << 20
-CACHE_VERSION = 3
+CACHE_VERSION = 4
 """Part of every cache key. Increase it whenever a file would be converted differently."""
 WRITE_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM}
 """Errors that are attributed to the cache folder. Any other error skips the source file."""
@@ -75,23 +73,17 @@ def convert_files(
     *,
     field: str,
     column_field: str,
-    legacy: bool = False,
-    preparation: int = CURRENT_PREPARATION,
 ) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
     """Convert files of the corpus at `path`, and return the UTF-8 files, notes on what was read, and warnings.
 
     Args:
         column: The text column of tables, or None to detect it.
         field, column_field: The settings that gave `path` and `column`, for messages.
-        legacy: Read tables with `trainingkit.data.legacy_tables`.
-        preparation: The version of the rules that turn rows into text, as in `data.preparation`.
 
     Raises:
         DataError: If most of them cannot be read as text.
     """
-    converter = _Converter(
-        column, column_field, source_tree=_is_mostly_plain(files), legacy=legacy, preparation=preparation
-    )
+    converter = _Converter(column, column_field, source_tree=_is_mostly_plain(files))
     shown = with_progress(files, lambda done: f"{done:,} of {len(files):,} files", label="Reading")
     results = [converter.convert(file) for file in shown]
     converted = [each for each in results if isinstance(each, DataFile) and each.n_bytes]
@@ -100,8 +92,6 @@ def convert_files(
     if not converted or sum(each.file.n_bytes for each in unread) > sum(file.n_bytes for file in converted):
         raise _no_text_error(path, unread or skipped, field)
     table_notes, warnings = describe_tables(converter.summaries)
-    if converter.legacy_names:
-        warnings.append(f"Tables were read without checks (data.legacy_tables): {_list_names(converter.legacy_names)}")
     if converter.plain_json:
         warnings.append(f"JSON files that hold no rows were read as plain text: {_list_names(converter.plain_json)}")
     if converter.misnamed_tables:
@@ -113,17 +103,12 @@ def convert_files(
 class _Converter:
     """Converts files to UTF-8 text and records how the tables among them were read."""
 
-    def __init__(
-        self, column: str | None, column_field: str, *, source_tree: bool, legacy: bool, preparation: int
-    ) -> None:
-        self._preparation = preparation
-        self._legacy = legacy
+    def __init__(self, column: str | None, column_field: str, *, source_tree: bool) -> None:
         self._column = column
         self._column_field = column_field
         self._source_tree = source_tree
         self.summaries: list[TableSummary] = []
         self.plain_json: list[str] = []
-        self.legacy_names: list[str] = []
         self.misnamed_tables: list[str] = []
 
     def convert(self, file: DataFile) -> DataFile | SkippedFile:
@@ -136,9 +121,7 @@ class _Converter:
             if is_lfs_pointer(head):
                 return SkippedFile(file, f"git-lfs pointers; {LFS_REMEDY}", may_hold_text=True)
             table = None
-            if self._legacy:
-                table = self._convert_legacy_table(file)
-            elif self._source_tree and _is_json_source(file.path, head):
+            if self._source_tree and _is_json_source(file.path, head):
                 self.plain_json.append(file.name)
             elif is_table(file.path):
                 table = self._convert_table(file)
@@ -151,33 +134,14 @@ class _Converter:
             return SkippedFile(file, f"damaged or unreadable; {type(error).__name__}: {error}", may_hold_text=True)
 
     def _convert_table(self, file: DataFile) -> DataFile:
-        target = _cache_path(file, f"{self._column_field} {self._column!r}, preparation {self._preparation}")
+        target = _cache_path(file, f"{self._column_field} {self._column!r}")
         summary = _cached_summary(target)
         if summary is None:
             summary = TableSummary()
-            texts = table_texts(
-                file.path, self._column, summary, column_field=self._column_field, preparation=self._preparation
-            )
+            texts = table_texts(file.path, self._column, summary, column_field=self._column_field)
             _write_cache(target, _join_with_nul(texts))
             _write_cache(target.with_suffix(".json"), [json.dumps(asdict(summary))])
         self.summaries.append(summary)
-        return DataFile(file.name, target, target.stat().st_size, rows=True)
-
-    def _convert_legacy_table(self, file: DataFile) -> DataFile | SkippedFile | None:
-        """Convert a table with the lenient reader. Return None if that reader treats the file as plain text."""
-        if not legacy_tables.is_table(file.path):
-            return None
-        target = _cache_path(file, f"legacy column {self._column!r}")
-        try:
-            if not target.is_file():
-                _write_cache(target, _join_with_nul(legacy_tables.texts(file.path, self._column)))
-        except legacy_tables.UnclearColumn as error:
-            return SkippedFile(file, f"no clear text column; {error}", not str(error).endswith("none"))
-        except ValueError:
-            if ".json" in (suffix.lower() for suffix in file.path.suffixes):
-                return None
-            raise
-        self.legacy_names.append(file.name)
         return DataFile(file.name, target, target.stat().st_size, rows=True)
 
 
@@ -194,10 +158,7 @@ def _is_mostly_plain(files: Sequence[DataFile]) -> bool:
 
 
 def _is_json_source(path: Path, head: bytes) -> bool:
-    """Return whether to read a .json file in a source tree as plain text, such as a commented `tsconfig.json`.
-
-    The data digests of stored runs depend on this exact rule.
-    """
+    """Return whether to read a .json file in a source tree as plain text, such as a commented `tsconfig.json`."""
     if table_format(path) != "JSON":
         return False
     encoding = detect_encoding(head) or "utf-8"

@@ -27,7 +27,6 @@ from trainingkit.data.text.documents import (
 )
 from trainingkit.data.text.token_cache import locked_entry
 
-# Stored runs depend on these numbers, which determine their splits.
 BLOCKS, MIN_BLOCK_BYTES = 16, 1024
 """The held-out text consists of about this many blocks, so that it represents a file that is sorted by source."""
 MIN_FILE_SHARE_BYTES = 256

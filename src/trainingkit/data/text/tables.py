@@ -27,7 +27,6 @@ from trainingkit.data.chat_rows import (
 )
 from trainingkit.data.chats import ChatFormat, conversation_format, detect_format, is_conversation
 from trainingkit.data.message_trees import GROUPED, group_messages
-from trainingkit.data.registry import CURRENT_PREPARATION
 from trainingkit.data.rows import Row, TableError, read_rows, table_format
 from trainingkit.data.rows.row import TEXT_NAMES, excerpt, fail_alike
 
@@ -180,15 +179,12 @@ class TableSummary:
     warnings: list[str] = field(default_factory=list)
 
 
-def table_texts(
-    path: Path, column: str | None, summary: TableSummary, *, column_field: str, preparation: int = CURRENT_PREPARATION
-) -> Iterator[str]:
+def table_texts(path: Path, column: str | None, summary: TableSummary, *, column_field: str) -> Iterator[str]:
     """Yield the text of each row that has any, and fill in `summary`. Chats become "role: content" lines.
 
     Args:
         column: The column that the user named. None selects `text`, then a chat format, then the only text column.
         column_field: The setting that names the column, for messages.
-        preparation: The version of the rules, as in `data.preparation`.
 
     Raises:
         TableError: If the file is malformed or has no clear text column.
@@ -198,10 +194,9 @@ def table_texts(
         raise NoTextColumn(
             f"{path.name} has no rows.", found=str(path), expected="at least one row", next_step="Export it again."
         )
-    read = _read_documents if preparation >= 3 else _read_legacy_documents
     used: dict[str, None] = {}
     source: str | ChatFormat = "text"
-    for row, source, text in read(sample, column, column_field, summary.warnings.append):
+    for row, source, text in _read_documents(sample, column, column_field, summary.warnings.append):
         summary.rows += 1
         if isinstance(text, str) and text:
             used[_describe_source(source)] = None
@@ -272,25 +267,6 @@ def _read_documents(
     report = fields.UnusedFieldReport(advise, bool(columns) and fields.may_be_questions(sample, columns[0]))
     for warning in (*report.warnings(stats), *notes):
         warn(warning)
-
-
-def _read_legacy_documents(
-    sample: list[Row], column: str | None, column_field: str, warn: Callable[[str], None]
-) -> Iterator[tuple[Row, str | ChatFormat, Any]]:
-    """Read rows in the legacy way (`data.preparation` < 3). Older runs need exactly this text to resume."""
-    formats = (detect_format(row.values) for row in sample)
-    chat = None if column is not None or _has_text_column(sample) else next(filter(None, formats), None)
-    columns = chat.columns if chat else _document_columns(sample, column, column_field)
-
-    def render(chat: ChatFormat, row: Row) -> str:
-        return "\n".join(f"{each['role']}: {each['content']}" for each in chat.messages(row.values) if each["content"])
-
-    for row in read_rows(sample[0].path, columns=columns, warn=warn):
-        source = _text_source(row, () if chat else columns, detect=column is None)
-        if isinstance(source, str):
-            yield row, source, row.values.get(source)
-        else:
-            yield row, source, _explain_failure(partial(render, source), row, source, sample)
 
 
 def describe_tables(summaries: Sequence[TableSummary]) -> tuple[list[str], list[str]]:

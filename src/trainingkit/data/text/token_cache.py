@@ -37,7 +37,6 @@ from trainingkit.core.status import with_progress
 from trainingkit.core.units import format_bytes
 from trainingkit.core.word_pattern import WORD_PATTERN
 from trainingkit.data.files import DataFile, files_cache_key
-from trainingkit.data.registry import CURRENT_PREPARATION
 from trainingkit.data.text.documents import Span, next_line_start, read_pieces, span_bytes
 from trainingkit.data.text.streams import MappedFiles
 from trainingkit.data.text.tokenizer import (
@@ -50,7 +49,8 @@ from trainingkit.data.text.tokenizer import (
     vocabulary_size,
 )
 
-# Stored runs depend on the next three numbers, which determine their tokens.
+CACHE_VERSION = 6
+"""Part of every KEY. Increase it whenever the same text would give another tokenizer or other tokens."""
 CHUNK_BYTES = 1 << 16
 SAMPLE_BLOCK_BYTES = 1 << 12
 SAMPLE_BYTES_PER_ENTRY = 1 << 9
@@ -95,9 +95,9 @@ def store_tokenizer(tokenizer: Any) -> Path:
     return folder
 
 
-def trained_tokenizer(spans: Sequence[Span], vocab_size: int, *, preparation: int = CURRENT_PREPARATION) -> Path:
+def trained_tokenizer(spans: Sequence[Span], vocab_size: int) -> Path:
     """Return the folder of a byte-level BPE for this text, and train it unless it is cached."""
-    with locked_entry(spans, vocab_size, *_version_key(preparation)) as entry:
+    with locked_entry(spans, vocab_size) as entry:
         record = entry.with_suffix(".digest")
         if record.is_file() and (folder := stored_tokenizer(record.read_text())).is_dir():
             return folder
@@ -108,7 +108,7 @@ def trained_tokenizer(spans: Sequence[Span], vocab_size: int, *, preparation: in
             for number, span in enumerate(sample, start=1)
             for piece in read_pieces([span])
         )
-        folder = store_tokenizer(train_bpe(texts, vocab_size, keep_marks=preparation >= 5))
+        folder = store_tokenizer(train_bpe(texts, vocab_size))
         write_atomic(record, folder.stem)
         return folder
 
@@ -124,23 +124,21 @@ def sample_spans(spans: Sequence[Span], max_bytes: int) -> Iterator[Span]:
         position += span.stop - span.start
 
 
-def cached_tokens(
-    spans: Sequence[Span], tokenizer: Any, separator_id: int, *, preparation: int = CURRENT_PREPARATION
-) -> tuple[MappedFiles, TokenCounts]:
+def cached_tokens(spans: Sequence[Span], tokenizer: Any, separator_id: int) -> tuple[MappedFiles, TokenCounts]:
     """Tokenize the documents with a separator after each, resuming from the cache. Return the tokens and counts.
 
-    From `preparation` 5 on, a document starts with the tokenizer's `prompt_prefix`, and never ends with two separators.
+    A document starts with the tokenizer's `prompt_prefix`, and never ends with two separators.
 
     Raises:
         DataError: If the text cannot be read or the cache cannot be written.
     """
     dtype = np.dtype("<u2" if vocabulary_size(tokenizer) <= 1 << 16 else "<u4")
-    with locked_entry(spans, tokenizer.to_str(), separator_id, *_version_key(preparation)) as entry:
+    with locked_entry(spans, tokenizer.to_str(), separator_id) as entry:
         path = entry.with_suffix(".bin")
         counts = _saved_counts(path, dtype)
         if counts.text_bytes < span_bytes(spans):
             chunks = islice(_chunks(spans), counts.chunks, None)
-            encoded = _encode_chunks(chunks, tokenizer, separator_id, dtype, preparation)
+            encoded = _encode_chunks(chunks, tokenizer, separator_id, dtype)
             with contextlib.closing(encoded):
                 _append_tokens(path, encoded, counts, span_bytes(spans), unknown_token_id(tokenizer))
     return MappedFiles([DataFile(path.name, path, counts.tokens * dtype.itemsize)], dtype.str), counts
@@ -200,10 +198,10 @@ def _chunks(spans: Iterable[Span]) -> Iterator[Chunk]:
 
 
 def _encode_chunks(
-    chunks: Iterable[Chunk], tokenizer: Any, separator_id: int, dtype: np.dtype, preparation: int
+    chunks: Iterable[Chunk], tokenizer: Any, separator_id: int, dtype: np.dtype
 ) -> Generator[tuple[np.ndarray, int, int]]:
     """Yield each chunk's tokens, size and number of invalid bytes in order. The tokenizer releases the GIL."""
-    prefix = prompt_prefix(tokenizer) if preparation >= 5 else []
+    prefix = prompt_prefix(tokenizer)
 
     def encode(chunk: Chunk) -> tuple[np.ndarray, int, int]:
         pieces, starts, ends = [], [], []
@@ -217,7 +215,7 @@ def _encode_chunks(
         for encoding, starts_document, ends_document in zip(encodings, starts, ends, strict=True):
             text_ids = encoding.ids
             ids += prefix * (starts_document and text_ids[: len(prefix)] != prefix) + text_ids
-            is_separated = preparation >= 5 and text_ids[-1:] == [separator_id]
+            is_separated = text_ids[-1:] == [separator_id]
             ids += [separator_id] * (ends_document and not is_separated)
         return np.array(ids, dtype), span_bytes(part for part, _ in chunk), sum(piece.replaced for piece in pieces)
 
@@ -233,7 +231,7 @@ def _encode_chunks(
 
 def locked_entry(spans: Sequence[Span], *settings: object) -> contextlib.AbstractContextManager[Path]:
     """Lock the cache entry for this text and these settings, and yield its path without a suffix."""
-    return _locked(_digest(_spans_key(spans), *settings))
+    return _locked(_digest(CACHE_VERSION, _spans_key(spans), *settings))
 
 
 @contextlib.contextmanager
@@ -257,11 +255,6 @@ def _locked(key: str) -> Iterator[Path]:
 
 def _spans_key(spans: Sequence[Span]) -> list[object]:
     return [files_cache_key(span.file for span in spans), [(span.start, span.stop) for span in spans]]
-
-
-def _version_key(preparation: int) -> list[int]:
-    """Return nothing for the versions whose entries were cached without one, so that stored runs still find them."""
-    return [5] if preparation >= 5 else []
 
 
 def _digest(*values: object) -> str:

@@ -137,13 +137,12 @@ def _from_vocabulary(path: Path) -> Any:
     return tokenizer
 
 
-def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int, *, keep_marks: bool = False) -> Any:
+def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int) -> Any:
     """Train a byte-level BPE `tokenizers.Tokenizer`, which encodes any text losslessly.
 
     Args:
         texts: The training text in pieces. Only the counts of distinct words are kept in memory.
         vocab_size: At least 257, for the 256 bytes and the separator.
-        keep_marks: Split words with `WORD_PATTERN`. GPT-2's pattern, the default, cuts them at every combining mark.
 
     Raises:
         ConfigError: If the vocabulary is too small.
@@ -159,9 +158,10 @@ def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int, *, ke
             next_step="Try --train-bpe 8192.",
         )
     tokenizer = Tokenizer(models.BPE())
-    to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=not keep_marks)
+    to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    # GPT-2's own pattern would cut words at every combining mark.
     words = pre_tokenizers.Sequence([pre_tokenizers.Split(Regex(WORD_PATTERN), "isolated"), to_bytes])
-    tokenizer.pre_tokenizer = words if keep_marks else to_bytes  # pyright: ignore
+    tokenizer.pre_tokenizer = words  # pyright: ignore
     tokenizer.decoder = decoders.ByteLevel()  # pyright: ignore
     trainer = trainers.BpeTrainer(
         vocab_size=vocab_size,

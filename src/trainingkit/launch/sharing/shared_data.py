@@ -243,7 +243,7 @@ class DataServer:
             folder = path.resolve()
             linked += [file.name for file in self._files[key] if not file.path.resolve().is_relative_to(folder)]
             with contextlib.suppress(DataError):
-                found = find_dataset_files(str(path), validation and str(validation), infer_train=True)
+                found = find_dataset_files(str(path), validation and str(validation))
                 if found.layout == "tables":
                     used = {file.path.resolve() for file in (*found.train, *found.validation)}
                     skipped += [file.name for file in self._files[key] if file.path.resolve() not in used]

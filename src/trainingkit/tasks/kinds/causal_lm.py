@@ -13,7 +13,7 @@ from trainingkit.tasks.chat_template import ChatTemplate, install_template, usab
 from trainingkit.tasks.control_tokens import adopt_text_template, matching_template
 from trainingkit.tasks.encoding import CHARS_PER_TOKEN, text_of, tokenize_prefixes, valid_unicode
 from trainingkit.tasks.overview import with_sample_preview
-from trainingkit.tasks.registry import TASKS, Task, TaskInput, choose_task, write_example
+from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.text_windows import encode_text_column, find_text_columns, window_corpus
@@ -33,17 +33,15 @@ class CausalLM(Task):
 
     def prepare(self, data: TaskInput) -> Corpus:
         """Build windows whose labels equal their inputs; the model shifts them by one position."""
-        if data.settings.text_column is None and not data.is_legacy:
+        if data.settings.text_column is None:
             data.refuse_preference_pairs("language modeling")
         template, warnings = _find_template(data)
         if data.is_tokenized:
             corpus = pretokenized_corpus(data, "next")
-        elif _is_preformatted(data, template) and not data.is_legacy:
+        elif _is_preformatted(data, template):
             corpus = _row_corpus(data, template)
         else:
-            # A stored run reads rows as running text even if a new run would recognize samples or chats in them.
-            outdated = not data.is_current and (_is_preformatted(data) or choose_task(data.as_current()) == "sft")
-            corpus = window_corpus(data, data.model.special_affixes[0], (), outdated=outdated)
+            corpus = window_corpus(data, data.model.special_affixes[0], ())
         return with_sample_preview(corpus.with_warnings(*warnings), data.model.tokenizer, "next")
 
     def example(self, folder: Path) -> Path:
@@ -72,7 +70,7 @@ def _find_template(data: TaskInput) -> tuple[ChatTemplate | None, list[str]]:
     named = data.settings.chat_template
     if (named or "").lower() == "none":
         return None, []
-    if not data.is_current or data.is_tokenized or data.files.layout != "tables":
+    if data.is_tokenized or data.files.layout != "tables":
         return None, ["data.chat_template has no effect on the task causal_lm."] if named else []
     if named:
         install_template(data.model, data.settings)

@@ -68,7 +68,7 @@ def _columns(data: TaskInput) -> tuple[str, ...]:
     # "source" comes last because it often names where a row came from.
     source = data.column("text_column", *SOURCE_COLUMNS, *chats.PROMPT_COLUMNS, "source")
     target = data.column("target_column", *TARGET_COLUMNS)
-    if data.is_current and (source in (None, "source") or target is None):
+    if source in (None, "source") or target is None:
         if not data.selectors and (layout := detect_pair(dict.fromkeys(data.files.columns))):
             return layout.body
         source = source or data.files.find_column(*PROMPT_NAMES)

@@ -12,7 +12,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from trainingkit.core.errors import ConfigError
 from trainingkit.data import chat_rows, chats, conversations, fields
 from trainingkit.data.contract import LOSS_MASKS, Corpus
 from trainingkit.data.dataset_files import cell
@@ -21,8 +20,7 @@ from trainingkit.data.vendor_messages import find_key
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.chat_template import install_template, set_template_defaults
 from trainingkit.tasks.control_tokens import matching_template, sample_texts
-from trainingkit.tasks.encoding import BATCH_ROWS, NO_QUESTION, Encode, encode_for_model, flag_outdated_rows
-from trainingkit.tasks.legacy_chats import LegacyEncoder, LegacyRenderer, legacy_formats
+from trainingkit.tasks.encoding import BATCH_ROWS, NO_QUESTION, Encode, encode_for_model
 from trainingkit.tasks.overview import overview_detail, overview_line, with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
@@ -59,8 +57,7 @@ class SupervisedFineTuning(Task):
                 "the columns messages, conversations, instruction and output, or prompt and completion",
                 "Name the prompt and the answer with data.text_column and data.target_column.",
             )
-        if not data.is_legacy:
-            _refuse_preferences_and_media(data)
+        _refuse_preferences_and_media(data)
         own_template = tokenizer.chat_template
         origin = install_template(data.model, data.settings)
         variables = data.settings.chat_template_kwargs or {}
@@ -74,8 +71,7 @@ class SupervisedFineTuning(Task):
         splits = encode_for_model(data, encode, "chats", columns, tokenizer.chat_template, report=report, group=group)
         corpus = task_corpus(data, splits, " and ".join(dict.fromkeys(each.name for each in formats)), columns)
         corpus = corpus.with_info(end_of_turn_id=tokenizer.convert_tokens_to_ids(end_of_turn))
-        if data.is_current:
-            corpus = _keep_prompt_defaults(data, corpus, splits.train.cache.stats.prompting, own_template)
+        corpus = _keep_prompt_defaults(data, corpus, splits.train.cache.stats.prompting, own_template)
         corpus = corpus.with_warnings(
             *(f"The chat template ignores data.chat_template_kwargs.{name}." for name in unread)
         )
@@ -179,42 +175,19 @@ def _keep_prompt_defaults(data: TaskInput, corpus: Corpus, shared: dict[str, Any
 
 def _converter(data: TaskInput, layouts: list[chats.ChatFormat]) -> chat_rows.ChatRowConverter:
     template = str(data.model.tokenizer.chat_template)
-    return chat_rows.ChatRowConverter(
-        layouts,
-        _has_named_columns(data),
-        data.settings.system_column,
-        template,
-        reads_instances=data.settings.preparation >= 6,
-    )
+    return chat_rows.ChatRowConverter(layouts, _has_named_columns(data), data.settings.system_column, template)
 
 
 def _build_chat_encoder(data: TaskInput, layouts: list[chats.ChatFormat]) -> tuple[Encode, str]:
     """Return the encoder of the rows, and the token that ends an answer."""
-    tokenizer, named = data.model.tokenizer, _has_named_columns(data)
-    if data.is_legacy:
-        renderer = LegacyRenderer(tokenizer)
-        encode = LegacyEncoder(tokenizer, renderer, layouts[0], not named, data.seq_len)
-        end_of_turn = renderer.end_of_turn
-    else:
-        layout = chat_rows.OPENAI_LAYOUT if data.is_current else layouts[0]
-        variables = data.settings.chat_template_kwargs or {}
-        encode = ChatEncoder(tokenizer, layout, data.seq_len, named=named, variables=variables)
-        end_of_turn = encode.template.end_of_turn
-    if data.is_current:
-        needs_questions = (data.settings.chat_template or "").lower() != "none"
-        return ConvertingEncoder(_converter(data, layouts), encode, needs_questions), end_of_turn
-    new_run, select = data.as_current(), partial(fields.with_selected, list(data.selectors.values()))
-    try:
-        current, _ = _build_chat_encoder(new_run, _layouts(new_run) or layouts)
-    except ConfigError:  # A stored run resumes even if a new one would refuse its template.
-        return flag_outdated_rows(encode, None), end_of_turn
-    return flag_outdated_rows(encode, lambda rows: current(list(map(select, rows)))), end_of_turn
+    variables = data.settings.chat_template_kwargs or {}
+    encode = ChatEncoder(data.model.tokenizer, data.seq_len, named=_has_named_columns(data), variables=variables)
+    needs_questions = (data.settings.chat_template or "").lower() != "none"
+    return ConvertingEncoder(_converter(data, layouts), encode, needs_questions), encode.template.end_of_turn
 
 
 def _optional_columns(data: TaskInput) -> list[str | None]:
     """Return the names of optional chat columns, such as the system prompt and tools, with None for missing ones."""
-    if not data.is_current:
-        return list(map(data.files.find_column, ["tools"] if data.is_legacy else conversations.EXTRA_COLUMNS))
     system, *others = (find_key(dict.fromkeys(data.files.columns), names) for names in chat_rows.OPTIONAL_NAMES)
     return [data.settings.system_column or system, *others]
 
@@ -225,9 +198,7 @@ def _has_named_columns(data: TaskInput) -> bool:
 
 def _layouts(data: TaskInput) -> list[chats.ChatFormat]:
     """Return the chat format that the settings specify, or else the formats detected in the first rows."""
-    if data.is_legacy:
-        return legacy_formats(data)
-    if data.is_current and not _has_named_columns(data):
+    if not _has_named_columns(data):
         return chat_rows.detect_layouts(data.files.head)
     head: list[Row] = []
     for row in data.files.head:
@@ -237,12 +208,12 @@ def _layouts(data: TaskInput) -> list[chats.ChatFormat]:
 
     def conversation_in(column: str) -> list[chats.ChatFormat]:
         turns = next(filter(None, (conversations.as_turns(cell(row, column)) for row in head)), None)
-        if data.is_current and not turns:
+        if not turns:
             turns = next(filter(None, (chat_rows.as_messages(cell(row, column)) for row in head)), None)
         return [chats.conversation_format(column, turns, system)] if turns else []
 
     used = fields.selected_paths(*data.selectors.values())
-    free = dict.fromkeys(name for name in data.files.columns if name not in used and data.is_current)
+    free = dict.fromkeys(name for name in data.files.columns if name not in used)
     answer = data.column("target_column")
     paths = fields.format_paths(data.settings.text_column or "")
     if paths and not answer and "answer" not in map(fields.name_kind, paths):
@@ -258,7 +229,7 @@ def _layouts(data: TaskInput) -> list[chats.ChatFormat]:
         return [replace(chats.pair_format(prompt, answer, system), body=tuple(body))]
     if head and (column := data.column("text_column")):
         return conversation_in(column)
-    return list(dict.fromkeys(filter(None, map(conversations.detect_layout, head))))
+    return []
 
 
 def _refuse_preferences_and_media(data: TaskInput) -> None:

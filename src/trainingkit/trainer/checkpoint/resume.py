@@ -20,7 +20,6 @@ from typing import Any
 from trainingkit.config.changed_settings import SettingChange, record_setting_changes, script_setting_changes
 from trainingkit.config.recipe import KitConfig, save_recipe
 from trainingkit.core import decisions
-from trainingkit.core.datainfo import OUTDATED_ROWS
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.recovery import SnapshotStatus
@@ -87,9 +86,6 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
         notify("resume", f"The samples of step {step} are skipped, because the snapshot lacks that step's update.")
     if text := changed_data_warning(state, data):
         notify("data", text)
-    for warning in data.warnings if data else ():
-        if warning.startswith(OUTDATED_ROWS):
-            notify("data", warning)
     target.state.history.load_state_dict(state)
     replayed = replay(session, target, step, state, notify, without_sync_state=checkpointer.without_sync_state)
     if replayed is not None:

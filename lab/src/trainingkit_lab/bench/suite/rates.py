@@ -58,13 +58,12 @@ def measure(settings: RatesSettings, context: Context) -> list[dict[str, Any]]:
     """Train at multiples of the default learning rates. Return a row of final bits per byte per corpus and size."""
     from trainingkit.config.local_settings import as_overrides
     from trainingkit.config.recipe import load_recipe
-    from trainingkit.data.sources.stdlib import BENCHMARK_PREPARATION, write_stdlib_text
+    from trainingkit.data.sources.stdlib import write_stdlib_text
 
     folder, recipes, rows = settings.cache_folder("rates"), {}, []
     paths = {name: str(write_stdlib_text(folder / "stdlib.txt")) if name == STDLIB else name for name in settings.data}
     for size, corpus in itertools.product(settings.sizes, paths):
         target = {"data.path": paths[corpus], "pretrain.size": size, "pretrain.tokens": settings.tokens}
-        target |= {"data.preparation": BENCHMARK_PREPARATION}
         recipes[corpus, size] = load_recipe(
             "pretrain", as_overrides(target | FIXED_SETTINGS | {"run.seed": settings.seed})
         )

@@ -26,7 +26,7 @@ from trainingkit.config.saved import resolved_text
 from trainingkit.core.records import EvalRecord, StepRecord
 from trainingkit.core.status import ShowStatus, Status
 from trainingkit.data.batch import select_indices
-from trainingkit.data.sources.stdlib import BENCHMARK_PREPARATION, write_stdlib_text
+from trainingkit.data.sources.stdlib import write_stdlib_text
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit_lab.bench import curves
 from trainingkit_lab.bench.contenders import dense_ring_bytes
@@ -125,9 +125,7 @@ class WholeRuns:
 
     def _recipe(self, launch: Launch) -> Recipe:
         settings = {"data.path": str(self._corpus), "pretrain.size": self._size, "pretrain.tokens": launch.tokens}
-        return load_recipe(
-            "pretrain", as_overrides(settings | {"run.seed": launch.seed, "data.preparation": BENCHMARK_PREPARATION})
-        )
+        return load_recipe("pretrain", as_overrides(settings | {"run.seed": launch.seed}))
 
     def _run_recipe(self, launch: Launch) -> Outcome:
         arguments = ["pretrain", "--data", str(self._corpus), "--size", self._size, "--tokens", str(launch.tokens)]
@@ -135,7 +133,6 @@ class WholeRuns:
             f"--set=run.seed={launch.seed}",
             f"--set=run.folder={RUN_FOLDER}",
             f"--set=eval.samples={EVAL_SAMPLES}",
-            f"--set=data.preparation={BENCHMARK_PREPARATION}",
         ]
         with self._open_hosts(launch) as (hosts, wraps):
             launched_s = time.monotonic()
