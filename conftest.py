@@ -15,7 +15,7 @@ from ranks.collector import leave_out_imports
 from ranks.processes import PRELOAD, TRAINER_PRELOAD
 from support.system import require_lab
 
-pytest_plugins = ["determinism", "durations", "kernel_cache", "passed_cases", "processor_time", "scheduling"]
+pytest_plugins = ["determinism", "kernel_cache", "passed_cases", "processor_time", "scheduling", "tiers"]
 
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # read when torch is loaded: threads that wait do not spin
 os.environ["TRAININGKIT_VERBOSE"] = "1"  # Most tests read details. Those of the default screens remove the variable.

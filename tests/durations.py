@@ -1,6 +1,6 @@
-"""A pytest plugin that marks tests `medium` by their recorded durations, and the command that records them.
+"""The recorded durations of the tests that are not quick, and the command that records them.
 
-`make test` leaves the medium tests to `make test-medium`. A test that `durations.txt` does not list counts as quick.
+`make test` leaves the tests in `durations.txt` to `make test-ci` (see `tiers.py`). An unlisted test counts as quick.
 `make durations` updates that file from the JUnit files of the latest runs.
 
 An update never lowers a duration. The first test that needs a kernel or an import pays for it, so a test may be quick
@@ -22,8 +22,8 @@ import pytest
 
 TABLE = Path("tests/durations.txt")
 HEADER = "# Seconds per case of the tests that are not quick. `make durations` writes this file."
-UNMARKED_REPORTS = ("test.xml", "test-medium.xml")
-MARKED_REPORTS = ("test-long.xml", "test-cover.xml", "test-gpu.xml")
+UNMARKED_REPORTS = ("test.xml", "test-unmarked.xml")
+MARKED_REPORTS = ("test-long.xml", "test-gpu.xml")
 MAX_QUICK_CASE_S = 0.5
 QUICK_BUDGET_S = 330.0
 """The sum of the quick tests' durations. Three workers share it, after collection and beside the type checker."""
@@ -34,11 +34,6 @@ MIN_MARKED_CASE_S = 15.0
 def function_id(item: pytest.Item) -> str:
     """Return the node ID of a case without its parameters."""
     return item.nodeid.partition("[")[0]
-
-
-def is_unmarked(item: pytest.Item) -> bool:
-    """Return whether `make test` or `make test-medium` runs this case."""
-    return not any(map(item.get_closest_marker, ("slow", "gpu", "cover", "long")))
 
 
 @functools.cache
@@ -55,30 +50,6 @@ def read_durations(root: Path) -> Mapping[str, float]:
         else:
             file = line
     return durations
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker."""
-    config.addinivalue_line("markers", "medium: set from tests/durations.txt; make test-medium runs it")
-
-
-@pytest.hookimpl(tryfirst=True)  # before the selection by markers
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the listed tests, and those that share a fixture with one, since they would have to set it up instead."""
-    durations = read_durations(config.rootpath)
-    candidates = [item for item in items if is_unmarked(item) and not item.get_closest_marker("always")]
-    listed = {item for item in candidates if function_id(item) in durations}
-    fixtures = {fixture for item in listed for fixture in _shared_fixtures(item)}
-    for item in candidates:
-        if item in listed or fixtures & _shared_fixtures(item):
-            item.add_marker("medium")
-
-
-def _shared_fixtures(item: pytest.Item) -> set[tuple[Path, str]]:
-    """Return the fixtures that a test shares with others of its file, except the one that all tests have."""
-    definitions = item._fixtureinfo.name2fixturedefs
-    names = {name for name, overrides in definitions.items() if overrides[-1].scope in ("class", "module")}
-    return {(item.path, name) for name in names - {"_freeze_gc"}}
 
 
 def read_reports(paths: Iterable[Path]) -> dict[str, list[float]]:
@@ -100,7 +71,7 @@ def update(root: Path, reports: Path, budget_s: float) -> str:
     """List the tests that are too slow or beyond the budget, drop deleted ones, and return a summary."""
     unmarked = read_reports(reports / name for name in UNMARKED_REPORTS)
     if not unmarked:
-        raise SystemExit(f"{reports} has no durations. Run: make test test-medium")
+        raise SystemExit(f"{reports} has no durations. Run: make test test-ci")
     durations = dict(read_durations(root))
     quick: list[float] = []
     for test in sorted(unmarked, key=lambda test: statistics.fmean(unmarked[test])):

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from source_digest import source_digest
+
 UNRECORDED_FOLDERS = ("tests/project/",)
 """Their tests check the manual and the build files, which no digest covers."""
 
@@ -22,11 +24,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--passed", metavar="FOLDER", help="record passed cases there, and skip those of this source")
 
 
-@pytest.hookimpl(trylast=True)  # after `scheduling` has set the digest
 def pytest_configure(config: pytest.Config) -> None:
     """Open the record of this source and environment."""
     if config.option.passed:
-        path = Path(config.option.passed, config.option.source_digest, f"{_environment_digest()}.txt")
+        path = Path(config.option.passed, source_digest(), f"{_environment_digest()}.txt")
         config.pluginmanager.register(PassedCases(config, path.absolute()))
 
 
@@ -40,7 +41,7 @@ class PassedCases:
         self._path = path
         self._earlier = set(path.read_text(encoding="utf-8").splitlines())
         self._unsuccessful: set[str] = set()
-        self._reason = f"passed earlier on the source {config.option.source_digest}"
+        self._reason = f"passed earlier on the source {source_digest()}"
 
     def pytest_itemcollected(self, item: pytest.Item) -> None:
         """Skip a recorded case. Deselecting it would fail a target that has nothing left to run."""

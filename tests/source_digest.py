@@ -1,4 +1,4 @@
-"""Identify the package's source. The digest chooses CI's sample, and names the record of the cases that have passed.
+"""Identify the source of the package and the lab. The digest names the record of the cases that have passed.
 
 `python tests/source_digest.py` prints it.
 """
@@ -7,16 +7,16 @@ import functools
 import hashlib
 from pathlib import Path
 
-PACKAGE = Path(__file__).parents[1] / "src" / "trainingkit"
+ROOT = Path(__file__).parents[1]
 
 
 @functools.cache
-def source_digest(folder: Path = PACKAGE) -> str:
-    """Return a digest of the names and contents of a folder's files, without bytecode and compiled kernels."""
+def source_digest(root: Path = ROOT) -> str:
+    """Return a digest of the names and contents of a clone's source files, without bytecode and compiled kernels."""
     digest = hashlib.sha256()
-    for path in sorted(folder.rglob("*")):
+    for path in sorted([*(root / "src").rglob("*"), *(root / "lab/src").rglob("*")]):
         if path.is_file() and "__pycache__" not in path.parts:
-            digest.update(bytes(path.relative_to(folder)))
+            digest.update(bytes(path.relative_to(root)))
             digest.update(hashlib.sha256(path.read_bytes()).digest())
     return digest.hexdigest()[:12]
 

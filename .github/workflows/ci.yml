@@ -29,27 +29,12 @@ jobs:
   test:
     name: ${{ matrix.targets }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.complete && 300 || 45 }}
+    timeout-minutes: ${{ matrix.targets == 'test-all' && 360 || 90 }}
     strategy:
       fail-fast: false
       matrix:
-        targets:
-          - test
-          - test-medium
-          - test-long
-          - test-cover test-gpu
-          - docs test-pretrained test-oldest
-          - acceptance demo
-          - test-slow
-          - test-versions
-          - acceptance-scripts
-        # Weekly and manual runs take all cases of all targets.
-        complete:
-          - ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
-        exclude:
-          - { complete: false, targets: test-slow }
-          - { complete: false, targets: test-versions }
-          - { complete: false, targets: acceptance-scripts }
+        # Weekly and manual runs take every case.
+        targets: ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["test-all"]' || '["test", "test-ci"]') }}
     container:
       image: python:3.11-bookworm
       # The tests create network namespaces and mounts, and kill processes whose children must then be reaped.
@@ -57,7 +42,6 @@ jobs:
     env:
       PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX }}
       PIP_NO_CACHE_DIR: "1"
-      SAMPLE: ${{ matrix.complete && '1' || '' }}
     steps:
       - uses: actions/checkout@v5
         with:

@@ -39,7 +39,7 @@ def test_crashes(): pathlib.Path("fixed").exists() or os._exit(1)
 
 def run_pytest(folder, *options):
     """Return the exit code and the names of the tests that passed."""
-    words = ["-p", "durations", "-p", "scheduling", "-p", "passed_cases", "-rp", *options]
+    words = ["-p", "tiers", "-p", "scheduling", "-p", "passed_cases", "-rp", *options]
     words.append("--basetemp=temporary")  # pytest would otherwise delete the files of earlier runs, which takes long.
     environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = run_cli(words, cwd=folder, command=(sys.executable, "-m", "pytest"), env=environment)
@@ -56,14 +56,15 @@ def update_durations(folder, **seconds):
     return (folder / durations.TABLE).read_text()
 
 
-def test_durations_divide_all_tests_into_quick_and_medium_ones(tmp_path):
+def test_durations_divide_all_tests_between_two_tiers(tmp_path):
     (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/ci.txt").touch()
     (tmp_path / "tests/test_timed.py").write_text(TIMED_TESTS)
     run_pytest(tmp_path, "--junitxml=test.xml", "-k", "not test_new")
     table = update_durations(tmp_path, quick=0.3, beyond_budget=0.4, first_user=2, entry=9, grid=1)
 
-    assert run_pytest(tmp_path, "-m", "not medium") == (0, {"quick", "new", "entry"})
-    assert run_pytest(tmp_path, "-m", "medium") == (0, {"beyond_budget", "first_user", "second_user", "grid"})
+    assert run_pytest(tmp_path, "--tier", "quick") == (0, {"quick", "new", "entry"})
+    assert run_pytest(tmp_path, "--tier", "ci") == (0, {"beyond_budget", "first_user", "second_user", "grid"})
 
     (tmp_path / "tests/test_timed.py").write_text(TIMED_TESTS.replace("test_first_user", "test_renamed"))
     assert update_durations(tmp_path) == table.replace(" test_first_user 2.0\n", "") != table
@@ -79,7 +80,9 @@ def test_only_cases_that_passed_on_this_source_are_skipped(tmp_path, workers):
     (tmp_path / "fixed").touch()
     assert run_pytest(tmp_path, *options) == (0, unfinished)
     assert run_pytest(tmp_path, *options) == (0, set())
-    assert run_pytest(tmp_path, *options, "--source-digest=other") == (0, {"passes", *unfinished})
+
+    (tmp_path / "source_digest.py").write_text("def source_digest(): return 'edited'\n")  # It shadows the real module.
+    assert run_pytest(tmp_path, *options) == (0, {"passes", *unfinished})
 
     (tmp_path / "test_resumed.py").write_text(RESUMED_TESTS + "# An edit.\n")
     assert run_pytest(tmp_path, *options) == (0, {"passes", *unfinished})

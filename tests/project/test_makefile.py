@@ -1,6 +1,7 @@
 """The Makefile lists the everyday targets first, and its benchmark targets hide no failure."""
 
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -22,7 +23,9 @@ echo "$@" >> calls.txt
 @pytest.fixture
 def make(tmp_path):
     """Run the Makefile in an empty folder, with a `trainingkit` that only records its arguments."""
-    (tmp_path / "Makefile").symlink_to(ROOT / "Makefile")
+    for name in ("Makefile", "tests/targets.mk", "lab/Makefile", "lab/pyproject.toml"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / ".venv" / "bin").mkdir(parents=True)
     for name in ("pyproject.toml", "constraints.txt", ".venv/bin/python", ".venv/.runtime", ".venv/.dev", "calls.txt"):
         (tmp_path / name).touch()
@@ -30,7 +33,7 @@ def make(tmp_path):
     (tmp_path / ".venv/bin/trainingkit").chmod(0o755)
 
     def run(*arguments):
-        command = ["env", "-u", "MAKEFLAGS", "-u", "PASSED", "make", *arguments]
+        command = ["env", "-u", "MAKEFLAGS", "-u", "PASSED", "-u", "TIER", "make", *arguments]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
         return done, [line.split() for line in (tmp_path / "calls.txt").read_text().splitlines()]
 
@@ -60,19 +63,21 @@ def test_a_failing_part_fails_the_target_after_all_parts_have_run(make, target, 
     assert len(calls) == parts
 
 
-def test_release_check_runs_every_test_target_in_full_and_stores_its_durations(make):
-    targets = set(re.findall(r"^  make ((?:test|acceptance)\S*)", make()[0].stdout, re.MULTILINE))
-    commands = make("--dry-run", "release-check", "SAMPLE=7")[0].stdout
+def test_all_tier_runs_every_part_in_full_and_records_what_has_passed(make):
+    parts = set(re.findall(r"^((?:test|acceptance)[a-z-]*): \$", (ROOT / "tests/targets.mk").read_text(), re.MULTILINE))
+    commands = make("--dry-run", "test-all")[0].stdout
     reports = {name.rstrip("-") for name in re.findall(r"--junitxml=build/durations/([\w-]+)", commands)}
-    assert targets - reports == {"test-mishaps", "test-large", "test-tools"}
-    assert "tests/tools/check_tools.py" in commands
+    assert parts - reports == {"test-mishaps", "test-large", "test-tools", "test-demo"}
+    assert "tests/tools/check_tools.py" in commands and "examples/demo.py" in commands
     assert "tests/large_model.py" in commands and "tests/acceptance --ignore" in commands
-    assert set(re.findall(r"--sample (\d+)", commands)) == {"1"}
+    # Only the unmarked tests are divided by tier, and both of their halves run.
+    assert re.findall(r"--tier (\w+)", commands) == ["quick", "ci"]
     assert commands.count("--passed=build/passed") == commands.count("-m pytest")
 
 
 def test_a_recorded_target_is_repeated_until_it_passes_on_this_source(make, tmp_path):
-    (tmp_path / ".venv/bin/python").write_text(FAKE_COMMAND)
-    (tmp_path / ".venv/bin/python").chmod(0o755)
-    runs = [make("test-large", "PASSED=record", f"DIGEST={digest}", "FAILING_CALL=1") for digest in "aaab"]
+    python = tmp_path / ".venv/bin/python"
+    python.write_text(FAKE_COMMAND.replace("\n", '\n[ "$1" = tests/source_digest.py ] && exec echo "$SOURCE"\n', 1))
+    python.chmod(0o755)
+    runs = [make("test-large", "PASSED=record", f"SOURCE={digest}", "FAILING_CALL=1") for digest in "aaab"]
     assert [(done.returncode, len(calls)) for done, calls in runs] == [(2, 1), (0, 2), (0, 2), (0, 3)]

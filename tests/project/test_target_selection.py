@@ -1,10 +1,9 @@
-"""A target imports only the test files with its marker, and `.ci/run` reports the failure of any target."""
+"""A tier runs exactly its written cases, and `.ci/run` reports the failure of any target."""
 
 import os
 import re
 import subprocess
 import sys
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -38,77 +37,63 @@ def test_marker_from_another_file_is_refused(tmp_path):
     assert done.code != 0 and "No target would run test_marked.py::test_case" in done.stderr
 
 
-SAMPLED_TESTS = """\
+MARKED_TESTS = """\
 import pytest
+def test_quick(): pass
+def test_timed(): pass
 @pytest.mark.long
 def test_single(): pass
 @pytest.mark.long
-@pytest.mark.parametrize("case", [pytest.param(0, marks=pytest.mark.slow), 1, 2, 3, 4, 5])
+@pytest.mark.parametrize("case", [pytest.param(0, marks=pytest.mark.slow), 1, 2])
 def test_grid(case): pass
 @pytest.mark.long_variants
-@pytest.mark.parametrize("case", range(5))
+@pytest.mark.parametrize("case", range(3))
 def test_variants(case): pass
-@pytest.mark.long
-@pytest.mark.always
-@pytest.mark.parametrize("case", range(2))
-def test_chosen(case): pass
 """
 
 
-def list_cases(output, file):
-    return set(re.findall(rf"{file}.py::test_(\S+)", output))
+def collect_tier(folder, tier, *entries):
+    (folder / "tests").mkdir(exist_ok=True)
+    (folder / "tests/test_feature.py").write_text(MARKED_TESTS)
+    (folder / "tests/durations.txt").write_text("tests/test_feature.py\n test_timed 2.0\n")
+    (folder / "tests/ci.txt").write_text("".join(f"# A reason\ntests/{entry}\n\n" for entry in entries))
+    return collect(folder, "", "-p", "tiers", "--tier", tier)
 
 
-def test_samples_rotate_through_all_cases_and_keep_the_exempt_ones(tmp_path):
-    for name in ("test_feature.py", "bench/test_harness.py", "released/test_stored.py"):
-        path = tmp_path / "tests" / name
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(SAMPLED_TESTS)
-    everything = list_cases(collect(tmp_path, "long and not slow").stdout, "feature")
-    drawn = set()
-    for digest in "abcdef":
-        listed = collect(tmp_path, "long and not slow", "--sample=2", f"--source-digest={digest}").stdout
-        sample = list_cases(listed, "feature")
-        counts = Counter(case.partition("[")[0] for case in sample)
-        assert counts.pop("grid") in (2, 3)
-        assert counts == {"single": 1, "variants": 2, "chosen": 2}
-        assert len(list_cases(listed, "harness") - {"chosen[0]", "chosen[1]"}) == 5
-        assert list_cases(listed, "stored") == everything
-        drawn |= sample
-    assert drawn == everything
+@pytest.mark.parametrize(
+    ("tier", "entries", "expected"),
+    [
+        ("quick", ["test_feature.py"], "quick variants[0]"),
+        ("ci", [], "timed"),
+        ("ci", ["test_feature.py::test_variants[2]"], "timed variants[2]"),
+        (
+            "ci",
+            ["test_feature.py::test_grid", "test_feature.py::test_variants[2]"],
+            "timed grid[1] grid[2] variants[2]",
+        ),
+        ("ci", ["test_feature.py"], "timed single grid[1] grid[2] variants[1] variants[2]"),
+    ],
+)
+def test_tier_has_exactly_the_written_cases(tmp_path, tier, entries, expected):
+    listed = collect_tier(tmp_path, tier, *entries).stdout
+    assert re.findall(r"::test_(\S+)", listed) == expected.split()
 
 
-def test_sample_without_time_runs_the_exempt_cases_and_counts_the_others(tmp_path):
-    for name in ("test_feature.py", "released/test_stored.py"):
-        path = tmp_path / "tests" / name
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(SAMPLED_TESTS.replace("range(5)", "range(1)").replace("2, 3, 4, 5", "2"))
-    words = ["-p", "scheduling", "-v", "-m", "long and not slow", "--sample=2", "--for-seconds=-1"]
-    environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    output = run_cli(words, cwd=tmp_path, command=(sys.executable, "-m", "pytest"), env=environment).stdout
-    passed = "\n".join(line for line in output.splitlines() if "PASSED" in line)
-    assert list_cases(passed, "feature") == {"chosen[0]", "chosen[1]"}
-    assert list_cases(passed, "stored") == {"single", "grid[1]", "grid[2]", "chosen[0]", "chosen[1]"}
-    assert "2 cases DID NOT RUN" in output
-
-
-def test_printed_digest_repeats_the_sample(tmp_path):
-    (tmp_path / "test_feature.py").write_text(SAMPLED_TESTS.replace("range(5)", "range(100)"))
-    first = collect(tmp_path, "long", "--sample=50").stdout
-    assert f"SAMPLE=50 DIGEST={source_digest()}" in first
-    second = collect(tmp_path, "long", "--sample=50", f"--source-digest={source_digest()}").stdout
-    assert list_cases(first, "feature") == list_cases(second, "feature") != set()
+@pytest.mark.parametrize("entry", ["test_feature.py::test_renamed", "test_feature.py::test_grid[3]", "test_gone.py"])
+def test_list_that_names_a_missing_case_fails(tmp_path, entry):
+    done = collect_tier(tmp_path, "ci", entry)
+    assert done.code != 0 and entry in done.stderr
 
 
 def test_digest_depends_on_the_source_but_not_on_its_place_or_bytecode(tmp_path):
     for clone, text in (("first", "x = 1"), ("second", "x = 1"), ("edited", "x = 2")):
-        (tmp_path / clone / "__pycache__").mkdir(parents=True)
-        (tmp_path / clone / "__pycache__/module.pyc").write_text(clone)
-        (tmp_path / clone / "module.py").write_text(text)
+        (tmp_path / clone / "src/__pycache__").mkdir(parents=True)
+        (tmp_path / clone / "src/__pycache__/module.pyc").write_text(clone)
+        (tmp_path / clone / "src/module.py").write_text(text)
     assert source_digest(tmp_path / "first") == source_digest(tmp_path / "second") != source_digest(tmp_path / "edited")
 
 
-@pytest.mark.parametrize("failing", ["", "test", "test-medium", "acceptance", "docs", "test-pretrained", "test-long"])
+@pytest.mark.parametrize("failing", ["", "test", "test-ci"])
 def test_ci_fails_if_any_target_fails(tmp_path, failing):
     for name in PROGRAMS:
         (tmp_path / name).write_text(FAKE_MAKE)
@@ -116,4 +101,4 @@ def test_ci_fails_if_any_target_fails(tmp_path, failing):
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "FAILING": failing}
     done = subprocess.run([ROOT / ".ci/run"], env=environment, capture_output=True, text=True, check=False)
     assert bool(done.returncode) == bool(failing)
-    assert f"made {failing or 'test-pretrained'}\n" in done.stdout
+    assert f"made {failing or 'test-ci'}\n" in done.stdout
