@@ -101,6 +101,11 @@ class Case:
     """How the level that "auto" then has differs from synchronous int4."""
     resumed_steps: int = 3
 
+    @property
+    def loses_worker(self) -> bool:
+        """Whether one worker of an elastic run is killed before the run is stopped."""
+        return ":" in self.workers and not self.signal_step
+
 
 CASES_2EC2C02 = {
     "lora": Case("llama"),
@@ -160,6 +165,15 @@ CASES_3A14F2B2 = {
     "sparse": Case(None, "text.txt", SPARSE, "2", signal_step=8, resumed_steps=8),
     "auto-sparse": Case(None, "text.txt", AUTO_SPARSE, "2", signal_step=13, level=SPARSE_LEVEL, resumed_steps=6),
 }
+SPLIT = (*STREAM, f"sync.codec=stream(4, tau=3, keep=0.5)|{SPARSE_CODEC}", "batch={ global = 8 }")
+CASES_2EC7229A = {
+    "streaming-shards": Case(None, "text.txt", (*SPLIT, "parallel.shard=2"), "2:4", signal_step=8, resumed_steps=8),
+    "streaming-stages": Case(
+        None, "text.txt", (*SPLIT, "parallel.pipeline=2", "model.layers=2"), "4", signal_step=8, resumed_steps=8
+    ),
+    "tiled-weights": Case(data="text.txt", settings=(*TINY_PRETRAINING, "model.init=deferred"), pretrains=True),
+    "lora-defaults": Case("llama"),
+}
 RELEASES = {
     "2ec2c02": CASES_2EC2C02,
     "7e1015a": CASES_7E1015A,
@@ -168,6 +182,7 @@ RELEASES = {
     "05f5421a": CASES_05F5421A,
     "0984cdf8": CASES_0984CDF8,
     "3a14f2b2": CASES_3A14F2B2,
+    "2ec7229a": CASES_2EC7229A,
 }
 CASES = {name: case for cases in RELEASES.values() for name, case in cases.items()}
 
@@ -188,7 +203,7 @@ def observe(root: Path, name: str, verb: str = "resume") -> dict[str, Any]:
     _succeed(folder, ["export", name, "exported", "--merge", "--dtype", "fp32"])
     saved = _steps(folder / name)[-1]["step"]
     length = "run.epochs=1.6" if case.model else f"run.steps={saved + case.resumed_steps}"
-    workers = ["--workers", "2"] if ":" in case.workers else []
+    workers = ["--workers", "2"] if case.loses_worker else []
     command = ["resume", name] if verb == "resume" else [*_train_command(root, name), "--resume"]
     _launch(root, name, [*command, "--set", length, *workers])
     # With several hosts, the last rank's records show that its own disk was resumed too.
@@ -329,7 +344,7 @@ def _train(root: Path, name: str) -> None:
         code = SLOW_LINK + CHOOSE_AND_STOP.format(level=case.level, step=case.signal_step)
         _run_customized(root, words, code, exit_code=75)
         return
-    if ":" not in case.workers:
+    if not case.loses_worker:
         _launch(root, name, words)
         return
     command = start_cli([*words, "--set", "run.log_every=1"], cwd=root)
