@@ -1,7 +1,7 @@
 """A sync round whose only owner does not wait for a late host (`cluster.deadline`).
 
 The owner leaves that host out of the mean, and says so in the header of its reply. The values of all replies are equal,
-so the shared weights stay equal, and any rank's reply can be replayed. The late host keeps its progress.
+so the shared weights stay equal, and any rank's reply can be replayed. The late host returns to the shared weights.
 
 A host sends only a header if it has no weight, or has missed a round since it was last expected. Its values would
 otherwise queue up on a slow link.

@@ -383,19 +383,22 @@ def test_dense_level_after_a_sparse_one_does_not_overshoot(pool):
 
 
 def pause_one_rank(context):
-    """Only rank 1 makes progress, and then has no weight for three periods."""
+    """Both ranks reach the optimum of 1 in the first step. Rank 1 then has no weight, while rank 0 sends it all."""
     model, optimizer = new_vector()
+    history = []
     with local_steps(context, model, optimizer, EXACT_TOPK) as sync:
-        move(sync, optimizer, torch.full((VALUES,), float(context.rank)))
+        move(sync, optimizer, torch.ones(VALUES))
         for step in range(1, 96):
-            sync.weight = 0.0 if 4 <= step < 16 and context.rank else 1.0
+            sync.weight = 0.0 if 4 <= step < 80 and context.rank else 1.0
             move(sync, optimizer, torch.zeros(VALUES))
-    return flat(model)
+            history.append(flat(model))
+    return torch.stack(history)
 
 
-def test_rank_without_weight_keeps_its_unsent_progress(pool):
-    weights, _ = pool.run(pause_one_rank, 2)
-    assert weights.median() == 0.5
+def test_rank_without_weight_follows_the_others_instead_of_adding_its_progress_to_theirs(pool):
+    busy, paused = pool.run(pause_one_rank, 2)
+    assert paused.max() <= 1.0
+    assert busy[-1].eq(1.0).all() and paused[-1].eq(1.0).all()
 
 
 def move_once_in_bf16(context):

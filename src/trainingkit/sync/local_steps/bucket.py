@@ -236,16 +236,18 @@ class ModelBucket:
         if self._overwritten is not None:
             self._forget_overwritten_progress(self._overwritten)
         if self._kept_fraction and self.parts:
-            self._keep_unsent_progress(was_counted=self._round.counted)
+            if self._round.counted:
+                self._keep_unsent_progress()
+            else:
+                # The mean is a whole update without this rank. Its old progress on top of that would overshoot, so
+                # `apply` returns it to the shared weights.
+                self.parts[0].residuals.own.zero_()
         for residuals in self._freeable_residuals:
             residuals.release_pending()
 
-    def _keep_unsent_progress(self, *, was_counted: bool) -> None:
+    def _keep_unsent_progress(self) -> None:
         """Move a fraction of the new residuals into `launched`, so that `apply` leaves it in the local weights."""
         assert self.launched is not None
-        if not was_counted:  # The mean has nothing of this rank, so all of its progress stays.
-            self.launched.copy_(self.global_weights)
-            return
         (part,) = self.parts
         workspace = self.workspace
         for window in workspace.windows(len(self.launched)):
@@ -584,7 +586,7 @@ class ModelBucket:
 
     def _build_round(self, parts: Sequence[Part], wire: RoundTransport) -> Round:
         deadline = wire.deadline
-        # Only a rank that keeps its unsent progress loses nothing by missing a round.
+        # Only a sparse stream has the delay from which a deadline follows.
         if deadline is not None and self._every.kept_fraction and has_single_owner(wire.communicators[0], deadline):
             return DeadlineRound(parts, wire.communicators, self._weight, wire.clock, deadline=deadline)
         return EXCHANGES.get(wire.exchange)(parts, wire.communicators, self._weight, wire.clock)

@@ -159,14 +159,14 @@ class OverlappedBucket(ModelBucket):
         self._held = None
         self._outcome = None
 
-    def _keep_unsent_progress(self, *, was_counted: bool) -> None:
+    def _keep_unsent_progress(self) -> None:
         outcome = self._outcome
         if outcome is None:
-            super()._keep_unsent_progress(was_counted=was_counted)
+            super()._keep_unsent_progress()
             return
+        assert outcome.residuals is not None
         self.launched = outcome.launched
-        if outcome.residuals is not None:
-            self.parts[0].residuals.own = outcome.residuals
+        self.parts[0].residuals.own = outcome.residuals
 
     @property
     def _start_weights(self) -> Tensor:
@@ -208,7 +208,7 @@ class OverlappedBucket(ModelBucket):
         workspace = self.workspace
         for window in workspace.windows(len(mean)):
             shared = workspace.load(self.global_weights[window])
-            launched = self._compute_launched(outcome, shared, window)
+            launched = self._compute_launched(outcome, window)
             self.outer.step(shared, workspace.load(mean[window]).clone(), window, into=outcome.outer)
             workspace.store(shared, outcome.global_weights[window])
             workspace.store(shared - launched, outcome.change[window])
@@ -222,24 +222,20 @@ class OverlappedBucket(ModelBucket):
             outer=self.outer.new_empty(),
             change=torch.empty_like(like) if self._held is None else self._held,
         )
-        if self._kept_fraction and self.parts:
+        if self._kept_fraction and self.parts and was_counted:
             outcome.launched = torch.empty_like(like)
-        if outcome.launched is not None and was_counted:
             pending = self.parts[0].residuals.own_next
             outcome.residuals = torch.empty_like(pending)
             outcome.residuals[len(like) :] = pending[len(like) :]
         return outcome
 
-    def _compute_launched(self, outcome: Outcome, shared: Tensor, window: slice) -> Tensor:
+    def _compute_launched(self, outcome: Outcome, window: slice) -> Tensor:
         """Return a window of `launched` on the GPU, as `_keep_unsent_progress` would leave it."""
         workspace = self.workspace
-        if outcome.launched is None:
+        if outcome.launched is None or outcome.residuals is None:
             return workspace.load(self._start_weights[window])
-        if outcome.residuals is None:  # The mean has nothing of this rank, so all of its progress stays.
-            launched = shared.clone()
-        else:
-            unsent = workspace.load(self.parts[0].residuals.own_next[window])
-            launched = workspace.load(self._start_weights[window]) + self._take_kept(unsent, window)
-            workspace.store(unsent, outcome.residuals[window])
+        unsent = workspace.load(self.parts[0].residuals.own_next[window])
+        launched = workspace.load(self._start_weights[window]) + self._take_kept(unsent, window)
+        workspace.store(unsent, outcome.residuals[window])
         workspace.store(launched, outcome.launched[window])
         return launched
