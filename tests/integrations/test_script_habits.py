@@ -108,13 +108,16 @@ class HabitRuns(Hosts):
         self.assert_plain_result(FIRST)
         torch.testing.assert_close(self.read(JOINER)[0], self.read(FIRST)[0], rtol=0, atol=0)
 
-    def check_resume(self):
+    def stop_and_resume(self):
         self.launch(RESUMED, *TRAIN, "--", *self.words, controls=("hold",))
         self.expect(RESUMED, f"took step {HELD_STEP}")
         self.signal(RESUMED, signal.SIGTERM)
         (self.folder(RESUMED) / "hold").unlink()
         self.end(RESUMED, 75)
         self.launch(RESUMED, "resume", "runs/job")
+
+    def check_resume(self):
+        self.stop_and_resume()
         if names := [name for habit, name in REFUSED_RESUMES.items() if habit in self.words]:
             assert names[0] in self.end(RESUMED, 2)
             self.launch(RESUMED, "resume", "runs/job", "--set", "script.allow_lost_state=true")
@@ -266,6 +269,24 @@ def test_callback_that_may_stop_between_micro_batches_leaves_work_for_both_worke
     runs.launch(FIRST, *TRAIN, "--workers", "2", "--", *runs.words)
     runs.end(FIRST)
     assert runs.read(FIRST)[1][-1]["step"] == 7  # The step that has begun is completed.
+
+
+@pytest.mark.long
+def test_moving_averages_of_a_callback_survive_a_join_and_a_resume(start, monkeypatch):
+    monkeypatch.setenv("AVERAGE_FROM_STEP", "0")
+    runs = start("classifier", "accumulation")
+
+    runs.check_late_join()
+    runs.check_resume()
+
+
+@pytest.mark.long
+def test_resume_is_refused_if_a_callback_has_built_a_module_during_training(start, monkeypatch):
+    monkeypatch.setenv("AVERAGE_FROM_STEP", "1")
+    runs = start("classifier", "accumulation")
+    runs.stop_and_resume()
+
+    assert "Averages/0.module" in runs.end(RESUMED, 2)
 
 
 @pytest.mark.long

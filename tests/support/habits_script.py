@@ -405,6 +405,51 @@ def abort_between_passes(job):
     job.callbacks.append(Abort())
 
 
+class Average:
+    """A moving average in a helper object, as diffusers keeps it."""
+
+    def __init__(self, model):
+        self.tensors = [parameter.detach().clone() for parameter in model.parameters()]
+        self.updates = 0
+
+    def update(self, model):
+        self.updates += 1
+        for average, parameter in zip(self.tensors, model.parameters(), strict=True):
+            average.lerp_(parameter.detach(), 1 / (1 + self.updates))
+
+
+class Averages(hf.TrainerCallback):
+    """Ends training with the mean of three averages. It is no habit, for the same reason as `abort_between_passes`."""
+
+    def __init__(self, first_step):
+        self.first_step = first_step
+        self.module = None
+        self.steps = []
+
+    def on_train_begin(self, *_, model, **__):
+        self.trained = list(model.parameters())
+        self.helper = Average(model)
+        if not self.first_step:
+            self.module = copy.deepcopy(model)
+
+    def on_step_end(self, _args, state, _control, model, **_):
+        if state.global_step == self.first_step:
+            self.module = copy.deepcopy(model)
+        if not self.steps:
+            self.sums = {}
+        self.steps.append(state.global_step)
+        self.helper.update(model)
+        for name, parameter in model.named_parameters():
+            self.sums[name] = self.sums.get(name, 0.0) + parameter.detach()
+            if self.module is not None:
+                self.module.get_parameter(name).data.lerp_(parameter.data, 0.1)
+
+    def on_train_end(self, *_, **__):
+        parts = zip(self.trained, self.module.parameters(), self.helper.tensors, self.sums.values(), strict=True)
+        for parameter, of_module, of_helper, total in parts:
+            parameter.data.copy_((of_module.data + of_helper + total / len(self.steps)) / 3)
+
+
 def make_row(task, number):
     tokens = [5, 6, *random.choices(range(1, SHAPE["vocab_size"]), k=random.randint(2, 10))]
     return {"input_ids": tokens, "labels": number % 3 if task == "classifier" else [-100, *tokens[1:]]}
@@ -440,6 +485,8 @@ def main(task, *names):
 
     if "ABORT_STEP" in os.environ:
         abort_between_passes(job)
+    if "AVERAGE_FROM_STEP" in os.environ:
+        job.callbacks.append(Averages(int(os.environ["AVERAGE_FROM_STEP"])))
 
     def collate(rows):
         tokens = pad_sequence([torch.tensor(row["input_ids"]) for row in rows], True, 0, job.side)

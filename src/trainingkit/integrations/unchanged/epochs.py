@@ -21,6 +21,7 @@ from trainingkit.compat import trainer as private
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.integrations.unchanged.batches import MicroBatch, Position, StepReader
+from trainingkit.integrations.unchanged.callback_state import CallbackState
 from trainingkit.integrations.unchanged.callback_weights import (
     AFTER_UPDATE,
     BEFORE_UPDATE,
@@ -33,7 +34,7 @@ from trainingkit.integrations.unchanged.outputs import Outputs
 from trainingkit.integrations.unchanged.parameters import ScriptParameters
 from trainingkit.integrations.unchanged.savings import Savings
 from trainingkit.integrations.unchanged.source import PartResult, TrainerSource
-from trainingkit.integrations.unchanged.state import TrainerCounters, as_json, find_tensor_attributes
+from trainingkit.integrations.unchanged.state import TrainerCounters, as_json
 from trainingkit.integrations.unchanged.step_messages import StepMessages
 from trainingkit.integrations.unchanged.user_code import is_known_code, is_library_code
 from trainingkit.integrations.unchanged.worker_group import Overtaken, StateReplaced, WorkerGroup
@@ -125,6 +126,7 @@ class TrainerLoop(Callback):
         self._has_evaluated = False  # with the current workers
         self._has_shared_best = False
         self._counters = TrainerCounters(trainer)
+        self._callback_state = CallbackState(trainer)
         self._parameters = ScriptParameters(trainer, kit)
         position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
         self._reader = StepReader(trainer, call["train_dataloader"], call["steps_in_epoch"], position)
@@ -144,6 +146,7 @@ class TrainerLoop(Callback):
         kit = self._kit
         trainer = self._trainer
         kit.loop.events.add(self, kit.keep)
+        kit.keep("callbacks", self._callback_state)
         if getattr(trainer.args, "sync_ref_model", False) and trainer.ref_model is not None:
             kit.keep("reference", trainer.ref_model)
         with contextlib.closing(self._source), self._callback_weights.wrapping_events():
@@ -235,10 +238,22 @@ class TrainerLoop(Callback):
         if progress.get("unrecorded") is not None:  # Earlier releases stored this instead.
             results = [PartResult(*result) for result in progress["unrecorded"]]
             self._source.record(results, private.steps_since_log(self._trainer) - 1)
-        for name in find_tensor_attributes(self._trainer.callback_handler.callbacks):
-            self._group.notify_once(f"Warning: a join or a resume does not restore {name}, so it misses earlier steps.")
+        self._restore_callbacks()
         self._checkpoint = None
         self._trainer.state.best_model_checkpoint = None
+
+    def _restore_callbacks(self) -> None:
+        missing = self._callback_state.restore()
+        if not missing:
+            return
+        problem = f"a join or a resume does not restore `{missing[0]}`, which a callback creates during training"
+        if not self._kit.config.script.allow_lost_state:
+            raise ConfigError(
+                f"The run cannot continue exactly, because {problem}.",
+                field="script.allow_lost_state",
+                next_step="Create it in on_train_begin, or continue without it: --set script.allow_lost_state=true.",
+            )
+        self._group.notify_once(f"Warning: {problem}.")
 
     def _load_checkpoint_random_state(self) -> None:
         private.load_random_state(self._trainer, self._checkpoint)

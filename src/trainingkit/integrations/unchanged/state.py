@@ -8,7 +8,6 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from trainingkit.compat import trainer as private
@@ -52,12 +51,7 @@ class TrainerCounters:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._owners: dict[str, Any] = {"trainer": trainer, **find_adjusted_objects(trainer)}
-        for callback in trainer.callback_handler.callbacks:
-            kind = type(callback)
-            if hasattr(callback, "state") or not kind.__module__.startswith("transformers."):  # not bars or trackers
-                number = sum(type(each) is kind for each in self._owners.values())
-                self._owners[f"{kind.__name__}/{number}"] = callback
+        self._owners: dict[str, Any] = {"trainer": trainer, **find_adjusted_objects(trainer), **name_callbacks(trainer)}
         self._unchanged = {name: numeric_attributes(owner) for name, owner in self._owners.items()}
         for name in private.START_COUNTERS:
             self._unchanged["trainer"].pop(name, None)
@@ -106,18 +100,15 @@ def numeric_attributes(owner: object) -> dict[str, Any]:
     return {name: as_json(value) for name, value in numbers if name != "training"}
 
 
-def find_tensor_attributes(callbacks: Sequence[object]) -> Iterator[str]:
-    """Name the attributes in which callbacks keep tensors or modules, such as a moving average of the weights."""
-    for callback in (each for each in callbacks if not type(each).__module__.startswith("transformers.")):
-        for name, value in vars(callback).items():
-            if isinstance(value, dict):
-                items = value.values()
-            elif isinstance(value, list):
-                items = value
-            else:
-                items = [value]
-            if name != "ref_model" and any(isinstance(each, Tensor | nn.Module) for each in items):
-                yield f"{type(callback).__name__}.{name}"
+def name_callbacks(trainer: Any) -> dict[str, Any]:
+    """Return the callbacks that may have a state, by names that are equal on all workers."""
+    named: dict[str, Any] = {}
+    for callback in trainer.callback_handler.callbacks:
+        kind = type(callback)
+        if hasattr(callback, "state") or not kind.__module__.startswith("transformers."):  # not bars or trackers
+            number = sum(type(each) is kind for each in named.values())
+            named[f"{kind.__name__}/{number}"] = callback
+    return named
 
 
 def as_json(value: Any) -> Any:

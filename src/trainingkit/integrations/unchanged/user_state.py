@@ -481,7 +481,8 @@ def _is_same(value: Any, other: Any) -> bool:
     return value is other or (isinstance(value, str | int | float) and type(other) is type(value) and value == other)
 
 
-def _refill(container: Any, contents: Any) -> None:
+def refill(container: Any, contents: Any) -> None:
+    """Replace the contents of a dict, a set, a list or a deque."""
     container.clear()
     if isinstance(container, dict):
         for key, value in contents.items():
@@ -532,7 +533,7 @@ class _Backup:
                 with torch.no_grad():
                     value[...] = self._copy
             else:
-                _refill(value, self._copy)
+                refill(value, self._copy)
             self._mark = self._read_mark()
         return all(child.restore() for child in self._children)
 
@@ -592,12 +593,12 @@ def _assign(current: Any, value: Any) -> Any:
     """Return `value`, in the container `current` if there is one, since the script may hold other references to it."""
     if isinstance(current, dict) and isinstance(value, dict):
         look_up = current.__getitem__ if isinstance(current, defaultdict) else current.get
-        _refill(current, {key: _assign(look_up(key), each) for key, each in value.items()})
+        refill(current, {key: _assign(look_up(key), each) for key, each in value.items()})
         return current
     if isinstance(current, nn.Parameter) and isinstance(value, Tensor):
         current.detach().copy_(value)
         return current
     if isinstance(current, list | set | deque) and isinstance(value, list):
-        _refill(current, value)
+        refill(current, value)
         return current
     return value
