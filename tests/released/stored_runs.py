@@ -243,7 +243,8 @@ def _launch(root: Path, name: str, words: Sequence[str]) -> None:
         for folder in (first, *others):
             (folder / "sitecustomize.py").write_text(f"import socket\nsocket.gethostname = lambda: {folder.name!r}\n")
     with contextlib.ExitStack() as stack:
-        options = ["--hosts", str(1 + len(others)), "--listen", "127.0.0.1:0", *["--invite"] * CASES[name].invited]
+        access = "--invite" if CASES[name].invited else "--trusted-network"
+        options = ["--hosts", str(1 + len(others)), "--listen", "127.0.0.1:0", access]
         commands = [start_cli([*words, *options], cwd=first, fresh=fresh)]
         stack.callback(commands[0].kill)
         address = expect(commands[0], r"trainingkit join (\S+)\n")[1]
