@@ -367,9 +367,10 @@ def test_replacement_with_an_empty_disk_resumes_from_whole_shards(job, number):
     assert job.finish() == [["1", "1"] if is_killed else ["2", "2"]] * 2
 
 
-@pytest.mark.slow
-def test_trainer_loads_its_best_model_on_all_hosts(job):
-    job.run(scripts.BEST_MODEL, "--share", ".", "--codec", "none")
+@pytest.mark.long
+@pytest.mark.parametrize("sharing", [("--share", "."), ()], ids=["shared", "separate"])
+def test_trainer_loads_its_best_model_on_all_hosts(job, sharing):
+    job.run(scripts.BEST_MODEL, *sharing, "--codec", "none")
     after_two_steps = 0.8 + 0.0875 * 2 * (4 - 0.8)
     assert job.finish() == pytest.approx([(after_two_steps - 1) ** 2] * 2, abs=1e-5)
 

@@ -25,6 +25,7 @@ LOSS_OBJECTS = ("compute_loss_func", "label_smoother", "compute_loss_context_man
 LOSS_WORDS = ("loss", "forward", "logp", "log_prob", "entropy", "mask", "concatenated")
 """Parts of the names of the methods that TRL's losses call."""
 METRICS = "_metrics"
+LOG_SAVE_EVALUATE = "_maybe_log_save_evaluate"
 STEP_ATTRIBUTES = ("current_gradient_accumulation_steps", METRICS, TOKEN_COUNT, MICRO_STEP, ROLLOUTS)
 """The attributes that the libraries change in every step."""
 
@@ -37,7 +38,7 @@ NEEDED_NAMES = (
     "_globalstep_last_logged",
     "_load_best_model",
     "_load_rng_state",
-    "_maybe_log_save_evaluate",
+    LOG_SAVE_EVALUATE,
     "_tr_loss",
     "_track_num_input_tokens",
 )
@@ -47,7 +48,7 @@ NEEDED_PARAMETERS = {
         *("model", "epoch", "train_dataloader", "steps_in_epoch", "steps_trained_in_current_epoch"),
         *("trial", "ignore_keys_for_eval", "start_time", "resume_from_checkpoint"),
     ),
-    "_maybe_log_save_evaluate": (
+    LOG_SAVE_EVALUATE: (
         *("tr_loss", "grad_norm", "model", "trial", "epoch"),
         *("ignore_keys_for_eval", "start_time", "learning_rate"),
     ),

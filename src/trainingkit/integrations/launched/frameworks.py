@@ -4,26 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import inspect
 import os
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.network import connect_script_mesh
 from trainingkit.cluster.rank import Place
 from trainingkit.compat.trainer import replaced
+from trainingkit.integrations.launched import best_checkpoint
 from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.patching import after_import, require_target, wrapped
-from trainingkit.launch.workers.program import is_readable
-from trainingkit.recovery.file_copies import send_files
 
 LIGHTNING_CLASSES = {
     "lightning.pytorch": "Trainer",
@@ -52,10 +47,12 @@ def set_layout(place: Place, hosts: int, undo: contextlib.ExitStack, *, has_gpu:
         undo.enter_context(replaced(environment, "validate_settings", lambda *_, **__: None))
         if hosts > 1 and runner.__name__ == "Trainer":
             for method in ("test", "validate", "predict"):
-                undo.enter_context(wrapped(runner, method, _evaluate_best_checkpoint))
+                undo.enter_context(wrapped(runner, method, best_checkpoint.evaluate_best_in_lightning))
 
     for name in LIGHTNING_CLASSES:
         undo.enter_context(after_import(name, patch_lightning))
+    if hosts > 1:
+        best_checkpoint.send_before_trainer_loads(undo)
 
 
 def _construct_lightning(
@@ -79,29 +76,6 @@ def _construct_lightning(
         if (count, nodes) != (place.local_world_size, hosts):
             notify(f"Note: Lightning gets num_nodes={hosts} and devices={place.local_world_size} from `launch`.")
     original(*arguments, **options)
-
-
-def _evaluate_best_checkpoint(original: Callable[..., Any], trainer: Any, *arguments: Any, **options: Any) -> Any:
-    """Send the best checkpoint if its folder is not shared. Lightning saves it on rank 0, and loads it on all."""
-    call = inspect.signature(original).bind(trainer, *arguments, **options)
-    requested = call.arguments.get("ckpt_path")
-    if requested is None and call.arguments.get("model") is None:
-        requested = "best"
-    best = getattr(trainer.checkpoint_callback, "best_model_path", "")
-    group = dist.group.WORLD
-    if group is None or trainer.world_size == 1 or not best or str(requested) not in ("best", best):
-        return original(trainer, *arguments, **options)
-    path = Path(best)
-    receivers = [rank for rank, has_file in enumerate(all_gather_json(is_readable(path), group)) if not has_file]
-    if not receivers or 0 in receivers:
-        return original(trainer, *arguments, **options)
-    name = "best.ckpt"
-    with tempfile.TemporaryDirectory() as folder:
-        label = "Copying the best checkpoint"
-        send_files(group, [name], {name: path}, Path(folder), source=0, receivers=receivers, label=label)
-        if group.rank() in receivers:
-            call.arguments["ckpt_path"] = str(Path(folder, name))
-        return original(*call.args, **call.kwargs)
 
 
 def follow_trainer(on_step: Callable[[int], None], undo: contextlib.ExitStack) -> None:
