@@ -1,4 +1,4 @@
-"""The measurements of `advise`: bytes per round, codec time, and bandwidth from all-reduces."""
+"""The inputs of `advise`: bytes per round, codec time, and the stated link."""
 
 from __future__ import annotations
 
@@ -6,10 +6,8 @@ import pytest
 import torch
 
 from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample_buckets
-from trainingkit.advise.facts import ForecastInputs, StatedWorkload, estimate_inputs
-from trainingkit.advise.link_rate import link_from_timings, stated_link
-from trainingkit.advise.run import failure_line
-from trainingkit.cluster.probe.collectives import AllReduceTiming
+from trainingkit.advise.facts import StatedWorkload, estimate_inputs, stated_link
+from trainingkit.cli.tune import failure_line
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level
 from trainingkit.sync.gradients.buckets import BucketShape
@@ -42,18 +40,15 @@ def test_predicted_bytes_match_real_exchange_rounds(monkeypatch, level: Level, r
 
     monkeypatch.setattr("trainingkit.advise.codec_time.Loopback", make_communicator)
     bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, ranks)
-    gradient = torch.randn(sum(SIZES.values()), generator=torch.Generator().manual_seed(0))
-    before = gradient.clone()
     (load,) = [each for each, of in zip(bench.exchange_loads([SHAPE]), LEVELS, strict=True) if of == level]
-    assert bench.code_s(level, [SHAPE], [gradient]) > 0
+    assert bench.code_s(level, [SHAPE]) > 0
     rounds = 3
     assert sum(each.sent_bytes for each in communicators) == rounds * load.sent_bytes
-    assert not torch.equal(gradient, before)
 
 
 def test_plain_ddp_has_no_codec_time_and_sends_ring_all_reduce_bytes():
     bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, 4)
-    assert bench.code_s(LEVELS[0], [SHAPE], [torch.zeros(1)]) == 0.0
+    assert bench.code_s(LEVELS[0], [SHAPE]) == 0.0
     assert bench.exchange_loads([SHAPE])[0].sent_bytes == 2 * 3 / 4 * 4 * sum(SIZES.values())
 
 
@@ -64,20 +59,15 @@ def test_sampled_buckets_are_evenly_spaced_and_cover_the_requested_size():
     assert sample_buckets([100, 1, 1], wanted=1) == [1]
 
 
-def test_bandwidth_is_estimated_from_the_largest_all_reduce():
-    collectives = [AllReduceTiming(n, 0.002 + 1.5 * n / 1e6, 0.0) for n in (1 << 16, 1 << 20)]
-    found = link_from_timings(collectives, 0.002, 4)
-    assert found.bytes_per_s == pytest.approx(1e6) and found.latency_s == 0.002
-    stated = stated_link("100mbit", "20ms")
-    assert stated is not None and stated.bytes_per_s == pytest.approx(12.5e6 * 0.9564, rel=1e-3)
-    assert stated.latency_s == 0.02 and stated_link("unshaped", "0ms") is None
+def test_stated_link_excludes_packet_headers():
+    stated = stated_link("100mbit", 0.02)
+    assert stated.bytes_per_s == pytest.approx(12.5e6 * 0.9564, rel=1e-3)
+    assert stated.latency_s == 0.02
 
 
-def test_estimated_forecast_inputs_round_trip_through_json():
+def test_estimated_bytes_follow_each_levels_compression_ratio():
     asked = StatedWorkload(params=1_000_000_000, step_s=2.0, ranks=8, link=Link(1e8, 1e-3))
     facts = estimate_inputs(asked)
-    again = ForecastInputs.from_json(facts.to_json())
-    assert again == facts
     plain = facts.situation.loads[0]
     assert plain.sent_bytes == pytest.approx(2 * 7 / 8 * 4e9, rel=1e-3)
     assert facts.situation.window.hide_s == pytest.approx(4 / 3)

@@ -8,7 +8,7 @@ import pytest
 from torch import nn
 
 from trainingkit.advise.codec_time import RecipeCodec, read_recipe_codec
-from trainingkit.advise.facts import ForecastInputs, StatedWorkload, estimate_inputs
+from trainingkit.advise.facts import StatedWorkload, estimate_inputs
 from trainingkit.config.recipe import load_kit_config
 from trainingkit.sync.auto.advice import advise
 from trainingkit.sync.auto.forecast import Link
@@ -95,7 +95,6 @@ def test_recipe_codec_is_listed_and_kept_if_faster() -> None:
     quickest = replace(facts.situation.loads[-1], bucket_bytes=(1.0,), every=8, lag=8)
     loads = (*facts.situation.loads, quickest)
     facts = replace(facts, situation=replace(facts.situation, levels=levels, loads=loads, own=own))
-    assert ForecastInputs.from_json(facts.to_json()) == facts
     found = advise(facts.situation)
     assert found.rows[:-1] == before.rows and found.best == before.best
     assert found.rows[-1].own == "every(8, tau=8)|all|int2(block=256)" and found.rows[-1].allowed

@@ -1,21 +1,21 @@
-"""`trainingkit advise` with numeric inputs, with a recipe, under torchrun, and with invalid options."""
+"""`trainingkit advise` with numeric inputs, with a recipe, and with invalid options."""
 
 from __future__ import annotations
 
 import json
 import re
-import sys
 from pathlib import Path
 
 import pytest
 from cli_inside import Command
 
-from ranks.cli import orphans, run_cli, start_cli
-from trainingkit.advise.facts import StatedWorkload, estimate_inputs
-from trainingkit.advise.link_rate import stated_link
+from ranks.cli import run_cli
+from trainingkit.advise.facts import StatedWorkload, estimate_inputs, stated_link
 from trainingkit.cli.advise import advise
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.auto import advice as forecasts
+from trainingkit.trainer.setup.open_data import open_data
 
 NUMBERS = ["--params", "1e8", "--step", "2s", "--ranks", "8"]
 SMALL = ["--set", "model.layers=1", "--set", "model.hidden=64", "--set", "model.feed_forward=128"]
@@ -87,7 +87,7 @@ def test_many_homes_are_told_the_best_number_and_following_that_advice_gives_its
 def test_local_steps_come_with_a_forecast_for_the_synchronous_option(command: Command):
     job = [*NUMBERS, "--link"]
     named = re.search(r'"auto\+synchronous"\. It would choose (.+), with', command("advise", *job, "20mbit").stdout)
-    workload = StatedWorkload(params=10**8, step_s=2.0, ranks=8, link=stated_link("20mbit", "0ms"))
+    workload = StatedWorkload(params=10**8, step_s=2.0, ranks=8, link=stated_link("20mbit", 0.0))
     level = forecasts.advise(estimate_inputs(workload).situation, can_hide=True, synchronous=True).chosen.level
     assert named[1] == str(level) and not (level.local_steps or level.hidden)
     assert "auto+synchronous" not in command("advise", *job, "400gbit").stdout
@@ -123,7 +123,7 @@ def test_a_described_job_is_told_about_the_download_of_the_base_model(command: C
 
 def test_streaming_is_charged_for_all_parameters_even_on_an_endless_link():
     def overhead_s(params: int) -> float:
-        workload = StatedWorkload(params=params, step_s=2.0, ranks=2, link=stated_link("400gbit", "0ms"))
+        workload = StatedWorkload(params=params, step_s=2.0, ranks=2, link=stated_link("400gbit", 0.0))
         rows = forecasts.advise(estimate_inputs(workload).situation).rows
         return max(row.step_s for row in rows if row.level.streams) - 2.0
 
@@ -137,46 +137,62 @@ def test_numeric_inputs_compile_no_kernel(command: Command, monkeypatch: pytest.
     advise_at_home(command, "--params 21e6 --step-alone 1.7s")
 
 
-@pytest.mark.long
-def test_advise_extrapolates_from_two_workers_to_four_ranks(tmp_path: Path):
-    argv = ["advise", *SMALL, "--workers", "2", "--link", "1mbit", "--delay", "5ms", "--ranks", "4"]
-    argv += ["--set", "sync.codec=every(4)|all|int4"]
-    done = run_cli([*argv, "--json", "a.json"], cwd=tmp_path, deadline_s=110)
+def advise_on_recipe(command: Command, tmp_path: Path, *options: str) -> dict:
+    done = command("advise", *SMALL, "--link", "1mbit", *options, "--json", str(tmp_path / "a.json"))
     assert done.code == 0, done.stderr
-    assert not orphans(done.marker)
-    found = json.loads((tmp_path / "a.json").read_text())
-    assert found["ranks"] == 4 and found["notes"]["measured_on"] == 2
-    assert found["link"]["latency_s"] == 0.005 and found["window"]["compute_s"] > 0
+    return json.loads((tmp_path / "a.json").read_text())
+
+
+def test_recipe_gives_the_parameters_and_its_own_codec(command: Command, tmp_path: Path):
+    options = ["--step-alone", "2s", "--delay", "5ms", "--ranks", "4", "--set", "sync.codec=every(4)|all|int4"]
+    found = advise_on_recipe(command, tmp_path, *options)
+    recipe = load_recipe("default", SMALL[1::2])
+    parameters = sum(each.numel() for each in recipe.build_model(open_data(recipe).info).parameters())
+    assert (found["ranks"], found["notes"]["parameters"]) == (4, parameters)
+    assert (found["link"]["latency_s"], found["none_s"]) == (0.005, 0.5)
     plain, *others = found["rungs"]
-    assert plain["sent_bytes"] == pytest.approx(2 * 3 / 4 * 4 * found["notes"]["parameters"])
-    assert all(row["code_s"] > 0 and row["sent_bytes"] < plain["sent_bytes"] for row in others)
-    assert plain["step_s"] > plain["sent_bytes"] / found["link"]["bytes_per_s"] > found["none_s"]
+    assert plain["sent_bytes"] == pytest.approx(2 * 3 / 4 * 4 * parameters)
+    assert all(row["sent_bytes"] < plain["sent_bytes"] for row in others)
     assert (others[-1]["own"], others[-1]["every"]) == ("every(4)|all|int4(block=64), embeddings in bf16", 4)
-    assert re.search(r"recipe's own\s+every\(4\)\|all\|int4\(block=64\),", done.stdout)
-    assert "computing: " in done.stderr
-    assert list(tmp_path.iterdir()) == [tmp_path / "a.json"]
 
 
-@pytest.mark.slow
-def test_under_torchrun_rank_0_prints_what_the_ranks_measured(tmp_path: Path):
-    command = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-    run = start_cli(["advise", *SMALL], cwd=tmp_path, command=(*command, "-m", "trainingkit"))
-    done = run.wait(deadline_s=110)
-    assert done.code == 0, done.stderr
-    assert done.stdout.count("Predicted time of a step") == 1
-    assert "measured between 2 ranks" in done.stdout
-    assert not orphans(done.marker)
+def test_lora_recipe_sends_only_its_adapters(command: Command, tmp_path: Path):
+    found = advise_on_recipe(command, tmp_path, "--step-alone", "2s", "--set", "lora.rank=2")
+    adapters = 2 * (4 * (64 + 64) + 3 * (64 + 128))  # Four attention matrices, and three of the MLP
+    assert found["notes"]["parameters"] == adapters
+    assert found["rungs"][0]["sent_bytes"] == 4 * adapters
+
+
+def test_planner_predicts_the_step_of_a_model_that_is_too_large_for_this_machine(command: Command, tmp_path: Path):
+    sizes = ["model.layers=16", "model.hidden=4096", "model.feed_forward=11008", "data.seq_len=1024", "batch.size=8"]
+    options = [word for size in sizes for word in ("--set", size)]
+    found = advise_on_recipe(command, tmp_path, *options, "--gpu", "h100", "a100-80g")
+    planned_s = found["notes"]["planned_step_s"]
+    flops = 6 * found["notes"]["parameters"] * 1024 * 8 * 2
+    assert 0.2 < flops / 312e12 / planned_s["a100-80g"] < 0.8, "the utilization of the data sheet's bf16 rate"
+    assert planned_s["h100"] < planned_s["a100-80g"]
+    assert 1 / found["none_s"] == pytest.approx(sum(1 / seconds for seconds in planned_s.values()))
+
+
+@pytest.mark.long
+def test_codecs_of_a_recipe_are_timed_on_request(command: Command, tmp_path: Path):
+    plain, *others = advise_on_recipe(command, tmp_path, "--step-alone", "2s", "--time-codecs")["rungs"]
+    assert plain["code_s"] == 0 and all(row["code_s"] > 0 for row in others)
+
+
+JOB = {"step_alone": ["1s"], "link": "1gbit"}
 
 
 @pytest.mark.parametrize(
     ("options", "field", "found", "next_step"),
     [
-        ({"params": 7e9}, "--params", "no --step and no --link and no --ranks", "--params 7e9"),
-        ({"params": 21e6, "lora": True, "link": "20mbit"}, "--params", "no --step", "--step-alone 1.7s"),
-        ({"params": 7e9, "lab": 4}, "--params", "a recipe, --model, --data, --workers or --lab", "Remove one"),
+        ({}, "--step-alone", "no step time", "--gpu rtx4090"),
+        ({"params": 21e6, "lora": True, "link": "20mbit"}, "--step-alone", "no step time", "--step-alone 1.7s"),
+        ({"params": 7e9, "recipe": "default"}, "--params", "a recipe", "Remove one"),
+        ({"params": 7e9, "gpu": ["h100"]}, "--params", "--gpu", "Remove one"),
         ({"params": 0.0, "step": "1s", "link": "1gbit", "ranks": 2}, "--params", "0", "--params 7e9"),
         ({"params": 1e9, "step": "0s", "link": "1gbit", "ranks": 2}, "--step", "'0s'", "--step 2.5s"),
-        ({"params": 1e9, "step": "1s", "link": "unshaped", "ranks": 2}, "--link", "'unshaped'", "Name the rate"),
+        ({"params": 1e9, "step": "1s", "link": "0mbit", "ranks": 2}, "--link", "'0mbit'", "Raise it"),
         ({"params": 1e9, "step": "1s", "link": "1gbit", "ranks": 1}, "--ranks", "1", "One rank sends nothing"),
         (
             {"params": 1e9, "step": "1s", "link": "1gbit", "ranks": 2, "backward_share": 1.0},
@@ -184,21 +200,17 @@ def test_under_torchrun_rank_0_prints_what_the_ranks_measured(tmp_path: Path):
             "1",
             "",
         ),
-        ({"step": "1s"}, "--params", "--step or --time-codecs without it", "--params 7e9"),
-        ({"ranks": 4}, "--link", "--ranks or --delay without --link", "--link 25mbit"),
-        ({"step_alone": ["1s"]}, "--params", "--step-alone without it", "--params 21e6"),
-        ({"params": 1e9, "step_alone": ["1s"]}, "--params", "no --link", "--link 1gbit"),
+        ({"step": "1s"}, "--ranks", "--step without it", "--ranks 8"),
+        ({"params": 1e9, "step_alone": ["1s"]}, "--link", "no --link", "--link 25mbit"),
+        (JOB | {"gpu": ["h100"]}, "--step-alone", "--gpu, too", "Remove --gpu"),
+        (JOB | {"lora": True}, "--params", "--lora without it", "lora.rank"),
+        (JOB | {"set_": ["parallel.shard=2"]}, "parallel", "several ranks", "trainingkit plan"),
         ({"params": 1e9, "step_alone": ["1s"], "step": "1s"}, "--step-alone", "--step, too", "Remove --step"),
         ({"params": 1e9, "step_alone": ["1s", "2s"], "ranks": 3}, "--ranks", "3", "Remove --ranks"),
         ({"params": 1e9, "step_alone": ["1s", "0s"], "link": "1gbit"}, "--step-alone", "'0s'", "--step-alone 2.5s"),
-        ({"ping": "60ms"}, "--link", "--ping without --link", "--link 25mbit"),
         ({"ping": "60ms", "delay": "30ms"}, "--ping", "--delay, too", "half of the ping"),
-        ({"network": "nat"}, "--network", "--network with a measured network", "remove --network"),
-        ({"lab": 1}, "--lab", "1", "one host sends nothing"),
-        ({"lab": 2, "workers": 2}, "--lab", "--workers or --ranks, too", "one rank on each host"),
-        ({"link": "25mbps"}, "--link", "'25mbps'", "kbit, mbit or gbit"),
-        ({"recipe": "defualt"}, "RECIPE", "'defualt'", "Did you mean 'default'?"),
-        ({"workers": 1}, "workers", "1", "--ranks"),
+        (JOB | {"link": "25mbps"}, "--link", "'25mbps'", "kbit, mbit or gbit"),
+        (JOB | {"recipe": "defualt"}, "RECIPE", "'defualt'", "Did you mean 'default'?"),
     ],
 )
 def test_invalid_options_are_refused_before_launch(options, field, found, next_step):

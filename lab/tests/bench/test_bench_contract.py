@@ -26,7 +26,7 @@ from trainingkit_lab.bench.result import read
 from trainingkit_lab.bench.suite.frontier.tasks import debian_folder, resnet
 
 NAMES = benchmark_names()
-NEEDS: dict[str, str] = {"advise": "can_lab", "gpu": "has_gpu", "precision": "has_images"}
+NEEDS: dict[str, str] = {"gpu": "has_gpu", "precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
 NEEDS |= {"auto": "tiny_default_model_and_lab", "changes": "can_lab", "network": "can_lab"}
 NEEDS |= {"tunnel": "can_lab_with_nat", "efficiency": "can_lab_with_cpu_limits", "layouts": "can_lab_with_cpu_limits"}

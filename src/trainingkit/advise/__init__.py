@@ -1,5 +1,5 @@
-"""Estimate the step time of each compression level on a network, from measurements or from given numbers.
+"""Estimate the inputs from which `sync.auto.advice` forecasts each compression level, without training.
 
-`run` starts the ranks. `measure` combines `step_time`, `codec_time` and `link_rate`. The module `facts` holds the
-result, or estimates it without ranks. `sync.auto.advice` turns it into a forecast.
+`facts` starts from a parameter count, and `recipe_facts` from a recipe's model.
+`codec_time` sizes and times the codecs.
 """

@@ -1,4 +1,4 @@
-"""Measure the CPU time per step of each compression level, and of the recipe's own codec.
+"""Compute the bytes and measure the CPU time per step of each compression level, and of the recipe's own codec.
 
 One rank runs full exchange rounds for a sample of buckets. This covers all work on the exchange threads: selection,
 encoding, reduction, decoding and copying back. The rank's own messages stand in for those of its peers. A recipe's
@@ -114,16 +114,17 @@ class CodecBenchmark:
         """Return the bytes that each compression level sends, with the codec time set to zero."""
         return self.buckets.loads(shapes, self.levels, self.ranks)
 
-    def code_s(self, level: Level, shapes: Sequence[BucketShape], gradients: Sequence[torch.Tensor]) -> float:
-        """Estimate the codec's CPU seconds per step from a sample of the fp32 bucket `gradients`."""
+    def code_s(self, level: Level, shapes: Sequence[BucketShape]) -> float:
+        """Estimate the codec's CPU seconds per step, from random gradients for a sample of the buckets."""
         if level.codec == PLAIN:
             return 0.0
-        picked = sample_buckets([gradient.numel() for gradient in gradients])
-        sampled_elements = sum(gradients[index].numel() for index in picked)
-        sampled = [(shapes[index], gradients[index]) for index in picked]
+        sizes = [sum(shape.sizes.values()) for shape in shapes]
+        picked = sample_buckets(sizes)
+        generator = torch.Generator().manual_seed(0)
+        sampled = [(shapes[index], torch.randn(sizes[index], generator=generator)) for index in picked]
         self._time_trial(level, sampled)
         seconds = statistics.mean(self._time_trial(level, sampled) for _ in range(TRIALS))
-        return seconds * sum(gradient.numel() for gradient in gradients) / sampled_elements
+        return seconds * sum(sizes) / sum(sizes[index] for index in picked)
 
     def _time_trial(self, level: Level, sampled: Sequence[tuple[BucketShape, torch.Tensor]]) -> float:
         """Return the CPU seconds to exchange each sampled bucket once, starting from cold CPU caches."""
@@ -186,15 +187,22 @@ class RecipeCodec:
         position = next((index for index, level in enumerate(levels) if self._is_same_as_level(level)), None)
         return RecipeLevel(text, len(levels) if position is None else position, added=position is None)
 
-    def bench(self, model: nn.Module, ranks: int) -> CodecBenchmark:
+    def bench(self, model: nn.Module, ranks: int, *, compiles: bool = True) -> CodecBenchmark:
         """Build the codecs and buckets that training with this setting would use."""
         compressed = compressed_names(model, with_embeddings=self.embeddings)
         if self.local_steps is None:
-            return CodecBenchmark.from_levels([self.level], compressed, ranks, shapes=matrix_shapes(model))
+            return CodecBenchmark.from_levels(
+                [self.level], compressed, ranks, shapes=matrix_shapes(model), compiles=compiles
+            )
         name = self.local_steps.every.exchange
         exchange = name if name != AUTO_EXCHANGE and EXCHANGES.get(name).fits(Islands.flat(ranks)) else None
         return CodecBenchmark.from_levels(
-            [self.level], compressed, ranks, exempt_codec=exempt_codec(self.local_steps), exchange=exchange
+            [self.level],
+            compressed,
+            ranks,
+            exempt_codec=exempt_codec(self.local_steps),
+            exchange=exchange,
+            compiles=compiles,
         )
 
     def _is_same_as_level(self, level: Level) -> bool:

@@ -1,22 +1,15 @@
-"""The inputs of a forecast, which the ranks measure and pass to the command as JSON.
-
-They can also be estimated from the parameter count, the step time and the link, without running the model.
-"""
+"""Estimate the inputs of a forecast from a parameter count, a step time and a link."""
 
 from __future__ import annotations
 
-import dataclasses
-import json
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-import torch
-from pydantic import TypeAdapter
-
 from trainingkit.advise.codec_time import CodecBenchmark
-from trainingkit.advise.link_rate import STATED
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.units import parse_rate
 from trainingkit.sync.auto.advice import JobProfile
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, estimate_apply_s
 from trainingkit.sync.auto.levels import Level, all_levels
@@ -29,23 +22,17 @@ WIDTH_PER_LAYER = 128
 """Low-rank levels assume a transformer of 12 x layers x width^2 parameters with this aspect ratio."""
 LORA_RANK = 8
 MATRIX = "matrix"
+TCP_SHARE = 1448 / 1514
+"""The fraction of a full Ethernet frame that is TCP payload."""
+MIN_RATE_BPS = 10_000
 
 
 @dataclass(frozen=True)
 class ForecastInputs:
-    """The inputs of a step-time forecast. `notes` records how they were obtained, such as the thread count."""
+    """The inputs of a step-time forecast. `notes` records what they assume, such as the parameter count."""
 
     situation: JobProfile
     notes: dict[str, Any] = field(default_factory=dict)
-
-    def to_json(self) -> str:
-        """Serialize to JSON."""
-        return json.dumps(dataclasses.asdict(self))
-
-    @staticmethod
-    def from_json(text: str) -> ForecastInputs:
-        """Parse the result of `to_json`."""
-        return TypeAdapter(ForecastInputs).validate_json(text)
 
 
 @dataclass(frozen=True)
@@ -53,7 +40,7 @@ class StatedWorkload:
     """A training workload that the user describes with numbers, so that no model has to run.
 
     Args:
-        params: The parameter count. All parameters are treated as matrices.
+        params: The number of trainable parameters.
         step_s: The step time without communication.
         backward_share: The fraction of the step during which gradients become ready.
         bucket_mb: The fp32 bucket size, or None for the trainer's default.
@@ -73,8 +60,22 @@ class StatedWorkload:
     alone_s: tuple[float, ...] = ()
 
 
+def stated_link(rate: str, delay_s: float) -> Link:
+    """Return the link with a line rate such as "25mbit" and a one-way delay. Raise `ConfigError` for a bad rate."""
+    rate_bps = parse_rate(rate, field="--link")
+    if rate_bps < MIN_RATE_BPS:
+        raise ConfigError(
+            "This link is too slow for TCP.",
+            field="--link",
+            found=repr(rate),
+            expected="10kbit or more",
+            next_step="Raise it.",
+        )
+    return Link(rate_bps / 8 * TCP_SHARE, delay_s)
+
+
 def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = None) -> ForecastInputs:
-    """Return the forecast inputs for `levels`, by default for all compression levels."""
+    """Return the forecast inputs for `levels`, by default for all. All parameters are treated as equal matrices."""
     levels = all_levels() if levels is None else levels
     elements = min(workload.params, round(bucket_size_mb(workload.params, workload.bucket_mb) * (1 << 20) / 4))
     width = min(round((workload.params * WIDTH_PER_LAYER / 12) ** (1 / 3)), math.isqrt(elements))
@@ -85,22 +86,29 @@ def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = N
     shape = BucketShape((MATRIX,), {MATRIX: elements})
     shapes = {MATRIX: (elements // width, width)}
     bench = CodecBenchmark.from_levels(levels, {MATRIX}, workload.ranks, shapes=shapes, compiles=workload.code_here)
-    gradient = torch.randn(elements, generator=torch.Generator().manual_seed(0))
     scale = workload.params / elements
     loads = []
     for level, load in zip(levels, bench.exchange_loads([shape]), strict=True):
-        code_s = scale * bench.code_s(level, [shape], [gradient]) if workload.code_here else 0.0
-        apply_s = estimate_apply_s(level, workload.params, on_gpu=not workload.code_here)
-        loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s, apply_s=apply_s))
-    shared = 1.0 if workload.code_here else 0.0
-    window = ComputeWindow(workload.step_s, workload.step_s * workload.backward_share, shared)
+        code_s = scale * bench.code_s(level, [shape]) if workload.code_here else 0.0
+        loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s))
+    return combine_inputs(workload, levels, loads, buckets)
+
+
+def combine_inputs(
+    workload: StatedWorkload, levels: Sequence[Level], loads: Sequence[ExchangeLoad], buckets: int
+) -> ForecastInputs:
+    """Add the workload's compute times to the traffic of each level."""
+    on_gpu = not workload.code_here
+    loads = [
+        replace(load, apply_s=estimate_apply_s(level, workload.params, on_gpu=on_gpu))
+        for level, load in zip(levels, loads, strict=True)
+    ]
+    window = ComputeWindow(workload.step_s, workload.step_s * workload.backward_share, shared=0.0 if on_gpu else 1.0)
     profile = JobProfile(
         workload.ranks, workload.link, window, 0.0, tuple(loads), tuple(levels), alone_s=workload.alone_s
     )
-    codecs = "timed on this CPU" if workload.code_here else "assumed to run on a GPU"
-    return ForecastInputs(
-        profile, {"parameters": workload.params, "buckets": buckets, "codecs": codecs, "link": STATED}
-    )
+    codecs = "assumed to run on a GPU" if on_gpu else "timed on this CPU"
+    return ForecastInputs(profile, {"parameters": workload.params, "buckets": buckets, "codecs": codecs})
 
 
 def _spread_over_buckets(load: ExchangeLoad, buckets: int, scale: float) -> ExchangeLoad:

@@ -16,12 +16,11 @@ from cyclopts import Parameter
 from trainingkit.cli.options import Flag
 from trainingkit.cli.output import print_table, write_json_file
 from trainingkit.cli.progress import progress
-from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, recipe_overrides, workers_overrides
-from trainingkit.cluster.rank import find_place
+from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, recipe_overrides
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import is_verbose, set_verbose
 from trainingkit.core.status import Status
-from trainingkit.core.units import format_bytes, format_count, format_seconds, parse_seconds
+from trainingkit.core.units import format_bytes, format_count, format_rate, format_seconds, parse_seconds
 
 if TYPE_CHECKING:
     from trainingkit.advise.facts import ForecastInputs, StatedWorkload
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from trainingkit.sync.auto.host_advice import NetworkKind
     from trainingkit.sync.auto.levels import Level
     from trainingkit.sync.section import SyncSection
-    from trainingkit_lab.netlab import LabSpec
 
 EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
 COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "extra steps")
@@ -51,21 +49,22 @@ NETWORK_NOTES = {
     "relay": "all traffic passes through a relay on a link of 1 Gbit/s",
 }
 
+Several = Annotated[list[str] | None, Parameter(negative="", consume_multiple=True)]
+
 
 def advise(
     recipe: str | None = None,
     *,
     model: OtherModel = None,
     data: OtherData = None,
-    workers: int | None = None,
     ranks: int | None = None,
     link: str | None = None,
     delay: str = "0ms",
     ping: str | None = None,
     network: Literal["direct", "nat", "relay"] | None = None,
-    lab: int | None = None,
     params: float | None = None,
-    step_alone: Annotated[list[str] | None, Parameter(negative="", consume_multiple=True)] = None,
+    step_alone: Several = None,
+    gpu: Several = None,
     step: str | None = None,
     steps: int | None = None,
     backward_share: float = 2 / 3,
@@ -77,9 +76,9 @@ def advise(
 ) -> int:
     """Forecast what several machines gain on this network, and recommend a gradient compression.
 
-    It measures a few training steps of a recipe, the compression of their gradients, and the network between the
-    ranks, in about half a minute. Start it with torchrun or srun to measure several hosts. Or give the numbers
-    yourself: with --params nothing is measured.
+    Describe the model with a recipe or with --params, the network with --link and --ping, and the machines with
+    --step-alone. For a recipe, --gpu lets the planner predict that time instead. Nothing is trained, and no GPU is
+    needed. `trainingkit probe` measures a link.
 
     The first line of the output says what several workers gain over one. It also names a smaller number of hosts, or
     a relay, if that would be faster.
@@ -90,64 +89,58 @@ def advise(
     local or hidden steps, it also forecasts "auto+synchronous", which takes neither.
 
     Examples:
-      trainingkit advise
-      trainingkit advise my.toml --workers 2 --link 25mbit --delay 20ms --ranks 4
       trainingkit advise --params 21e6 --lora --step-alone 1.7s 2.5s --link 20mbit --ping 60ms --steps 200
       trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8
-      trainingkit advise --lab 4 --link 100mbit
-      torchrun --nnodes 4 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST:29400 -m trainingkit advise
+      trainingkit advise my.toml --step-alone 1.7s --link 25mbit --ping 40ms --ranks 4
+      trainingkit advise my.toml --gpu rtx4090 rtx3090 --link 25mbit --ping 40ms
 
     In the verbose output, rho is the time to send uncompressed fp32 gradients, divided by the time to compute a step.
 
     Parameters
     ----------
     recipe
-        A TOML file, or the name of a bundled recipe. Default: "default".
-    workers
-        Number of worker processes on this host. Default: that of the recipe.
+        A TOML file, or the name of a bundled recipe. Default without --params: "default".
     ranks
-        Number of ranks of the job that you plan; needs --link. Default: the ranks that measure.
+        Number of ranks of the job that you plan.
     link
-        Upload bandwidth of each host's link, for example "25mbit". Default: it is measured.
+        Upload bandwidth of each host's link, for example "25mbit".
     delay
         One-way network delay between two hosts.
     ping
         Round-trip time between two hosts, as `ping` prints it. Replaces --delay.
     network
-        With --link: whether all hosts reach each other (direct), or only the first host (nat), or only a relay on a
+        Whether all hosts reach each other (direct), or only the first host (nat), or only a relay on a
         link of 1 Gbit/s (relay). Default: nat from a ping of 20 ms, and otherwise direct.
-    lab
-        Measure on this many simulated hosts, whose links have the bandwidth of --link (see `trainingkit netlab`).
     params
-        Number of trainable parameters, for example 7e9. Needs --link, and either --step-alone or --step and --ranks.
+        Number of trainable parameters, for example 7e9. It replaces the recipe.
     step_alone
-        With --params: time of a whole optimizer step on each GPU alone, for example 1.7s 2.5s. A single time stands
-        for two equal GPUs, or for as many as --ranks.
+        Time of a whole optimizer step on each GPU alone, for example 1.7s 2.5s. A single time stands for two equal
+        GPUs, or for as many as --ranks.
+    gpu
+        With a recipe: the kind of each GPU, for example rtx4090 rtx3090. The planner then predicts --step-alone.
     step
-        With --params: time of one rank's share of a step without communication, for example 2.5s.
+        With --ranks: time of one rank's share of a step without communication, for example 2.5s.
     steps
         Length of the job. The gain then counts the join and the final merge too. Default: a very long job.
     lora
         With --params: the parameters are LoRA adapters, which low-rank codecs cannot shrink.
     backward_share
-        With --params: share of the step that the backward pass takes.
+        Share of the step that the backward pass takes.
     time_codecs
-        With --params: include the time to compress, measured on this CPU. Default: a GPU compresses.
+        Include the time to compress, measured on this CPU. Default: a GPU compresses.
     set_
         Override a setting of the recipe, as section.key=value. May be repeated.
     json_
         Where to write the recommendation as JSON.
     verbose
-        Also print the measurements, and compare all compression levels. TRAININGKIT_VERBOSE=1 has the same effect.
+        Also print the assumptions, and compare all compression levels. TRAININGKIT_VERBOSE=1 has the same effect.
     """
     set_verbose(verbose)
     options = AdviseOptions(
-        recipe=recipe or model or data,
-        workers=workers,
+        has_recipe=bool(recipe or model or data or set_),
         ranks=ranks,
         link=link,
         delay=delay,
-        lab=lab,
         params=params,
         step=step,
         backward_share=backward_share,
@@ -156,6 +149,7 @@ def advise(
         ping=ping,
         network=network,
         step_alone=tuple(step_alone or ()),
+        gpus=tuple(gpu or ()),
     )
     options.check()
     if steps is not None and not 1 <= steps < 1e12:
@@ -163,37 +157,34 @@ def advise(
     if params is not None:
         from trainingkit.advise.facts import estimate_inputs
 
-        return _report_advice(estimate_inputs(options.stated_workload()), None, json_, steps, options.network_kind())
+        workload = options.stated_workload(round(params), options.stated_steps_alone())
+        return _report_advice(estimate_inputs(workload), None, json_, steps, options.network_kind())
     from trainingkit.config.recipe import load_recipe
 
-    settings = [*(set_ or []), *workers_overrides(workers)]  # here --workers takes precedence over --set
     name = recipe or "default"
-    loaded = load_recipe(name, recipe_overrides(name, model=model, data=data, settings=settings))
-    loaded.model_section().download()
-    inputs = _run_measurements(loaded, options)
-    return 0 if inputs is None else _report_advice(inputs, loaded, json_, steps, options.network_kind())
+    loaded = load_recipe(name, recipe_overrides(name, model=model, data=data, settings=set_))
+    return _report_advice(_estimate_recipe_inputs(loaded, options), loaded, json_, steps, options.network_kind())
 
 
-def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs | None:
-    """Run the measurements. Under an external launcher, ranks other than 0 return None."""
-    from trainingkit.advise import run
+def _estimate_recipe_inputs(recipe: Recipe, options: AdviseOptions) -> ForecastInputs:
+    from trainingkit.advise.recipe_facts import build_meta_model, estimate_model_inputs, plan_step_alone
+    from trainingkit.sync.parameters import trainable_elements
 
-    place = find_place()
-    if options.lab is None:
-        options.check_ranks(recipe.workers if place.alone else place.world_size)
+    if recipe.parallel.spreads:
+        raise ConfigError(
+            "`trainingkit advise` does not support model parallelism.",
+            field="parallel",
+            found="a layout in which one replica spans several ranks",
+            expected="a full replica on each rank",
+            next_step="Compare layouts with: trainingkit plan --model RECIPE --cluster rtx4090:2x1 --link 100mbit",
+        )
     with progress() as show:
-        if options.lab is not None:
-            return run.measure_in_lab(recipe, run.MeasurementRequest(), options.lab_spec(), show=show)
-        request = run.MeasurementRequest(options.ranks, options.stated_link())
-        if place.alone:
-            return run.measure_on_this_host(recipe, request, workers=recipe.workers, show=show)
-
-        def report(part: str, done: float) -> None:
-            if place.rank == 0:
-                show(Status(part, done))
-
-        inputs = run.measure_recipe(recipe, place, request, report)
-    return inputs if place.rank == 0 else None
+        show(Status("reading the model"))
+        model = build_meta_model(recipe)
+        planned_s = {gpu: plan_step_alone(recipe, gpu, options.rank_count) for gpu in dict.fromkeys(options.gpus)}
+        alone_s = [planned_s[gpu] for gpu in options.gpus] or options.stated_steps_alone()
+        inputs = estimate_model_inputs(options.stated_workload(trainable_elements(model), alone_s), model, recipe.sync)
+    return replace(inputs, notes=inputs.notes | {"planned_step_s": planned_s})
 
 
 def _report_advice(
@@ -218,7 +209,8 @@ def _report_advice(
     if is_verbose():
         print_advice(advice, notes, section)
     else:
-        sys.stdout.write("\n".join(summarize_advice(advice, network, section)) + "\n")
+        lines = [*summarize_advice(advice, network, section), *_describe_planned_steps(notes)]
+        sys.stdout.write("\n".join(lines) + "\n")
     if json_path is not None:
         write_json_file(json_path, json.dumps(to_table(advice, notes, section), indent=1) + "\n")
         sys.stdout.write(f"Written: {json_path}\n")
@@ -229,168 +221,109 @@ def _report_advice(
 class AdviseOptions:
     """The options of the command, as they were typed."""
 
-    recipe: str | None
-    workers: int | None
+    has_recipe: bool
     ranks: int | None
     link: str | None
     delay: str
-    lab: int | None
     params: float | None
     step: str | None
     backward_share: float
     time_codecs: bool
-    lora: bool = False
-    ping: str | None = None
-    step_alone: tuple[str, ...] = ()
-    network: NetworkKind | None = None
+    lora: bool
+    ping: str | None
+    step_alone: tuple[str, ...]
+    gpus: tuple[str, ...]
+    network: NetworkKind | None
+
+    @property
+    def rank_count(self) -> int:
+        """The number of ranks of the planned job."""
+        return self.ranks or max(2, len(self.step_alone), len(self.gpus))
 
     def check(self) -> None:
-        """Raise `ConfigError` if options are missing or conflict."""
-        self._check_step_alone()
-        self._check_stated_workload()
-        self._check_ping()
-        self._check_lab()
-        if self.network is not None and (self.link is None or self.lab is not None):
-            found = "--network with a measured network"
-            raise _option_error("network", found, "--link without --lab", "Describe the link, or remove --network.")
+        """Raise `ConfigError` if options are missing, invalid or in conflict."""
         if self.ranks is not None and self.ranks < 2:
             raise _option_error(
                 "ranks", self.ranks, "2 or more", "One rank sends nothing; leave --ranks out, or raise it."
             )
-        describes_job = self.ranks is not None or self.delay != "0ms"
-        if describes_job and self.params is None and self.lab is None and self.link is None:
-            found = "--ranks or --delay without --link"
-            raise _option_error("link", found, "a rate", "Add it, for example --link 25mbit; or leave the others out.")
-
-    def check_ranks(self, measuring_ranks: int) -> None:
-        """Raise `ConfigError` if only one rank is measuring and `--ranks` was not given."""
-        if measuring_ranks == 1 and self.ranks is None:
-            raise ConfigError(
-                "A job with one worker sends no gradients, so there is nothing to recommend.",
-                field="workers",
-                found=1,
-                expected="2 or more workers, or --ranks and --link of a larger job",
-                next_step="Use --workers 2, or describe the job that you plan: --ranks 4 --link 100mbit.",
+        if not 0 < self.backward_share < 1:
+            raise _option_error(
+                "backward-share", self.backward_share, "between 0 and 1", "Leave it out for two thirds."
             )
+        if self.ping is not None and parse_seconds(self.delay, field="--delay"):
+            raise _option_error("ping", "--delay, too", "one of the two", "Remove --delay, which is half of the ping.")
+        self._check_model()
+        self._check_step_time()
+        self._stated_link()
 
-    def stated_workload(self) -> StatedWorkload:
-        """Return the workload described by `--params` and the related options."""
+    def stated_steps_alone(self) -> list[float]:
+        """Parse `--step-alone`."""
+        return [_parse_step_time(text, "step-alone") for text in self.step_alone]
+
+    def stated_workload(self, params: int, alone_s: list[float]) -> StatedWorkload:
+        """Return the workload with `params` trainable parameters. `alone_s` is empty if `--step` gives the time."""
         from trainingkit.advise.facts import StatedWorkload
 
-        link = self.stated_link()
-        assert self.params is not None and link is not None
-        alone_s = tuple(_parse_step_time(text, "step-alone") for text in self.step_alone)
         if len(alone_s) == 1:
-            alone_s *= self.ranks or 2
+            alone_s = alone_s * self.rank_count
         if self.step is None:
             step_s = 1.0 / sum(1.0 / seconds for seconds in alone_s)
         else:
             step_s = _parse_step_time(self.step, "step")
         return StatedWorkload(
-            params=round(self.params),
+            params=params,
             step_s=step_s,
-            ranks=self.ranks or len(alone_s),
-            link=link,
+            ranks=self.rank_count,
+            link=self._stated_link(),
             backward_share=self.backward_share,
             code_here=self.time_codecs,
             is_lora=self.lora,
-            alone_s=alone_s,
+            alone_s=tuple(alone_s),
         )
 
-    def stated_link(self) -> Link | None:
-        """Parse `--link`, or return None if the link must be measured. Raise `ConfigError` for an invalid rate."""
-        if self.link is None:
-            return None
-        from trainingkit.advise.link_rate import stated_link
-
-        link = stated_link(self.link, self.delay)
-        if link is None:
-            raise _option_error(
-                "link", repr(self.link), "a rate, for example 25mbit", "Name the rate, or leave --link out."
-            )
-        return link if self.ping is None else replace(link, latency_s=self._delay_s())
-
     def network_kind(self) -> NetworkKind:
-        """Return how the hosts reach each other. Ranks that measure their link do so directly."""
-        if self.network is not None:
-            return self.network
-        is_stated = self.link is not None and self.lab is None
-        return "nat" if is_stated and self._delay_s() >= INTERNET_DELAY_S else "direct"
+        """Return how the hosts reach each other."""
+        return self.network or ("nat" if self._delay_s() >= INTERNET_DELAY_S else "direct")
 
-    def lab_spec(self) -> LabSpec:
-        """Return the settings of the requested network lab."""
-        from trainingkit_lab.netlab import LabSpec
-        from trainingkit_lab.netlab.spec import UNSHAPED
+    def _stated_link(self) -> Link:
+        if self.link is None:
+            raise _option_error("link", "no --link", "each host's upload rate", "Add it, for example --link 25mbit.")
+        from trainingkit.advise.facts import stated_link
 
-        assert self.lab is not None
-        return LabSpec(hosts=self.lab, link=self.link or UNSHAPED, delay_s=self._delay_s())
+        return stated_link(self.link, self._delay_s())
 
     def _delay_s(self) -> float:
         if self.ping is None:
             return parse_seconds(self.delay, field="--delay")
         return parse_seconds(self.ping, field="--ping") / 2
 
-    def _check_ping(self) -> None:
-        if self.ping is None:
-            return
-        if parse_seconds(self.delay, field="--delay"):
-            raise _option_error("ping", "--delay, too", "one of the two", "Remove --delay, which is half of the ping.")
-        if self.link is None and self.lab is None:
-            raise _option_error("link", "--ping without --link", "a rate", "Add it, for example --link 25mbit.")
-
-    def _check_step_alone(self) -> None:
-        if not self.step_alone:
-            return
-        if self.params is None:
-            raise _option_error("params", "--step-alone without it", "a number", "Add it, for example --params 21e6.")
-        if self.step is not None:
-            raise _option_error("step-alone", "--step, too", "one of the two", "Remove --step.")
-        count = len(self.step_alone)
-        if count > 1 and self.ranks not in (None, count):
-            raise _option_error("ranks", self.ranks, f"{count}, one for each time of --step-alone", "Remove --ranks.")
-
-    def _check_stated_workload(self) -> None:
+    def _check_model(self) -> None:
         if self.params is None:
             if self.lora:
                 raise _option_error("params", "--lora without it", "a number", "For a recipe, use --set lora.rank=8.")
-            if self.step is not None or self.time_codecs:
-                raise _option_error(
-                    "params", "--step or --time-codecs without it", "a number", f"For example: {EXAMPLE}"
-                )
             return
-        if self.recipe is not None or self.workers is not None or self.lab is not None:
+        if self.has_recipe or self.gpus:
             raise _option_error(
-                "params", "a recipe, --model, --data, --workers or --lab, too", "one of the two", "Remove one."
-            )
-        required = {"--step": self.step, "--link": self.link, "--ranks": self.ranks}
-        if self.step_alone:
-            required = {"--link": self.link}
-        if missing := [option for option, value in required.items() if value is None]:
-            next_step = f"For example: {EXAMPLE}"
-            if self.link is not None and self.step is None:
-                next_step = "Add the time of a step on each GPU alone, for example: --step-alone 1.7s"
-            raise ConfigError(
-                "`--params` needs more options to describe the job.",
-                field="--params",
-                found=f"no {' and no '.join(missing)}",
-                expected="--link, and either --step-alone or --step and --ranks",
-                next_step=next_step,
+                "params", "a recipe, --model, --data, --set or --gpu, too", "one of the two", "Remove one."
             )
         if not 1 <= self.params < 1e14:
             raise _option_error("params", f"{self.params:g}", "1 or more", f"For example: {EXAMPLE}")
-        if not 0 < self.backward_share < 1:
-            raise _option_error(
-                "backward-share", self.backward_share, "between 0 and 1", "Leave it out for two thirds."
-            )
 
-    def _check_lab(self) -> None:
-        if self.lab is None:
-            return
-        if self.lab < 2:
-            raise _option_error("lab", self.lab, "2 or more hosts", "Raise it; one host sends nothing.")
-        if self.workers is not None or self.ranks is not None:
-            found = "--workers or --ranks, too"
-            raise _option_error("lab", found, "one of the two", "A lab has one rank on each host; leave the other out.")
+    def _check_step_time(self) -> None:
+        sources = {"--step-alone": self.step_alone, "--gpu": self.gpus, "--step": self.step}
+        given = [option for option, value in sources.items() if value]
+        if not given:
+            next_step = "Add the time of a step on each GPU alone, for example --step-alone 1.7s."
+            if self.params is None:
+                next_step += " Or let the planner predict it, for example with --gpu rtx4090."
+            raise _option_error("step-alone", "no step time", "--step-alone, --step or --gpu", next_step)
+        if len(given) > 1:
+            raise _option_error(given[0][2:], f"{given[1]}, too", "one of the two", f"Remove {given[1]}.")
+        if self.step is not None and self.ranks is None:
+            raise _option_error("ranks", "--step without it", "2 or more", f"For example: {EXAMPLE}")
+        count = len(self.step_alone or self.gpus)
+        if count > 1 and self.ranks not in (None, count):
+            raise _option_error("ranks", self.ranks, f"{count}, one for each value of {given[0]}", "Remove --ranks.")
 
 
 def _parse_step_time(text: str, option: str) -> float:
@@ -478,12 +411,11 @@ def summarize_advice(advice: Advice, network: NetworkKind, sync: SyncSection) ->
 
 
 def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> None:
-    """Print the answer, the measurements, a table of compression levels, and the recommended changes to `sync`."""
-    from trainingkit.advise.link_rate import STATED
+    """Print the answer, the assumptions, a table of compression levels, and the recommended changes to `sync`."""
     from trainingkit.report.tables import Table
 
     sys.stdout.write(f"{advice.answer}\n\n")
-    sys.stdout.write("\n".join(_measurement_lines(advice, notes)) + "\n\n")
+    sys.stdout.write("\n".join(_assumption_lines(advice, notes)) + "\n\n")
     rows = tuple(_row_cells(row, best=row is advice.chosen) for row in _list_distinct_rows(advice))
     note = (
         "" if all(row.allowed for row in advice.rows) else f"{UNPROVEN_MARK} is used only once a run has proved stable"
@@ -493,9 +425,7 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     options = []
     if not advice.keeps_own:
         options = ["\nTo set the best level yourself:", script_line(level, sync), train_options_line(level, sync)]
-    sentences = [RANKING_NOTE, *advice.sentences]
-    if notes["link"] == STATED:  # Hosts that have measured their link have the model already.
-        sentences.append(DOWNLOAD_NOTE)
+    sentences = [RANKING_NOTE, *advice.sentences, *_describe_planned_steps(notes), DOWNLOAD_NOTE]
     sys.stdout.write("\n".join([*sentences, *options]) + "\n")
 
 
@@ -532,14 +462,14 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
 
 
 def _level_json(level: Level) -> dict[str, Any]:
-    """Convert a compression level to a dict for `--json`. Key names are kept for backward compatibility."""
+    """Convert a compression level to a dict for `--json`."""
     rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
     rounds |= level.stream_settings
     rounds |= {"accumulate": level.accumulate, "lookahead": level.lookahead} if level.accumulate > 1 else {}
     return {"rung": level.codec, "normalise": level.normalise, **rounds, **({"hidden": True} if level.hidden else {})}
 
 
-def _measurement_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
+def _assumption_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
     situation, window, link = advice.situation, advice.situation.window, advice.situation.link
     parameters = format_count(notes["parameters"])
     network = NETWORK_NOTES.get(notes.get("network", "")) if situation.ranks > 2 else None
@@ -547,22 +477,27 @@ def _measurement_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
         f"model   {parameters} parameters in {notes['buckets']} buckets, {situation.ranks} ranks",
         f"step    {format_seconds(situation.none_s)} for a rank's share, without communication; "
         f"gradients are ready over the last {format_seconds(window.hide_s)} of it",
-        f"link    {_describe_link(link, notes)}",
+        f"link    {_describe_link(link)}",
         *([f"network {network}"] if network else []),
         f"rho     {advice.rho:.3g}: sending fp32 gradients takes {advice.rho:.3g} times as long as computing a step",
     ]
 
 
-def _describe_link(link: Link, notes: Mapping[str, Any]) -> str:
-    """Format the rate and the delay. If the user gave the rate, also show how much is left after packet headers."""
-    from trainingkit.advise.link_rate import STATED, wire_bps
-    from trainingkit_lab.netlab.spec import format_rate
+def _describe_link(link: Link) -> str:
+    """Format the line rate, what is left of it after packet headers, and the delay."""
+    from trainingkit.advise.facts import TCP_SHARE
 
-    payload = format_rate(8 * link.bytes_per_s)
-    delay = format_seconds(link.latency_s)
-    if notes["link"] != STATED:
-        return f"{payload} per rank, {delay} per collective; {notes['link']}"
-    return f"{format_rate(wire_bps(link))} per rank ({payload} after headers), {delay} one way"
+    line_rate = format_rate(link.bytes_per_s / TCP_SHARE)
+    payload = format_rate(link.bytes_per_s)
+    return f"{line_rate} per rank ({payload} after headers), {format_seconds(link.latency_s)} one way"
+
+
+def _describe_planned_steps(notes: Mapping[str, Any]) -> list[str]:
+    """Return a line with the step times that the planner has predicted, if it has."""
+    times = [f"{format_seconds(step_s)} on one {gpu}" for gpu, step_s in notes.get("planned_step_s", {}).items()]
+    if not times:
+        return []
+    return [f"The planner predicts a step of {' and '.join(times)}. A measured --step-alone is more accurate."]
 
 
 def _row_cells(row: LevelForecast, *, best: bool) -> tuple[str, ...]:

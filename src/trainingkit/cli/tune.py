@@ -19,6 +19,8 @@ from trainingkit.core.runfolder import RunFolder
 if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe
 
+CRASH_MARKER = "Fatal Python error"
+"""The first words of Python's crash report."""
 WORKER = "trainingkit.trainer.tune_worker"
 SLOW_COMPILE_S = 5.0
 """A candidate whose first call takes longer adds noticeable compile time to the start of each run."""
@@ -107,7 +109,6 @@ def _check_tunable(recipe: Recipe) -> None:
 
 def _run_tuning_workers(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
     """Run the tuning workers. Raises ClusterError if one fails."""
-    from trainingkit.advise.run import failure_line
     from trainingkit.cluster.machine import threads_per_worker
     from trainingkit.config.recipe import save_recipe
     from trainingkit.launch.workers.pool import launch
@@ -130,3 +131,12 @@ def _run_tuning_workers(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
             expected="every rank to exit successfully",
             next_step="For details, run this recipe with trainingkit train --set run.steps=3.",
         )
+
+
+def failure_line(log: str) -> str:
+    """Return the log's last line or, after a crash, the lines just before the stack dump."""
+    before, crash, crash_report = log.partition(CRASH_MARKER)
+    lines = [line.strip() for line in before.split("\n") if line.strip()]
+    if crash:
+        return ", ".join([*lines[-1:], crash + crash_report.split("\n", 1)[0]])
+    return lines[-1] if lines else "its log is empty"

@@ -51,7 +51,7 @@ def with_progress(items: Iterable[T], describe: Callable[[int], str], *, label: 
 
 
 class ProgressEstimator:
-    """Displays a worker's progress reports (`launch.workers.jobfolder`) with an estimate of the remaining time."""
+    """Displays a worker's progress reports with an estimate of the remaining time."""
 
     def __init__(self, show: ShowStatus) -> None:
         self._show = show
