@@ -51,7 +51,7 @@ def test_advice_names_required_recipe_edits() -> None:
 
 def test_suggested_options_pass_a_dry_run(command: Command) -> None:
     shown = command("advise", "--params", "10.8e6", "--step", "2.5s", "--link", "25mbit", "--ranks", "2").stdout
-    assert "link    25 Mbit/s per rank (23.91 Mbit/s after headers)" in shown
+    assert "link    25 Mbit/s per rank (23.9 Mbit/s after headers)" in shown
     assert "reaches the same quality soonest" in shown
     last = shown.splitlines()[-1]
     assert parse_overrides(last) == ['sync.codec="lowrank(rank=128)|int4(block=64)"', "sync.embeddings=true"]

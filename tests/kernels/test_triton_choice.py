@@ -78,13 +78,3 @@ def test_triton_uses_cpu_tensors_only_when_interpreted(monkeypatch):
     assert TritonKernel.devices() == ("cpu",)
     monkeypatch.setenv("TRITON_INTERPRET", "0")
     assert TritonKernel.devices() == ("cuda",)
-
-
-def test_gpu_benchmark_is_refused_without_a_gpu(monkeypatch):
-    from trainingkit_lab.bench.suite.codec import BENCHMARK, CodecSettings
-
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    with pytest.raises(ConfigError) as caught:
-        BENCHMARK.run(CodecSettings(size="1MiB", rounds=3, device="cuda"))
-    for words in ("There is no GPU to measure", "field:     --device", "choose --device cpu"):
-        assert words in str(caught.value)

@@ -13,13 +13,8 @@ NETWORK = "cluster/network.py"
 EXEMPT = {
     "cluster/tunnel/": "it is the transport to which the network module redirects connections",
     "cluster/interface.py": "it connects a UDP socket only to look up a route, which sends no packet",
-    "netlab/capture.py": "its packet socket only reads the frames of a lab",
-    "netlab/preload.py": "its Unix socket only connects the hosts of a lab to their fork server",
     "report/live.py": "it serves a page to the user's browser, not to other hosts of a run",
-    "bench/suite/headline": "a stock rival connects as plain PyTorch does",
-    "bench/suite/chaos": "the rival torchft connects as its own documentation shows",
-    "bench/suite/gpu": "its ranks share one host, and create their group as a user's DDP script does",
-    "bench/suite/streaming/ddp_script.py": "it is a user's DDP script, which `launch` runs on one host",
+    "gpu_check/": "its ranks share one host, and create their group as a user's DDP script does",
 }
 """Paths that create their own, with the reason."""
 CREATORS = {

@@ -19,14 +19,13 @@ from support.system import require_program
 from trainingkit import cli
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
-from trainingkit.device import find_cuda
 from trainingkit_lab.bench import suite
 from trainingkit_lab.bench.benchmark import benchmark_names, load_benchmark, module_name, read_help
 from trainingkit_lab.bench.result import read
 from trainingkit_lab.bench.suite.frontier.tasks import debian_folder, resnet
 
 NAMES = benchmark_names()
-NEEDS: dict[str, str] = {"gpu": "has_gpu", "precision": "has_images"}
+NEEDS: dict[str, str] = {"precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
 NEEDS |= {"auto": "tiny_default_model_and_lab", "changes": "can_lab", "network": "can_lab"}
 NEEDS |= {"tunnel": "can_lab_with_nat", "efficiency": "can_lab_with_cpu_limits", "layouts": "can_lab_with_cpu_limits"}
@@ -112,13 +111,6 @@ def test_help_lists_benchmarks_without_importing_them(words: list[str], unwanted
 
 
 @pytest.fixture
-def has_gpu() -> None:
-    """Skip the test unless there is a GPU."""
-    if not find_cuda().count:
-        pytest.skip("there is no GPU; `make test-gpu` runs this benchmark on simulated ones")
-
-
-@pytest.fixture
 def has_images() -> None:
     """Skip the test unless the ResNet task's image data set is available."""
     try:
@@ -137,9 +129,6 @@ def test_minimal_benchmark_run_writes_json_and_html(name: str, tmp_path: Path, r
     words = ["bench", name, *shlex.split(benchmark.smallest)]
     ended = run_cli([*words, "--json", "result.json", "--page", "page.html"], cwd=tmp_path, deadline_s=840)
     assert (tmp_path / "page.html").exists() and (tmp_path / "result.json").exists(), ended.stderr
-    if benchmark.writes_report:
-        assert ended.code == 0, ended.stdout
-        return
     result = read(tmp_path / "result.json")
     assert (result.bench, result.command) == (name, shlex.join(["trainingkit", *words]))
     assert result.settings and (result.rows or result.checks)

@@ -1,6 +1,6 @@
 """The commands of the lab, a separate package with benchmarks and emulated networks.
 
-An installed lab adds them through its entry point. Otherwise they say how to install it.
+An installed lab adds them through its entry point. Otherwise they say how to install it, and `bench` has only `gpu`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from typing import Annotated
 
 from cyclopts import App, Group, Parameter
 
+from trainingkit.cli.bench_gpu import bench_gpu
 from trainingkit.core.errors import ConfigError
 
 INSTALL = "In a clone of TrainingKit's repository, run: pip install ./lab"
@@ -26,6 +27,7 @@ def add_lab_commands(app: App, panel: Group) -> None:
 
     bench = App(name="bench", help=f"{BENCH_HELP}\n\n{_describe('Other benchmarks')}", help_epilogue="", group=panel)
     bench.default(_refuse)
+    bench.command(bench_gpu, name="gpu")
     app.command(_refuse, name="netlab", help=_describe("Emulated networks"), group=panel, sort_key=0, help_epilogue="")
     app.command(bench)
     app["plan"].command(_refuse, name="score", help=_describe("Scores of the planner"))

@@ -174,7 +174,6 @@ class Benchmark(Generic[SettingsT, MeasuredT]):
         summarize: Turns them into checks and table rows.
         smallest: The options of the shortest run that still measures something. The contract test runs it.
         passed: Decides between the exit codes 0 and 1.
-        writes_report: Whether `measure` itself writes the `--json` file, in a format other than `Result`.
     """
 
     settings: type[SettingsT]
@@ -182,7 +181,6 @@ class Benchmark(Generic[SettingsT, MeasuredT]):
     summarize: Callable[[SettingsT, MeasuredT], Result]
     smallest: str
     passed: Callable[[Result], bool] = lambda result: result.holds
-    writes_report: bool = False
 
     def run(self, settings: SettingsT, context: Context | None = None) -> Result:
         """Measure, summarize, and record the command and settings in the result unless it already has a command."""

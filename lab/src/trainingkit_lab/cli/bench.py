@@ -15,6 +15,7 @@ from typing import Annotated, Any, get_args, get_origin
 
 import cyclopts
 
+from trainingkit.cli.bench_gpu import bench_gpu
 from trainingkit.cli.output import print_table, write_file
 from trainingkit.cli.progress import progress
 from trainingkit.core.errors import ConfigError
@@ -48,6 +49,7 @@ def __getattr__(name: str) -> cyclopts.App | Callable[..., int]:
 
 def _make_group() -> cyclopts.App:
     group = cyclopts.App(name="bench", help_format="plaintext", help_epilogue="")
+    group.command(bench_gpu, name="gpu")
     for name in benchmark_names():
         text = read_help(name).replace("Examples:", "Example commands:")  # cyclopts would drop a docstring section.
         text += "" if "Exits with" in " ".join(text.split()) else f"\n\n{EXIT_CODES}"
@@ -96,7 +98,7 @@ def _run(benchmark: Benchmark[Any, Any], settings: Settings) -> int:
     set_verbose(True)  # Benchmarks read the details that their training commands print.
     with progress() as show:
         result = benchmark.run(settings, Context(show, shlex.join(["trainingkit", *words])))
-    if settings.json_ is not None and not benchmark.writes_report:
+    if settings.json_ is not None:
         write(result, settings.json_)
     from trainingkit_lab.bench import render  # It loads the report's libraries, which --help must not wait for.
 
@@ -104,14 +106,11 @@ def _run(benchmark: Benchmark[Any, Any], settings: Settings) -> int:
         render.write_bench_page(result, settings.page)
     for table in render.row_tables(result):
         print_table(table)
-    if not benchmark.writes_report:
-        print_table(render.checks_table(result))
-        notes = [*([] if result.quiet else [TOO_NOISY]), *result.notes, *render.origin_sentences(result)]
-        for line in (render.aa_sentence(result), *notes, *([f"Measured: {result.date}"] if result.origins else [])):
-            sys.stdout.write(line + "\n")
-    else:
-        sys.stdout.writelines(f"{note}\n" for note in result.notes)
-    for label, path in (("Report" if benchmark.writes_report else "Result", settings.json_), ("Page", settings.page)):
+    print_table(render.checks_table(result))
+    notes = [*([] if result.quiet else [TOO_NOISY]), *result.notes, *render.origin_sentences(result)]
+    for line in (render.aa_sentence(result), *notes, *([f"Measured: {result.date}"] if result.origins else [])):
+        sys.stdout.write(line + "\n")
+    for label, path in (("Result", settings.json_), ("Page", settings.page)):
         if path is not None:
             sys.stdout.write(f"{label}: {path}\n")
     if result.facts.get(STOPPED):

@@ -66,7 +66,7 @@ def test_whole_steps_are_timed_for_each_codec_and_rank_count(monkeypatch):
     assert [check.value for check in result.checks] == [result.rows[0]["at_100_gflops_s"]]
 
 
-@pytest.mark.parametrize("options", [{"ranks": "2"}, {"model": "distilgpt2", "device": "cuda"}])
+@pytest.mark.parametrize("options", [{"ranks": "2"}, {"model": "distilgpt2", "size": "1MiB"}])
 def test_an_option_without_effect_is_refused(options):
     with pytest.raises(ConfigError, match="has no effect"):
         bench.BENCHMARK.run(bench.CodecSettings.from_options(options))

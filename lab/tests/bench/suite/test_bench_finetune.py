@@ -18,7 +18,6 @@ from trainingkit_lab.bench.result import read
 from trainingkit_lab.bench.suite.finetune import FinetuneSettings, Launch, Measurements, summarize
 from trainingkit_lab.bench.suite.finetune.overhead import python_seconds
 from trainingkit_lab.bench.suite.finetune.workload import CHARACTERS_PER_TOKEN, Batches, write_default_chats
-from trainingkit_lab.bench.suite.gpu.checks import compare_with_trl
 
 FACTS = {"model": "m", "data": "d", "steps": 6, "samples_per_step": 4, "tokens": 1, "labeled_tokens": 1}
 FACTS |= {"device": "cpu", "compute": "fp32", "threads": 1}
@@ -86,13 +85,10 @@ def test_useful_flops_match_the_count_of_pytorch(tmp_path: Path) -> None:
     assert batches.useful_flops(folder, lora=False) == [pytest.approx(counts["aten.mm"] + causal_half, rel=1e-3)]
 
 
-def test_missing_trl_gives_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_trl_gives_an_install_hint(tmp_path: Path) -> None:
     code = "import sys; sys.modules['trl'] = None; from trainingkit.cli import main; main()"
     done = run_cli(["bench", "finetune"], cwd=tmp_path, command=(sys.executable, "-c", code))
     assert (done.code, "pip install trl" in done.stderr) == (2, True), done.stderr
-    monkeypatch.setitem(sys.modules, "trl.trainer.sft_trainer", None)
-    check = compare_with_trl(quick=False)
-    assert (check.status, "pip install trl" in check.summary) == ("skipped", True)
 
 
 @pytest.mark.parametrize("option", [("--cases", "qlora"), ("--contenders", "unsloth"), ("--steps", "1")])

@@ -4,8 +4,7 @@ On the CPU, it times encoding (with error feedback) and decoding on one thread, 
 other processes. Per value, a copy moves 8 bytes, encoding about 16 (including the new residual) and decoding 4 to 8. It
 also checks that every byte of a message is written and that the sparsest codec meets its size goal.
 
-On a GPU, it compares memory throughput. Times include the kernel launch, which dominates for small tensors, so the
-tensor should be several times the device's cache. This part has not yet been run on a GPU.
+`trainingkit bench gpu --only bandwidth` measures the kernels of a GPU.
 
 With --model, it instead reports the CPU seconds that one rank spends on a codec in each step, for all matrices of that
 model and its embeddings. That covers error feedback, encoding, and averaging the messages of all ranks, on random
@@ -16,7 +15,6 @@ Examples:
   trainingkit bench codec --model distilgpt2 --codecs "lowrank(16)|int4,all|int4" --ranks 2,8
   trainingkit bench codec --json codec.json
   trainingkit bench codec --size 8MiB --rounds 5
-  trainingkit bench codec --device cuda --size 1GiB
 """
 
 from __future__ import annotations
@@ -39,12 +37,11 @@ from trainingkit.codec.cost import REFERENCE_FLOPS, cpu_seconds
 from trainingkit.codec.packings import PACKINGS
 from trainingkit.codec.quantizers import QUANTIZERS
 from trainingkit.codec.size import is_low_rank
-from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Status
 from trainingkit.core.units import parse_bytes
 from trainingkit_lab.bench.benchmark import Benchmark, Context, Settings
 from trainingkit_lab.bench.result import Check, Result, make_check, make_result
-from trainingkit_lab.bench.stats import CONFIDENCE, RESAMPLES, Interval, median_ratio
+from trainingkit_lab.bench.stats import CONFIDENCE, RESAMPLES, Interval
 
 if TYPE_CHECKING:
     import torch
@@ -53,9 +50,7 @@ GOALS = {"encode_vs_copy": ">= 0.4", "decode_vs_copy": ">= 0.7", "bytes_written"
 SPARSEST = "topk(density=0.015625, chunk=4096)|int2(block=64)|elias_fano"
 """Sends 64 of 4096 values in 2 bits each. The smallest published format of this kind needs 0.219 bits per value."""
 CHECKED_VALUES = 3 * 4096 + 1000
-GPU_CODECS = ("all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4(block=64)|bits")
-GPU_GOAL = 0.7
-CPU_WARM_ROUNDS, GPU_WARM_ROUNDS = 2, 3
+WARM_ROUNDS = 2
 SEED = 0
 COPY = ("copy", "")
 
@@ -80,8 +75,6 @@ class CodecSettings(Settings):
     """Size of the fp32 tensor."""
     rounds: int = 15
     """Trials per contender."""
-    device: Literal["cpu", "cuda"] = "cpu"
-    """"cpu" reports CPU time relative to a copy; "cuda" reports the fraction of the GPU's copy bandwidth."""
     model: Literal["smollm2-135m", "distilgpt2"] | None = None
     """Time whole steps on the CPU for the matrices of this model, instead of one flat tensor."""
     codecs: tuple[str, ...] | None = None
@@ -97,17 +90,15 @@ class CodecSettings(Settings):
 
 @dataclass(frozen=True)
 class Timings:
-    """The encoding and decoding times of the codecs on one device.
+    """The encoding and decoding times of the codecs.
 
     Attributes:
         seconds: Each operation's duration in each repetition.
-        written: On the CPU, the fraction of each codec's message that encoding overwrites.
-        gpu: The name of the GPU, or None on the CPU.
+        written: The fraction of each codec's message that encoding overwrites.
     """
 
     seconds: dict[Key, list[float]]
     written: dict[str, float] = field(default_factory=dict)
-    gpu: str | None = None
 
 
 @dataclass(frozen=True)
@@ -131,12 +122,12 @@ def codecs() -> list[str]:
 
 
 def measure(settings: CodecSettings, context: Context) -> Timings | StepTimings:
-    """Time whole steps of a model, or all codecs on the chosen device."""
+    """Time whole steps of a model, or all codecs on a flat tensor."""
     if settings.model:
-        settings.refuse_unused(dict.fromkeys(("size", "device"), "has no effect with --model"))
+        settings.refuse_unused({"size": "has no effect with --model"})
         return time_steps(settings, MATRICES[settings.model], context)
     settings.refuse_unused(dict.fromkeys(("codecs", "ranks"), "has no effect without --model"))
-    return time_on_gpu(settings) if settings.device == "cuda" else time_on_cpu(settings)
+    return time_on_cpu(settings)
 
 
 @contextlib.contextmanager
@@ -209,62 +200,20 @@ def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
             message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8)
             operations["encode", spec] = lambda c=codec, m=message: c.encode(x, residual, m, new_residual)
             operations["decode", spec] = lambda c=codec, m=message: c.decode(m, out)
-        seconds = _time_interleaved(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.rounds)
+        seconds = _time_interleaved(operations, settings.rounds)
     return Timings(seconds, {spec: _written_fraction(spec, kernel) for spec in codecs()})
 
 
-def time_on_gpu(settings: CodecSettings, specs: Sequence[str] = GPU_CODECS) -> Timings:
-    """Time codecs in alternation on the current CUDA device. Raise `ConfigError` if there is no such device."""
-    n = settings.size_bytes // 4
-    import torch
-
-    from trainingkit.device import find_cuda, gpu_name
-    from trainingkit.kernels import new_flag
-
-    if not find_cuda().count:
-        raise ConfigError(
-            "There is no GPU to measure.",
-            field="--device",
-            found="no CUDA device that PyTorch can use",
-            expected="a CUDA device",
-            next_step="Run this on a machine with a GPU and PyTorch for CUDA, or choose --device cpu.",
-        )
-    generator = torch.Generator().manual_seed(SEED)
-    x, residual = (torch.randn(n, generator=generator).to("cuda") for _ in range(2))
-    new_residual, out, flag = torch.zeros_like(x), torch.zeros_like(x), new_flag(x.device)
-    operations: dict[Key, Operation] = {COPY: lambda: out.copy_(x)}
-    for spec in specs:
-        codec = Codec(spec)
-        message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8, device="cuda")
-        operations["encode", spec] = lambda c=codec, m=message: c.encode_async(x, residual, m, new_residual, flag)
-        operations["decode", spec] = lambda c=codec, m=message: c.decode_async(m, out)
-    seconds = _time_interleaved(operations, _gpu_seconds, GPU_WARM_ROUNDS, settings.rounds)
-    return Timings(seconds, gpu=gpu_name(torch.device("cuda")))
-
-
-def _time_interleaved(
-    operations: Mapping[Key, Operation], seconds_of: Callable[[Operation], float], warm_rounds: int, rounds: int
-) -> dict[Key, list[float]]:
-    """Time the operations in alternation, `rounds` times each, after `warm_rounds` warm-up passes."""
-    trials = [{key: seconds_of(run) for key, run in operations.items()} for _ in range(warm_rounds + rounds)]
-    return {key: [trial[key] for trial in trials[warm_rounds:]] for key in operations}
+def _time_interleaved(operations: Mapping[Key, Operation], rounds: int) -> dict[Key, list[float]]:
+    """Time the operations in alternation, `rounds` times each, after a warm-up."""
+    trials = [{key: _thread_seconds(run) for key, run in operations.items()} for _ in range(WARM_ROUNDS + rounds)]
+    return {key: [trial[key] for trial in trials[WARM_ROUNDS:]] for key in operations}
 
 
 def _thread_seconds(operation: Operation) -> float:
     began_s = time.thread_time()
     operation()
     return time.thread_time() - began_s
-
-
-def _gpu_seconds(operation: Operation) -> float:
-    import torch
-
-    start, end = (torch.Event("cuda", enable_timing=True) for _ in range(2))
-    start.record()
-    operation()
-    end.record()
-    end.synchronize()
-    return start.elapsed_time(end) / 1e3
 
 
 def _written_fraction(spec: str, kernel: str) -> float:
@@ -285,9 +234,6 @@ def summarize(settings: CodecSettings, timings: Timings | StepTimings) -> Result
     if isinstance(timings, StepTimings):
         return _summarize_steps(settings, timings)
     facts = {"size_bytes": settings.size_bytes, "rounds": settings.rounds}
-    if timings.gpu is not None:
-        checks, rows = _summarize_gpu(timings.seconds, settings.size_bytes // 4)
-        return make_result("codec", checks=checks, rows=rows, facts={"device": timings.gpu, **facts})
     checks, rows = _summarize_cpu(timings, settings.size_bytes)
     versions = describe_versions((*NUMERIC_PACKAGES, "numba"))
     return make_result("codec", checks=checks, rows=rows, facts={"threads": 1, **facts}, versions=versions)
@@ -327,19 +273,6 @@ def _summarize_cpu(timings: Timings, size_bytes: int) -> tuple[list[Check], list
         rows.append(row | {"bits_per_value": bits_per_value(spec)})
     checks += [check("bytes_written", spec, fraction) for spec, fraction in timings.written.items()]
     return [*checks, check("bits_per_value", SPARSEST, bits_per_value(SPARSEST), "bits")], rows
-
-
-def _summarize_gpu(seconds: Mapping[Key, list[float]], n: int) -> tuple[list[Check], list[dict[str, Any]]]:
-    rates = {}
-    for (verb, spec), trials in seconds.items():
-        moved_bytes = {"copy": 8, "encode": 12, "decode": 4}[verb] * n + (message_bytes(spec, n) if spec else 0)
-        rates[f"{verb} {spec}".strip()] = [moved_bytes / trial for trial in trials]
-    checks = [
-        make_check(f"{name}_of_copy", median_ratio(rate, rates["copy"]), f">= {GPU_GOAL}")
-        for name, rate in rates.items()
-        if name != "copy"
-    ]
-    return checks, [{"turn": name, "gb_per_s": statistics.median(rate) / 1e9} for name, rate in rates.items()]
 
 
 def bootstrap_median(samples: list[float]) -> Interval:

@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -22,12 +24,11 @@ import psutil
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.units import format_bytes
-from trainingkit_lab.bench.launcher import INVITATION, POLL_S, TRAININGKIT, Hang
-from trainingkit_lab.bench.suite.gpu.report import OUTPUT_LINES, CheckResult, make_check_result
+from trainingkit.gpu_check.report import OUTPUT_LINES, CheckResult, make_check_result
 
 T = TypeVar("T")
 
-JOB = "trainingkit_lab.bench.suite.gpu.streamed_job"
+JOB = "trainingkit.gpu_check.streamed_job"
 SIZE_VARIABLE = "TRAININGKIT_STREAMED_SIZE"
 FOLDER_VARIABLE = "TRAININGKIT_STREAMED_FOLDER"
 STEPS = 25
@@ -38,6 +39,12 @@ MAX_CPU_VALUES_PER_PARAMETER = 0.02
 MAX_PINNED_BYTES = 256_000_000
 """Half of the lowest limit that users of WSL2 report, because two ranks may share it."""
 MAX_LOSS_RATIO = 0.95
+INVITATION = re.compile(r"trainingkit join (\w+://\S+)\s")
+POLL_S = 0.05
+
+
+class _JobFailed(Exception):
+    """A host has exited with an error, or the time is up."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +118,7 @@ class _Host:
         environment = inherited | self._variables | ({INVITATION_VARIABLE: invitation} if invitation else {})
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [*TRAININGKIT, *arguments],
+                [sys.executable, "-m", "trainingkit", *arguments],
                 cwd=self.folder,
                 env=environment,
                 stdin=subprocess.DEVNULL,
@@ -151,7 +158,7 @@ def check_streaming(entry: str, size: str, gpus: int, limit_s: float) -> CheckRe
             _run_job(entry, first, second, limit_s)
             ranks = [*first.read_observations(), *second.read_observations()]
             result = judge(entry, ranks, first.workers + second.workers, SIZES[size])
-        except Hang as error:
+        except _JobFailed as error:
             result = CheckResult(status="failed", summary=str(error))
         finally:
             first.kill()
@@ -161,18 +168,18 @@ def check_streaming(entry: str, size: str, gpus: int, limit_s: float) -> CheckRe
 
 
 def _run_job(entry: str, first: _Host, second: _Host, limit_s: float) -> None:
-    """Run both commands to their end. Raise `Hang` if one fails or the time is up."""
+    """Run both commands to their end. Raise `_JobFailed` if one fails or the time is up."""
     deadline_s = time.monotonic() + limit_s
 
     def wait_for(condition: Callable[[], T | None]) -> T:
         while not (value := condition()):
             for host in (first, second):
                 if host.exit_code:
-                    raise Hang(
+                    raise _JobFailed(
                         f"the {host.folder.name} host exited with {host.exit_code}: {_find_error(first, second)}"
                     )
             if time.monotonic() > deadline_s:
-                raise Hang(f"did not finish within {limit_s:.0f} s; --minutes raises the limit")
+                raise _JobFailed(f"did not finish within {limit_s:.0f} s; --minutes raises the limit")
             time.sleep(POLL_S)
         return value
 

@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from trainingkit.device.gpus import allocated_bytes, gpu_supports, peak_allocated_bytes, reset_peak_allocated
+from trainingkit.gpu_check.report import CheckResult, make_check_result
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.quantization import QuantizedLinear
 from trainingkit.models.streaming import HOST_MEMORY, load_within, weight_stream
 from trainingkit.models.token_rows import avoid_merged_weights
-from trainingkit_lab.bench.suite.gpu.report import CheckResult, make_check_result
 
 GPU = torch.device("cuda", 0)
 VOCABULARY, HIDDEN, WIDTH = 32768, 128, 1024

@@ -6,6 +6,7 @@ import json
 import math
 import os
 import shutil
+import statistics
 import subprocess
 import sys
 from dataclasses import asdict
@@ -13,9 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.compat.versions import TRAINER_SCRIPTS, installed_version
-from trainingkit_lab.bench.stats import median_interval
-from trainingkit_lab.bench.suite.gpu import trainer_script
-from trainingkit_lab.bench.suite.gpu.report import CheckResult, Workload, make_check_result
+from trainingkit.gpu_check import trainer_script
+from trainingkit.gpu_check.report import CheckResult, Workload, make_check_result
 
 LOSS_TOLERANCE = 0.02
 """The allowed difference of any step's loss, relative to the first loss."""
@@ -32,7 +32,7 @@ def compare_scripts(workload: Workload, folder: Path) -> CheckResult:
     ours = _run(folder / "trainingkit", "-m", "trainingkit", "train", "script.py", "--", sizes)
     details = {name: compare_runs(ours[name], plain[name]) for name in trainer_script.SCRIPTS}
     summary = "; ".join(
-        f"{name}: {each['speedup']['value']:.2f} times the plain speed, {each['memory_ratio']:.2f} times the memory, "
+        f"{name}: {each['speedup']:.2f} times the plain speed, {each['memory_ratio']:.2f} times the memory, "
         f"losses differ by {each['loss_error']:.1e}"
         for name, each in details.items()
     )
@@ -45,7 +45,7 @@ def compare_runs(ours: dict[str, Any], plain: dict[str, Any]) -> dict[str, Any]:
     speedups = [other / seconds for seconds, other in zip(ours["step_s"], plain["step_s"], strict=True)]
     return {
         "loss_error": max(errors) / plain["losses"][0] if all(map(math.isfinite, errors)) else math.inf,
-        "speedup": asdict(median_interval(speedups)),
+        "speedup": statistics.median(speedups),
         "memory_ratio": ours["peak_bytes"] / plain["peak_bytes"],
         "trainingkit": ours,
         "plain": plain,

@@ -16,9 +16,9 @@ import torch
 
 from ranks import until
 from ranks.cli import CliRun, run_cli, start_cli
-from trainingkit_lab.bench.suite.gpu.checks import STEPS, compare_losses, find_problems
-from trainingkit_lab.bench.suite.gpu.report import CHECKS
-from trainingkit_lab.bench.suite.gpu.streaming_checks import SIZES, RankObservation, judge
+from trainingkit.gpu_check.checks import STEPS, compare_losses, find_problems
+from trainingkit.gpu_check.report import CHECKS
+from trainingkit.gpu_check.streaming_checks import SIZES, RankObservation, judge
 
 COMMAND = ("bench", "gpu", "--quick")
 NO_LIMIT = ("--minutes", "600")
@@ -27,34 +27,31 @@ pytestmark = pytest.mark.timeout(DEADLINE_S + 60)
 
 FAULTY_WORKER = """
 import os, pathlib, signal
-from trainingkit_lab.bench.suite import gpu
+from trainingkit.gpu_check import checks, worker
 
 def hang():
     pathlib.Path("hanging").touch()
     signal.pause()
 
-def run_check(job: gpu.CheckJob, worker: gpu.Worker) -> gpu.CheckResult:
-    from trainingkit_lab.bench.suite.gpu import checks
-
-    checks.check_devices = hang
-    checks.check_bits = lambda workload: os.kill(os.getpid(), signal.SIGKILL)
-    return gpu.run_check(job, worker)
+checks.check_devices = hang
+checks.check_bits = lambda workload: os.kill(os.getpid(), signal.SIGKILL)
+worker.main()
 """
 WITH_FAULTY_WORKER = """
-import faulty_worker
 from trainingkit import cli
-faulty_worker.gpu.run_check = faulty_worker.run_check
+from trainingkit.gpu_check import run
+run.WORKER = "faulty_worker"
 cli.main()
 """
 WITH_FAULTY_JOB = """
 from trainingkit import cli
-from trainingkit_lab.bench.suite.gpu import streaming_checks
+from trainingkit.gpu_check import streaming_checks
 streaming_checks.JOB = "faulty_job"
 cli.main()
 """
 JOB_IMPORTS = """
 import torch
-from trainingkit_lab.bench.suite.gpu.streamed_job import train_with_ddp
+from trainingkit.gpu_check.streamed_job import train_with_ddp
 from trainingkit.device import Workspace
 from trainingkit.sync import transport
 """
@@ -78,6 +75,7 @@ def read_statuses(folder: Path) -> list[str]:
 def start_with_faults(folder: Path, *options: str, **env: str) -> CliRun:
     """Start the command with a `devices` check that hangs and a `kernels` check that crashes."""
     (folder / "faulty_worker.py").write_text(FAULTY_WORKER)
+    env["PYTHONPATH"] = os.pathsep.join([str(folder), os.environ.get("PYTHONPATH", "")])
     return start_cli([*COMMAND, *options], cwd=folder, env=env, command=(sys.executable, "-c", WITH_FAULTY_WORKER))
 
 
@@ -131,7 +129,7 @@ def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
     done = run_cli([*COMMAND, *NO_LIMIT, "--all"], cwd=tmp_path, deadline_s=DEADLINE_S)
     print(done.stdout, done.stderr)
     checks = read_checks(tmp_path)
-    expected = ["skipped" if name in ("train-124m", "launch-124m", "finetune") else "passed" for name in CHECKS]
+    expected = ["skipped" if name in ("train-124m", "launch-124m") else "passed" for name in CHECKS]
     assert read_statuses(tmp_path) == expected, json.dumps(checks, indent=1)
     assert all("NCCL within the host" in checks[name]["summary"] for name in ("train-21m", "launch-21m"))
     pasted = done.stdout.split("```")[1]
@@ -143,7 +141,7 @@ def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
     assert checks["steps"]["details"]["contenders"]["int4"]["gradient_error"] > 0.01
     for script in ("default", "tuned"):
         compared = checks["scripts"]["details"][script]
-        assert compared["speedup"]["value"] > 0 and compared["memory_ratio"] > 0
+        assert compared["speedup"] > 0 and compared["memory_ratio"] > 0
         assert compared["plain"]["losses"][-1] < 0.95 * compared["plain"]["losses"][0]
     losses = checks["training"]["details"]["fp32"]["losses"]
     assert losses[-1] < 0.9 * losses[0], "a GPU that does not learn must exceed the tolerances"
@@ -189,7 +187,7 @@ def test_ctrl_c_leaves_a_report(tmp_path: Path) -> None:
     until((tmp_path / "hanging").exists, deadline_s=DEADLINE_S, what="the first check")
     run.interrupt()
     assert run.wait(DEADLINE_S).code == 130
-    assert read_statuses(tmp_path) == ["not run" if spec.is_default else "skipped" for spec in CHECKS.values()]
+    assert read_statuses(tmp_path) == ["not run" for spec in CHECKS.values() if spec.is_default]
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,7 @@ from torch import Tensor, nn
 
 from trainingkit.compat.tensors import TorchDispatchMode
 from trainingkit.device import peak_allocated_bytes, pinned_bytes, set_current_device
-from trainingkit.sync.transport import RoundTransport
-from trainingkit_lab.bench.suite.gpu.streaming_checks import (
+from trainingkit.gpu_check.streaming_checks import (
     BATCH,
     FOLDER_VARIABLE,
     LEARNING_RATE,
@@ -33,6 +32,7 @@ from trainingkit_lab.bench.suite.gpu.streaming_checks import (
     STEPS,
     RankObservation,
 )
+from trainingkit.sync.transport import RoundTransport
 
 SAMPLES = 12
 COUNTED_STEPS = range(8, 12)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import signal
+import statistics
 import time
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -26,8 +27,6 @@ from trainingkit.api import compress
 from trainingkit.cluster.devices import try_device
 from trainingkit.cluster.rank import find_place
 from trainingkit.codec.kernel_checks import check_kernels
-from trainingkit.core import hub
-from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.device import (
     compute_capability,
@@ -38,6 +37,10 @@ from trainingkit.device import (
     synchronize,
     total_bytes,
 )
+from trainingkit.gpu_check.bandwidth import measure_bandwidth
+from trainingkit.gpu_check.memory_checks import check_memory
+from trainingkit.gpu_check.report import FULL, INT4, QUICK, CheckResult, Workload, make_check_result
+from trainingkit.gpu_check.script_checks import compare_scripts
 from trainingkit.models.speedups import COMPILE, FUSED_KERNELS, GATED_MLP, LORA, MERGED, TALLY
 from trainingkit.precision.compute import forward_context
 from trainingkit.precision.int8 import FORWARD, InputQuantizer, Int8Copy, unsupported_reason
@@ -48,16 +51,9 @@ from trainingkit.trainer.memory.fitting import FIRST_WAIT
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.tuning.compiling import CompiledForward, missing_compiler
 from trainingkit.tuning import gpu_driver_version
-from trainingkit_lab.bench import paired
-from trainingkit_lab.bench.benchmark import Context
-from trainingkit_lab.bench.loop import StockLoop
-from trainingkit_lab.bench.result import describe_aa
-from trainingkit_lab.bench.suite import codec, finetune
-from trainingkit_lab.bench.suite.gpu.memory_checks import check_memory
-from trainingkit_lab.bench.suite.gpu.report import FULL, INT4, QUICK, CheckResult, Workload, make_check_result
-from trainingkit_lab.bench.suite.gpu.script_checks import compare_scripts
 
 CODECS = {"plain": None, "plain again": None, "int4": INT4, "auto": "auto"}
+"""The two plain replicas differ only by the noise of the timing."""
 VOCABULARY = 256
 COMPARED_STEP = 4
 """The step whose gradients are compared. The first two steps are never compressed."""
@@ -99,7 +95,6 @@ def run_named_check(name: str, folder: Path, *, quick: bool) -> CheckResult:
         "resume": lambda: check_resume(folder),
         "sharding": lambda: check_sharding(folder),
         "scripts": lambda: compare_scripts(workload, folder),
-        "finetune": lambda: compare_with_trl(quick=quick),
     }
     return checks[name]()
 
@@ -131,15 +126,6 @@ def check_bits(workload: Workload) -> CheckResult:
     return make_check_result(
         not failed, "; ".join([matching, *failed[:1], *unavailable]), kernels=list(map(asdict, results))
     )
-
-
-def measure_bandwidth(workload: Workload) -> CheckResult:
-    """Time encoding and decoding against a copy. A low speed is reported, but is not a failure."""
-    settings = codec.CodecSettings(size=str(workload.tensor_bytes), rounds=workload.rounds, device="cuda")
-    result = codec.summarize(settings, codec.time_on_gpu(settings, workload.codecs or codec.GPU_CODECS))
-    ratios = [check.value for check in result.checks]
-    summary = f"codecs reach {min(ratios):.2g} to {max(ratios):.2g} of copy bandwidth (goal {codec.GPU_GOAL})"
-    return make_check_result(True, summary, **result.model_dump(include={"checks", "rows", "facts"}))
 
 
 def measure_int8(workload: Workload) -> CheckResult:
@@ -177,14 +163,13 @@ class CodecReplica:
         )
         model: torch.nn.Module = LlamaForCausalLM(config)
         self._model = DistributedDataParallel(model.to(device))
-        optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)  # Equal weights make gradients comparable.
-        self._loop = StockLoop(self._model, optimizer)
+        self._optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)  # Equal weights make gradients comparable.
         self._sync = compress(self._model, codec) if codec else None
         torch.manual_seed(dist.get_rank())
         self._tokens = torch.randint(VOCABULARY, (workload.batch, workload.seq_len)).to(device)
         self.time_steps(COMPARED_STEP)
         self.gradients = [p.grad.cpu() for p in model.parameters() if p.grad is not None]
-        optimizer.param_groups[0]["lr"] = 1e-4
+        self._optimizer.param_groups[0]["lr"] = 1e-4
         self.time_steps(workload.warmup_steps)
 
     def time_steps(self, count: int) -> float:
@@ -192,7 +177,9 @@ class CodecReplica:
         began_s = time.perf_counter()
         for _ in range(count):
             self._tokens = (self._tokens + 1) % VOCABULARY
-            self._loop.step({"input_ids": self._tokens, "labels": self._tokens})
+            self._optimizer.zero_grad()
+            self._model(input_ids=self._tokens, labels=self._tokens).loss.backward()
+            self._optimizer.step()
         synchronize(self._tokens.device)
         seconds = torch.tensor((time.perf_counter() - began_s) / count)
         dist.all_reduce(seconds, dist.ReduceOp.MAX)
@@ -223,21 +210,24 @@ def compare_steps(workload: Workload) -> CheckResult:
     backend = "cpu:gloo,cuda:nccl" if gpus > 1 else "gloo"
     dist.init_process_group(backend)
     replicas = {name: CodecReplica(codec, workload, device) for name, codec in CODECS.items()}
-    rounds = workload.rounds
-    plan = paired.Plan(
-        "plain", "plain again", ("int4", "auto"), rounds=rounds, most_rounds=rounds, budget_s=TIMING_S / TRIAL_STEPS
-    )
-    trials = paired.measure(plan, lambda name: replicas[name].time_steps(TRIAL_STEPS))
-    rows = {
-        name: {"step_s": trials.median_s(name), **replicas[name].describe(replicas["plain"])}
-        for name in (plan.reference, *plan.judged)
-    }
+    step_s = _time_replicas(replicas, workload.rounds)
+    rows = {name: {"step_s": step_s[name], **replica.describe(replicas["plain"])} for name, replica in replicas.items()}
     problems = find_problems(rows)
     times = [f"{name} {1000 * row['step_s']:.1f} ms" for name, row in rows.items()]
     summary = ", ".join(problems or times) + ("" if gpus > 1 else " (two ranks share one GPU)")
-    noise = describe_aa(paired.aa_ratio(plan, trials), trials.rounds, plan.reference)
     dist.all_reduce(torch.zeros(1))  # Neither rank may exit while the other still receives the weights.
-    return make_check_result(not problems, summary, backend=backend, contenders=rows, aa=noise)
+    return make_check_result(not problems, summary, backend=backend, contenders=rows)
+
+
+def _time_replicas(replicas: dict[str, CodecReplica], rounds: int) -> dict[str, float]:
+    """Return each replica's median seconds per step. All ranks see the same times, so they stop together."""
+    trials: dict[str, list[float]] = {name: [] for name in replicas}
+    for _ in range(rounds):
+        for name, replica in replicas.items():
+            trials[name].append(replica.time_steps(TRIAL_STEPS))
+        if TRIAL_STEPS * sum(map(sum, trials.values())) > TIMING_S:
+            break
+    return {name: statistics.median(seconds) for name, seconds in trials.items()}
 
 
 def find_problems(rows: dict[str, dict[str, Any]]) -> list[str]:
@@ -334,25 +324,6 @@ class _Shortage(Callback):
             self.rows.append(len(args[0]))
             if len(self.rows) <= self._failures:
                 args[0].new_empty(2 * total_bytes(args[0].device), dtype=torch.uint8)
-
-
-def compare_with_trl(*, quick: bool) -> CheckResult:
-    """Run a short LoRA `bench finetune`, and fail only if the losses differ. Skip if TRL or the model is missing."""
-    if quick:
-        return CheckResult(status="skipped", summary="not part of --quick")
-    spec = finetune.FinetuneSettings(
-        cases=("lora",), contenders=("trainingkit", "trl-padding-free", "trl-padded"), steps=12
-    )
-    try:
-        finetune.require_trl()
-        hub.resolve(spec.model, field="model", files=(*hub.METADATA_FILES, *hub.WEIGHT_FILES))
-    except ConfigError as error:
-        advice = "" if error.field == "model" else f" Run: {finetune.INSTALL}"
-        return CheckResult(status="skipped", summary=f"{error.problem}{advice}")
-    result = finetune.BENCHMARK.run(spec, Context(command="trainingkit bench gpu"))
-    checks = {check.name.partition("[")[0]: check for check in result.checks}
-    summary = ", ".join(f"{name} {check.value:.2f}" for name, check in checks.items())
-    return make_check_result(checks["loss_gap"].holds, summary, result=result.model_dump())
 
 
 def check_sharding(folder: Path) -> CheckResult:

@@ -5,15 +5,14 @@ from __future__ import annotations
 import collections
 import os
 import platform
+import time
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import BaseModel
 
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_machine, describe_versions
 from trainingkit.core.units import format_bytes
-from trainingkit_lab.bench.result import utc_now, write_output
 
 OUTPUT_LINES = 120
 INT4 = "all|int4(block=64)"
@@ -60,7 +59,6 @@ CHECKS = {
     "launch-124m": CheckSpec(8, streams=("launch", "124M")),
     "compile": CheckSpec(8, is_default=False),
     "scripts": CheckSpec(8, is_default=False),
-    "finetune": CheckSpec(6, is_default=False),
 }
 
 
@@ -126,7 +124,7 @@ class Report(BaseModel):
         """Describe this machine, with no check run yet."""
         return cls(
             command=command,
-            date=utc_now(),
+            date=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime()),
             machine=describe_machine(),
             versions=describe_versions((*NUMERIC_PACKAGES, "triton")),
             environment={name: os.environ[name] for name in VARIABLES if name in os.environ},
@@ -152,9 +150,3 @@ class Report(BaseModel):
             else:
                 others[check.status].append(name)
         return lines + [f"{status}: {', '.join(names)}" for status, names in others.items()]
-
-    def write(self, path: Path | None) -> None:
-        """Write the report to `path` atomically, unless `path` is None. Raise `ConfigError` on failure."""
-        if path is not None:
-            text = self.model_dump_json(indent=1) + "\n"
-            write_output(path, text, problem="The report cannot be written", option="--json FILE")
