@@ -12,7 +12,6 @@ bench-%:
 	@mkdir -p $(RESULTS)
 	@$(BIN)/trainingkit bench $(BENCH) $(JSON) $(ARGS)
 
-MEMORY_CASES ?= --pretrained --minutes 30
 bench-headline: BENCH = headline --cases chat-lora,chat-full,chat-lora-4
 bench-headline: JSON = --json $(RESULTS)/headline-chats.json
 bench-efficiency-pretrain: BENCH = efficiency --cases pretrain
@@ -23,14 +22,10 @@ bench-headline-scripts: BENCH = headline --cases script-sft,script-dpo,script-dp
 bench-headline-targets: BENCH = headline
 bench-headline-targets: JSON = --json $(RESULTS)/headline.json
 bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
-bench-frontier: BENCH = frontier --only near-frontier --page $(RESULTS)/frontier.html
 bench-pace: BENCH = scale --parts pace --parallel 1 --minutes 95
 bench-homes: BENCH = scale --parts homes
 bench-rehearsal: BENCH = scale --parts rehearsal
 bench-balance: BENCH = balance --minutes 22
-bench-memory: BENCH = memory $(MEMORY_CASES)
-bench-time-to-loss: BENCH = time-to-loss --seeds 1 --minutes 110
-bench-time-to-loss: JSON =
 bench-rivals: BENCH = quality --task full
 bench-rivals: JSON = --json $(RESULTS)/quality-full.json
 bench-parallel-layouts: BENCH = parallel

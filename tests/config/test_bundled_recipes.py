@@ -8,19 +8,10 @@ from trainingkit.cli.train import train
 from trainingkit.config.recipe import bundled_recipes, load_kit_config, load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.every import parse_every
-from trainingkit_lab.bench.contenders import parse_name
-from trainingkit_lab.bench.suite.time_to_loss.catalog import WINNER
 
 
 def test_the_help_names_every_bundled_recipe():
     assert all(name in (train.__doc__ or "") for name in bundled_recipes())
-
-
-def test_slowest_link_recipe_matches_the_benchmarked_settings():
-    recipe, judged = load_recipe("wan-10mbit"), parse_name(WINNER)
-    assert parse_every(recipe.sync.codec) == parse_every(judged.method)
-    assert recipe.batch.size == judged.batch
-    assert judged.optimizer.items() <= recipe.optimizer.items()
 
 
 @pytest.mark.parametrize("name", sorted(bundled_recipes()))

@@ -15,20 +15,19 @@ import pytest
 
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model
-from support.system import require_program
 from trainingkit import cli
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit_lab.bench import suite
 from trainingkit_lab.bench.benchmark import benchmark_names, load_benchmark, module_name, read_help
 from trainingkit_lab.bench.result import read
-from trainingkit_lab.bench.suite.frontier.tasks import debian_folder, resnet
+from trainingkit_lab.bench.tasks import debian_folder, resnet
 
 NAMES = benchmark_names()
 NEEDS: dict[str, str] = {"precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
-NEEDS |= {"auto": "tiny_default_model_and_lab", "changes": "can_lab", "network": "can_lab"}
-NEEDS |= {"tunnel": "can_lab_with_nat", "efficiency": "can_lab_with_cpu_limits", "layouts": "can_lab_with_cpu_limits"}
+NEEDS |= {"network": "can_lab"}
+NEEDS |= {"efficiency": "can_lab_with_cpu_limits", "layouts": "can_lab_with_cpu_limits"}
 NEEDS |= {"headline": "cached_scratch_curve", "scale": "can_lab", "cluster": "can_lab_with_cpu_limits"}
 """The fixture that provides what a benchmark's smallest run needs, or skips it."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
@@ -114,7 +113,7 @@ def test_help_lists_benchmarks_without_importing_them(words: list[str], unwanted
 def has_images() -> None:
     """Skip the test unless the ResNet task's image data set is available."""
     try:
-        debian_folder(resnet.PACKAGE, resnet.FOLDER, cache_folder("frontier"))
+        debian_folder(resnet.PACKAGE, resnet.FOLDER, cache_folder("tasks"))
     except DataError as error:
         pytest.skip(error.problem)
 
@@ -136,12 +135,6 @@ def test_minimal_benchmark_run_writes_json_and_html(name: str, tmp_path: Path, r
 
 
 @pytest.fixture
-def can_lab_with_nat(can_lab: None) -> None:
-    """Skip the test unless a netlab with NAT can be created."""
-    require_program("nft")
-
-
-@pytest.fixture
 def can_limit_cpu() -> None:
     """Skip the test unless it runs as root, which CPU limits require."""
     if os.geteuid() != 0:
@@ -159,13 +152,6 @@ def can_lab_with_cpu_limits(can_lab: None, can_limit_cpu: None) -> None:
 def tiny_default_model(tmp_path: Path) -> None:
     """Put a tiny model into the folder that is named like the default model, so that nothing is downloaded."""
     (folder := tmp_path / load_benchmark("finetune").settings().model).parent.mkdir()
-    tiny_chat_model(tmp_path / "tiny").rename(folder)
-
-
-@pytest.fixture
-def tiny_default_model_and_lab(tmp_path: Path, can_lab: None) -> None:
-    """Require a netlab, and put a tiny model in place of the `auto` benchmark's default model."""
-    (folder := tmp_path / load_benchmark("auto").settings().model).parent.mkdir()
     tiny_chat_model(tmp_path / "tiny").rename(folder)
 
 

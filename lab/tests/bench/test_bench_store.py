@@ -20,7 +20,7 @@ from trainingkit_lab.bench.result import make_result, read, write_cached
 from trainingkit_lab.bench.store import MeasurementStore
 
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
-RELEASED_RESULTS = Path(__file__).parents[3] / "tests" / "released" / "results-7e1015a"
+STORED_RESULTS = Path(__file__).with_name("stored_results")
 EARLIER = "2020-01-01 00:00 UTC"
 EMPTY = make_result("toy", checks=[], rows=[])
 
@@ -97,7 +97,7 @@ def test_a_cache_file_without_an_origin_gets_its_file_date_and_no_version(tmp_pa
 )
 def test_no_run_option_reproduces_the_checks_and_labels_of_a_stored_result(tmp_path, monkeypatch, name, options):
     monkeypatch.chdir(tmp_path)
-    path = Path(shutil.copy(RELEASED_RESULTS / f"{name}.json", tmp_path))
+    path = Path(shutil.copy(STORED_RESULTS / f"{name}.json", tmp_path))
     stored = read(path)
     benchmark = load_benchmark(stored.bench)
     for _ in range(2):

@@ -3,7 +3,7 @@
 `suite` holds the benchmarks, and `benchmark` says what one consists of. `workers` runs their functions on many ranks,
 `paired` schedules the trials, `stats` computes intervals, `result` defines the common JSON format, and `render` turns a
 result into tables, HTML and Markdown. `store` keeps measurements, and `launcher` starts commands on emulated hosts.
-`trial`, `loop`, `rank`, `contenders`, `curves` and `training` train what the benchmarks compare.
+`trial`, `loop`, `rank`, `contenders`, `curves` and `training` train what the benchmarks compare, often on `tasks`.
 """
 
 from trainingkit_lab.bench.paired import Plan, Turns, measure

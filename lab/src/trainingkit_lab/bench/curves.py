@@ -1,4 +1,4 @@
-"""Record loss curves for `bench headline` and `bench time-to-loss`, and find where they reach a target loss.
+"""Record loss curves for `bench headline`, and find where they reach a target loss.
 
 A benchmark supplies a worker function that builds a contender and passes it to `record_curve`. `train_on_loopback`
 runs that function for its losses, which do not depend on timing, so other work may run meanwhile. `train_in_lab` runs

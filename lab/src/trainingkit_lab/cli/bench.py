@@ -133,7 +133,7 @@ def without_options(words: list[str], names: Collection[str]) -> list[str]:
 def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -> None:
     """Render a report from benchmark results: HTML from one, or Markdown from several.
 
-    The plots of a frontier become SVG files beside the Markdown page.
+    A result's charts become SVG files beside the Markdown page.
 
     Examples:
       trainingkit bench page network.json --output network.html

@@ -152,7 +152,7 @@ def _start_run(settings: ClusterSettings, workload: Workload, folder: Path, *, v
         open_lab_run(spec, {}, folder, folder.name, Findings(), DIRECT) as run,
     ):
         for host in run.lab.hosts:
-            _write_inputs(workload, run.lab.disk(host).work, settings.cache_folder("frontier"))
+            _write_inputs(workload, run.lab.disk(host).work, settings.cache_folder("tasks"))
         wraps = [on_first_core, lambda argv: on_second_core([*argv, *workload.worker_option])]
         try:
             run.launch("1:2", wraps, workload.arguments(settings.steps))
@@ -163,7 +163,7 @@ def _start_run(settings: ClusterSettings, workload: Workload, folder: Path, *, v
 
 def _write_inputs(workload: Workload, folder: Path, cache: Path) -> None:
     """Put the model's configuration and its data on a host's disk."""
-    from trainingkit_lab.bench.suite.frontier.tasks import debian_folder, resnet
+    from trainingkit_lab.bench.tasks import debian_folder, resnet
 
     (folder / MODEL).write_text(json.dumps(workload.config), encoding="utf-8")
     if workload.has_images:

@@ -1,7 +1,7 @@
 """Measure the steps and time that Muon saves over AdamW at equal validation loss, with equal tuning.
 
 A decoder and a ResNet train from scratch, and a pretrained encoder is fine-tuned. The data and weights are those of
-`bench frontier`. The default takes about 14 minutes on two cores. Each run is cached, so an interrupted call resumes.
+`bench.tasks`. The default takes about 14 minutes on two cores. Each run is cached, so an interrupted call resumes.
 
 Examples:
   trainingkit bench steps --json steps.json
@@ -31,7 +31,7 @@ from trainingkit_lab.bench.store import MeasurementStore, machine_path
 from trainingkit_lab.bench.workers import Worker, run_here
 
 if TYPE_CHECKING:
-    from trainingkit_lab.bench.suite.frontier.tasks import LoadedTask, Task
+    from trainingkit_lab.bench.tasks import LoadedTask, Task
 
 ADAMW, MUON = "AdamW", "Muon"
 WORKLOADS: dict[str, tuple[str, dict[str, int], int]] = {
@@ -39,7 +39,7 @@ WORKLOADS: dict[str, tuple[str, dict[str, int], int]] = {
     "decoder": ("decoder", {"steps": 200, "batch_size": 8}, 128),
     "resnet": ("resnet", {"steps": 400, "batch_size": 32}, 2000),
 }
-"""The frontier task, its settings and the number of validation samples, the most expensive first."""
+"""The task, its settings and the number of validation samples, the most expensive first."""
 TUNING_SEED = 0
 WARMUP_SHARE = 0.1
 MAX_HALVINGS = 3
@@ -131,11 +131,11 @@ def compare(train: Train, exponents: Mapping[str, float], seed: int, steps: int)
 
 @cache
 def _open_task(name: str) -> tuple[Task, LoadedTask]:
-    from trainingkit_lab.bench.suite.frontier.tasks import TASKS
+    from trainingkit_lab.bench.tasks import TASKS
 
     kind, values, _ = WORKLOADS[name]
     task = TASKS.get(kind)(**values)
-    return task, task.open(cache_folder("frontier"))
+    return task, task.open(cache_folder("tasks"))
 
 
 def _train(run: Run, samples: int) -> Run:

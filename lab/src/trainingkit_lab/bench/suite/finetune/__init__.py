@@ -49,8 +49,6 @@ if TYPE_CHECKING:
 
 OURS, DEFAULT = "trainingkit", "trl-default"
 CONTENDERS = (OURS, DEFAULT, "trl-unpadded", "trl-padding-free", "trl-padded")
-FRUGAL = "trl-frugal"
-"""TRL with the settings that need the least memory, for `bench memory`."""
 CASE, TRL_PACKAGES = "launches", ("trl", "peft")
 INSTALL = "pip install trl"
 POLL_S = 0.25
@@ -275,7 +273,7 @@ def trl_command(
         "model": str(case.model_folder),
         "samples": [sample for step in batches for sample in step],
         "settings": {"output_dir": str(run.root), **settings, **options},
-        "checkpointing": None if name == DEFAULT else name == FRUGAL,
+        "checkpointing": None if name == DEFAULT else False,
         "lr_factors": [recipe.schedule_section().factor(update, steps) for update in range(steps)],
         "lora": lora if rank else None,
         "metrics": str(run.metrics(host)),
@@ -308,8 +306,6 @@ def _trl_settings(name: str, recipe: Recipe, size: int, compute: str, *, on_gpu:
     }
     if name != DEFAULT and compute == "bf16" and recipe.lora.rank:
         model["dtype"] = "bfloat16"  # frozen weights need no fp32 copy
-    if name == FRUGAL:
-        model["dtype"], settings["activation_offloading"] = "bfloat16", on_gpu
     if name != DEFAULT and on_gpu:
         settings["use_liger_kernel"] = importlib.util.find_spec("liger_kernel") is not None
         if compute != "fp32" and importlib.util.find_spec("flash_attn") is not None:

@@ -5,13 +5,12 @@ the others send to each other at the same time. It needs Linux, nftables, and ro
 
 Examples:
   trainingkit bench link --json link.json
-  trainingkit bench link --cases clean,16-hosts --source ../earlier/src
+  trainingkit bench link --cases clean,16-hosts
 """
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -20,11 +19,10 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import Field
 
 from trainingkit.cluster.network import DEFAULT_PORT
-from trainingkit.core.errors import ClusterError, ConfigError
+from trainingkit.core.errors import ClusterError
 from trainingkit.core.status import Status
 from trainingkit_lab.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit_lab.bench.result import Result, make_check, make_result
-from trainingkit_lab.bench.store import PACKAGE
 from trainingkit_lab.bench.workers import TimeLimit
 from trainingkit_lab.netlab import Lab, LabSpec, PortMapping
 from trainingkit_lab.netlab.process import HostProcess
@@ -64,26 +62,21 @@ class LinkSettings(Settings):
     """clean; loss-0.1, loss-0.3 and loss-1, in percent; 16-hosts; queue: 2 s at 5 Mbit/s; queue-loss: with 0.3%."""
     seconds: float = Field(default=20.0, ge=1, le=600)
     """Length of a case, whose first quarter is not timed. A long queue gets twice as much, so that it fills."""
-    source: Path | None = None
-    """Run the hosts with the TrainingKit in this folder, such as the src of an earlier release."""
     minutes: float = Field(default=10.0, gt=0)
     """Total time limit."""
 
 
 def measure(settings: LinkSettings, context: Context) -> tuple[list[dict[str, Any]], TimeLimit]:
     """Measure one case after another, until Ctrl-C or the time limit."""
-    source = (settings.source or PACKAGE.parent).resolve()
-    if not (source / PACKAGE.name).is_dir():
-        raise ConfigError("The folder has no package trainingkit.", field="--source", next_step="Name a clone's src.")
     rows = []
     with TimeLimit(settings.minutes) as limit:
         for number, name in enumerate(settings.cases):
             context.show(Status("link", number / len(settings.cases), text=name))
-            rows.append({"case": name, **_measure_case(CASES[name], settings.seconds, source)})
+            rows.append({"case": name, **_measure_case(CASES[name], settings.seconds)})
     return rows, limit
 
 
-def _measure_case(case: Case, seconds: float, source: Path) -> dict[str, float]:
+def _measure_case(case: Case, seconds: float) -> dict[str, float]:
     spec = LabSpec(
         hosts=case.hosts,
         link="100mbit",
@@ -96,13 +89,12 @@ def _measure_case(case: Case, seconds: float, source: Path) -> dict[str, float]:
     )
     if case.queue_s:
         seconds *= 2
-    env = {**os.environ, "PYTHONPATH": str(source)}
     with Lab(spec) as lab:
         processes = []
         for host in lab.hosts:
             joiners = 0 if host else case.hosts - 1
             argv = [sys.executable, "-P", str(WORKER), lab.address(0), str(joiners), str(seconds)]
-            processes.append(lab.run(host, argv, env=env, stdout=subprocess.PIPE))
+            processes.append(lab.run(host, argv, stdout=subprocess.PIPE))
         hub, *others = map(_read_report, processes)
     return {
         "from_hub": sum(report["mbit"] for report in others),

@@ -1,7 +1,4 @@
-"""One host of `bench link`. It sends and receives through the tunnel, and prints what it has measured as JSON.
-
-It is run as a file, and uses only names that earlier releases have too.
-"""
+"""One host of `bench link`. It sends and receives through the tunnel, and prints what it has measured as JSON."""
 
 from __future__ import annotations
 

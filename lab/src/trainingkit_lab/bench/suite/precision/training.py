@@ -1,6 +1,6 @@
 """Train two models in several precisions, and measure their loss, memory and step time.
 
-The models are a byte-level decoder and a vision transformer, which train on the frontier benchmark's data.
+The models are a byte-level decoder and a vision transformer, which train on the data of `bench.tasks`.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from trainingkit.precision.updates import cast_weights, make_updates
 from trainingkit_lab.bench.loop import StockLoop
 from trainingkit_lab.bench.paired import shuffle_round
 from trainingkit_lab.bench.stats import Interval, figure_interval
-from trainingkit_lab.bench.suite.frontier.tasks import LoadedTask, debian_folder
-from trainingkit_lab.bench.suite.frontier.tasks.decoder import DecoderTask
-from trainingkit_lab.bench.suite.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, LoadedResnet, ResnetTask
+from trainingkit_lab.bench.tasks import LoadedTask, debian_folder
+from trainingkit_lab.bench.tasks.decoder import DecoderTask
+from trainingkit_lab.bench.tasks.resnet import CLASSES, FOLDER, PACKAGE, LoadedResnet, ResnetTask
 from trainingkit_lab.bench.training import FixedBatchTraining, decoder_recipe, quiet_worker
 from trainingkit_lab.bench.workers import Worker
 
@@ -178,7 +178,7 @@ def auto_dtype(scale: str, folder: Path) -> str:
 
 
 def _open_models(scale: str) -> dict[str, LoadedTask]:
-    cache = cache_folder("frontier")
+    cache = cache_folder("tasks")
     return {"decoder": decoder(scale, cache), "vit": LoadedVit(scale, debian_folder(PACKAGE, FOLDER, cache))}
 
 

@@ -34,7 +34,7 @@ from trainingkit.core.status import Status
 from trainingkit_lab.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit_lab.bench.launcher import HUB, RELAY, Hang
 from trainingkit_lab.bench.result import Result
-from trainingkit_lab.bench.store import PACKAGE, stdlib_digest
+from trainingkit_lab.bench.store import stdlib_digest
 from trainingkit_lab.bench.suite.scale.job import (
     CONCURRENT_HOSTS,
     FIXED,
@@ -107,8 +107,6 @@ class ScaleSettings(Settings):
     counts as failed."""
     minutes: float = Field(default=45.0, gt=0)
     """Total time limit."""
-    source: Path | None = None
-    """Run the hosts with the TrainingKit in this folder, such as the src of an earlier release."""
     folder: Path | None = None
     """Keep the hosts' logs and records in this new folder."""
 
@@ -124,13 +122,6 @@ class ScaleSettings(Settings):
             ClusterJob.parse(name)
         return jobs
 
-    @field_validator("source")
-    @classmethod
-    def _require_package(cls, source: Path | None) -> Path | None:
-        if source is not None and not (source / "trainingkit" / "__init__.py").is_file():
-            raise ValueError("it must be a folder that contains the package trainingkit")
-        return source
-
 
 def measure(settings: ScaleSettings, context: Context) -> tuple[Measured, TimeLimit]:
     """Run the selected parts until Ctrl-C or the time limit, and return them together with the stored ones."""
@@ -140,13 +131,11 @@ def measure(settings: ScaleSettings, context: Context) -> tuple[Measured, TimeLi
         settings.refuse_unused(dict.fromkeys(("jobs", "history"), "needs --parts rehearsal"))
     if HOMES not in settings.parts:
         settings.refuse_unused({"routes": "needs --parts homes"})
-    for part in (part for part in (PACE, HOMES, REHEARSAL) if part in settings.parts):
-        settings.refuse_unused({"source": f"does not apply to the part {part}"})
-        if set(settings.parts).isdisjoint(PARTS):
-            unused = ["networks", "weak", "work", "steps"]
-            if HOMES not in settings.parts:
-                unused.append("hosts")
-            settings.refuse_unused(dict.fromkeys(unused, f"does not apply to the part {part}"))
+    if set(settings.parts).isdisjoint(PARTS):
+        unused = ["networks", "weak", "work", "steps"]
+        if HOMES not in settings.parts:
+            unused.append("hosts")
+        settings.refuse_unused(dict.fromkeys(unused, f"does not apply to the part {settings.parts[0]}"))
     store = context.store
 
     def so_far() -> Measured:
@@ -184,8 +173,7 @@ def _measure_on_hosts(settings: ScaleSettings, context: Context, folder: Path) -
     from trainingkit.sync.auto.levels import PLAIN, START_CODEC, all_levels
     from trainingkit_lab.bench.suite.scale.runs import Machines
 
-    source = str((settings.source or PACKAGE.parent).resolve())
-    env = {**os.environ, "PYTHONPATH": source, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    env = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     codecs = {level.codec for level in all_levels()} - {PLAIN} if settings.parts != (FIXED,) else {START_CODEC}
     with preloaded(Path(__file__).with_name("worker.py"), sorted(codecs), env) as fork:
         machines = Machines(fork, env, folder, settings.limit)
@@ -200,7 +188,7 @@ def _measure_on_hosts(settings: ScaleSettings, context: Context, folder: Path) -
 
 def _begin(case: str, settings: ScaleSettings, context: Context, **work: Any) -> None:
     """Drop the stored measurements of a run that is about to be repeated."""
-    context.store.begin(case, work | {"source": str(settings.source or "")}, stdlib_digest())
+    context.store.begin(case, work, stdlib_digest())
     context.store.discard(case, *context.store.cases[case])
 
 

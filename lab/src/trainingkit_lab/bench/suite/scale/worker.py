@@ -1,7 +1,4 @@
-"""The model of `bench scale`, and what its hosts import before they are forked (see `netlab.preload`).
-
-With `--source`, this file runs against an earlier release, so it uses only names that release 0.4.0 has.
-"""
+"""The model of `bench scale`, and what its hosts import before they are forked (see `netlab.preload`)."""
 
 from __future__ import annotations
 

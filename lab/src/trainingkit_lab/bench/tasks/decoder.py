@@ -20,7 +20,7 @@ from trainingkit.data.batch import Batch, gather
 from trainingkit.data.contract import Corpus
 from trainingkit.data.order import SampleOrder
 from trainingkit.models import MODELS
-from trainingkit_lab.bench.suite.frontier.tasks import TASKS, Metric, Task
+from trainingkit_lab.bench.tasks import TASKS, Metric, Task
 
 EVAL_BATCH = 64
 

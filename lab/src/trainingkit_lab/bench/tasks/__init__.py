@@ -1,4 +1,4 @@
-"""The tasks on which schemes are compared, one per file. A task's settings are part of its runs' cache keys.
+"""Small training tasks that several benchmarks share, one per file.
 
 Their data and weights come from Debian or PyPI packages, which are unpacked atomically into the cache, never executed.
 """
@@ -21,11 +21,11 @@ from torch import Tensor, nn
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.registry import Registry
-from trainingkit.core.section import Section, check
+from trainingkit.core.section import Section
 from trainingkit.data.batch import Batch
 
 Metric = Literal["loss", "accuracy"]
-TASKS: Registry[Any] = Registry("frontier task", "trainingkit_lab.bench.suite.frontier.tasks")
+TASKS: Registry[Any] = Registry("benchmark task", "trainingkit_lab.bench.tasks")
 _run = partial(subprocess.run, check=True, capture_output=True, text=True)
 
 
@@ -73,11 +73,6 @@ class Task(Section):
     @abstractmethod
     def open(self, cache: Path) -> LoadedTask:
         """Load the data, downloading it into `cache` if needed. Raise DataError if that fails."""
-
-
-def find_task(name: str, steps: int | None = None) -> Task:
-    """Return the named task with its defaults, optionally overriding `steps`. Raise ConfigError for invalid input."""
-    return check(TASKS.get(name, field="--tasks"), {} if steps is None else {"steps": steps})
 
 
 def debian_folder(package: str, inside: str, cache: Path) -> Path:

@@ -20,7 +20,7 @@ from trainingkit.data.batch import Batch
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.images.idx import find_idx, read_idx
 from trainingkit.data.order import SampleOrder
-from trainingkit_lab.bench.suite.frontier.tasks import TASKS, Metric, Task, debian_folder
+from trainingkit_lab.bench.tasks import TASKS, Metric, Task, debian_folder
 
 PACKAGE, FOLDER = "dataset-fashion-mnist", "/usr/share/datasets/fashion-mnist"
 LICENSE = "MIT (Expat)"

@@ -28,7 +28,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.batch import Batch
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.order import SampleOrder
-from trainingkit_lab.bench.suite.frontier.tasks import TASKS, Metric, Task, debian_folder, pypi_folder
+from trainingkit_lab.bench.tasks import TASKS, Metric, Task, debian_folder, pypi_folder
 
 PARTS = ("data.adj", "data.adv", "data.noun", "data.verb")
 CLASSES = 45

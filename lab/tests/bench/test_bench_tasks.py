@@ -1,9 +1,10 @@
-"""The frontier tasks on synthetic data, the WordNet parser, and unpacking of data packages."""
+"""The benchmarks' tasks on synthetic data, the WordNet parser, and unpacking of data packages."""
 
 from __future__ import annotations
 
 import gzip
 import json
+import math
 import shutil
 import subprocess
 import zipfile
@@ -16,15 +17,11 @@ import torch
 from support.system import require_program
 from trainingkit.core.errors import DataError
 from trainingkit.sync.parameters import compressed_names
-from trainingkit_lab.bench.suite.frontier.coders import Exact
-from trainingkit_lab.bench.suite.frontier.schemes import Scheme
-from trainingkit_lab.bench.suite.frontier.simulate import simulate
-from trainingkit_lab.bench.suite.frontier.tasks import TASKS, LoadedTask, Task, debian_folder, pypi_folder
-from trainingkit_lab.bench.suite.frontier.tasks.bert import PARTS, BertTask, Gloss, LoadedBert, read_glosses
-from trainingkit_lab.bench.suite.frontier.tasks.decoder import DecoderTask
-from trainingkit_lab.bench.suite.frontier.tasks.resnet import LoadedResnet, ResnetTask
+from trainingkit_lab.bench.tasks import TASKS, LoadedTask, Task, debian_folder, pypi_folder
+from trainingkit_lab.bench.tasks.bert import PARTS, BertTask, Gloss, LoadedBert, read_glosses
+from trainingkit_lab.bench.tasks.decoder import DecoderTask
+from trainingkit_lab.bench.tasks.resnet import LoadedResnet, ResnetTask
 
-DENSE = Scheme("dense", "dense", "gradient", Exact)
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "a", "small", "large", "animal", "to", "move"]
 LICENCE_LINES = "  1 This software and database is being provided to you\n"
 
@@ -70,6 +67,17 @@ def save_tiny_bert(folder: Path) -> Path:
     return folder
 
 
+def train_and_evaluate(task: Task, job: LoadedTask) -> float:
+    model = job.build(0)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=task.lr)
+    for index in range(task.steps):
+        optimizer.zero_grad()
+        job.loss(model, job.batch(index, 0)).backward()
+        optimizer.step()
+    with torch.no_grad():
+        return job.evaluate(model.eval())
+
+
 def check_job(task: Task, job: LoadedTask) -> None:
     """Check the contract that every task must satisfy."""
     assert all(torch.equal(a, b) for a, b in zip(job.batch(3, 1).values(), job.batch(3, 1).values(), strict=True))
@@ -78,9 +86,7 @@ def check_job(task: Task, job: LoadedTask) -> None:
     assert all(torch.equal(value, states[1][name]) for name, value in states[0].items())
     assert any(not torch.equal(value, states[2][name]) for name, value in states[0].items())
     assert compressed_names(job.build(0))
-    outcome = simulate(task, job, DENSE, seed=0, workers=2)
-    assert outcome.value is not None
-    assert len(outcome.losses) == task.steps
+    assert math.isfinite(train_and_evaluate(task, job))
     buffers = dict(job.build(0).named_buffers())
     trained = job.build(0)
     job.loss(trained, job.batch(0, 0)).backward()
@@ -112,7 +118,7 @@ def test_resnet_task_normalizes_images_and_predicts_ten_classes(tmp_path):
 def test_resnet_task_learns_synthetic_data(tmp_path):
     task = ResnetTask(steps=40, batch_size=20, width=8, lr=1e-2)
     job = LoadedResnet(task, write_idx_dataset(tmp_path / "images"))
-    assert simulate(task, job, DENSE, seed=0, workers=2).value > 60
+    assert train_and_evaluate(task, job) > 60
 
 
 def test_bert_task_freezes_embeddings_and_ignores_padding(tmp_path):
