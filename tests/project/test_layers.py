@@ -15,7 +15,10 @@ LINT = Path(sys.executable).with_name("lint-imports")
 
 
 def _run_import_linter(root: Path) -> tuple[int, str]:
-    environment = os.environ | {"PYTHONPATH": str(root / "src"), "COLUMNS": "200"}
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join([str(root / "src"), str(ROOT / "lab" / "src")]),
+        "COLUMNS": "200",
+    }
     command = [str(LINT), "--no-cache"]
     done = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=False)
     return done.returncode, done.stdout + done.stderr
@@ -28,11 +31,12 @@ def test_packages_import_only_lower_layers() -> None:
     assert code == 0, output
 
 
-def test_an_upward_import_is_caught(tmp_path: Path) -> None:
+def test_imports_of_a_front_end_and_of_the_lab_are_caught(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "src", tmp_path / "src", ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     with open(tmp_path / "src" / "trainingkit" / "core" / "units.py", "a") as units:
-        units.write("\n\ndef planted() -> None:\n    import trainingkit.report\n")
+        units.write("\n\ndef planted() -> None:\n    import trainingkit.report\n    import trainingkit_lab.cpucap\n")
     code, output = _run_import_linter(tmp_path)
     assert code == 1
     assert "trainingkit.core is not allowed to import trainingkit.report" in output
+    assert "trainingkit is not allowed to import trainingkit_lab" in output

@@ -10,10 +10,7 @@ import pytest
 from ranks.cli import run_cli
 
 ROOT = Path(__file__).parents[2]
-RELEASED = (
-    "advise auto balance changes chaos codec exchange finetune frontier headline memory network parallel planner "
-    "precision quality recovery rivals time-to-loss update"
-)
+BENCHMARKS = "balance chaos codec exchange finetune headline network parallel planner precision quality rivals update"
 FAKE_COMMAND = """#!/bin/sh
 echo "$@" >> calls.txt
 [ "$(wc -l < calls.txt)" != "$FAILING_CALL" ]
@@ -46,12 +43,12 @@ def test_help_starts_with_the_everyday_targets(make):
     assert len(names) == len(set(names)) and "bench-NAME" in names
 
 
-def test_each_released_benchmark_target_calls_a_benchmark_with_the_users_arguments(make, tmp_path):
-    done, calls = make(*(f"bench-{name}" for name in RELEASED.split()), "ARGS=--extra")
+def test_each_benchmark_target_calls_a_benchmark_with_the_users_arguments(make, tmp_path):
+    done, calls = make(*(f"bench-{name}" for name in BENCHMARKS.split()), "ARGS=--extra")
     assert done.returncode == 0, done.stderr
     assert {(call[0], call[-1]) for call in calls} == {("bench", "--extra")}
     listed = run_cli(["bench", "--help"], cwd=tmp_path, deadline_s=60).stdout.split()
-    assert {call[1] for call in calls} == set(RELEASED.split()) - {"rivals"} <= set(listed)
+    assert {call[1] for call in calls} == set(BENCHMARKS.split()) - {"rivals"} <= set(listed)
     results = [call[call.index("--json") + 1] for call in calls if "--json" in call]
     assert len(results) == len(set(results))
 
