@@ -18,7 +18,6 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "claims": claims.render,
     "memory-estimates": memory_table.render,
     "recipe-keys": recipe_keys.render,
-    "older-defaults": recipe_keys.older_defaults,
     "optimizer-advice": results.optimizer_advice,
     "script-speedups": results.script_speedups,
     "scaling-calculated": scaling.calculated,

@@ -34,20 +34,6 @@ def render() -> str:
     return "\n\n".join(["### Top level", _keys(top), *parts])
 
 
-def older_defaults() -> str:
-    """Return a table of the values with which a stored run resumes if it predates a key."""
-    rows = {}
-    for name, field in Recipe.model_fields.items():
-        registry = REGISTRIES.get(name)
-        for section in [field.annotation] if registry is None else map(registry.get, registry.names()):
-            for key, value in getattr(section, "OLDER_DEFAULTS", {}).items():
-                rows[f"`{name}.{key}`"] = "unset" if value is None else f"`{json.dumps(value)}`"
-    keys_by_value: dict[str, list[str]] = {}
-    for key, value in rows.items():
-        keys_by_value.setdefault(value, []).append(key)
-    return table(("Keys", "Value"), ((", ".join(keys), value) for value, keys in keys_by_value.items()))
-
-
 def _kinds(heading: str, registry: Registry[Any]) -> Iterator[str]:
     """Yield the keys that all kinds share, and then each kind's own."""
     kinds = {name: registry.get(name).model_fields for name in registry.names()}

@@ -2,7 +2,6 @@
 
 import contextlib
 import math
-import re
 from collections import Counter
 
 import pytest
@@ -103,18 +102,6 @@ def test_a_t4_saves_as_little_for_backward_as_a_gpu_with_bf16(tmp_path, monkeypa
         monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", capability)
         finetune(tmp_path, capability, "run.steps=3", "batch.global=8", "eval.samples=1")
     assert 0 < saved["7.5"] < 1.25 * saved["8.9"]
-
-
-def test_a_run_of_an_earlier_release_keeps_starting_from_fp32(tmp_path):
-    write_base(tmp_path, {})
-    settings = ("batch.global=2", "eval.samples=1", "schedule.kind=constant", "schedule.warmup_share=0")
-    whole = finetune(tmp_path, "whole", *settings, "run.steps=4", "precision.auto_fp16=false")
-    first = finetune(tmp_path, "run", *settings, "run.steps=3", "precision.auto_fp16=false")
-    recipe = RunFolder(tmp_path / "run").recipe
-    recipe.write_text(re.sub(r"\A.*\n|auto_fp16 = false\n", "", recipe.read_text()))
-    resumed = finetune(tmp_path, "run", *settings, "run.steps=4")
-    assert first.losses + resumed.losses == whole.losses
-    assert re.fullmatch(r"fp32 with loss scaling, \d+ modules in fp16", resumed.uses["Precision"])
 
 
 def test_a_run_that_moves_from_a_bf16_gpu_continues_in_fp16(tmp_path, monkeypatch):

@@ -6,12 +6,7 @@ import pytest
 from muon_nets import loss_of, make, put_gradients, state_bits
 
 import trainingkit as tk
-from trainingkit.config.changed_settings import script_setting_changes
-from trainingkit.config.recipe import load_recipe, resolved_text
-from trainingkit.core.errors import ConfigError
-from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim import muon_adamw
-from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, set_hyperparameters
 
 
 def cpu(*, bf16):
@@ -65,35 +60,11 @@ def test_ranks_agree_on_the_muon_form_with_and_without_attach(pool, bf16, form):
 
 
 @pytest.mark.long_variants
-@pytest.mark.parametrize(("bf16", "settings"), [(False, {}), (True, {}), (True, {"ns_form": "iterated"})])
-def test_resume_on_another_cpu_keeps_the_muon_form(tmp_path, bf16, settings):
-    """An explicit "iterated" stores no form, like the snapshots of earlier releases."""
-    expected = train_attached(tmp_path / "straight", 4, bf16=bf16, **settings)
-    train_attached(tmp_path / "moved", 2, bf16=bf16, **settings)
+@pytest.mark.parametrize("bf16", [False, True])
+def test_resume_on_another_cpu_keeps_the_muon_form(tmp_path, bf16):
+    expected = train_attached(tmp_path / "straight", 4, bf16=bf16)
+    train_attached(tmp_path / "moved", 2, bf16=bf16)
     assert train_attached(tmp_path / "moved", 4, bf16=not bf16) == expected
-
-
-def test_missing_ns_form_in_saved_state_defaults_to_iterated():
-    old = tk.muon(make("words"), ns_form="iterated")
-    assert "ns_form" not in old.param_groups[0]
-    expected = train_without_attach(bf16=True)
-    assert train_without_attach(bf16=False, prepare=lambda new: new.load_state_dict(old.state_dict())) == expected
-    assert (
-        train_without_attach(bf16=False, prepare=lambda new: set_hyperparameters(new, get_hyperparameters(old)))
-        == expected
-    )
-
-
-@pytest.mark.parametrize("stored", ['ns_form = "iterated"', ""])
-def test_the_recipe_of_an_earlier_release_still_resumes(tmp_path, stored):
-    def recipe(form):
-        return load_recipe("default", ["optimizer.kind=muon", f"optimizer.ns_form={form}"])
-
-    run = RunFolder(tmp_path)
-    run.recipe.write_text(resolved_text(recipe("auto")).replace('ns_form = "auto"', stored), encoding="utf-8")
-    assert script_setting_changes(run, recipe("auto")) == script_setting_changes(run, recipe("iterated")) == []
-    with pytest.raises(ConfigError, match="cannot change when a run is resumed"):
-        script_setting_changes(run, recipe("gram"))
 
 
 @pytest.mark.gpu(1, simulated=True)

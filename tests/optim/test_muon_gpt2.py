@@ -10,9 +10,6 @@ import torch
 from muon_nets import muon, state_bits
 from torch import nn
 
-from trainingkit.recovery import restore_training, training_tensors
-from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, set_hyperparameters
-
 WIDTH = 32
 
 
@@ -72,31 +69,6 @@ def test_torch_multihead_attention_can_be_split() -> None:
     optimizer.step()
     tops = [torch.linalg.svdvals(part)[0] for part in (weight.detach() - before).split(WIDTH)]
     assert all(0.5 < top < 1.35 for top in tops)
-
-
-@pytest.mark.parametrize("stored_in", ["snapshot", "state_dict", "journal"])
-def test_older_run_resumes_with_its_original_update_rule(stored_in: str) -> None:
-    """Version 0.1.0 passed the weights to PyTorch's Muon without transposing or splitting them."""
-    model = gpt2()
-    optimizer = muon(model, muon_lr=0.1, weight_decay=0.0)
-    if stored_in == "snapshot":
-        tensors, rest = training_tensors(model, optimizer)
-        del rest["optimizer"]["groups"][0]["turned_weights"]
-        assert list(restore_training(model, optimizer, tensors, rest)) == []
-    elif stored_in == "state_dict":
-        stored = optimizer.state_dict()
-        del stored["param_groups"][0]["turned_weights"]
-        optimizer.load_state_dict(stored)
-    else:
-        groups = get_hyperparameters(optimizer)
-        del groups[0]["turned_weights"]
-        assert set_hyperparameters(optimizer, groups) is None
-    weight = model.get_parameter("transformer.h.0.mlp.c_fc.weight")
-    twin = nn.Parameter(weight.detach().clone())
-    twin.grad = weight.grad = torch.randn_like(weight)
-    optimizer.step()
-    torch.optim.Muon([twin], lr=0.1, weight_decay=0.0).step()
-    assert torch.equal(weight, twin)
 
 
 def test_ineffective_qkv_splitting_is_reported(caplog: pytest.LogCaptureFixture) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,6 @@ from torch.distributed.tensor import DTensor
 from models.test_random_initialization import CountDraws
 from parallel.mesh_runs import losses, max_error, model_of, train, write_recipe
 from ranks import Context, Pool
-from ranks.cli import run_cli
 from trainingkit.config.recipe import load_recipe, load_run_recipe
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.runfolder import RunFolder
@@ -25,7 +23,6 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss, loss_weight
-from trainingkit.trainer.session.agreement import agree_on_init, check_ranks_agree, settings_fingerprint
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import build_initial_model
 from trainingkit.trainer.trainer import Trainer
@@ -130,23 +127,3 @@ def test_a_run_of_an_earlier_release_rebuilds_its_random_weights(tmp_path: Path)
     torch.manual_seed(stored.run.seed)
     expected = transformers.LlamaForCausalLM(model.config)
     assert all(map(torch.equal, model.parameters(), expected.parameters()))
-
-
-def test_a_repeated_command_keeps_the_initialization_of_a_run_without_snapshots(tmp_path: Path) -> None:
-    recipe = write_recipe(tmp_path, steps=1)
-    run = RunFolder(tmp_path / "run")
-    run.root.mkdir()
-    shutil.copy(recipe, run.recipe)
-    done = run_cli(["train", str(recipe), "--resume", "--workers", "1", "--set", "run.folder=run"], cwd=tmp_path)
-    assert done.code == 0, done.stderr
-    assert tomllib.loads(run.recipe.read_text())["model"]["init"] == "eager"
-
-
-def agreed_init(context: Context, path: str) -> str:
-    recipe = load_recipe(path, ["model.init=eager"] if context.rank else [])
-    check_ranks_agree(settings_fingerprint(recipe), torch.distributed.group.WORLD)
-    return agree_on_init(recipe, torch.distributed.group.WORLD).model_section().model_dump()["init"]
-
-
-def test_a_host_with_an_empty_folder_adopts_the_initialization_of_an_earlier_run(pool: Pool, tmp_path: Path) -> None:
-    assert pool.run(agreed_init, 2, str(write_recipe(tmp_path, steps=1))) == ["eager", "eager"]

@@ -40,15 +40,17 @@ def bind_inputs(
 ) -> Callable[..., Answer]:
     """Return the planning function with its model and cluster bound. PyTorch is imported only for recipes and runs."""
     resolved_cluster = None if cluster is None else find_cluster(cluster)
+    stored = None
     if run_path is not None:
         run = RunFolder.existing(user_path(run_path))
-        from trainingkit.config.recipe import as_saved, load_run_recipe
+        from trainingkit.config.recipe import load_run_recipe
         from trainingkit.trainer.setup.planning import observe_run, trainer_stack
 
         observed = observe_run(run, stack)
         resolved_cluster = calibrate(observed, resolved_cluster)
         if model is None:
-            model, overrides = str(run.recipe), [*as_saved(run), *overrides]
+            model = str(run.recipe)
+            stored = run
             precision = precision or observed.job.precision
         elif not _is_recipe(model):  # the fitted speed is relative to the run's software
             stack = trainer_stack(load_run_recipe(run), stack)
@@ -62,13 +64,13 @@ def bind_inputs(
             next_step="For example: trainingkit plan --model llama3-8b --cluster h100:2x8",
         )
     if _is_recipe(model):
-        from trainingkit.config.recipe import load_recipe
+        from trainingkit.config.recipe import load_recipe, load_run_recipe
         from trainingkit.trainer.setup.planning import plan_recipe
 
         flags = ([] if lora is None else [f"lora.rank={lora}"]) + ["sync.embeddings=true"] * compress_embeddings
-        return partial(
-            plan_recipe, load_recipe(model, [*overrides, *flags]), resolved_cluster, precision=precision, stack=stack
-        )
+        settings = [*overrides, *flags]
+        recipe = load_recipe(model, settings) if stored is None else load_run_recipe(stored, settings)
+        return partial(plan_recipe, recipe, resolved_cluster, precision=precision, stack=stack)
     if overrides:
         raise ConfigError(
             "`--set` applies only to a recipe.",

@@ -17,18 +17,15 @@ from trainingkit.config.local_settings import flatten
 from trainingkit.config.recipe import (
     KitConfig,
     Recipe,
-    as_saved,
     check_recipe_file,
     load_kit_config,
-    load_recipe,
     load_run_recipe,
     resolved_text,
 )
-from trainingkit.config.saved import stored_kernel_settings
 from trainingkit.core import decisions, toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.sync.auto.levels import RELEASED_MAX_RATIO, RELEASED_MIN_DENSITY
+from trainingkit.upgrade.recipes import upgrade_recipe
 
 NEUTRAL = (
     "run.log_every",
@@ -150,7 +147,7 @@ def resumed_recipe(run: RunFolder, overrides: Iterable[str]) -> tuple[Recipe, li
         RunFolderError, ConfigError: If there is no recipe, or an override is invalid or not allowed.
     """
     old = load_run_recipe(run)
-    new = load_recipe(str(run.recipe), [*as_saved(run), *overrides])
+    new = load_run_recipe(run, overrides)
     before, after = _flatten_settings(old), _flatten_settings(new)
     new_run_advice = f"trainingkit train {shlex.quote(str(run.recipe))} --set run.folder=NEW"
     return new, _check_changes(
@@ -161,16 +158,16 @@ def resumed_recipe(run: RunFolder, overrides: Iterable[str]) -> tuple[Recipe, li
 def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingChange]:
     """Compare a resuming script's settings with those saved in the run folder.
 
-    Settings that an older version did not save count as defaults. Settings that no longer exist are ignored.
+    Settings that the saved recipe lacks count as defaults. Settings that do not exist are ignored.
 
     Raises:
         ConfigError: If a change is not allowed, or the saved recipe was edited.
     """
     check_recipe_file(run.recipe)
     after = _flatten_settings(config)
-    stored = flatten(toml.load(run.recipe))
+    stored = flatten(upgrade_recipe(toml.load(run.recipe)))
     lacks_recipe_keys = isinstance(config, Recipe) and "model.kind" in stored and after.keys() - stored.keys()
-    defaults = load_run_recipe(run) if lacks_recipe_keys else load_kit_config(stored_kernel_settings(run))
+    defaults = load_run_recipe(run) if lacks_recipe_keys else load_kit_config(None)
     before = {**_flatten_settings(defaults), **stored}
     for name in [name for name in before if name not in after and find_resume_rule(name) is None]:
         del before[name]
@@ -209,13 +206,6 @@ def _check_changes(
 ) -> list[SettingChange]:
     """Validate and return all differences. `new_run_advice` builds the next step to suggest for a locked setting."""
     differing = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
-    if after.get("optimizer.ns_form") == "auto":  # keeps whichever form the snapshot has
-        differing = [name for name in differing if name != "optimizer.ns_form"]
-    # A run that stored the limits of version 0.1 keeps them, although they are no longer the defaults.
-    released_limits = {"sync.max_ratio": RELEASED_MAX_RATIO, "sync.min_density": RELEASED_MIN_DENSITY}
-    differing = [
-        name for name in differing if after.get(name) is not None or before.get(name) != released_limits.get(name)
-    ]
     changes = [_check_change(name, before.get(name), after.get(name), new_run_advice(name)) for name in differing]
     reasons = GLOBAL_BATCH_REASONS if "batch.global" in before and "batch.global" in after else {}
     return [replace(each, reason=reasons.get(each.setting, each.reason)) for each in changes]

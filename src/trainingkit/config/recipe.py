@@ -9,11 +9,10 @@ from typing import Any
 
 from trainingkit.config.pretrain import expand_pretrain, without_pretrain
 from trainingkit.config.saved import (
-    as_saved,
     check_recipe_file,
+    read_stored_recipe,
     resolved_text,
     save_recipe,
-    stored_kernel_settings,
     with_stored_defaults,
 )
 from trainingkit.config.schema import KitConfig, Recipe
@@ -25,12 +24,10 @@ from trainingkit.core.files import user_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.data import SOURCES
-from trainingkit.sync.section import DEFAULT_CODEC, SyncSection
 
 __all__ = [
     "KitConfig",
     "Recipe",
-    "as_saved",
     "bundled_recipes",
     "check_recipe_file",
     "find_recipe",
@@ -99,31 +96,10 @@ def load_recipe(name: str, overrides: Iterable[str] = ()) -> Recipe:
     """
     overrides = list(overrides)
     recipe = read_recipe(name, overrides)
-    return resolve_recipe(with_stored_defaults(recipe, None, inherited=inherited_settings(name, overrides)))
+    return resolve_recipe(with_stored_defaults(recipe, None, inherits_batch=inherits_global_batch(name, overrides)))
 
 
-def inherited_settings(name: str, overrides: Sequence[str]) -> set[str]:
-    """Return which of "batch.global" and "sync.codec" come from a bundled recipe's defaults, not from the user."""
-    path = find_recipe(name).resolve()
-    inherited = {"batch.global"} if _inherits_global_batch(name, overrides) else set()
-    if _inherits_auto_codec(toml.apply_overrides({}, overrides), toml.read(path), path):
-        inherited.add("sync.codec")
-    return inherited
-
-
-def _inherits_auto_codec(overrides: Mapping[str, Any], table: Mapping[str, Any], path: Path) -> bool:
-    """Return whether `sync.codec` is inherited from the bundled finetune recipe, which sets it to "auto"."""
-    if isinstance(sync := overrides.get("sync"), Mapping) and "codec" in sync:
-        return False
-    bundled = bundled_recipes()
-    return toml.find_origin(table, path, "sync", "codec", named=bundled) == bundled["finetune"].resolve()
-
-
-def _needs_fixed_codec(sync: SyncSection) -> bool:
-    return sync.normalise or sync.warmup_steps is not None
-
-
-def _inherits_global_batch(name: str, overrides: Sequence[str]) -> bool:
+def inherits_global_batch(name: str, overrides: Sequence[str]) -> bool:
     """Return whether a recipe has a `batch.global` that is only the default of a bundled recipe."""
     path, bundled = find_recipe(name), bundled_recipes()
     table = toml.apply_overrides(toml.load(path, named=bundled), overrides)
@@ -146,10 +122,7 @@ def read_recipe(
     path, overrides = find_recipe(name), list(overrides)
     table = toml.apply_overrides(toml.load(path, named=bundled_recipes()), overrides)
     recipe = check(Recipe, expand_pretrain(table, run) if derive else without_pretrain(table), options=True)
-    inherited = inherited_settings(name, overrides)
-    if "sync.codec" in inherited and _needs_fixed_codec(recipe.sync):
-        recipe = recipe.with_codec(DEFAULT_CODEC)
-    if recipe.step.accumulate > 1 and "batch.global" in inherited:
+    if recipe.step.accumulate > 1 and inherits_global_batch(name, overrides):
         # Accumulation asks for a larger batch, which the default of `batch.global` must not cancel.
         return recipe.with_batch_size(recipe.batch.micro_size, accumulate=recipe.step.accumulate)
     return recipe
@@ -226,15 +199,16 @@ def _quote_path(path: str) -> str:
     return json.dumps(str(Path(path).absolute()) if path.startswith("./") else path, ensure_ascii=False)
 
 
-def load_run_recipe(run: RunFolder) -> Recipe:
-    """Load the resolved recipe from a run folder.
+def load_run_recipe(run: RunFolder, overrides: Iterable[str] = ()) -> Recipe:
+    """Load the resolved recipe from a run folder, and apply `section.key=value` overrides.
 
     Raises:
         RunFolderError: If the run was created by `attach`, so that only its script can resume it.
         ConfigError: If the file was edited or is invalid.
     """
     check_recipe_file(run.recipe)
-    if "model" not in toml.load(run.recipe):
+    table = read_stored_recipe(run)
+    if "model" not in table:
         raise RunFolderError(
             "This run was made by a script of your own, so only that script can rebuild its model and data.",
             field="RUN",
@@ -242,7 +216,8 @@ def load_run_recipe(run: RunFolder) -> Recipe:
             expected="a run that `trainingkit train` made",
             next_step="To continue it, start that script again with the same run.folder.",
         )
-    return load_recipe(str(run.recipe), as_saved(run))
+    table = expand_pretrain(toml.apply_overrides(table, overrides), run)
+    return resolve_recipe(check(Recipe, table, options=True))
 
 
 def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -> KitConfig:
@@ -255,25 +230,19 @@ def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -
     """
     if isinstance(source, Recipe):
         return source
-    own, path = {}, Path("these settings")
     if isinstance(source, KitConfig):
         given = source.model_dump(exclude_unset=True)
     elif isinstance(source, Mapping):
-        own = source
-        given = _drop_inherited_recipe_keys(own, toml.extend(own, path, named=bundled_recipes()))
+        given = toml.extend(source, Path("these settings"), named=bundled_recipes())
+        given = _drop_inherited_recipe_keys(source, given)
     elif source is None:
         given = {}
     else:
         remedy = "Pass the path of a TOML file, a mapping, or nothing for the defaults."
         path = user_path(source)
         given = toml.load(path, field="config", remedy=remedy, named=bundled_recipes())
-        own, path = toml.read(path), path.resolve()
-        given = _drop_inherited_recipe_keys(own, given)
+        given = _drop_inherited_recipe_keys(toml.read(path), given)
     config = check(KitConfig, toml.overlay(ATTACH_DEFAULTS, given))
-    if config.run.folder and (stored := stored_kernel_settings(RunFolder(config.run.folder))):
-        config = check(KitConfig, toml.overlay(toml.overlay(ATTACH_DEFAULTS, stored), given))
-    if _needs_fixed_codec(config.sync) and _inherits_auto_codec({}, own, path):
-        config = config.with_codec(DEFAULT_CODEC)
     if config.run.epochs is not None:
         raise ConfigError(
             "`run.epochs` does not apply to a custom training loop.",

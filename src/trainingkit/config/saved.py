@@ -1,11 +1,11 @@
-"""Save a recipe in its run folder, and keep the defaults of the release that saved it when the run resumes."""
+"""Save a recipe in its run folder, and read it when the run resumes."""
 
 from __future__ import annotations
 
 import os
 import re
 import zlib
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +17,7 @@ from trainingkit.core.files import user_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, choose
 from trainingkit.core.units import report_reading
-from trainingkit.sync.codec_setting import AUTO_CODEC
-from trainingkit.upgrade.recipes import upgrade_recipe
+from trainingkit.upgrade.recipes import defining_settings, upgrade_recipe
 
 _CHECKSUM = re.compile(rb"# crc32 ([0-9a-f]{8}) of what follows[^\n]*\n")
 _ADVICE = "change settings with `trainingkit resume RUN --set section.key=value`"
@@ -81,79 +80,35 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
     return anchored
 
 
-def as_saved(run: RunFolder) -> list[str]:
-    """Return overrides that restore a saved recipe's original defaults and update the paths of moved inputs."""
-    table = toml.load(run.recipe)
-    overrides = as_overrides({f"data.{key}": value for key, value in _older_defaults(table).items()})
-    for name, values in _versioned_settings(table).items():
-        overrides += as_overrides({f"{name}.{key}": values[key] for key in values if key not in table.get(name, {})})
-    optimizer = table.get("optimizer", {})
-    if optimizer.get("kind") == "muon" and "ns_form" not in optimizer:
-        overrides += as_overrides({"optimizer.ns_form": "iterated"})
+def read_stored_recipe(run: RunFolder) -> toml.Table:
+    """Return a run's recipe in today's format, with the present paths of inputs that have moved with its folder."""
+    table = upgrade_recipe(toml.load(run.recipe))
     moved = moved_inputs(table, run.root)
     for key, path in moved.items():
         report_reading(f"{key} (moved with the run folder)", path)
-    return overrides + as_overrides(with_inputs_at(table, moved))
+    return toml.apply_overrides(table, as_overrides(with_inputs_at(table, moved)))
 
 
-def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherited: Collection[str] = ()) -> Recipe:
-    """Return `recipe` with some unset keys filled in from the run that it resumes.
-
-    These are the keys whose defaults differ between releases. A resumed run must keep its original values.
+def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherits_batch: bool = False) -> Recipe:
+    """Return `recipe` with the unset keys that define the model or its input taken from the run that it resumes.
 
     Args:
-        inherited: The result of `inherited_settings`. The run keeps its `batch.size` and its codec in their place.
+        inherits_batch: The result of `inherits_global_batch`. A run that has a `batch.size` then keeps it.
     """
     run = run or (RunFolder(recipe.run.folder) if recipe.run.folder else None)
     if not (stored := _resumable_table(run)):
         return recipe
     batch = stored.get("batch", {})
-    if "sync.codec" in inherited and (codec := stored.get("sync", {}).get("codec", AUTO_CODEC)) != AUTO_CODEC:
-        recipe = recipe.with_codec(codec)
-    if "batch.global" in inherited and recipe.batch.global_size and "size" in batch and "global" not in batch:
+    if inherits_batch and recipe.batch.global_size and "size" in batch and "global" not in batch:
         recipe = recipe.with_batch_size(batch["size"], accumulate=_resumed_accumulation(recipe, stored))
-    for name, values in _versioned_settings(stored).items():
+    for name, values in defining_settings(stored).items():
         given = getattr(recipe, name)
         if isinstance(given, Section):
             unset = {key: value for key, value in values.items() if key not in given.model_fields_set}
             recipe = recipe.model_copy(update={name: given.model_copy(update=unset)})
-        elif given.get("kind") == stored[name]["kind"]:
+        elif given.get("kind") == stored[name].get("kind"):
             recipe = recipe.model_copy(update={name: {**values, **given}})
-    stored["data"] = {**stored.get("data", {}), **_older_defaults(stored)}
-    if stored["data"]["preprocessing"] != "plain":
-        return recipe
-    update: dict[str, Any] = {}
-    for name, keys in (("data", ("preprocessing", "raw", "legacy_tables")), ("optimizer", ("lr", "muon_lr"))):
-        old, new = stored.get(name, {}), getattr(recipe, name)
-        if old.get("kind") == new.get("kind"):
-            update[name] = {**{key: old[key] for key in keys if key in old}, **new}
-    return recipe.model_copy(update=update)
-
-
-def with_stored_init(recipe: Recipe, run: RunFolder) -> Recipe:
-    """Return `recipe` with the `model.init` of a stored run that has no snapshot yet, so that it gets its weights."""
-    try:
-        stored = toml.load(run.recipe) if os.access(run.recipe, os.R_OK) else {}
-    except ConfigError:  # The new start replaces a damaged recipe.
-        return recipe
-    init = _versioned_settings(stored).get("model", {}).get("init")
-    if init is None or stored["model"]["kind"] != recipe.model["kind"]:
-        return recipe
-    return recipe.model_copy(update={"model": {"init": init, **recipe.model}})
-
-
-def stored_kernel_settings(run: RunFolder) -> toml.Table:
-    """Return the settings that preserve the rounding of a script's stored run.
-
-    Only a run that uses fused kernels gets theirs, so that a host with an empty run folder still has the same settings
-    as its peers. Such a host adopts `sync.owners` from them.
-    """
-    if not (stored := _resumable_table(run)):
-        return {}
-    values, keys = _versioned_settings(stored), [("sync", "owners")]
-    if stored.get("run", {}).get("fused_kernels") == "on":
-        keys += [("run", "fused_version"), ("precision", "fused_sampling")]
-    return {name: {key: values[name][key]} for name, key in keys}
+    return recipe
 
 
 def _resumable_table(run: RunFolder | None) -> toml.Table:
@@ -161,7 +116,7 @@ def _resumable_table(run: RunFolder | None) -> toml.Table:
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
         return {}
     try:
-        return toml.load(run.recipe)
+        return upgrade_recipe(toml.load(run.recipe))
     except ConfigError:  # Resuming reports a damaged recipe.
         return {}
 
@@ -171,23 +126,3 @@ def _resumed_accumulation(recipe: Recipe, stored: Mapping[str, Any]) -> int:
     is_split = any(stored.get("parallel", {}).get(axis, 1) > 1 for axis in ("shard", "tensor", "pipeline", "expert"))
     is_given = recipe.step.accumulate > 1
     return stored.get("step", {}).get("accumulate", 1) if is_split and not is_given else recipe.step.accumulate
-
-
-def _older_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that are missing from a [data] table saved by an earlier release."""
-    return {key: value for key, value in upgrade_recipe(stored).get("data", {}).items() if key not in stored["data"]}
-
-
-def _versioned_settings(stored: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return a saved recipe's values, by table, for the settings whose defaults have changed (`OLDER_DEFAULTS`)."""
-    settings: dict[str, dict[str, Any]] = {}
-    for name, field in Recipe.model_fields.items():
-        table, section = stored.get(name, {}), field.annotation
-        if name in REGISTRIES:
-            kind = REGISTRIES[name].find(str(table.get("kind")))
-            section = None if kind is None else REGISTRIES[name].get(kind, field=f"{name}.kind")
-        if older := getattr(section, "OLDER_DEFAULTS", None):
-            settings[name] = {key: table.get(key, value) for key, value in older.items()}
-            if name not in stored and isinstance(field.default, Section):  # A missing [lora] means a rank of 0.
-                settings[name] |= field.default.model_dump(exclude_unset=True)
-    return settings

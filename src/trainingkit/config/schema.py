@@ -6,7 +6,7 @@ import functools
 import math
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
@@ -111,10 +111,6 @@ class KitConfig(Section):
     @classmethod
     def _validate_balance(cls, balance: object) -> object:
         return read_balance(balance)
-
-    def with_codec(self, codec: str) -> Self:
-        """Return these settings with another `sync.codec`."""
-        return self.model_copy(update={"sync": self.sync.model_copy(update={"codec": codec})})
 
     @property
     def frees_gradients_early(self) -> bool:

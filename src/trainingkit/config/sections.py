@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 from pydantic import (
     Field,
@@ -38,8 +38,6 @@ CLUSTER_FILE = ".toml"
 
 class RunSection(Section):
     """The `[run]` table: run folder, length, seed, device and restarts."""
-
-    OLDER_DEFAULTS: ClassVar = {"fused_kernels": "off", "fused_version": 1}
 
     folder: Path | None = Field(
         default=None, strict=False, description="run folder, not a URL; default: a new one below runs/"
@@ -124,8 +122,6 @@ class StepSection(Section):
 class MemorySection(Section):
     """The `[memory]` table: the memory limit of each rank."""
 
-    OLDER_DEFAULTS: ClassVar = {"chunked_loss": "off"}
-
     budget: str | None = Field(
         default=None,
         description="memory limit per process or GPU, such as '6GiB'; activation checkpointing is applied to as many "
@@ -179,8 +175,6 @@ class GlobalBatchSection(_WithGlobal):
 
 class BatchSection(GlobalBatchSection):
     """The `[batch]` table: batch size, packing and prefetching."""
-
-    OLDER_DEFAULTS: ClassVar = {"packing": "off"}
 
     size: int = Field(
         default=8,
@@ -241,8 +235,6 @@ class EvalSection(Section):
 
 class SnapshotSection(Section):
     """The `[snapshot]` table: when to save checkpoints and which ones to keep."""
-
-    OLDER_DEFAULTS: ClassVar = {"max_interval": "off"}
 
     every: int | str = Field(
         default=50,

@@ -24,13 +24,13 @@ from trainingkit.config.recipe import (
     Recipe,
     bundled_recipes,
     find_recipe,
-    inherited_settings,
+    inherits_global_batch,
     load_recipe,
     read_recipe,
     resolved_text,
     save_recipe,
 )
-from trainingkit.config.saved import with_stored_defaults, with_stored_init
+from trainingkit.config.saved import with_stored_defaults
 from trainingkit.core import exitcodes, outcome, toml
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.files import write_atomic
@@ -122,8 +122,8 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
         if given.parallel.auto:
             planned += ("batch.global",)
         planned += tuple(f"parallel.{key}" for key in chosen_settings(given, run))
-        inherited = inherited_settings(name, overrides)
-        if "batch.global" in inherited and "global" not in toml.load(run.recipe).get("batch", {}):
+        inherits_batch = inherits_global_batch(name, overrides)
+        if inherits_batch and "global" not in toml.load(run.recipe).get("batch", {}):
             planned += ("batch.global",)  # A run that began with batch.size keeps it.
         unchanged = (
             "name",
@@ -134,9 +134,8 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
             "data.validation_revision",
             "data.tokenizer_revision",
             *planned,
-            *(inherited & {"sync.codec"}),
         )
-        resumed = with_stored_defaults(given, run, inherited=inherited)
+        resumed = with_stored_defaults(given, run, inherits_batch=inherits_batch)
         settings = flatten(resumed.model_dump(mode="json", exclude_none=True))
         changes = as_overrides({key: value for key, value in settings.items() if not covered_by(key, unchanged)})
         ignored = list(planned)
@@ -144,7 +143,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
             ignored.append("workers")
         _note_kept_settings(given, run, ignore=ignored)
         return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
-    recipe = with_stored_init(load_for_host(name, overrides, hosts), run)
+    recipe = load_for_host(name, overrides, hosts)
     return _check_and_run(recipe, run, hosts, conclude, resuming=True)  # another host may have a snapshot
 
 

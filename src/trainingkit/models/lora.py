@@ -11,7 +11,7 @@ import copy
 import dataclasses
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
 
@@ -34,8 +34,6 @@ MAMBA_KERNEL_LAYERS = ("x_proj", "dt_proj", "out_proj")
 
 class LoraSection(Section):
     """The `[lora]` table: train low-rank adapters and keep the model's weights frozen."""
-
-    OLDER_DEFAULTS: ClassVar = {"skip_fused": False, "train_tokens": False}
 
     rank: int = Field(default=8, ge=0, le=4096, description="rank of the adapters; 0 disables LoRA")
     alpha: float | None = Field(default=None, gt=0, description="scales adapters by alpha / rank; default: 2 * rank")

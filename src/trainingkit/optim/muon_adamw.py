@@ -41,28 +41,18 @@ class MuonAdamW(Optimizer):
         groups: Each has `params`, `algorithm` ("muon" or "adamw") and that algorithm's settings, with torch's names and
             defaults. Muon also accepts `block_rows` and `ns_form` (see `muon_update`).
         layouts: The layouts of the weights that are not plain [out, in] matrices.
-
-    Attributes:
-        where_missing: The values to assume for settings that are absent from a group stored by an older version.
     """
 
-    where_missing: Mapping[str, Any] = MappingProxyType({muon_update.TRANSPOSE_SETTING: False})
+    _layouts: Mapping[Tensor, MatrixLayout] = MappingProxyType({})  # A pickled optimizer may lack them.
 
     def __init__(self, groups: Iterable[Group], layouts: Mapping[Tensor, MatrixLayout] | None = None) -> None:
         self._layouts = layouts or {}
         super().__init__(groups, {})
-        if any(group.get("ns_form") == "auto" for group in self.param_groups):
-            self.where_missing = {**self.where_missing, "ns_form": "iterated"}
 
     def __getstate__(self) -> dict[str, Any]:
         """Include the weight layouts in copies and pickles."""
         state: Any = super().__getstate__()
-        return {**state, "_layouts": self._layouts}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore a pickled optimizer. Those from older versions have no layouts."""
-        super().__setstate__(state)
-        self.__dict__.setdefault("_layouts", {})
+        return {**state, "_layouts": dict(self._layouts)}
 
     def add_param_group(self, param_group: Group) -> None:
         """Add a parameter group, with missing settings taken from the corresponding torch optimizer."""

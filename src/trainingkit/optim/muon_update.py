@@ -22,7 +22,7 @@ A matrix is orthogonalized in one of three ways:
 
 With `ns_polynomials = "polar_express"`, each iteration has its own coefficients (N. Amsel et al., "The Polar Express",
 2025), so that three iterations suffice. Matrices of equal shape are then stacked and share each matmul. The default
-does not stack them, because a batched matmul may round differently from torch's Muon and from stored runs.
+does not stack them, because a batched matmul may round differently from torch's Muon.
 """
 
 from __future__ import annotations
@@ -63,8 +63,6 @@ LR_FACTORS: dict[str | None, Callable[[int, int], float]] = {
     "match_rms_adamw": lambda rows, columns: 0.2 * math.sqrt(max(rows, columns)),
 }
 """Learning rate factors by the shape of the orthogonalized matrix, as in torch's `adjust_lr_fn`."""
-TRANSPOSE_SETTING = "turned_weights"
-"""The group setting that transposes [in, out] weights for the update. Version 0.1.0 did not transpose them."""
 BATCH_ELEMENTS = 1 << 24
 """Elements that a rank orthogonalizes at once, which bounds temporary memory. A larger weight is not split."""
 
@@ -84,16 +82,12 @@ def step(
         layouts: The layouts of the weights that are not plain [out, in] matrices.
     """
     for members, shardings in _batches(parameters):
-        weight_layouts = [_used_layout(layouts.get(parameter_of(parameter), PLAIN), group) for parameter in members]
+        weight_layouts = [layouts.get(parameter_of(parameter), PLAIN) for parameter in members]
         parts = [_update_momentum(p, state[p], group, sharding) for p, sharding in zip(members, shardings, strict=True)]
         with torch.autocast(parts[0].device.type, enabled=False):
             updates = _orthogonalize_shards(parts, shardings, weight_layouts, group)
         for parameter, update, layout in zip(members, updates, weight_layouts, strict=True):
             _apply_update(parameter, update, layout.shape(parameter_of(parameter).shape), group)
-
-
-def _used_layout(layout: MatrixLayout, group: Group) -> MatrixLayout:
-    return PLAIN if layout.turned and not group.get(TRANSPOSE_SETTING) else layout
 
 
 def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], Sequence[ShardLayout | None]]]:

@@ -142,7 +142,6 @@ class MuonSection(OptimizerSection):
         """
         from trainingkit.optim.matrix_layout import hidden_matrices, layouts
         from trainingkit.optim.muon_adamw import MuonAdamW
-        from trainingkit.optim.muon_update import TRANSPOSE_SETTING
 
         matrices, weight_layouts = hidden_matrices(model), layouts(model, split_qkv=self.split_qkv)
         _check_shards(matrices)
@@ -155,9 +154,8 @@ class MuonSection(OptimizerSection):
             LOG.warning("optimizer muon: the model has no hidden matrix, so AdamW updates all parameters")
         muon_ids = {id(parameter) for parameter in matrices}
         rest = [p for p in model.parameters() if p.requires_grad and id(p) not in muon_ids]
-        transpose_setting = {TRANSPOSE_SETTING: True} if any(each.turned for each in weight_layouts.values()) else {}
         groups = [
-            {"params": matrices, **self._muon_settings(), **transpose_setting},
+            {"params": matrices, **self._muon_settings()},
             {"params": [p for p in rest if p.dim() >= 2], **self._adamw_settings(self.weight_decay)},
             {"params": [p for p in rest if p.dim() < 2], **self._adamw_settings(0.0)},
         ]
@@ -165,7 +163,7 @@ class MuonSection(OptimizerSection):
         return MuonAdamW(groups, weight_layouts)
 
     def _muon_settings(self) -> dict[str, Any]:
-        form = {} if self.ns_form == "iterated" else {"ns_form": self.ns_form}  # older snapshots lack this key
+        form = {} if self.ns_form == "iterated" else {"ns_form": self.ns_form}  # torch's Muon has no such key.
         form |= {} if self.ns_polynomials == "fixed" else {"ns_polynomials": self.ns_polynomials}
         return {
             "algorithm": "muon",

@@ -9,7 +9,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
@@ -82,8 +82,6 @@ MAX_SUGGESTIONS = 3
 
 class ParallelSection(Section):
     """Settings for model parallelism and activation checkpointing. A degree of 1 disables an axis."""
-
-    OLDER_DEFAULTS: ClassVar = {"tied_rows": False, "boundary": "none", "fast_step": False}
 
     auto: bool = Field(
         default=False,

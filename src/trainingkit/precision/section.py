@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import ClassVar, Literal
+from typing import Literal
 
 from pydantic import Field, field_validator
 
@@ -12,15 +12,6 @@ from trainingkit.core.section import Section
 
 class PrecisionSection(Section):
     """Mixed precision settings."""
-
-    OLDER_DEFAULTS: ClassVar = {
-        "frozen": "fp32",
-        "fp16_base": False,
-        "keep_fp16": False,
-        "fused_sampling": False,
-        "auto_int8": False,
-        "auto_fp16": False,
-    }
 
     compute: Literal["auto", "bf16", "fp16", "fp32", "fp8", "loss-rate"] = Field(
         default="auto",

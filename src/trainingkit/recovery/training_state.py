@@ -171,8 +171,7 @@ def _restore_optimizer(
     by_name = _parameters_by_name(optimizer, group_names)
     state = _unflatten_state(tensors, rest["state"])
     check_names(found=set(state) | set(by_name), expected=by_name)
-    saved = with_older_settings(optimizer, rest["groups"])
-    groups = enumerate(zip(optimizer.param_groups, saved, strict=True))
+    groups = enumerate(zip(optimizer.param_groups, rest["groups"], strict=True))
     notes = [_restore_group(index, group, values, tensors) for index, (group, values) in groups]
     optimizer.state.clear()
     for name, entries in state.items():
@@ -188,7 +187,7 @@ def _parameters_by_name(optimizer: Optimizer, group_names: GroupNames) -> dict[s
 
 
 def _check_class(optimizer: Optimizer, saved: str | None) -> None:
-    """Raise CheckpointError unless the optimizer's class name is `saved`, which is None in older snapshots."""
+    """Raise CheckpointError unless the optimizer's class name is `saved`, if the snapshot names one."""
     current = type(optimizer).__qualname__
     if saved not in (None, current):
         raise CheckpointError(
@@ -198,15 +197,6 @@ def _check_class(optimizer: Optimizer, saved: str | None) -> None:
             expected=saved,
             next_step=f"Build the loop with {saved} again, or begin a new run in another folder.",
         )
-
-
-def with_older_settings(optimizer: Optimizer, stored: Sequence[Mapping[str, Any]]) -> Sequence[Mapping[str, Any]]:
-    """Fill in the settings that older versions did not store, from the optimizer's `where_missing` attribute."""
-    older: Mapping[str, Any] = getattr(optimizer, "where_missing", {})
-    return [
-        {**{name: value for name, value in older.items() if name in group}, **values}
-        for group, values in zip(optimizer.param_groups, stored, strict=True)
-    ]
 
 
 def _check_groups(current: GroupNames, saved: Sequence[Mapping[str, Any]]) -> None:

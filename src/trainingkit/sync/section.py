@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar, Literal, get_args
+from typing import Any, Literal, get_args
 
 from pydantic import Field, field_validator, model_validator
 
@@ -28,8 +28,6 @@ RESIDUAL_PLACES = get_args(ResidualPlace)
 
 class SyncSection(Section):
     """How ranks exchange gradients or weights."""
-
-    OLDER_DEFAULTS: ClassVar = {"owners": "all"}
 
     codec: str = Field(
         default=AUTO_CODEC,

@@ -20,7 +20,7 @@ from trainingkit.cluster.garbage_collection import resume_full_collections
 from trainingkit.cluster.rank import Place
 from trainingkit.config.local_settings import overrides_from
 from trainingkit.config.outputs import check_output_paths
-from trainingkit.config.recipe import Recipe, inherited_settings, read_recipe, resolve_recipe, with_stored_defaults
+from trainingkit.config.recipe import Recipe, inherits_global_batch, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core import outcome, toml
 from trainingkit.core.errors import CheckpointError, ConfigError, ModelError
@@ -52,7 +52,7 @@ from trainingkit.trainer.layout.auto_parallel import resolve_layout
 from trainingkit.trainer.loop.build import make_sync
 from trainingkit.trainer.loss import call_model
 from trainingkit.trainer.memory.budget import before_large_gradients, begin_loading
-from trainingkit.trainer.session.agreement import agree_on_init, check_ranks_agree, inputs_fingerprint
+from trainingkit.trainer.session.agreement import check_ranks_agree, inputs_fingerprint
 from trainingkit.trainer.session.session import Session, make_tuner, open_session, summarize_tuning
 from trainingkit.trainer.setup.choices import describe_choices
 from trainingkit.trainer.setup.epochs import with_total_steps
@@ -112,8 +112,8 @@ class Trainer:
             table = recipe.model_dump(mode="json", exclude_unset=True, exclude_none=True)
             recipe = check(Recipe, toml.apply_overrides(table, overrides), options=True)
         given = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides, run=run)
-        inherited = () if isinstance(recipe, Recipe) else inherited_settings(str(recipe), overrides)
-        self.recipe = resolve_recipe(with_stored_defaults(given, run, inherited=inherited))
+        inherits_batch = not isinstance(recipe, Recipe) and inherits_global_batch(str(recipe), overrides)
+        self.recipe = resolve_recipe(with_stored_defaults(given, run, inherits_batch=inherits_batch))
         check_output_paths(self.recipe, run)
         self._run = run
         self._place: Place | None = None
@@ -220,7 +220,6 @@ class Trainer:
         corpus = with_saved_tokens(open_data(recipe), session.run)
         if session.world_size > 1:
             check_ranks_agree(inputs_fingerprint(recipe, corpus.info), session.control_group)
-            recipe = agree_on_init(recipe, session.control_group)
         recipe = with_total_steps(recipe, corpus.info, session)
         with building_stage(recipe, session):
             model = _build_model(recipe, corpus, session.run)

@@ -19,13 +19,14 @@ _IMPLIED_VALUES: dict[tuple[str, str | None], Table] = {
     ("model", "hf"): {"whole_checkpoint": False, "balance_experts": False, "init": "eager"},
     ("model", "llama"): {"init": "eager"},
     ("lora", None): {"skip_fused": False, "train_tokens": False},
+    ("optimizer", "muon"): {"ns_form": "iterated"},
     ("parallel", None): {"tied_rows": False, "boundary": "none"},
     ("precision", None): {"frozen": "exact"},
 }
 """What a run did before its release had a key, by table and by `kind` (None: every kind).
 
-Only keys that define the model's tensors, its objective or its input belong here, and those whose default is lossy.
-For all others, a stored run gets today's default.
+Only keys that define the model's tensors, its objective or its input belong here, those whose default is lossy, and
+those without which a journal does not replay. For all others, a stored run gets today's default.
 """
 
 
@@ -48,6 +49,8 @@ def upgrade_recipe(stored: Mapping[str, Any]) -> Table:
     A stored recipe lists all defaults, so a missing key is one that its release did not have.
     """
     recipe = dict(stored)
+    if "model" not in recipe:  # A script builds its own model and data.
+        return drop_retired_keys(recipe)[0]
     for name, implied in _implied_values(recipe).items():
         recipe[name] = implied | recipe[name]
     return drop_retired_keys(recipe)[0]

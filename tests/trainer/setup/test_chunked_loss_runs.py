@@ -11,9 +11,8 @@ from torch import nn
 
 import trainingkit as tk
 from parallel import combinations as runs
-from trainingkit.config.recipe import load_kit_config, load_recipe, load_run_recipe, resolved_text
+from trainingkit.config.recipe import load_kit_config
 from trainingkit.core.errors import StepError
-from trainingkit.core.runfolder import RunFolder
 
 
 def never_materialized() -> nn.Module:
@@ -54,12 +53,5 @@ def test_logits_cannot_be_computed_from_an_updated_head(tmp_path: Path) -> None:
         outputs[0].logits.argmax(-1)
 
 
-def test_chunked_loss_defaults_to_off_for_scripts_and_older_runs(tmp_path: Path) -> None:
-    run, overrides = RunFolder(tmp_path), [f"run.folder='{tmp_path}'"]
-    text = resolved_text(load_recipe("default", overrides))
-    (run.snapshots / "step-1").mkdir(parents=True)
-    for stored, mode in ((text, "auto"), (text.replace('chunked_loss = "auto"\n', ""), "off")):
-        run.recipe.write_text(stored)
-        assert load_run_recipe(run).memory.chunked_loss == mode
-        assert load_recipe("default", overrides).memory.chunked_loss == mode
+def test_chunked_loss_defaults_to_off_for_scripts() -> None:
     assert load_kit_config(None).memory.chunked_loss == "off"

@@ -25,7 +25,8 @@ from trainingkit.config.local_settings import (
     setting_of,
     with_inputs_at,
 )
-from trainingkit.config.recipe import Recipe, as_saved, resolve_recipe, resolved_text
+from trainingkit.config.recipe import Recipe, resolve_recipe, resolved_text
+from trainingkit.config.saved import read_stored_recipe
 from trainingkit.core import toml
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, RunFolderError
@@ -195,7 +196,7 @@ def local_recipe(
     if not allow_code:
         _refuse_code(offer.recipe)
     resumed = has_snapshots(run) and run.recipe.is_file()
-    stored = toml.apply_overrides(toml.load(run.recipe), as_saved(run)) if resumed else {}
+    stored = read_stored_recipe(run) if resumed else {}
     table = {key: value for key, value in offer.recipe.items() if key not in _NEVER_SHARED}
     table |= {key: stored[key] for key in _NEVER_SHARED if key in stored}
     local = {key: value for key, value in flatten(stored).items() if key in _KEPT_ON_RESUME}

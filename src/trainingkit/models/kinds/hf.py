@@ -10,7 +10,7 @@ import copy
 import json
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic import Field, PrivateAttr, SerializerFunctionWrapHandler, model_serializer, model_validator
 
@@ -56,8 +56,6 @@ DEQUANTIZED_METHODS = ("mxfp4", "fp8")
 @MODELS.register("hf")
 class HfSection(ModelSection):
     """Settings of a transformers model."""
-
-    OLDER_DEFAULTS: ClassVar = {"whole_checkpoint": False, "balance_experts": False, "init": "eager"}
 
     path: Path = Field(strict=False, description="folder with config.json, or a Hub name (OWNER/NAME)")
     config: str | None = Field(default=None, description="the text of a config.json, in place of `path`")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 from pydantic import Field, model_validator
 
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 @MODELS.register("llama")
 class LlamaSection(ModelSection):
     """Settings of the decoder."""
-
-    OLDER_DEFAULTS: ClassVar = {"init": "eager"}
 
     layers: int = Field(default=6, ge=1, description="number of blocks")
     hidden: int = Field(default=256, ge=8, description="width d")

@@ -28,7 +28,6 @@ import torch
 from torch.optim import Optimizer
 
 from trainingkit.device import HostCopy
-from trainingkit.recovery.training_state import with_older_settings
 
 IGNORED_KEYS = ("params", "param_names", "lr", "initial_lr")
 """The learning rate is recorded separately, and `initial_lr` belongs to the scheduler."""
@@ -59,7 +58,7 @@ def find_unencoded_setting(groups: Sequence[Mapping[str, Any]]) -> str | None:
 
 def set_hyperparameters(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]]) -> str | None:
     """Restore the result of `get_hyperparameters`. Return the name of one that cannot be restored, or None."""
-    for group, values in zip(optimizer.param_groups, with_older_settings(optimizer, groups), strict=True):
+    for group, values in zip(optimizer.param_groups, groups, strict=True):
         for name, value in values.items():
             try:
                 group[name] = _decode(group.get(name), value)

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 
-from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.probe.links import find_topology
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.codec import parse
 from trainingkit.codec.size import matrix_bytes
-from trainingkit.config.recipe import KitConfig, Recipe
-from trainingkit.core.exchange_plan import HIERARCHICAL, MIN_HOSTS_FOR_OWNERS, Traffic, plan_exchange
+from trainingkit.config.recipe import KitConfig
+from trainingkit.core.exchange_plan import HIERARCHICAL, Traffic, plan_exchange
 from trainingkit.core.topology import Topology
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.contract import Sync
@@ -44,16 +43,6 @@ def journal_prevents_host_replicas(config: KitConfig) -> bool:
     return is_wanted and config.journal.steps != JOURNAL_OFF
 
 
-def agree_on_owners(config: KitConfig, session: Session, events: Dispatcher) -> KitConfig:
-    """Give a script `sync.owners = "all"` if any rank has that, as from a stored run. All ranks call this."""
-    if isinstance(config, Recipe) or session.world_size < MIN_HOSTS_FOR_OWNERS:
-        return config
-    if len(set(all_gather_json(config.sync.owners, session.control_group))) == 1:
-        return config
-    events.defer("sync", "All hosts use sync.owners = 'all', because one host's script or stored run has that setting.")
-    return config.model_copy(update={"sync": config.sync.model_copy(update={"owners": "all"})})
-
-
 def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -> Topology | None:
     """Return the topology of invited hosts that each hold whole replicas, or else None. All ranks call this."""
     shares_link = 1 < session.place.local_world_size < session.world_size and state.parallel is None
@@ -66,7 +55,6 @@ def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -
     size = round(PROBE_BYTES_PER_PARAMETER * trainable_elements(state.model))
     was_measured = bool(state.link_rates)
     with detect_lost_peers():
-        state.config = agree_on_owners(state.config, session, events)
         topology, state.link_rates = find_topology(group, agent, state.link_rates, transfer_bytes=size)
     setting = state.config.sync.owners == "auto" and _equal_shards_setting(state.config)
     if setting and state.link_rates and not was_measured and plan_exchange(topology).has_few_owners:

@@ -21,7 +21,6 @@ from trainingkit.config.local_settings import HOST_KEYS, covered_by, flatten, in
 from trainingkit.config.recipe import KitConfig, Recipe, resolved_text
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.logging import LOG
 from trainingkit.core.version import __version__
 from trainingkit.sync.control import detect_lost_peers
 
@@ -64,11 +63,9 @@ def settings_fingerprint(config: KitConfig) -> dict[str, Any]:
             settings[key] = Path(settings[key]).name
     if config.precision.compute in ("bf16", "fp32"):  # neither scales the loss, so hosts may choose by hardware
         settings["precision.compute"] = "bf16 or fp32"
-    exempt = [*HOST_KEYS, *_COMPARED_BY_CONTENT, "model.init"]  # see `agree_on_init`
+    exempt = [*HOST_KEYS, *_COMPARED_BY_CONTENT]
     if not isinstance(config, Recipe) and config.precision.weights != "bf16":
         exempt.append("run.seed")  # a script orders its own data; only stochastic rounding needs a common seed
-    if not isinstance(config, Recipe):
-        exempt.append("sync.owners")  # see `agree_on_owners`
     return {"version": __version__} | {key: value for key, value in settings.items() if not covered_by(key, exempt)}
 
 
@@ -102,18 +99,6 @@ def inputs_fingerprint(recipe: Recipe, info: DataInfo) -> dict[str, Any]:
     for name in ("objective", "vocab_size", "classes", "label_names", "image_shape"):
         fingerprint[f"the data's {name}"] = getattr(info, name)
     return fingerprint
-
-
-def agree_on_init(recipe: Recipe, group: dist.ProcessGroup | None) -> Recipe:
-    """Give all ranks `model.init = "eager"` if theirs differ. All ranks must call this.
-
-    A run of an earlier release implies that value, which a host with an empty run folder cannot know.
-    """
-    init = getattr(recipe.model_section(), "init", None)
-    if init is None or len(set(all_gather_json(init, group))) == 1:
-        return recipe
-    LOG.warning("All hosts use model.init = 'eager', because their settings or stored runs differ in it.")
-    return recipe.model_copy(update={"model": {**recipe.model, "init": "eager"}})
 
 
 def check_ranks_agree(fingerprint: Mapping[str, Any], group: dist.ProcessGroup | None) -> None:
