@@ -15,10 +15,11 @@ from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, reci
 from trainingkit.core.logging import print_line
 from trainingkit.core.status import Status
 from trainingkit.core.units import format_bytes
+from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
 if TYPE_CHECKING:
-    from trainingkit.trainer.memory.check import MemoryFit
     from trainingkit.trainer.memory.footprint import Phases
+    from trainingkit.trainer.memory.worker_peak import WorkerPeak
 
 
 def memory(
@@ -33,8 +34,8 @@ def memory(
 ) -> int:
     """Predict a worker's peak memory and whether it fits, without starting a run.
 
-    The prediction traces a few steps with fake tensors, which use no memory. A model whose control flow depends on
-    tensor values runs on a few real samples in this process instead.
+    The table shows the estimate that `train --dry-run` checks, with activations. It comes from the shapes of the
+    model's parameters, so no weights are loaded.
 
     Examples:
       trainingkit memory
@@ -58,36 +59,31 @@ def memory(
     json_
         Write the prediction to this JSON file.
     """
-    import torch
-
-    from trainingkit.cluster.machine import threads_per_worker
-    from trainingkit.device import find_cuda
+    from trainingkit.config.compatibility import check_compatibility
     from trainingkit.launch.workers.worker_count import load_for_devices
-    from trainingkit.trainer import trainer  # noqa: F401  Count a worker's imports in the process overhead.
-    from trainingkit.trainer.memory.check import check_fit
+    from trainingkit.trainer.memory.check import host_memory
+    from trainingkit.trainer.memory.worker_peak import estimate_peak
+    from trainingkit.trainer.setup.open_data import open_data
 
     loaded = load_for_devices(recipe, recipe_overrides(recipe, model=model, data=data, workers=workers, settings=set_))
-    on_gpu = loaded.run.device != "cpu" and find_cuda().count >= loaded.workers
-    torch.set_num_threads(threads_per_worker(loaded.workers, wanted=loaded.run.threads))
+    check_compatibility(loaded, world_size=loaded.workers * hosts)
     with display_progress(patience_s=0.0) as show:
-        show(Status("Tracing a few steps"))
-        fit = check_fit(
-            loaded, ranks=loaded.workers * hosts, hosts=hosts, device=torch.device("cuda" if on_gpu else "cpu")
-        )
+        show(Status("Reading the data and the model's shapes"))
+        peak = estimate_peak(loaded, open_data(loaded).info, host_memory(loaded, hosts=hosts))
     if json_ is not None:
-        _write_json(fit, json_)
-    _print_prediction(fit)
+        _write_json(peak, json_)
+    _print_peak(peak)
     if loaded.splits_over_gpus:
         print_line(
             "Note: This prediction ignores gpus_per_worker. `trainingkit train --dry-run` takes it into account."
         )
-    return 0 if fit.fits and fit.host_fits else 1
+    return 0 if peak.fits else 1
 
 
-def _print_phases(title: str, phases: Phases, overhead_bytes: int = 0) -> None:
+def _print_phases(title: str, phases: Phases, overhead_bytes: int) -> None:
     from trainingkit.report.tables import Table
 
-    sizes = {name: [each[name] for each in phases.values()] for parts in phases.values() for name in parts}
+    sizes = {name: [each[name] for each in phases.values()] for parts in phases.values() for name in +parts}
     rows = sorted(sizes.items(), key=lambda row: -max(row[1]))
     if overhead_bytes:
         rows.append(("process overhead", [overhead_bytes] * len(phases)))
@@ -96,53 +92,56 @@ def _print_phases(title: str, phases: Phases, overhead_bytes: int = 0) -> None:
     print_table(Table(title, ("", *phases), cells, ""))
 
 
-def _print_prediction(fit: MemoryFit) -> None:
-    prediction = fit.prediction
-    _print_phases(f"Peak {'GPU ' if prediction.host else ''}memory per worker", prediction.phases, prediction.process)
-    if prediction.host:
-        _print_phases("Peak host memory per worker", prediction.host_phases)
-    lines = [f"Method: {prediction.how}.", _describe_fit(fit)]
-    if prediction.host:
-        free = f"{'' if fit.host_fits else 'but only '}{format_bytes(fit.host_limit)} is free"
-        lines.append(f"Each worker also needs {format_bytes(prediction.host)} of host memory; {free}.")
-    if fit.remedies:
-        lines += ["Ways to reduce memory, cheapest first:", *(f"  {remedy.sentence}" for remedy in fit.remedies)]
+def _print_peak(peak: WorkerPeak) -> None:
+    _print_phases(f"Peak {'GPU ' if peak.host else ''}memory per worker", peak.phases, peak.process)
+    if peak.host:
+        _print_phases("Peak host memory per worker", peak.host_phases, PROCESS_BYTES)
+    lines = [f"Method: {_describe_method(peak)}.", _describe_fit(peak)]
+    if peak.host:
+        free = f"{'' if peak.host <= peak.host_limit else 'but only '}{format_bytes(peak.host_limit)} is free"
+        lines.append(f"Each worker also needs {format_bytes(peak.host)} of host memory; {free}.")
+    if peak.remedies:
+        lines += ["Ways to reduce memory, cheapest first:", *(f"  {remedy.sentence}" for remedy in peak.remedies)]
     sys.stdout.write("\n".join(lines) + "\n")
 
 
-def _describe_fit(fit: MemoryFit) -> str:
-    limit = f"{format_bytes(fit.limit)} ({fit.limited_by})"
-    if fit.prediction.total <= fit.limit:
+def _describe_method(peak: WorkerPeak) -> str:
+    if peak.tokens:
+        return f"counted from the model's shapes, with the activations of {peak.tokens:,} tokens"
+    return "counted from the model's shapes, without the activations of the samples, which are not text"
+
+
+def _describe_fit(peak: WorkerPeak) -> str:
+    limit = f"{format_bytes(peak.limit)} ({peak.limited_by})"
+    if peak.total <= peak.limit:
         return f"It fits into {limit}."
-    if fit.min_peak is None:
-        return f"It does not fit into {limit}: {format_bytes(fit.prediction.total - fit.limit)} over the limit."
-    streamable = fit.prediction.frozen.streamable
-    means = "activation checkpointing" + (" and streaming" if streamable else "")
-    least = f"with full {means} a worker needs {format_bytes(fit.min_peak)}"
-    if fit.fits and (streamed := fit.min_peak + streamable - fit.limit) > 0:
+    if peak.least is None:
+        return f"It does not fit into {limit}: {format_bytes(peak.excess)} over the limit."
+    means = "activation checkpointing" + (" and streaming" if peak.streamable else "")
+    least = f"with full {means} a worker needs {format_bytes(peak.least)}"
+    if peak.excess > 0:
+        return f"It does not fit into {limit}: even {least}."
+    if (streamed := peak.streamable + peak.excess) > 0:
         return f"It fits into {limit} by streaming {format_bytes(streamed)} of frozen weights; {least}."
-    if fit.fits:
-        return f"It fits into {limit} with partial activation checkpointing; {least}."
-    return f"It does not fit into {limit}: even {least}."
+    return f"It fits into {limit} with partial activation checkpointing; {least}."
 
 
-def _write_json(fit: MemoryFit, path: Path) -> None:
-    prediction = fit.prediction
+def _write_json(peak: WorkerPeak, path: Path) -> None:
     table: dict[str, Any] = {
-        "parts": dict(prediction.parts),
-        "peak": prediction.peak,
-        "process": prediction.process,
-        "total": prediction.total,
-        "found_by": prediction.how,
-        "limit": fit.limit,
-        "limited_by": fit.limited_by,
-        "least": fit.min_peak,
-        "host": prediction.host,
-        "phases": prediction.phases,
-        "host_phases": prediction.host_phases,
-        "fits": fit.fits and fit.host_fits,
+        "parts": dict(peak.parts),
+        "peak": peak.total - peak.process,
+        "process": peak.process,
+        "total": peak.total,
+        "found_by": _describe_method(peak),
+        "limit": peak.limit,
+        "limited_by": peak.limited_by,
+        "least": peak.least,
+        "host": peak.host,
+        "phases": peak.phases,
+        "host_phases": peak.host_phases,
+        "fits": peak.fits,
         "ways_out": [
-            {"set": list(remedy.settings), "saves": remedy.saves, "costs": remedy.costs} for remedy in fit.remedies
+            {"set": list(remedy.settings), "saves": remedy.saves, "costs": remedy.costs} for remedy in peak.remedies
         ],
     }
     write_json_file(path, json.dumps(table, indent=1) + "\n")

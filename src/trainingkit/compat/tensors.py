@@ -205,23 +205,6 @@ def compile_failure(error: Exception) -> str | None:
     return f"the compiler raised {type(error).__name__}" if is_compiler_error else None
 
 
-def fake_tensor_mode() -> AbstractContextManager[Any]:
-    """Return a context in which new tensors are fake: they have a shape, dtype and device, but no storage.
-
-    Meta tensors would not do, because operators choose their kernels by device. The mode has the same interface in
-    PyTorch 2.11 to 2.13.
-
-    Raises:
-        ImportError, TypeError: If this PyTorch version has no compatible `FakeTensorMode`.
-    """
-    from torch._subclasses.fake_tensor import FakeTensorMode
-
-    mode = FakeTensorMode(allow_non_fake_inputs=True)
-    with mode:  # trigger lazy imports now, so that they are not attributed to the model
-        torch.nn.functional.linear(torch.ones(1, 1), torch.ones(1, 1, requires_grad=True)).sum().backward()
-    return mode
-
-
 class CrossEntropyNode:
     """Exposes the values saved by a cross-entropy's autograd node, such as the denominator of the mean loss."""
 

@@ -4,7 +4,7 @@
     selective    A block also saves the outputs of matmuls and attention, which are the most expensive to recompute.
 
 `ModuleState` keeps the second forward pass from repeating its side effects on the module. The recipe keys
-`parallel.recompute` and `memory.budget`, automatic fitting and memory prediction all use this module.
+`parallel.recompute` and `memory.budget`, and automatic fitting, all use this module.
 """
 
 from __future__ import annotations

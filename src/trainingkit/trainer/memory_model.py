@@ -1,6 +1,6 @@
 """Count the memory that training needs on one device, from the shapes and dtypes of a model's parameters.
 
-The launch check, weight streaming, micro-batch sizes, pipeline limits and out-of-memory advice all use this count.
+The launch check, `trainingkit memory`, automatic fitting, pipeline limits and out-of-memory advice all use this count.
 Weights, gradients, optimizer states and the exchange's copies are exact. Activations are estimated for a transformer
 with fused attention, and a run replaces that estimate with its own measurements.
 """
@@ -43,6 +43,7 @@ DECODING_BYTES, ROUNDING_BYTES = 50, 12
 """Temporary bytes per element for updating 8-bit states without Triton, and for stochastic rounding."""
 COMPOSITE_ACTIVATIONS = {"NewGELUActivation", "FastGELUActivation", "AccurateGELUActivation"}
 """Activation functions that consist of several operators, which save four tensors in fp32."""
+FP32_BYTES = 4
 MAX_TOKENS = 1 << 30
 Moments = Mapping[nn.Parameter, int]
 """The number of full-size optimizer states of each parameter."""
@@ -313,7 +314,8 @@ def _estimate_activations(
     model: Any, blocks: list[nn.Module], config: KitConfig, sizes: ParameterBytes, *, on_gpu: bool, compute: str
 ) -> ActivationBytes:
     """Assume that a block saves the input and the output of each matmul, and the inputs of its norms."""
-    width, residual = 4 if compute == "fp32" else 2, 2 if config.precision.weights == "bf16" else 4
+    width = FP32_BYTES if compute == "fp32" else 2
+    residual = 2 if config.precision.weights == "bf16" else FP32_BYTES
     outside = parameter_ids([*embeddings(model), *head(model)])
     matrices = {name: p for name, p in sizes.parameters.items() if p.dim() > 1 and id(p) not in outside}
     inside, count = parameter_ids(blocks or [model]), max(1, len(blocks))
@@ -330,7 +332,12 @@ def _estimate_activations(
     layers = [(type(each).__name__, each) for each in blocks[0].modules()] if blocks else []
     norms = sum("Norm" in kind and count_parameters(each) >= hidden for kind, each in layers)
     is_composite = any(kind in COMPOSITE_ACTIVATIONS for kind, _ in layers)
-    block = width * sum(map(sum, sides)) / count + max(1, norms - 1) * residual * hidden + 16 * widest * is_composite
+    matmul_bytes = width * sum(inputs + outputs for inputs, outputs in sides) / count
+    norm_bytes = max(1, norms - 1) * residual * hidden
+    block = matmul_bytes + norm_bytes
+    if is_composite:
+        # Such a GELU is several operators, which save four tensors in fp32.
+        block += 4 * FP32_BYTES * widest
     if not is_fused or (sizes.quantized and config.run.fused_version == 1):
         block += width * widest + (0 if is_fused else 8 * hidden)
     elif sizes.quantized and compute != "fp16" and any(hasattr(each, "gate_proj") for _, each in layers):

@@ -11,17 +11,26 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from ranks import Context, Pool
-from support.tensor_meter import TensorMeter, allocator_peak
+from support.tensor_meter import TensorMeter
 from trainingkit.compat.distributed import forget_meshes
 from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import KitConfig, Recipe, load_recipe
 from trainingkit.kernels.reference.adamw import encoded_bytes
 from trainingkit.optim.small_states import small_states
-from trainingkit.trainer.memory.accounting import EXCHANGE, PARAMETERS, STATES, MemoryAccounting, find_remedies
-from trainingkit.trainer.memory.allocations import ACTIVATIONS, AllocationTracer
+from trainingkit.trainer.memory.accounting import (
+    ACTIVATIONS,
+    EXCHANGE,
+    PARAMETERS,
+    STATES,
+    MemoryAccounting,
+    find_remedies,
+)
 from trainingkit.trainer.memory.budget import before_large_gradients
-from trainingkit.trainer.memory.predict import FAKE_TENSOR_METHOD, Prediction, predict
+from trainingkit.trainer.memory.check import host_memory
+from trainingkit.trainer.memory.worker_peak import WorkerPeak, estimate_peak
+from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import prepare_local_model
+from trainingkit.trainer.worker_memory import HostMemory
 
 SMALL = ("model.layers=2", "model.hidden=64", "model.feed_forward=96", "data.seq_len=64", "precision.compute='fp32'")
 WORDS = ("data.kind=text", "snapshot.every=0")
@@ -39,8 +48,8 @@ def load_small_recipe(words: Path, *more: str) -> Recipe:
     return load_recipe("default", [*SMALL, *WORDS, f"data.path='{words}'", *more])
 
 
-def predict_on_cpu(recipe: Recipe, ranks: int = 1) -> Prediction:
-    return predict(recipe, ranks=ranks, device=torch.device("cpu"))
+def predict_on_cpu(recipe: Recipe, ranks: int = 1) -> WorkerPeak:
+    return estimate_peak(recipe, open_data(recipe).info, HostMemory(1 << 40, (), ranks))
 
 
 def test_parameter_and_state_bytes_match_a_manual_count(words: Path) -> None:
@@ -48,7 +57,6 @@ def test_parameter_and_state_bytes_match_a_manual_count(words: Path) -> None:
     count = recipe.model_section().parameter_count(recipe.data_section().open().info)
     assert count is not None
     plain, tight = predict_on_cpu(recipe), predict_on_cpu(load_small_recipe(words, "optimizer.states=8bit"))
-    assert plain.how == FAKE_TENSOR_METHOD
     assert 4 * count <= plain.parts[PARAMETERS] <= 4 * count + 4096, "and the table of rotary positions"
     vectors = 5 * 64  # two norms a layer and the last one: too small for 8 bits
     assert 8 * count <= plain.parts[STATES] <= 8 * count + 4 * 30, "and each tensor's count of steps"
@@ -78,11 +86,10 @@ def test_compression_adds_residuals_to_the_buckets(words: Path) -> None:
     assert plain.parts["gradients"] == pytest.approx(weights, rel=0.01)
     assert int4.parts[EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the residual and its pending copy"
     local = predict_on_cpu(load_small_recipe(words, "sync.codec='every(4)|all|int4'"), ranks=2)
-    assert local.how == FAKE_TENSOR_METHOD
     assert local.phases["step"][EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the shared weights and the residual"
 
 
-def test_data_dependent_model_is_measured_on_real_samples(words: Path, tmp_path: Path) -> None:
+def test_data_dependent_model_is_counted_without_running_it(words: Path, tmp_path: Path) -> None:
     (tmp_path / "looks.py").write_text(
         "import torch\nfrom torch import nn\n\n\nclass Looks(nn.Module):\n"
         "    def __init__(self):\n        super().__init__()\n        self.table = nn.Embedding(256, 256)\n\n"
@@ -94,21 +101,18 @@ def test_data_dependent_model_is_measured_on_real_samples(words: Path, tmp_path:
     recipe = load_small_recipe(words)
     recipe = recipe.model_copy(update={"model": {"kind": "python", "ref": f"{tmp_path / 'looks.py'}:Looks"}})
     prediction = predict_on_cpu(recipe)
-    assert "two and four samples" in prediction.how
     assert prediction.parts[PARAMETERS] == 4 * 256 * 256
-    assert prediction.phases["step"][ACTIVATIONS] >= 8 * 64 * 256 * 4
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("axis", "low", "high"), [("shard", 0.95, 1.05), ("tensor", 0.6, 0.95), ("pipeline", 0.1, 0.4)]
+    ("axis", "low", "high"), [("shard", 0.95, 1.05), ("tensor", 0.6, 1.05), ("pipeline", 0.1, 0.5)]
 )
 def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
     words: Path, axis: str, low: float, high: float
 ) -> None:
     whole = predict_on_cpu(load_small_recipe(words)).phases["step"]
     part = predict_on_cpu(load_small_recipe(words, f"parallel.{axis}=2", "parallel.micro_batches=4"), ranks=2)
-    assert part.how == FAKE_TENSOR_METHOD
     unsplit = 4 * 256 * 64 if axis == "tensor" else 0  # the embedding
     assert part.parts[PARAMETERS] == pytest.approx((whole[PARAMETERS] + unsplit) / 2, rel=0.01)
     assert part.parts[STATES] == pytest.approx(2 * part.parts[PARAMETERS], rel=0.01)
@@ -117,7 +121,7 @@ def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
 
 @pytest.mark.long
 @pytest.mark.parametrize("setting", ["optimizer.kind=muon", "lora.rank=4", "memory.chunked_loss=on"])
-def test_predicted_step_memory_matches_the_measured_peak(words: Path, setting: str) -> None:
+def test_predicted_step_memory_bounds_the_measured_peak(words: Path, setting: str) -> None:
     recipe = load_small_recipe(words, setting)
     prediction, info = predict_on_cpu(recipe), recipe.data_section().open().info
     with TensorMeter() as meter:
@@ -129,10 +133,8 @@ def test_predicted_step_memory_matches_the_measured_peak(words: Path, setting: s
             model(input_ids=ids, labels=ids).loss.backward()
             optimizer.step()
     step = prediction.phases["step"]
-    assert prediction.how == FAKE_TENSOR_METHOD
-    assert sum(step[name] for name in (PARAMETERS, STATES, ACTIVATIONS, "gradients")) == pytest.approx(
-        meter.peak_bytes(), rel=0.05
-    )
+    estimated = sum(step[name] for name in (PARAMETERS, STATES, ACTIVATIONS, "gradients"))
+    assert meter.peak_bytes() <= estimated <= 1.5 * meter.peak_bytes()
 
 
 @pytest.mark.long
@@ -150,7 +152,6 @@ def test_frozen_base_memory_is_predicted_from_the_storage_dtype(words: Path, tmp
         prediction = predict_on_cpu(
             load_recipe("default", [*WORDS, f"data.path='{words}'", "precision.compute=fp32", *base, setting])
         )
-        assert prediction.how == FAKE_TENSOR_METHOD
         assert prediction.parts[PARAMETERS] == pytest.approx(stored, rel=0.01)
         assert prediction.phases["step"][ACTIVATIONS] < 2 * layers, "no fp32 copy of the base is kept"
 
@@ -161,28 +162,6 @@ def test_free_pages_are_released_before_a_large_embedding_gradient(rows: int, ex
     before_large_gradients(embedding, lambda: seen.append(embedding.weight.grad))
     embedding(torch.tensor([1])).sum().backward()
     assert seen == expected
-
-
-def test_allocation_tracer_counts_only_live_tensors_in_the_peak() -> None:
-    with AllocationTracer() as log:
-        with log.named("kept"):
-            kept = torch.zeros(1000)
-        for _ in range(3):
-            del_me = torch.ones(500) + 1
-            del del_me
-    assert log.peak() == {"kept": 4000, ACTIVATIONS: 4000}, "a sum is there with one of its terms"
-    assert kept.numel() == 1000
-
-
-def test_convolution_prediction_includes_temporary_copies() -> None:
-    image, layer = torch.randn(16, 16, 64, 64), torch.nn.Conv2d(16, 32, 3, padding=1)
-    with torch.no_grad():
-        result = layer(image)
-        taken = allocator_peak(lambda: layer(image))
-        with AllocationTracer() as log:
-            layer(image)
-    assert sum(log.peak().values()) == pytest.approx(taken, rel=0.3)
-    assert taken > 1.5 * result.nbytes or not torch.backends.mkldnn.is_available()
 
 
 def test_memory_advice_prefers_the_cheapest_sufficient_remedy(words: Path) -> None:
@@ -310,8 +289,9 @@ def test_out_of_memory_error_lists_memory_by_category(tmp_path: Path) -> None:
 
 @pytest.mark.gpu
 def test_a_gpu_prediction_separates_host_memory(words: Path) -> None:
-    def predict_on_gpu(*settings: str) -> Prediction:
-        return predict(load_small_recipe(words, *settings), ranks=2, device=torch.device("cuda"))
+    def predict_on_gpu(*settings: str) -> WorkerPeak:
+        recipe = load_small_recipe(words, *settings)
+        return estimate_peak(recipe, open_data(recipe).info, host_memory(recipe)._replace(workers=2))
 
     plain, compressed = predict_on_gpu("sync.codec=none"), predict_on_gpu("sync.codec=all|int4(block=64)")
     weights = plain.parts[PARAMETERS]

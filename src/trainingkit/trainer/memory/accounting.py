@@ -28,10 +28,10 @@ from trainingkit.models.quantization import quantizable_layers
 from trainingkit.models.streaming import weight_stream
 from trainingkit.optim.small_states import supports_small_states
 from trainingkit.parallel.blocks import model_blocks, outline_model
-from trainingkit.trainer.memory.allocations import ACTIVATIONS
 from trainingkit.trainer.memory_model import PACKED_BYTES, MemoryModel, ParameterBytes, device_capacity, streams_weights
 
-PARAMETERS, GRADIENTS, STATES, BATCHES = "parameters", "gradients", "optimizer states", "batches"
+PARAMETERS, GRADIENTS, STATES = "parameters", "gradients", "optimizer states"
+ACTIVATIONS = "activations"
 EXCHANGE = "exchange buffers"
 PROCESS = "the process itself"
 MAX_REMEDIES = 3
@@ -346,10 +346,9 @@ def _replicated_remedies(
     activations = parts.get(ACTIVATIONS, 0)
     recipe = config if isinstance(config, Recipe) else None
     if recipe is None:
-        saved = (activations + parts.get(BATCHES, 0)) // 2
         yield Remedy(
             (),
-            saved,
+            activations // 2,
             "the same number of samples per step (in a recipe: batch.size)",
             "Halving the batch and doubling step.accumulate",
         )
@@ -381,7 +380,7 @@ def _halve_batch_remedy(parts: Mapping[str, int], recipe: Recipe) -> Iterator[Re
         settings = (f"batch.size={half}", f"step.accumulate={-(-size * recipe.step.accumulate // half)}")
         if recipe.batch.global_size is not None:
             settings = (f"batch.global={recipe.batch.global_size}", f"batch.size={half}")
-        saved = round((parts.get(ACTIVATIONS, 0) + parts.get(BATCHES, 0)) * (1 - half / size))
+        saved = round(parts.get(ACTIVATIONS, 0) * (1 - half / size))
         yield Remedy(settings, saved, "smaller micro-batches, the same number of samples per step")
 
 

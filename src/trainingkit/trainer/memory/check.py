@@ -1,8 +1,6 @@
-"""Check whether a recipe fits in this host's GPUs, free memory and `memory.budget`.
+"""Check before every launch whether a recipe fits in this host's GPUs, free memory and `memory.budget`.
 
-    check_memory   before every launch: an estimate from the shapes of the parameters (`launch_estimate.py`)
-    check_fit      for `trainingkit memory`: the predicted peak with activations (`predict.py`), and remedies
-
+The estimate comes from the shapes of the parameters (`launch_estimate.py`).
 Most launches need neither a model nor torch here, so the modules that do are imported on first use.
 """
 
@@ -10,30 +8,24 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.rank import ALONE, Place
-from trainingkit.config.sections import BUDGET
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.logging import Detail
 from trainingkit.core.units import format_bytes
-from trainingkit.device import find_cuda, gpu_memory, unreserved_bytes
+from trainingkit.device import find_cuda, gpu_memory
 from trainingkit.device.gpus import have_same_formats
 from trainingkit.recovery.diskspace import free_bytes
 from trainingkit.trainer.worker_memory import PROCESS_BYTES, HostMemory, MinimumMemory, SlowestLink
 
 if TYPE_CHECKING:
-    import torch
-
     from trainingkit.config.recipe import Recipe
     from trainingkit.core.datainfo import DataInfo
-    from trainingkit.trainer.memory.accounting import Remedy
     from trainingkit.trainer.memory.launch_estimate import LaunchEstimate, LaunchEstimator
-    from trainingkit.trainer.memory.predict import Prediction
 
 AMPLE_BYTES_PER_PARAMETER = 64
 """More than any recipe's lower bound. With this much memory, the check skips building the model and its imports."""
@@ -292,80 +284,4 @@ def check_workers_fit(workers: int, each: int, *, available_bytes: int, is_launc
         found=f"{workers} workers x at least {format_bytes(each)} = {format_bytes(workers * each)}",
         expected=f"at most {format_bytes(available_bytes)}, which is free now: {max_workers} workers",
         next_step=advice,
-    )
-
-
-@dataclass(frozen=True)
-class MemoryFit:
-    """A memory prediction and the limit that applies to it.
-
-    Args:
-        limit: Bytes available to one rank, including the process overhead.
-        limited_by: A description of where the limit comes from.
-        min_peak: Peak bytes with all blocks checkpointed and streamed, or None if that was not predicted.
-        remedies: Suggested remedies if the recipe does not fit.
-        host_limit: Free host memory per rank, which limits the host tensors of a GPU run.
-    """
-
-    prediction: Prediction
-    limit: int
-    limited_by: str
-    min_peak: int | None
-    remedies: Sequence[Remedy]
-    host_limit: int = 0
-
-    @property
-    def fits(self) -> bool:
-        """Whether the recipe fits, if necessary with activation checkpointing and streaming."""
-        return min(self.prediction.total, self.min_peak or self.prediction.total) <= self.limit
-
-    @property
-    def host_fits(self) -> bool:
-        """Whether the host tensors of a GPU run fit."""
-        return self.prediction.host <= self.host_limit
-
-
-def check_fit(recipe: Recipe, *, ranks: int, device: torch.device, hosts: int = 1) -> MemoryFit:
-    """Predict peak memory and compare it with each rank's part of the free memory, or a smaller `memory.budget`.
-
-    Raises:
-        ConfigError, DataError, ModelError: In the same cases as `predict`.
-    """
-    from trainingkit.trainer.memory.accounting import find_remedies
-    from trainingkit.trainer.memory.predict import predict
-
-    limit, limited_by = _free_memory(ranks // hosts, device)
-    if (budget := recipe.memory.budget_bytes) is not None and budget <= limit:
-        limit, limited_by = budget, BUDGET
-    prediction, min_peak = predict(recipe, ranks=ranks, device=device, hosts=hosts), None
-    least, blocks = prediction, prediction.blocks
-    if prediction.total > limit and blocks and (limited_by == BUDGET or not recipe.parallel.spreads):
-        least, blocks = predict(recipe, ranks=ranks, device=device, hosts=hosts, checkpointed=True), 0
-        min_peak = least.total - least.frozen.streamable
-    excess, remedies = (min_peak or prediction.total) - limit, []
-    if excess > 0:
-        recipe = recipe.model_copy(update={"batch": recipe.batch.model_copy(update={"size": least.micro_batch})})
-        remedies = find_remedies(
-            least.parts,
-            recipe,
-            ranks=ranks,
-            blocks=blocks,
-            missing=excess,
-            limit=limit,
-            frozen=least.frozen,
-            tokens=least.tokens,
-        )
-    return MemoryFit(prediction, limit, limited_by, min_peak, remedies, available_memory() * hosts // ranks)
-
-
-def _free_memory(ranks: int, device: torch.device) -> tuple[int, str]:
-    """Return the free bytes of each of a host's `ranks`, and a description of that limit."""
-    from trainingkit.trainer.memory_model import GPU_SHARE
-
-    if device.type == "cuda":
-        free = unreserved_bytes(device)  # excludes the CUDA context, which a worker needs too
-        return int(GPU_SHARE * free), f"{GPU_SHARE:.0%} of the GPU's free memory"
-    return (
-        available_memory() // ranks,
-        f"free memory of this machine, shared by {ranks}" if ranks > 1 else "free memory",
     )

@@ -1,7 +1,7 @@
 """Count a rank's batch-independent memory in each phase, on its device and on its host.
 
 This divides the sizes of `trainer/memory_model.py` among the ranks of a mesh. The launch check uses the result
-directly, and `predict.py` adds traced activations.
+directly, and `worker_peak.py` adds the activations.
 """
 
 from __future__ import annotations
@@ -106,7 +106,6 @@ class Footprint:
     Args:
         device: Memory on the training device. On a CPU, that is all of it.
         host: Host memory. On a CPU it equals `device`.
-        states: The bytes of each trainable parameter's optimizer state.
         after_backward: Device bytes that the exchange adds once the activations are freed. `device` omits them.
         gathers_cast: Whether FSDP gathers blocks in the compute dtype, so that autocast keeps no copies of them.
     """
@@ -114,7 +113,6 @@ class Footprint:
     share: RankShare
     device: Phases
     host: Phases
-    states: Mapping[str, int]
     after_backward: int
     gathers_cast: bool
 
@@ -191,7 +189,7 @@ class _FootprintCounter:
         saved = (gradients if recipe.model_section().is_pretrained() else weights) + sum(states.values())
         self._add_staging_memory(saved // max(1, degrees.replicate // self._hosts) + sync.saved)
         gathers_cast = degrees.shard > 1 and self._add_gathered().blocks is not None
-        return Footprint(self._share, device, host, states, after_backward, gathers_cast)
+        return Footprint(self._share, device, host, after_backward, gathers_cast)
 
     def _add_loading_memory(self, weight_bytes: int, eager_bytes: int) -> None:
         largest = max((parameter.numel() for parameter in self._model.parameters()), default=0)

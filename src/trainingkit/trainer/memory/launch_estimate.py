@@ -24,6 +24,7 @@ from trainingkit.models.streaming import MIN_HOST_RESERVE
 from trainingkit.parallel import Degrees
 from trainingkit.precision.compute import choose_compute
 from trainingkit.trainer.memory.accounting import (
+    ACTIVATIONS,
     EXCHANGE,
     GRADIENTS,
     MAX_REMEDIES,
@@ -36,7 +37,6 @@ from trainingkit.trainer.memory.accounting import (
     format_remedies,
     shorter_length,
 )
-from trainingkit.trainer.memory.allocations import ACTIVATIONS
 from trainingkit.trainer.memory.budget import STEP
 from trainingkit.trainer.memory.footprint import Footprint, build_on_meta, count_moments, footprints, lower_bound
 from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel
@@ -101,9 +101,15 @@ class LaunchEstimate:
         gpus = self.host.gpus
         if not gpus or not self.is_replica:
             return (max(gpus), 0) if gpus and self.bound.gpu > max(gpus) else None
-        duties = [(min(gpus), min(1, self.tokens) if self.deals_by_length else self.tokens)]
-        duties += [(max(gpus), self.tokens)] if self.host.hosts == 1 else []
-        return next(((size, tokens) for size, tokens in duties if self.needed(tokens) > size), None)
+        # The smallest GPU may leave long samples to other workers.
+        tokens = min(1, self.tokens) if self.deals_by_length else self.tokens
+        if self.needed(tokens) > min(gpus):
+            return min(gpus), tokens
+
+        # Without another host, some GPU here must take the longest sample.
+        if self.host.hosts == 1 and self.needed(self.tokens) > max(gpus):
+            return max(gpus), self.tokens
+        return None
 
     def needed(self, tokens: int) -> int:
         """Return the least bytes of tensors on a worker's device. Without `tokens`, this is a lower bound."""
@@ -199,10 +205,7 @@ class LaunchEstimator:
         degrees = Degrees(replicas, section.shard, section.tensor, section.pipeline)
         if section.auto and not recipe.lora.rank:
             degrees = Degrees(shard=ranks)
-        key = repr((recipe.lora, recipe.precision, on_gpu))
-        if key not in self._models:
-            self._models[key] = build_on_meta(lambda: recipe.build_model(info, weights=False))
-        model = self._models[key]
+        model = self.meta_model(recipe)
         counted = footprints(model, recipe, info, degrees, on_gpu=on_gpu, hosts=host.hosts)
         compute = predicted_compute(recipe, on_gpu=on_gpu, model=model)
         if on_gpu:
@@ -215,6 +218,13 @@ class LaunchEstimator:
         if section.spreads or not (is_dealt or info.variable_length or ranks > 1):  # Balancing can shrink a batch.
             tokens *= recipe.batch.micro_size
         return LaunchEstimate(recipe, host, memory, counted, tokens, is_dealt and info.variable_length)
+
+    def meta_model(self, recipe: Recipe) -> nn.Module:
+        """Return the recipe's model on the meta device. `estimate` casts it in place to its training dtypes."""
+        key = repr((recipe.lora, recipe.precision, recipe.run.device))
+        if key not in self._models:
+            self._models[key] = build_on_meta(lambda: recipe.build_model(self._info, weights=False))
+        return self._models[key]
 
     def settings_that_fit(self, recipe: Recipe) -> list[Change]:
         """Return up to three sets of overrides with which the recipe fits with a margin, the least harmful first."""
