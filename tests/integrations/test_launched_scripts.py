@@ -117,7 +117,6 @@ def test_ddp_is_compressed_unless_the_script_handles_its_gradients(job, loops):
     ("habit", "notice"),
     [
         pytest.param("average_copies", "all-reduces 4 gradients itself", marks=pytest.mark.long),
-        pytest.param("change_late", "other values than its gradients", marks=pytest.mark.long),
         pytest.param("clamp_first", "is sent unchanged, without compression", marks=pytest.mark.long),
         pytest.param("average_in_place", "times less", marks=pytest.mark.slow),
         pytest.param("overflow_once", "times less", marks=pytest.mark.slow),
@@ -131,7 +130,13 @@ def test_gradients_reduced_by_hand_are_compressed_where_that_is_safe(job, habit,
     assert [error, weights] == other
     assert error == 0 if "unchanged" in notice else 0.003 < error < 0.1
     assert notice in job.output(0) + job.output(1)
-    assert ("other values" in job.output(1)) == (habit == "change_late")
+
+
+@pytest.mark.long
+def test_gradient_that_changes_after_the_joint_exchange_ends_the_job(job):
+    job.run(scripts.MANUAL_REDUCTIONS, "--codec", INT4, command=("train.py", "change_late"))
+    job.finish(2)
+    assert all("--codec none" in job.output(host) for host in job.alive)
 
 
 @pytest.mark.long

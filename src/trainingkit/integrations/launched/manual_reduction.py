@@ -29,8 +29,7 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.compat.distributed import default_store
 from trainingkit.compat.tensors import version
-from trainingkit.core.logging import print_line
-from trainingkit.integrations.launched.messages import notify
+from trainingkit.integrations.launched.messages import notify, refuse
 from trainingkit.integrations.launched.nccl_adapter import completed_work
 from trainingkit.integrations.launched.replicas import OWN_REDUCTION, Totals
 from trainingkit.integrations.launched.script_calls import is_script_call
@@ -48,10 +47,6 @@ CHECKSUM_CHUNK = 1 << 22
 """A sum converts its input to int64, so a large tensor is summed in chunks."""
 COMPRESSED = "Note: The script all-reduces {} gradients itself. From step 3, they are sent together, and compressed."
 REDUCES_ITSELF = "the script reduces its gradients itself"
-OTHER_VALUES = (
-    "Warning: The script has all-reduced other values than its gradients, and has received the result for the "
-    "gradients in this step. From now on, its calls are sent unchanged. To rule that out, use --codec none."
-)
 
 
 class _Call(NamedTuple):
@@ -275,7 +270,6 @@ class _JointExchange:
         )
         self._replica: LocalReplica | None = None
         self._answers: deque[_Answer] = deque()
-        self._has_seen_other_values = False
 
     def end_step(self) -> None:
         """Drop the answers for which the script has not asked."""
@@ -294,10 +288,12 @@ class _JointExchange:
             self._answers.clear()
             return False
         expected, checksum, mean = self._answers.popleft()
-        # The other ranks cannot know of a difference. They all take the same result, so that the replicas stay equal.
-        if not (self._has_seen_other_values or torch.equal(_checksum(tensor), checksum)):
-            self._has_seen_other_values = True
-            print_line(OTHER_VALUES)
+        # The other ranks cannot know of a difference and have their answers, so this call cannot be sent instead.
+        if not torch.equal(_checksum(tensor), checksum):
+            refuse(
+                "The script has changed a gradient between its all-reduces, after all gradients had been exchanged.",
+                next_step="Change the gradients before the first all-reduce of a step, or pass --codec none.",
+            )
         with torch.inference_mode(tensor.is_inference()):
             tensor.data.copy_(mean if expected.is_mean else mean.mul_(self._group.size()))
         return True
@@ -311,8 +307,7 @@ class _JointExchange:
         is_usual = len(gradients) == len(self._parameters) == len(with_gradient) and _is_same(gradients[0], first)
         is_usual = is_usual and _are_finite(gradients)
         began_s = time.perf_counter()
-        has_ended = optimizer is None or self._has_seen_other_values
-        is_unusual, must_end = max_over_ranks(self._group, not is_usual, has_ended)
+        is_unusual, must_end = max_over_ranks(self._group, not is_usual, optimizer is None)
         self.totals.waited_s += time.perf_counter() - began_s
         self.is_abandoned = bool(must_end)
         if is_unusual or must_end:
