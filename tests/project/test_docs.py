@@ -19,8 +19,8 @@ from ranks.cli import run_cli
 from trainingkit.cluster.machine import describe_versions
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
-SOURCES = sorted((ROOT / "src").rglob("*.py"))
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md"), ROOT / "lab/README.md"])
+SOURCES = sorted([*ROOT.glob("src/**/*.py"), *ROOT.glob("lab/src/**/*.py")])
 MAX_USER_PAGES = 44
 
 _FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
@@ -122,7 +122,9 @@ def test_source_and_test_files_named_on_pages_and_in_docstrings_exist() -> None:
     packages = {path.name for path in package.iterdir() if (path / "__init__.py").is_file()}
     for file in [*(page for page in PAGES if page.name != "CHANGELOG.md"), *SOURCES]:
         for path, top in re.findall(r"\b(?<![/.])((\w+)/[\w/]*\w\.py)\b", file.read_text(encoding="utf-8")):
-            roots = [ROOT] if top in ("src", "tests") else [package, *file.parents[:2]] if top in packages else []
+            roots = (
+                [ROOT] if top in ("src", "tests", "lab") else [package, *file.parents[:2]] if top in packages else []
+            )
             if roots and not any((root / path).exists() for root in roots):
                 missing.append(f"{_relative_path(file)}: {path}")
     assert missing == []
@@ -152,9 +154,10 @@ def test_the_package_and_the_changelog_have_the_same_version() -> None:
 
 def test_the_diagram_of_packages_shows_the_enforced_order() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    enforced = [re.findall(r"trainingkit\.(\w+)", layer) for layer in contracts[0]["layers"]]
+    layers = next(contract["layers"] for contract in contracts if contract.get("containers") == ["trainingkit"])
+    enforced = [layer.split(" | ") for layer in layers]
     diagram = _FENCE.findall((ROOT / "docs/design/architecture.md").read_text(encoding="utf-8"))[0][1]
-    rows = re.findall(r"^\w.*?  +(\w.*)$", diagram, re.MULTILINE)
+    rows = re.findall(r"  (\w+(?:(?:, | > )\w+)+)$", diagram, re.MULTILINE)
     assert [layer.split(", ") for row in rows for layer in row.split(" > ")] == enforced
 
 
@@ -162,7 +165,8 @@ def test_docstring_examples_pass() -> None:
     finder, runner = doctest.DocTestFinder(), doctest.DocTestRunner(optionflags=doctest.NORMALIZE_WHITESPACE)
     for path in SOURCES:
         if ">>>" in path.read_text(encoding="utf-8"):
-            name = ".".join(path.relative_to(ROOT / "src").with_suffix("").parts).removesuffix(".__init__")
+            source_root = next(folder for folder in path.parents if folder.name == "src")
+            name = ".".join(path.relative_to(source_root).with_suffix("").parts).removesuffix(".__init__")
             for case in finder.find(importlib.import_module(name)):
                 runner.run(case)
     assert runner.summarize(verbose=False).failed == 0

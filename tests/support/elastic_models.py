@@ -112,7 +112,7 @@ def counting(pause_s: float = 0.0, link_bytes_per_s: float = 0.0) -> nn.Module:
 
     download.MIN_DONOR_RATE_SHARE = 0  # On loopback, the measured rates of the donors differ only by chance.
     if link_bytes_per_s:  # A joiner measures this rate instead of that of loopback.
-        download._transfer_rate = lambda *_: link_bytes_per_s
+        download.transfer_rate = lambda *_: link_bytes_per_s
     if "STRIKE" in os.environ:
         _install_faults()
     return Counting(pause_s)

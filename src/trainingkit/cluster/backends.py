@@ -33,6 +33,7 @@ import torch.distributed as dist
 from trainingkit.cluster.groups import GROUP_SOCKETS, abort_collectives
 from trainingkit.cluster.interface import NCCL_VARIABLE, select_nccl_interface
 from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.probe.transfers import time_transfers
 from trainingkit.cluster.store_gather import gather_in_store
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.distributed import Store, master_address
@@ -317,11 +318,10 @@ def _measure_link(store: Store) -> LinkSpeed:
         store.check(["link/probe"])  # `set` does not wait for an answer.
         return time.perf_counter() - began_s
 
-    round_trip_s, rate_bps = min(write_s(1) for _ in range(PROBE_TRIALS)), 0.0
-    for size in PROBE_BYTES if round_trip_s <= LOCAL_ROUND_TRIP_S else ():
-        seconds = min(write_s(size) for _ in range(PROBE_TRIALS))
-        rate_bps = 8 * size / seconds
-        if seconds > SLOW_PROBE_S:
-            break
+    round_trip_s = min(write_s(1) for _ in range(PROBE_TRIALS))
+    rate_bps = 0.0
+    if round_trip_s <= LOCAL_ROUND_TRIP_S:  # The rate of a distant host decides nothing.
+        last = time_transfers(write_s, PROBE_BYTES, empty_s=0.0, enough_s=SLOW_PROBE_S, trials=PROBE_TRIALS)
+        rate_bps = 8 * last.n_bytes / last.seconds
     store.delete_key("link/probe")
     return LinkSpeed(round_trip_s, rate_bps)

@@ -6,6 +6,7 @@ excludes the effect of buffers and token-bucket bursts.
 `measure_links` measures one pair at a time, thoroughly. `probe_islands` spends a few milliseconds on each pair and
 measures disjoint pairs concurrently, so that pairs that share a link compete for it, as they do in training.
 `measure_neighbors` measures only the links between consecutive hosts, with the backend that the model will use.
+`measure_chain` sends in both directions between all neighbors at once, as pipeline stages do.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import statistics
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -26,6 +28,7 @@ from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, 
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import all_gather_json, max_over_ranks
 from trainingkit.cluster.network import MAX_SMALL_GROUP
+from trainingkit.cluster.probe.transfers import time_transfers, transfer_rate
 from trainingkit.compat.distributed import group_timeout_s
 from trainingkit.device import is_gpu, synchronize
 
@@ -33,7 +36,6 @@ BLOCKS = 8
 COLLECTIVE_BYTES = (64 << 10, 1 << 20, 4 << 20, 16 << 20)
 COLLECTIVE_TRIES = 3
 COLLECTIVE_LIMIT_S = 3.0
-TINY_TRIES = 9
 GROWTH_FIRST_BYTES = 160 << 10
 BURST_BYTES = 96 << 10
 """An untimed transfer of this size empties a traffic shaper's token bucket, which would flatter a slow link."""
@@ -46,6 +48,10 @@ DISTANT_ENOUGH_BYTES = 256 << 10
 DISTANT_ENOUGH_S = 0.7
 """Above that latency, slow start or one lost packet can dominate a transfer. It then needs this size or this time."""
 MAX_GROWTH = 8.0
+
+CHAIN_BYTES = (1 << 18, 1 << 20, 1 << 22, 1 << 24)
+CHAIN_TRIALS = 3
+CHAIN_ENOUGH_S = 0.1
 
 HOST_KEY_BYTES = 128
 ISLAND_SWEEPS = 3
@@ -154,16 +160,39 @@ def _measure_fabric(
 
     round_trip_s = time_s(1, effort.pings)  # The first one also connects the ranks.
     crossing = len(one) * len(other)
-    pair_bytes = max(1, effort.first_bytes // crossing)
-    while (seconds := time_s(pair_bytes, effort.transfers)) < effort.enough_s:
-        if both.size() * pair_bytes >= effort.max_bytes:
-            break
-        pair_bytes *= 2
+    sizes = [max(1, effort.first_bytes // crossing)]
+    while both.size() * sizes[-1] < effort.max_bytes:
+        sizes.append(2 * sizes[-1])
+    last = time_transfers(
+        partial(time_s, tries=effort.transfers), sizes, empty_s=round_trip_s, enough_s=effort.enough_s
+    )
     dist.destroy_process_group(both)
-    rate_bps = 8 * crossing * pair_bytes / max(seconds - round_trip_s, seconds / 2)
+    rate_bps = 8 * transfer_rate(crossing * last.n_bytes, last.seconds, round_trip_s)
     ends = itertools.permutations((one[-1], other[-1]))
     links = [PairLink(source, target, round_trip_s / 2, rate_bps) for source, target in ends]
     return [link for link in links if link.target == dist.get_rank(group)]
+
+
+def measure_chain(chain: dist.ProcessGroup, everyone: dist.ProcessGroup) -> float:
+    """Return the bits per second of the slowest link between consecutive ranks of any chain, without its latency.
+
+    All ranks of `everyone` must call this, each with its own Gloo group `chain`.
+    """
+    neighbors = [rank for rank in (chain.rank() - 1, chain.rank() + 1) if 0 <= rank < chain.size()]
+
+    def exchange_s(n_bytes: int) -> float:
+        sent = torch.zeros(n_bytes, dtype=torch.uint8, device="cpu")
+        began_s = time.perf_counter()
+        transfers = [dist.irecv(torch.empty_like(sent), group=chain, group_src=rank) for rank in neighbors]
+        dist.barrier(chain)  # Otherwise, one direction's request queues behind the other direction's data.
+        transfers += [dist.isend(sent, group=chain, group_dst=rank) for rank in neighbors]
+        for transfer in filter(None, transfers):
+            transfer.wait()
+        return max_over_ranks(everyone, time.perf_counter() - began_s)[0]
+
+    empty_s = min(exchange_s(1) for _ in range(CHAIN_TRIALS))
+    last = time_transfers(exchange_s, CHAIN_BYTES, empty_s=empty_s, enough_s=CHAIN_ENOUGH_S, trials=CHAIN_TRIALS)
+    return 8 * last.n_bytes / max(last.seconds - empty_s, 1e-6)
 
 
 def measure_collectives(group: dist.ProcessGroup) -> list[AllReduceTiming]:
@@ -177,13 +206,6 @@ def measure_collectives(group: dist.ProcessGroup) -> list[AllReduceTiming]:
         seconds = max_over_ranks(group, statistics.median(tries))[0]
         timings.append(AllReduceTiming(n_bytes, seconds, 8 * n_bytes / seconds))
     return timings
-
-
-def measure_tiny_all_reduce(group: dist.ProcessGroup) -> float:
-    """Time a one-element all-reduce. It uses the lower quartile, because a late peer only ever adds time."""
-    value = torch.zeros(1, dtype=torch.float64)
-    tries = sorted(_time_all_reduce(group, value) for _ in range(TINY_TRIES))
-    return max_over_ranks(group, tries[TINY_TRIES // 4])[0]
 
 
 def measure_growing_all_reduces(

@@ -33,6 +33,7 @@ from trainingkit.cluster.membership.arrivals import MAX_WAIT_FACTOR, MAX_WAIT_S
 from trainingkit.cluster.membership.membership import POLL_S, Membership
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import Address, connect_store
+from trainingkit.cluster.probe.transfers import time_transfers, transfer_rate
 from trainingkit.cluster.transfer import tensor_digest
 from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.codec import Codec
@@ -142,24 +143,20 @@ class _Connection:
 
         Without a budget, only the round trip is measured, and the rate is 0.
         """
+        reply: dict[str, Any] = {}
 
-        def probe(n_bytes: int) -> tuple[float, dict[str, Any]]:
+        def probe_s(n_bytes: int) -> float:
             began_s = time.monotonic()
-            reply = self.request({"kind": "probe", "bytes": n_bytes, "source": source})
-            return time.monotonic() - began_s, reply
+            reply.update(self.request({"kind": "probe", "bytes": n_bytes, "source": source}))
+            return time.monotonic() - began_s
 
-        empty_s, reply = probe(1)
-        rate = 0.0
+        empty_s = probe_s(1)
         sizes = probe_sizes(budget_bytes)
-        while sizes:
-            n_bytes = sizes.pop(0)
-            seconds, reply = probe(n_bytes)
-            rate = _transfer_rate(n_bytes, seconds, empty_s)
-            if seconds > empty_s + PROBE_S:
-                return rate, reply | {"round_trip_s": empty_s, "is_saturated": True}
-            if len(sizes) > 1 and seconds < empty_s + PROBE_S / PROBE_GROWTH:  # The next one would be too short too.
-                del sizes[0]
-        return rate, reply | {"round_trip_s": empty_s, "is_saturated": False}
+        if not sizes:
+            return 0.0, reply | {"round_trip_s": empty_s, "is_saturated": False}
+        last = time_transfers(probe_s, sizes, empty_s=empty_s, enough_s=PROBE_S)
+        rate = transfer_rate(last.n_bytes, last.seconds, empty_s)
+        return rate, reply | {"round_trip_s": empty_s, "is_saturated": last.is_long}
 
 
 class Download:
@@ -406,7 +403,7 @@ class Download:
         began_s = time.monotonic()
         self._start(same, lambda each, part: each.request(request | {"part": part}))
         tensors = {name: tensor for part in self._collect() for name, tensor in part.items()}
-        rate = _transfer_rate(tensor_bytes(tensors), time.monotonic() - began_s, self._round_trip_s)
+        rate = transfer_rate(tensor_bytes(tensors), time.monotonic() - began_s, self._round_trip_s)
         self._download_rate = max(self._download_rate, rate)
         replica.received_bytes += tensor_bytes(tensors)
         replica.load(first["outline"], {name: restore_exponents(tensors.pop(name)) for name in list(tensors)})
@@ -473,11 +470,6 @@ def probe_sizes(budget_bytes: int) -> list[int]:
     while sizes[0] >= 2 * FIRST_PROBE_BYTES:
         sizes.insert(0, sizes[0] // PROBE_GROWTH)
     return [size for size in sizes if size]
-
-
-def _transfer_rate(n_bytes: int, seconds: float, empty_s: float) -> float:
-    """Return the bytes per second of a request, given the time that one without data takes."""
-    return n_bytes / max(seconds - empty_s, seconds / 2)
 
 
 def _is_same(copy: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
