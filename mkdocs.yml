@@ -12,6 +12,7 @@ not_in_nav: |
   /results/*
   /design/README.md
   /examples/*
+  /lab/README.md
   /LICENSE.md
 validation:
   omitted_files: warn

@@ -17,11 +17,11 @@ from rich.console import Console
 
 import trainingkit
 from trainingkit.cli import make_app
-from trainingkit.config.compatibility_page import render_compatibility_matrix
+from trainingkit_lab.compatibility_page import render_compatibility_matrix
 
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
-ROOT_PAGES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
+ROOT_PAGES = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "lab/README.md")
 RETURNED_CLASSES = ("trainer.kit.Kit", "sync.contract.Sync")
 
 
@@ -52,7 +52,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Redirect relative links to their pages on the site, and convert GitHub's Markdown to Python-Markdown's."""
     here = Path(page.file.src_uri).parent
-    source_folder = ROOT if page.file.src_uri in ROOT_PAGES else DOCS / here
+    source_folder = (ROOT if page.file.src_uri in ROOT_PAGES else DOCS) / here
 
     def redirect(link: re.Match[str]) -> str:
         target = (source_folder / link[0]).resolve()

@@ -79,7 +79,8 @@ def main() -> int:
     pip = [str(args.folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
     uv = [str(args.folder / "bin/python"), "-m", "uv"]
     wanted = pins if args.versions == "oldest" else ["--upgrade", *requirements]
-    install = [*uv, "pip", "install", "--python", uv[0], *args.pip_args, *wanted, *TEST_TOOLS, "--editable", str(ROOT)]
+    install = [*uv, "pip", "install", "--python", uv[0], *args.pip_args, *wanted, *TEST_TOOLS]
+    install += ["--editable", str(ROOT), "--editable", str(ROOT / "lab")]
     if code := subprocess.call([*pip, "install", "--quiet", "uv"]) or subprocess.call(install):
         return code
 

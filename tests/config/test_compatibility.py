@@ -17,11 +17,11 @@ from parallel.tiny_models import llama
 from ranks import Context
 from ranks.cli import run_cli
 from trainingkit.config.compatibility import check_compatibility, restart_hosts, restart_world_size
-from trainingkit.config.compatibility_page import render, render_compatibility_matrix
 from trainingkit.config.recipe import load_recipe
 from trainingkit.config.rules import RULES, Feature, Rule, Status, check_features
 from trainingkit.core.errors import ConfigError
 from trainingkit.trainer.setup.planning import plan_recipe
+from trainingkit_lab.compatibility_page import render, render_compatibility_matrix
 
 QUIET = ["run.tune=false", "balance=off", "sync.codec=none"]
 

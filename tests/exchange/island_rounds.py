@@ -13,9 +13,9 @@ from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
 from trainingkit.exchange import EXCHANGES
 from trainingkit.exchange.communicator import Communicator
-from trainingkit.exchange.in_process import drive, memory_communicators
 from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values
 from trainingkit.exchange.timing import StageClock
+from trainingkit_lab.in_process import drive, memory_communicators
 
 INT4, INT8, TOPK, BF16 = "all|int4(block=64)", "all|int8(block=64)", "topk(density=0.05, chunk=64)|int4", "all|bf16"
 GRANULE = 64

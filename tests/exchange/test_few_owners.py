@@ -15,11 +15,11 @@ from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
 from trainingkit.core.exchange_plan import SHARDED, ExchangePlan
 from trainingkit.core.topology import Host, Topology
-from trainingkit.exchange.in_process import MemoryCommunicator
 from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.residuals import sum_pending_error
 from trainingkit.sync.replay import GradientDecoder
+from trainingkit_lab.in_process import MemoryCommunicator
 
 FOUR = (SHARDED, Islands.flat(4))
 owner_sets = pytest.mark.parametrize("owners", [(0,), (2,), (1, 3), (0, 1, 2)], ids=str)

@@ -6,9 +6,9 @@ from affected import ROOT, affected
 
 
 def test_affected_tests_are_ordered_by_import_distance() -> None:
-    found = affected([ROOT / "lab/src/trainingkit_lab/plan_score/rows.py"])
+    found = affected([ROOT / "src/trainingkit/planner/failures.py"])
     names = [path.name for path in found]
-    assert names.index("test_bench_planner.py") < names.index("test_cli_help.py")
+    assert names.index("test_plan_failures.py") < names.index("test_cli_help.py")
     assert "test_muon.py" not in names
 
 

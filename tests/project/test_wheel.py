@@ -83,6 +83,12 @@ def test_help_works_from_the_wheel(site: Path, tmp_path: Path) -> None:
     assert all(command in text for command in ("train", "resume", "export"))
 
 
+def test_gpu_check_works_from_the_wheel_where_the_lab_cannot_be_imported(site: Path, tmp_path: Path) -> None:
+    program = "import importlib.util, trainingkit.gpu_check.checks; print(importlib.util.find_spec('trainingkit_lab'))"
+    assert _python(site, tmp_path, "-c", program) == "None\n"
+    assert "--only" in _python(site, tmp_path, "-m", "trainingkit", "bench", "gpu", "--help")
+
+
 INVITING_HOST = """
 import trainingkit
 chats = [{"messages": [{"role": "user", "content": f"{n}?"}, {"role": "assistant", "content": "Y"}]} for n in range(20)]

@@ -13,7 +13,10 @@ from interface import NEEDED, interface
 from trainingkit.upgrade.recipes import RETIRED_KEYS
 
 RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text(encoding="utf-8"))
-INTENDED: dict[str, str] = {}
+INTENDED: dict[str, str] = {
+    "commands / trainingkit advise / --workers": "advise times no workers, so it also forecasts recipes for GPUs",
+    "commands / trainingkit advise / --lab": "advise times no workers, so it also forecasts recipes for GPUs",
+}
 """Changes since that release, with what users gain. The changelog gives the upgrade step of each."""
 
 

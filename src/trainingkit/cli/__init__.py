@@ -23,8 +23,12 @@ if TYPE_CHECKING:
     from cyclopts import App
 
 
-def make_app() -> App:
-    """Build the command tree. Commands import heavy modules lazily, so that --help is fast."""
+def make_app(*, loads_lab: bool = True) -> App:
+    """Build the command tree. Commands import heavy modules lazily, so that --help is fast.
+
+    Args:
+        loads_lab: Whether an installed lab adds its commands. Otherwise they are only listed.
+    """
     import cyclopts
 
     from trainingkit import __version__
@@ -88,7 +92,7 @@ def make_app() -> App:
     planner = cyclopts.App(name="plan", help_epilogue="", group=panels["Plan and check"], sort_key=2, version_flags=())
     planner.default(plan)
     app.command(planner)
-    add_lab_commands(app, panels["Develop"])
+    add_lab_commands(app, panels["Develop"], loads_lab=loads_lab)
     app.register_install_completion_command(group=panels["Options"])
     app["--help"].group = app["--version"].group = panels["Options"]
     return app
@@ -135,6 +139,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if arguments is None:
         atexit.register(_keep_exit_code)
     from trainingkit.cli.host_options import hide_invitation
+    from trainingkit.cli.lab import names_lab_command
     from trainingkit.cli.launch import separate_script
     from trainingkit.cli.output import exit_on_closed_pipe, full_message, one_line, prints_full_message, show_reading
     from trainingkit.cli.recipe_options import translate_familiar_options
@@ -163,7 +168,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 words[1:] = separate_script(words[1:])
             elif words[:1] in (["train"], ["resume"]):
                 words[1:] = translate_familiar_options(words[1:])
-            code = make_app()(
+            code = make_app(loads_lab=names_lab_command(words))(
                 words,
                 exit_on_error=False,
                 print_error=True,

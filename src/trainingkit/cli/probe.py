@@ -30,7 +30,6 @@ def probe(
       trainingkit probe
       trainingkit probe --workers 3 --output cluster.toml
       torchrun --nnodes 4 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST:29400 -m trainingkit probe
-      trainingkit netlab --hosts 4 --links 100mbit,100mbit,20mbit,100mbit -- python -m trainingkit probe
 
     Parameters
     ----------

@@ -1,6 +1,6 @@
 """Rank parallel layouts for a model and a cluster, using analytical models of step time and memory.
 
-`plan` ranks layouts, and `score.score_file` compares predictions with measured runs. This package never imports torch.
+`plan` ranks layouts. The lab compares the predictions with measured runs. This package never imports torch.
 
     >>> best = plan("gpt2", "h100:1x2").best
     >>> best.layout.dp, best.layout.tp

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import csv
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -98,15 +98,6 @@ def stored_residuals() -> tuple[Residuals, ...]:
         Residuals(quantity, kind, source, tuned == "True", tuple(map(float, ratios.split())))
         for quantity, kind, source, tuned, ratios in lines
     )
-
-
-def write_residuals(groups: Iterable[Residuals], path: Path) -> None:
-    """Write residuals in the format that `stored_residuals` reads."""
-    with path.open("w", encoding="utf-8", newline="") as file:
-        writer = csv.DictWriter(file, Residuals._fields, lineterminator="\n")
-        writer.writeheader()
-        for group in groups:
-            writer.writerow({**group._asdict(), "ratios": " ".join(f"{ratio:.3f}" for ratio in group.ratios)})
 
 
 def interval(groups: Sequence[Residuals], kind: str) -> tuple[float, float]:

@@ -6,10 +6,12 @@ python -m trainingkit_lab.plan_score.refit benchmarks/data/published_runs.csv be
 from __future__ import annotations
 
 import argparse
+import csv
 from collections import defaultdict
+from collections.abc import Iterable
 from pathlib import Path
 
-from trainingkit.planner.error_bars import RESIDUALS_FILE, Residuals, write_residuals
+from trainingkit.planner.error_bars import RESIDUALS_FILE, Residuals
 from trainingkit_lab.plan_score.results import Score
 from trainingkit_lab.plan_score.scoring import score_file
 
@@ -23,6 +25,15 @@ def group_residuals(score: Score, *, tuned: bool) -> list[Residuals]:
         if peak.measured_gib:
             ratios["memory", peak.kind, peak.row.source].append(peak.measured_gib / peak.predicted_gib)
     return [Residuals(*key, tuned, tuple(values)) for key, values in sorted(ratios.items())]
+
+
+def write_residuals(groups: Iterable[Residuals], path: Path) -> None:
+    """Write residuals in the format that `error_bars.stored_residuals` reads."""
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, Residuals._fields, lineterminator="\n")
+        writer.writeheader()
+        for group in groups:
+            writer.writerow({**group._asdict(), "ratios": " ".join(f"{ratio:.3f}" for ratio in group.ratios)})
 
 
 def main() -> None:

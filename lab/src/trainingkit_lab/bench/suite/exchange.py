@@ -290,7 +290,7 @@ def real_footprint(workload: Workload, worker: Worker) -> Footprint:
 def simulated_footprint(job: tuple[Workload, int], worker: Worker) -> Footprint:
     """Simulate several ranks sequentially in this process, and return their mean traffic and memory."""
     from trainingkit.exchange import pick_exchange
-    from trainingkit.exchange.in_process import memory_communicators
+    from trainingkit_lab.in_process import memory_communicators
 
     workload, ranks = job
     kind, codec = pick_exchange(ranks), Codec(workload.codec)
@@ -302,7 +302,7 @@ def simulated_footprint(job: tuple[Workload, int], worker: Worker) -> Footprint:
 def _mean_footprint(ranks: Sequence[RankExchange]) -> Footprint:
     """Run a few exchange steps on these ranks, and return their mean traffic and memory."""
     from trainingkit.cluster.peak_memory import PeakRam
-    from trainingkit.exchange.in_process import drive
+    from trainingkit_lab.in_process import drive
 
     for rank in ranks:
         rank.fill()
