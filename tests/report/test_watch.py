@@ -23,16 +23,21 @@ def http_get(port, path, **headers):
         return response.status, response.read().decode()
 
 
-def test_only_the_report_is_served_and_only_on_loopback(tmp_path):
+def test_only_the_report_is_served_and_only_on_loopback_with_the_token(tmp_path):
     run = runs.realistic(tmp_path / "run")
     with watching(run.root, "--price-per-hour", "2") as url:
         port = urlsplit(url).port
-        status, html = http_get(port, "/")
+        root = urlsplit(url).path
+        status, html = http_get(port, root)
         assert status == 200 and "per million tokens" in html
-        assert http_get(port, "/", Host="localhost:9000") == (status, html)
-        assert http_get(port, "/", Host="localhost.example")[0] == 403
-        for path in ("/recipe.toml", "/metrics/", "/../run/recipe.toml", str(run.recipe)):
-            assert http_get(port, path)[0] == 404
+        assert http_get(port, root, Host="localhost:9000") == (status, html)
+        assert http_get(port, root, Host="localhost.example")[0] == 403
+        assert http_get(port, f"{root}plotly.js")[0] == 200
+        for path in ("recipe.toml", "metrics/", "../run/recipe.toml", str(run.recipe)):
+            assert http_get(port, root + path)[0] == 404
+        for path in ("/", "/plotly.js", f"{root[:-2]}/", f"/{'0' * (len(root) - 2)}/"):
+            status, refusal = http_get(port, path)
+            assert status == 403 and "per million tokens" not in refusal and root not in refusal
         listening = {each.laddr for each in psutil.net_connections("tcp") if each.status == "LISTEN"}
         assert {address.ip for address in listening if address.port == port} == {"127.0.0.1"}
         with pytest.raises(ConfigError, match="already in use"):

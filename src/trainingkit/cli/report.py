@@ -56,6 +56,8 @@ def watch(run: Path | None = None, *, port: int | None = None, price_per_hour: f
     The report shows the loss, throughput, network wait, compression level and hosts. Ctrl-C stops the server and does
     not affect training. For a remote machine, forward the port: ssh -L 8642:127.0.0.1:8642 HOST
 
+    The printed address holds a random token. Without it, other users of this machine cannot read the report.
+
     Example: trainingkit watch runs/finetune-20261130-120000 --price-per-hour 2.40
 
     Args:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 import threading
 import time
 from http import HTTPStatus
@@ -47,6 +48,9 @@ class LiveReport:
 class ReportServer(ThreadingHTTPServer):
     """Serves the report and Plotly's script. No URL is ever mapped to a file.
 
+    The report quotes training data, and every user of the machine can reach the port. All paths therefore start with a
+    random token, which only `url` reveals.
+
     Args:
         port: The TCP port, or 0 for any free one.
 
@@ -55,13 +59,14 @@ class ReportServer(ThreadingHTTPServer):
     """
 
     def __init__(self, report: LiveReport, port: int) -> None:
-        self.routes = {"/": ("text/html", report.html), "/plotly.js": ("text/javascript", plotly)}
+        self.token = secrets.token_hex(24)
+        self.routes = {"": ("text/html", report.html), "plotly.js": ("text/javascript", plotly)}
         super().__init__((ADDRESS, port), _Handler)
 
     @property
     def url(self) -> str:
         """The address to open in a browser."""
-        return f"http://{ADDRESS}:{self.server_port}/"
+        return f"http://{ADDRESS}:{self.server_port}/{self.token}/"
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -76,7 +81,13 @@ class _Handler(BaseHTTPRequestHandler):
         if self.headers.get("Host", "").partition(":")[0].lower() not in (ADDRESS, "localhost"):
             self.send_error(HTTPStatus.FORBIDDEN, explain=f"Open the report as {ADDRESS} or localhost")
             return
-        route = cast("ReportServer", self.server).routes.get(self.path.partition("?")[0])
+        server = cast("ReportServer", self.server)
+        path = self.path.partition("?")[0]
+        prefix = f"/{server.token}/"
+        if not secrets.compare_digest(path[: len(prefix)].encode(), prefix.encode()):
+            self.send_error(HTTPStatus.FORBIDDEN, explain="Open the whole address that `trainingkit watch` has printed")
+            return
+        route = server.routes.get(path.removeprefix(prefix))
         if route is None:
             self.send_error(HTTPStatus.NOT_FOUND)
             return
@@ -87,6 +98,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Content-Security-Policy", CONTENT_POLICY)
         self.send_header("X-Content-Type-Options", "nosniff")
+        self.send_header("Referrer-Policy", "no-referrer")
         self.send_header("Cache-Control", "no-store")
         self.end_headers()
         self.wfile.write(body)

@@ -23,10 +23,17 @@
     window.scrollTo(0, top);
   }
 
+  async function fetchReport() {
+    const response = await fetch("./");
+    // A server that was started again has another token.
+    if (!response.ok) throw new Error(response.statusText);
+    return response.text();
+  }
+
   async function poll() {
     let status = "live";
     try {
-      const html = document.hidden ? shown : await (await fetch("/")).text();
+      const html = document.hidden ? shown : await fetchReport();
       if (html !== shown) show(html);
       shown = html;
     } catch {
