@@ -244,6 +244,7 @@ def test_a_model_and_an_adapter_arrive_without_code_pickles_or_unrelated_files(d
     base = {"config.json": b"{}", "merges.txt": b"", "model.safetensors.index.json": index, "part.safetensors": weights}
     sent = {"base": base, "lora": {"adapter_config.json": b"{}", "adapter_model.safetensors": weights}}
     kept = {"modeling.py": b"1", "tokenizer.py": b"1", "notes.txt": b"private", "../out.safetensors": weights}
+    kept["model-of-a-customer.safetensors"] = weights
     kept |= dict.fromkeys(["part.bin", "vocab.pkl", "words.model", "model-2.safetensors"], pickled)
     for folder, files in sent.items():
         (tmp_path / folder).mkdir()

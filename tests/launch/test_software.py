@@ -14,7 +14,7 @@ def test_imports_and_requirements_of_a_project_become_distributions(tmp_path) ->
     texts = {
         "train.py": "import os, yaml as y\nif True:\n    from PIL.Image import open\nimport absent, trainingkit\n",
         "tests/helper.py": "import pytest\n",
-        "requirements.txt": "# rich\nJinja2>=3\n-e .\n",
+        "requirements.txt": "# rich\nJinja2>=3 --hash=sha256:0 # pinned\nrich; os_name == 'nt'\n-e .\n",
         "pyproject.toml": "[project]\ndependencies = ['tomli_w[extra]']",
     }
     (tmp_path / "tests").mkdir()

@@ -15,6 +15,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from dotenv.parser import parse_stream
+
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
@@ -66,7 +68,6 @@ _SECRET_NAME = re.compile(
 )
 _SECRET_VALUE = re.compile(r"[^\s/<\[]\S{11,}")
 """Excludes short words, paths and special tokens such as <|endoftext|>, which harmless files contain too."""
-_ASSIGNMENT = re.compile(r"""^\s*(?:export\s+)?(\w+) *= *["']?([^\s"']+)""", re.MULTILINE)
 _TABLE_SUFFIXES = (".jsonl", ".csv", ".tsv", ".parquet", ".arrow")
 """Scraped text quotes strangers' keys, so `_OTHER_FORMATS` do not apply to these."""
 _MEDIA_SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".mp4")
@@ -213,8 +214,9 @@ def _read_dotenv(folder: Path) -> Iterator[tuple[str, str]]:
     paths += [path.with_name(".env.local") for path in paths]
     paths += [path for path in folder.absolute().glob("*.env*") if _CREDENTIAL_PATH.search(str(path))]
     for path in filter(os.path.isfile, dict.fromkeys(paths)):
-        with contextlib.suppress(OSError):
-            yield from _ASSIGNMENT.findall(path.read_text(encoding="utf-8", errors="replace"))
+        with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+            # `dotenv_values` would log each line that it cannot parse, and an `.envrc` is a shell script.
+            yield from ((line.key, line.value) for line in parse_stream(file) if line.key and line.value)
 
 
 def _refusal(kind: str, place: str) -> ConfigError:

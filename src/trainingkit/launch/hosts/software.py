@@ -19,13 +19,14 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from packaging.requirements import Requirement
+
 RECIPE_PACKAGES = ("torch", "transformers", "tokenizers", "peft")
 UNPUBLISHED = "+source"
 """Ends the version of a package that was installed from a path or a URL. An index may have a namesake."""
 _TORCH_FAMILY = re.compile(r"torch(vision|audio)?|(pytorch-)?triton(-\w+)?|nvidia-.*-cu\d+")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _VERSION = re.compile(r"[0-9][A-Za-z0-9.!+_-]{0,99}")
-_EXTRA = re.compile(r";.*\bextra\s*==")
 _IMPORT = re.compile(r"(?m)^[ \t]*(?:from[ \t]+(\w+)[\w.]*[ \t]+import|import[ \t]+(\w[\w., \t]*))")
 _NOT_OF_THE_JOB = re.compile(r"(^|/)(tests?/|docs/|(test_\w*|conftest|setup)\.py$)")
 
@@ -152,8 +153,7 @@ def _read_imports(path: Path) -> list[str]:
 def _read_dependencies(distribution: str) -> list[str]:
     """Return the distributions that an installed one requires, without those of its extras."""
     with contextlib.suppress(ImportError, ValueError):
-        lines = [line for line in importlib.metadata.requires(distribution) or () if not _EXTRA.search(line)]
-        return [match[0] for match in map(_NAME.match, lines) if match]
+        return _parse_requirements(importlib.metadata.requires(distribution) or ())
     return []
 
 
@@ -165,5 +165,16 @@ def _read_requirements(path: Path) -> list[str]:
             lines = path.read_text(encoding="utf-8").splitlines()
         elif path.name == "pyproject.toml":
             lines = tomllib.loads(path.read_text(encoding="utf-8"))["project"]["dependencies"]
-        return [match[0] for match in map(_NAME.match, lines) if match]
+        return _parse_requirements(lines)
     return []
+
+
+def _parse_requirements(lines: Iterable[str]) -> list[str]:
+    """Return the names of the requirements that apply to this machine without extras."""
+    names = []
+    for line in lines:
+        with contextlib.suppress(ValueError):  # A line may be empty, or an option of pip.
+            requirement = Requirement(re.sub(r"(^|\s)(#|--|\\).*", "", line))
+            if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+                names.append(requirement.name)
+    return names

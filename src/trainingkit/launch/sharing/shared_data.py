@@ -19,7 +19,6 @@ download continues where it stopped.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import functools
 import hashlib
 import json
@@ -34,6 +33,7 @@ from io import BufferedIOBase
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
+from filelock import FileLock, Timeout
 from pydantic import Field, NonNegativeInt, TypeAdapter
 
 from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
@@ -66,7 +66,8 @@ TIMEOUT_S = 600.0
 """How long either side may be silent, which it is while it computes the digest of a large file."""
 STALL_S = 60.0
 """How long a member may be silent while it sends contents."""
-_MODEL_FILES = (*hub.METADATA_FILES, *hub.WEIGHT_FILES, ADAPTER_CONFIG, ADAPTER_WEIGHTS)
+_MODEL_FILES = (*hub.METADATA_FILES, *hub.ENTRY_FILES, ADAPTER_CONFIG, ADAPTER_WEIGHTS)
+"""Shards are sent only if the index names them."""
 _MODEL_SUFFIXES = (".safetensors", ".json", ".txt", ".jinja", ".model", ".spm", ".tiktoken", ".codes")
 _PICKLE_STARTS = (b"\x80", b"PK\x03\x04")
 """The first bytes of a binary pickle, and of the archive that `torch.save` writes."""
@@ -606,12 +607,13 @@ def _link_duplicates(folder: Path, entries: Sequence[FileEntry]) -> None:
 def _locked(folder: Path) -> Iterator[None]:
     """Lock a cache folder against concurrent downloads. Its parent is created with owner-only permissions."""
     folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with open(folder.with_suffix(".lock"), "wb") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            print_line(f"Waiting for another command that is downloading the same data to {folder.parent}.")
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    lock = FileLock(folder.with_suffix(".lock"))
+    try:
+        held = lock.acquire(blocking=False)
+    except Timeout:
+        print_line(f"Waiting for another command that is downloading the same data to {folder.parent}.")
+        held = lock.acquire()
+    with held:
         yield
 
 

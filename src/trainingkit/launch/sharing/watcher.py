@@ -3,29 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
-import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+
+from inotify_simple import INotify, flags
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.launch.sharing.paths import SharedPaths
 
 POLL_S = 0.1
 LIMIT_ADVICE = "Raise fs.inotify.max_user_watches and fs.inotify.max_user_instances with sysctl."
-_MODIFY = 0x2
-_CLOSE_WRITE = 0x8
-_ADDED = 0x80 | 0x100  # IN_MOVED_TO and IN_CREATE
-_CREATE = 0x100
-_REMOVED = 0x40 | 0x200  # IN_MOVED_FROM and IN_DELETE
-_OVERFLOW = 0x4000
-_EXCLUDE_UNLINKED = 0x4000000
-_IS_FOLDER = 0x40000000
-_EVENT = struct.Struct("iIII")
+_ADDED = flags.MOVED_TO | flags.CREATE
+_REMOVED = flags.MOVED_FROM | flags.DELETE
+_WATCHED = flags.MODIFY | flags.CLOSE_WRITE | _ADDED | _REMOVED | flags.EXCL_UNLINK
 
 
 class Watcher:
@@ -52,11 +46,11 @@ class Watcher:
         self._paths = paths
         self._lock = lock
         self._warn = warn
-        self._libc = ctypes.CDLL(None, use_errno=True)
-        self._descriptor: int = self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
-        if self._descriptor < 0:
-            reason = os.strerror(ctypes.get_errno())
-            raise ConfigError("The shared paths cannot be watched.", found=reason, next_step=LIMIT_ADVICE)
+        try:
+            self._inotify = INotify()
+        except OSError as error:
+            problem = "The shared paths cannot be watched."
+            raise ConfigError(problem, found=error.strerror, next_step=LIMIT_ADVICE) from error
         self._start_ns = time.time_ns()
         self._folders: dict[int, Path] = {}
         self._watches: dict[Path, int] = {}
@@ -69,22 +63,15 @@ class Watcher:
 
     def poll(self) -> None:
         """Bring `changed` and `unclosed` up to date."""
-        with contextlib.suppress(BlockingIOError):
-            while True:
-                events = os.read(self._descriptor, 1 << 16)
-                offset = 0
-                while offset < len(events):
-                    watch, mask, _, length = _EVENT.unpack_from(events, offset)
-                    offset += _EVENT.size + length
-                    self._handle(watch, mask, os.fsdecode(events[offset - length : offset].rstrip(b"\0")))
+        for event in self._inotify.read(timeout=0):
+            self._handle(event.wd, event.mask, event.name)
 
     def close(self) -> None:
         """Stop watching. The caller must not hold the lock."""
         self._closing.set()
         self._thread.join()
         with self._lock:
-            os.close(self._descriptor)
-            self._descriptor = -1
+            self._inotify.close()
 
     def _keep_polling(self) -> None:
         while not self._closing.wait(POLL_S):
@@ -92,24 +79,24 @@ class Watcher:
                 self.poll()
 
     def _handle(self, watch: int, mask: int, name: str) -> None:
-        if mask & _OVERFLOW:
+        if mask & flags.Q_OVERFLOW:
             self._rescan()
         elif name and watch in self._folders:
             self._handle_entry(self._folders[watch] / name, mask)
 
     def _handle_entry(self, path: Path, mask: int) -> None:
-        if mask & _MODIFY or (mask == _CREATE and _is_empty(path)):
+        if mask & flags.MODIFY or (mask == flags.CREATE and _is_empty(path)):
             self.unclosed.add(path)
         else:
             self.unclosed.discard(path)
-        if not mask & _CLOSE_WRITE or self._is_recent(path):  # Writes to a memory map have no event of their own.
+        if not mask & flags.CLOSE_WRITE or self._is_recent(path):  # Writes to a memory map have no own event.
             self.changed.add(path)
         if mask & _REMOVED:
             self._entries[path.parent].discard(path.name)
             self._forget(path)
         elif mask & _ADDED:
             self._entries[path.parent].add(path.name)
-            if mask & _IS_FOLDER:
+            if mask & flags.ISDIR:
                 self.changed.update(map(Path, self._scan(path)))
 
     def _forget(self, path: Path) -> None:
@@ -119,7 +106,8 @@ class Watcher:
         watch = self._watches.pop(path, -1)
         if self._folders.get(watch) == path:
             del self._folders[watch]
-            self._libc.inotify_rm_watch(self._descriptor, watch)
+            with contextlib.suppress(OSError):  # The kernel has removed the watch of a deleted folder.
+                self._inotify.rm_watch(watch)
         for name in self._entries.pop(path, ()):
             self._forget(path / name)
 
@@ -132,8 +120,11 @@ class Watcher:
         """Watch a folder and its subfolders, and yield their entries."""
         if not self._paths.is_watched(folder):
             return
-        watch = self._add_watch(folder, _MODIFY | _CLOSE_WRITE | _ADDED | _REMOVED | _EXCLUDE_UNLINKED)
-        if watch < 0:
+        try:
+            watch = self._inotify.add_watch(folder, _WATCHED)
+        except OSError as error:  # The folder may also be gone or unreadable.
+            if error.errno == errno.ENOSPC:
+                self._warn(f"Some shared folders cannot be watched, so their new files are not sent. {LIMIT_ADVICE}")
             return
         self._folders.pop(self._watches.get(folder, -1), None)
         self._folders[watch] = folder
@@ -154,12 +145,6 @@ class Watcher:
         now = set(map(Path, self._scan_all()))
         self.changed |= before ^ now
         self.changed.update(path for path in now if path not in self._entries and self._is_recent(path))
-
-    def _add_watch(self, path: Path, mask: int) -> int:
-        watch = self._libc.inotify_add_watch(self._descriptor, os.fsencode(path), mask)
-        if watch < 0 and ctypes.get_errno() == errno.ENOSPC:
-            self._warn(f"Some shared folders cannot be watched, so their new files are not sent. {LIMIT_ADVICE}")
-        return watch
 
     def _is_recent(self, path: Path) -> bool:
         with contextlib.suppress(OSError):
