@@ -18,17 +18,15 @@ from support.small_runs import config, digest, open_rank
 from support.tensor_meter import TensorMeter
 from trainingkit.core.errors import StepError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.recovery import newest_good
 from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.kit import Kit
-from trainingkit.trainer.memory.budget import (
-    CHOOSE_STEP,
-    KNAPSACK_CELLS,
-    USABLE_FRACTION,
-    MeasuredBlock,
-    blocks_to_keep,
-)
+from trainingkit.trainer.memory.budget import CHOOSE_STEP, STEP, USABLE_FRACTION
+from trainingkit.trainer.memory.checkpointing import BlockChooser
+from trainingkit.trainer.memory.measured_block import MeasuredBlock
+from trainingkit.trainer.memory_model import ActivationBytes
 
 WIDTH, BLOCKS, ROWS = 32, 5, 2_000
 
@@ -89,16 +87,14 @@ def budget_meter(monkeypatch: pytest.MonkeyPatch) -> TensorMeter:
     return meter
 
 
-@given(st.lists(st.tuples(st.floats(0, 10), st.floats(0, 100)), max_size=9), st.floats(0, 500))
-def test_checkpoint_selection_is_optimal_within_the_budget(blocks: list[tuple[float, float]], room: float) -> None:
-    seconds, sizes = [each[0] for each in blocks], [each[1] for each in blocks]
-    chosen = blocks_to_keep(seconds, sizes, room)
-    assert sum(sizes[number] for number in chosen) <= room + 1e-9
-    tighter = room * (1 - len(blocks) / KNAPSACK_CELLS)  # sizes are rounded up
-    for mask in range(1 << len(blocks)):
-        picked = [number for number in range(len(blocks)) if mask >> number & 1]
-        if sum(sizes[number] for number in picked) <= tighter:
-            assert sum(seconds[number] for number in picked) <= sum(seconds[n] for n in chosen) + 1e-9
+@given(st.integers(1, 500), st.integers(1, 500), st.integers(-20_000, 200_000))
+def test_calibrated_passes_stay_within_the_measured_room(first: int, later: int, spare: int) -> None:
+    activations = ActivationBytes(BLOCKS, block=100, boundary=10, rest=20, fixed=1000)
+    blocks = BlockChooser(net(), activations, verifies=False)
+    room = activations.peak(first, blocks.choose(first)) + spare
+    blocks.calibrate(spare)
+    fitting = [count for count in range(BLOCKS) if activations.peak(later, count) < room]
+    assert blocks.choose(later) == min(fitting, default=BLOCKS)
 
 
 def test_partial_checkpointing_meets_the_budget_with_equal_results(
@@ -110,15 +106,16 @@ def test_partial_checkpointing_meets_the_budget_with_equal_results(
         losses = [plain.step(loss_fn, batch) for _ in range(7)]
     roomy, batch = make_kit(tmp_path / "roomy", CHOOSE_STEP, "900GB")
     with roomy, budget_meter(monkeypatch):
-        for _ in range(CHOOSE_STEP):
-            roomy.step(loss_fn, batch)
         budget = roomy._loop.budget
-        assert budget.checkpointed == []
-        limit = int((budget.min_peak + 0.5 * sum(block.bytes for block in budget._blocks)) / USABLE_FRACTION)
+        for _ in range(CHOOSE_STEP):
+            budget.peaks.clear()
+            roomy.step(loss_fn, batch)
+        assert budget.blocks.step_counts == [0]
+        limit = int((budget.peaks[STEP] + 0.5 * BLOCKS * budget.blocks.activations.block) / USABLE_FRACTION)
     kit, batch = make_kit(tmp_path / "kept", 7, f"{limit}B")
     with kit, budget_meter(monkeypatch) as meter:
         found = [kit.step(loss_fn, batch) for _ in range(7)]
-        assert len(kit._loop.budget.checkpointed) == BLOCKS - BLOCKS // 2
+        assert kit._loop.budget.blocks.step_counts == [BLOCKS - BLOCKS // 2]
         assert 0 < meter.peak_bytes() <= limit
     assert found == pytest.approx(losses, rel=1e-5)
     events = (tmp_path / "kept" / "metrics" / "rank-0.jsonl").read_text()
@@ -195,7 +192,7 @@ def test_step_over_the_memory_budget_enables_checkpointing_and_is_reported(
         for step in range(7):
             peaks.append(2 * 10**9 * (step == 5))
             kit.step(loss_fn, batch)
-        assert len(kit._loop.budget.checkpointed) == BLOCKS
+        assert kit._loop.budget.blocks.step_counts == [BLOCKS]
     assert "exceeded memory.budget (1 GB) with 2 GB" in (tmp_path / "metrics" / "rank-0.jsonl").read_text()
 
 
@@ -234,6 +231,36 @@ def test_memory_budget_frees_gradients_before_a_sync_round(pool: Pool) -> None:
     (freed, weights), _ = pool.run(_train_with_local_steps, 2, "900GB")
     assert min(kept) > 0 and freed == [0] * len(kept)
     assert weights == expected
+
+
+def _train_recipe(context: Context, *settings: str) -> tuple[list[float], list[int]]:
+    """Return the losses, and the checkpointed blocks of each training pass."""
+    losses, counts = [], []
+
+    class Recorder(tk.Callback):
+        def on_train_start(self, kit: Kit) -> None:
+            def record(*_: Any) -> None:
+                if torch.is_grad_enabled():
+                    counts.append(sum(is_wrapped(each, Slot.CHECKPOINTING) for each in kit.local_model.modules()))
+
+            kit.local_model.register_forward_pre_hook(record)
+
+        def on_step_end(self, kit: Kit, metrics: Any) -> None:
+            losses.append(metrics.loss)
+
+    recipe = Path(__file__).parents[1] / "tiny.toml"
+    settings = ("run.steps=5", "sync.codec='none'", *settings)
+    tk.Trainer(recipe, list(settings), run=RunFolder(context.tmp / "run"), callbacks=[Recorder()]).fit()
+    return losses, counts
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shards", [1, 2])
+def test_ample_budget_checkpoints_only_the_first_steps_of_a_recipe(pool: Pool, shards: int) -> None:
+    (expected, plain), _ = pool.run(_train_recipe, 2, f"parallel.shard={shards}")
+    (losses, counts), _ = pool.run(_train_recipe, 2, f"parallel.shard={shards}", "memory.budget='900GB'")
+    assert losses == expected
+    assert not any(plain) and all(counts[:CHOOSE_STEP]) and counts[-1] == 0
 
 
 def test_budget_does_not_change_losses_of_a_decoder_with_kv_cache(tmp_path: Path) -> None:

@@ -1,14 +1,10 @@
-"""Keep peak memory within `memory.budget` with as little activation checkpointing as possible.
+"""Keep peak memory within `memory.budget`, by telling the `BlockChooser` how much room the measured peaks leave.
 
 1. The first steps checkpoint all blocks, which minimizes memory.
-2. Step 2 runs each block on its real input with and without checkpointing (`MeasuredBlock`). If the gradients differ,
-   for example because the block has its own random generator, it is never checkpointed.
-3. The peak of step 3, including gradients and optimizer states, shows how much memory is left. Checkpointing is turned
-   off where that saves the most time, which is a 0/1 knapsack problem (`blocks_to_keep`).
-4. The peak is checked after every step. If it nears the budget, more blocks are checkpointed.
+2. The peak of step 3, including gradients and optimizer states, shows how much is left for activations.
+3. The peak is checked after every step. If it nears the budget, that room shrinks by the excess.
 
-Each rank decides independently, since checkpointing does not change the results. In a recipe's run, `fitting.py` treats
-the budget as the device's size. It checkpoints further blocks for longer micro-batches, and streams frozen weights.
+In a recipe's run, `fitting.py` also treats the budget as the device's size, for micro-batches and weight streaming.
 A pipeline is cut and checkpointed for the budget in advance (`balance/stage_memory.py`), and fully after an overrun.
 
 Loading, evaluation and snapshots are measured too. If a peak exceeds the budget and checkpointing cannot lower it, all
@@ -18,8 +14,7 @@ ranks stop as they do for a signal, and the error is raised once their snapshot 
 from __future__ import annotations
 
 import contextlib
-import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -32,19 +27,16 @@ from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import BUDGET
 from trainingkit.core.errors import OutOfMemory, StepError
 from trainingkit.core.units import format_bytes
-from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.trainer.balance.stage_memory import checkpoint_all_lengths
 from trainingkit.trainer.memory.accounting import MemoryAccounting
+from trainingkit.trainer.memory.checkpointing import BlockChooser
 from trainingkit.trainer.memory.fitting import MemoryFitter
-from trainingkit.trainer.memory.measured_block import MeasuredBlock
 from trainingkit.trainer.state.control import StopRequest
 
-KNAPSACK_CELLS = 1000
-"""The free memory is divided into this many units. Sizes are rounded up, so the limit is never exceeded."""
-MEASURE_STEP, CHOOSE_STEP = 2, 3
-"""The steps, counted from process start, in which blocks are measured and chosen."""
+CHOOSE_STEP = 3
+"""The step, counted from process start, after which blocks may keep their activations."""
 USABLE_FRACTION = 0.97
 """Fraction of the budget to fill. The rest absorbs variation between batches."""
 LOADING, STEP, EVALUATION, SNAPSHOT = "loading", "step", "evaluation", "snapshot"
@@ -87,16 +79,16 @@ class Overrun(NamedTuple):
 
 
 class MemoryBudget:
-    """Adjusts activation checkpointing to keep one rank within its memory budget.
+    """Compares one rank's peaks with its memory budget, and corrects or reports an overrun.
 
     Args:
         budget: The limit in bytes, for the process or its GPU.
         accounting: Provides the memory breakdown for the error when the budget is too small.
         stop: Receives the request to end the run.
-        fitter: Streams more weights if checkpointing is not enough.
+        fitter: Plans each pass, and streams more weights if checkpointing is not enough.
 
     Attributes:
-        min_peak: Peak bytes with all blocks checkpointed.
+        blocks: Chooses the checkpointed blocks. It is None in a pipeline.
         peaks: The highest peak of each phase.
         overrun: The first fatal peak above the budget, or else the latest one that was corrected.
     """
@@ -110,46 +102,49 @@ class MemoryBudget:
         stop: StopRequest,
         fitter: MemoryFitter | None = None,
     ) -> None:
-        self.min_peak = 0
         self.peaks: dict[str, int] = {}
         self.overrun: Overrun | None = None
         self._stop = stop
         self._fitter = fitter
         self._pending_peak = 0
-        self._suspended = False
+        self._has_chosen = False
         self._budget = budget
         self._device = device
         self._accounting = accounting
         self._steps = 0
         self._pipeline = model if isinstance(model, Pipeline) else None
-        blocks = model_blocks(model, outline_model(model)) if self._pipeline is None else []
-        self._blocks = [MeasuredBlock(module) for module in blocks]
-        self._restore_kv_cache = disable_kv_cache(model)
-
-    @property
-    def checkpointed(self) -> list[int]:
-        """Indices of the checkpointed blocks."""
-        return [number for number, block in enumerate(self._blocks) if block.checkpointed and block.gradients_match]
+        self._step_checkpointing = contextlib.ExitStack()
+        self.blocks: BlockChooser | None = None
+        if self._pipeline is None:
+            self.blocks = BlockChooser(model, verifies=True) if fitter is None else fitter.blocks
+            self.blocks.budget_room = 0
+        self._plan_step()
 
     def after_step(self) -> str | None:
         """Check memory after a step, and return a notice for the user if checkpointing changed."""
-        if self._suspended:
-            return None
         self._steps += 1
-        peak, self._pending_peak = max(self._pending_peak, peak_bytes(self._device)), 0
-        retained = [block for block in self._blocks if not block.checkpointed]
+        peak = max(self._pending_peak, peak_bytes(self._device))
+        self._pending_peak = 0
+        blocks = self.blocks
+        keeps_activations = blocks is not None and any(count < len(blocks) for count in blocks.step_counts)
         # The first steps also measure the blocks, so later ones may need less.
-        self._record_peak(STEP, peak, is_fatal=self._steps >= CHOOSE_STEP and not retained)
-        if self._steps == MEASURE_STEP - 1:
-            for block in self._blocks:
-                block.measure_next()
-        if self._steps <= CHOOSE_STEP:
+        is_measured = self._steps >= CHOOSE_STEP
+        self._record_peak(STEP, peak, is_fatal=is_measured and not keeps_activations)
+        spare_bytes = USABLE_FRACTION * self._budget - peak
+        is_too_close = keeps_activations and spare_bytes < 0
+        if self._steps <= CHOOSE_STEP or is_too_close:
             reset_peak(self._device)
-        if self._steps == CHOOSE_STEP and peak <= self._budget and self._pipeline is None:
-            return self._choose_blocks(peak)
-        return (
-            self._checkpoint_more_blocks(peak, retained) if retained and peak > USABLE_FRACTION * self._budget else None
-        )
+
+        notice = None
+        # The peak of a step without samples says nothing about activations.
+        if blocks is not None and blocks.step_counts and is_measured and (is_too_close or not self._has_chosen):
+            if not self._has_chosen and SNAPSHOT not in self.peaks:
+                spare_bytes -= self._accounting.staging_bytes()
+            self._has_chosen = True
+            count = blocks.calibrate(spare_bytes)
+            notice = self._describe_choice(count, len(blocks), peak)
+        self._plan_step()
+        return notice
 
     def end_phase(self, name: str) -> None:
         """Check the peak of a phase other than a step."""
@@ -169,57 +164,25 @@ class MemoryBudget:
         self._record_peak(STEP, max(self._pending_peak, peak_bytes(self._device)), is_fatal=False)
         return self.overrun
 
-    @contextlib.contextmanager
-    def without_checkpointing(self, on: bool = True) -> Iterator[None]:
-        """Suspend the memory checks so that a benchmark can time steps. If `on`, also disable checkpointing."""
-        before = [block.checkpointed for block in self._blocks]
-        for block in self._blocks if on else ():
-            block.checkpointed = False
-        self._suspended = True
-        try:
-            yield
-        finally:
-            self._suspended = False
-            for block, checkpointed in zip(self._blocks, before, strict=True):
-                block.checkpointed = checkpointed
-
     def close(self) -> None:
         """Remove checkpointing from the model and restore its KV cache setting."""
-        for block in self._blocks:
-            block.remove()
-        self._restore_kv_cache()
+        self._step_checkpointing.close()
+        if self.blocks is not None:
+            self.blocks.close()
 
-    def _choose_blocks(self, min_peak: int) -> str:
-        """Turn off checkpointing for the blocks whose activations fit between `min_peak` and the budget."""
-        self.min_peak = min_peak
-        reserved = 0 if SNAPSHOT in self.peaks else self._accounting.staging_bytes()
-        self._keep_activations(self._blocks, USABLE_FRACTION * self._budget - min_peak - reserved)
-        expected = min_peak + sum(block.bytes for block in self._blocks if not block.checkpointed)
-        return f"{self._describe_blocks()}: about {format_bytes(expected)} of {format_bytes(self._budget)}."
+    def _plan_step(self) -> None:
+        """Checkpoint the same blocks in all passes of the next step, if no fitter sees their batches."""
+        if self.blocks is None or self._fitter is not None:
+            return
+        self._step_checkpointing.close()
+        self.blocks.begin_step()
+        self._step_checkpointing.enter_context(self.blocks.checkpointed(self.blocks.choose(tokens=1)))
 
-    def _checkpoint_more_blocks(self, peak: int, retained: Sequence[MeasuredBlock]) -> str:
-        """Checkpoint more blocks after a step that came too close to the budget."""
-        excess = peak - USABLE_FRACTION * self._budget
-        reset_peak(self._device)
-        self._keep_activations(retained, sum(block.bytes for block in retained) - excess)
-        return f"{self._describe_blocks()}: peak memory was {format_bytes(peak)} of {format_bytes(self._budget)}."
-
-    def _keep_activations(self, blocks: Sequence[MeasuredBlock], available_bytes: float) -> None:
-        chosen = blocks_to_keep(
-            [block.seconds or 0.0 for block in blocks], [block.bytes for block in blocks], available_bytes
-        )
-        for number, block in enumerate(blocks):
-            block.checkpointed = number not in chosen
-
-    def _describe_blocks(self) -> str:
-        checkpointed = self.checkpointed
+    def _describe_choice(self, checkpointed: int, blocks: int, peak: int) -> str:
+        choice = f"{checkpointed} of {blocks} blocks use activation checkpointing"
         if not checkpointed:
-            return "All activations are kept for batches of this size"
-        seconds = sum(self._blocks[number].seconds or 0.0 for number in checkpointed)
-        return (
-            f"{len(checkpointed)} of {len(self._blocks)} blocks use activation checkpointing, which costs "
-            f"{1000.0 * seconds:.0f} ms per step"
-        )
+            choice = "All activations are kept"
+        return f"{choice} for batches of this size: the peak was {format_bytes(peak)} of {format_bytes(self._budget)}."
 
     def _record_peak(self, phase: str, peak: int, *, is_fatal: bool) -> None:
         self.peaks[phase] = max(self.peaks.get(phase, 0), peak)
@@ -295,35 +258,6 @@ def before_large_gradients(model: nn.Module, release: Callable[[], None]) -> Non
     for module in model.modules():
         if isinstance(module, nn.Embedding) and module.weight.is_cpu and module.weight.nbytes >= MAX_MMAP_THRESHOLD:
             module.register_forward_hook(partial(_release_in_backward, release))
-
-
-def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], available_bytes: float) -> set[int]:
-    """Return the indices of the blocks that should keep their activations.
-
-    Args:
-        seconds: Recomputation time of each block.
-        sizes: Activation bytes of each block.
-        available_bytes: Total bytes available.
-    """
-    if sum(sizes) <= available_bytes:
-        return set(range(len(sizes)))
-    if available_bytes <= 0:
-        return {number for number, size in enumerate(sizes) if size <= 0}
-    cells = [math.ceil(min(size / available_bytes, 2.0) * KNAPSACK_CELLS) for size in sizes]
-    best = [0.0] * (KNAPSACK_CELLS + 1)
-    is_chosen: list[list[bool]] = []
-    for gain, width in zip(seconds, cells, strict=True):
-        row = [False] * (KNAPSACK_CELLS + 1)
-        for cell in range(KNAPSACK_CELLS, width - 1, -1):
-            if best[cell - width] + gain > best[cell]:
-                best[cell], row[cell] = best[cell - width] + gain, True
-        is_chosen.append(row)
-    chosen, cell = set(), KNAPSACK_CELLS
-    for number in reversed(range(len(cells))):
-        if is_chosen[number][cell]:
-            chosen.add(number)
-            cell -= cells[number]
-    return chosen
 
 
 def _release_in_backward(release: Callable[[], None], _module: nn.Module, _args: Any, output: Tensor) -> None:

@@ -1,7 +1,7 @@
 """Fit a replica's steps into its device's memory, by applying these methods in order.
 
 1. Micro-batches shrink, as long as they stay large enough to keep the device busy.
-2. Each micro-batch checkpoints as many blocks as its tokens require.
+2. Each micro-batch checkpoints as many blocks as its tokens require (`checkpointing.py`).
 3. Frozen weights are streamed (`models/streaming.py`). Micro-batches then grow, since each one copies the weights.
 
 The choices follow from `MemoryModel`, the memory that is free at the start of a step, and the measured activations of
@@ -15,12 +15,11 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import return_free_pages, return_freed_memory
@@ -29,19 +28,18 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.units import format_bytes
 from trainingkit.data.batch import MIN_SAMPLE_LENGTH, VALUES_PER_TOKEN, Batch, RankBatch
 from trainingkit.device import allocated_bytes, host_values, is_gpu, total_bytes
-from trainingkit.models.forward_wrappers import Forward, Slot, Wrapper, get_wrapper, preserved_wrapper, wrap_forward
+from trainingkit.models.forward_wrappers import Forward
 from trainingkit.models.packing import is_token_batch, packs_samples
 from trainingkit.models.streaming import weight_stream
-from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, disable_kv_cache
-from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.gpu_split import gpu_split
 from trainingkit.trainer.balance.balancer import READ_INTERVAL_S, free_memory
 from trainingkit.trainer.balance.deal import MicroBatchLimit
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.global_loader import DealtBatch
-from trainingkit.trainer.balance.split_memory import SplitActivations, SplitMemory, checkpointing_order
+from trainingkit.trainer.balance.split_memory import SplitActivations, SplitMemory
 from trainingkit.trainer.batch import count_samples, fields
-from trainingkit.trainer.memory.measured_block import MeasuredBlock, measure_saved_bytes
+from trainingkit.trainer.memory.checkpointing import BlockChooser
+from trainingkit.trainer.memory.measured_block import measure_saved_bytes
 from trainingkit.trainer.memory_model import GPU_SHARE, MAX_TOKENS, MemoryModel, ParameterBytes, device_capacity
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.train_state import TrainState
@@ -117,6 +115,7 @@ class MemoryFitter:
         notify: Receives notices for the user.
 
     Attributes:
+        blocks: Chooses the checkpointed blocks.
         failed_length: The length of the latest sample that did not fit by any means.
         has_stopped_run: Whether the run ends because of that sample.
     """
@@ -129,10 +128,15 @@ class MemoryFitter:
         self._device = session().device
         self._is_text = state.data is not None and state.data.task == "language"
         self._longest_sample = (state.data.seq_len if state.data is not None else None) or 0
-        self._blocks = _Blocks(state.model, verifies=recipe.model.get("kind") not in ("hf", "llama"))
         self._stream, self._packs = weight_stream(state.model), packs_samples(state.model)
         self._memory, self._ranks = self._count_memory(), session().world_size
-        self._activations, self._measured_tokens = self._memory.activations, 0
+        is_known_code = recipe.model.get("kind") in ("hf", "llama")
+        # A budget needs measured blocks, and `_measure` understands only those of text models.
+        needs_own_measurement = recipe.memory.budget is not None and not self._is_text
+        self.blocks = BlockChooser(
+            state.model, self._memory.activations, verifies=needs_own_measurement or not is_known_code
+        )
+        self._measured_tokens = 0
         self._split = gpu_split(state.model)
         self._split_memory: SplitMemory | None = None
         if self._split is not None:
@@ -150,6 +154,7 @@ class MemoryFitter:
 
     def begin_step(self) -> None:
         """Adapt to the memory that is free now. The previous step's gradients must have been cleared."""
+        self.blocks.begin_step()
         if (ranks := self._session().world_size) != self._ranks:
             self._memory, self._ranks, self._read_s = self._count_memory(), ranks, -math.inf
         if is_gpu(self._device) or time.monotonic() - self._read_s >= READ_INTERVAL_S:
@@ -167,8 +172,8 @@ class MemoryFitter:
             return limit
         if self._recipe.run.deterministic:
             return replace(limit, fitting=self._reproducible_tokens())
-        activations, blocks = self._activations, len(self._blocks)
-        tokens = activations.max_tokens(self._room, self._blocks.always_checkpointed)
+        activations, blocks = self.blocks.activations, len(self.blocks)
+        tokens = activations.max_tokens(self._room, self.blocks.always_checkpointed)
         most = activations.max_tokens(self._room, blocks)
         if self._stream is not None and self._stream.streamed_bytes:
             wanted = STREAMING_TOKENS[self._device.type] * self._stream.streamed_bytes // self._parameters
@@ -188,10 +193,10 @@ class MemoryFitter:
 
     def plan(self, batch: Any, *, in_fp32: bool = False) -> contextlib.AbstractContextManager[None]:
         """Make room for a micro-batch, and return the context for its forward and backward pass."""
-        shape, activations, scale = BatchShape.of(batch), self._activations, 2 if in_fp32 else 1
-        padded, fewest = scale * shape.samples * shape.length, self._blocks.always_checkpointed
+        shape, activations, scale = BatchShape.of(batch), self.blocks.activations, 2 if in_fp32 else 1
+        padded, fewest = scale * shape.samples * shape.length, self.blocks.always_checkpointed
         peak = activations.peak(padded, fewest)
-        if AMPLE_FACTOR * peak <= min(self._room, self._ceiling) or self._is_left_to_budget():
+        if self._recipe.memory.budget is None and AMPLE_FACTOR * peak <= min(self._room, self._ceiling):
             self._latest = _Pass(shape, fewest, peak)
             self._announce()
             return contextlib.nullcontext()
@@ -199,16 +204,17 @@ class MemoryFitter:
         if self._packs and is_token_batch(batch) and "attention_mask" in batch:
             tokens = scale * int(host_values(batch["attention_mask"]).count_nonzero())
         padding = round((padded - tokens) * self._padding_bytes())
-        self._release(activations.peak(tokens, len(self._blocks)) + padding - self._room)
-        count = self._blocks_to_checkpoint(tokens, min(self._room, self._ceiling) - padding)
+        self._release(activations.peak(tokens, len(self.blocks)) + padding - self._room)
+        room = math.inf if self._is_left_to_budget() else min(self._room, self._ceiling) - padding
+        count = self.blocks.choose(tokens, room)
         self._latest = _Pass(shape, count, activations.peak(tokens, count) + padding)
         if count > fewest and not is_gpu(self._device) and self._recipe.memory.budget is None:
             self._returns_freed_memory = return_freed_memory()
         if self._returns_freed_memory and _resident_tensor_bytes() + self._latest.peak > CPU_SHARE * self._capacity:
             return_free_pages()  # Each micro-batch leaves holes in the heap that are too small for a longer one.
         self._announce()
-        measures = self._is_text and self._blocks.can_measure and not in_fp32 and tokens > 2 * self._measured_tokens
-        return self._blocks.checkpointed(count, partial(self._measure, tokens) if measures else None)
+        measures = self._is_text and self.blocks.can_measure and not in_fp32 and tokens > 2 * self._measured_tokens
+        return self.blocks.checkpointed(count, partial(self._measure, tokens) if measures else None)
 
     def recover(self) -> bool:
         """Apply the next memory-saving measure after an out-of-memory error. Return False if none is left."""
@@ -226,8 +232,8 @@ class MemoryFitter:
             change = "unused memory is freed"
         elif samples > 1 and isinstance(balance, Dealer) and balance.limit_tokens(samples * length // 2):
             change = "its micro-batches are halved"
-        elif checkpointed < len(self._blocks) and self._ceiling > 0:
-            floor = self._activations.fixed if peak > self._activations.fixed + 1 else -peak
+        elif checkpointed < len(self.blocks) and self._ceiling > 0:
+            floor = self.blocks.activations.fixed if peak > self.blocks.activations.fixed + 1 else -peak
             self._ceiling, change = min(self._ceiling, (floor + peak) // 2), "more blocks are checkpointed"
         elif self.reserve(max(1, round(peak / 4), self._released)):
             change = "more weights are streamed"
@@ -251,7 +257,7 @@ class MemoryFitter:
 
     def close(self) -> None:
         """Restore the model's KV cache setting."""
-        self._blocks.close()
+        self.blocks.close()
 
     def _count_memory(self) -> MemoryModel:
         session = self._session()
@@ -302,7 +308,7 @@ class MemoryFitter:
             if device != self._device
         ]
         counts = list(self._split.blocks.values())
-        self._activations = SplitActivations.of(self._activations, counts, [self._room, *rooms])
+        self.blocks.activations = SplitActivations.of(self.blocks.activations, counts, [self._room, *rooms])
 
     def _measure_held_bytes(self) -> int:
         """Return a CPU worker's memory use between steps, or 0 if its allocator retains freed memory."""
@@ -316,8 +322,8 @@ class MemoryFitter:
         if not isinstance(balance := self._state.balance, Dealer):
             return
         room, longest = self._room + (0 if self._stream is None else self._stream.releasable_bytes), math.inf
-        if self._is_text and self._activations.peak(self._longest_sample, len(self._blocks)) > room:
-            longest = self._activations.max_tokens(room, len(self._blocks))
+        if self._is_text and self.blocks.activations.peak(self._longest_sample, len(self.blocks)) > room:
+            longest = self.blocks.activations.max_tokens(room, len(self.blocks))
         if self.failed_length and GPU_SHARE * self._capacity <= self._failed_capacity:  # No memory has come back.
             longest = min(longest, 3 * self.failed_length // 4)
         balance.offer_longest_sample(longest)
@@ -344,21 +350,17 @@ class MemoryFitter:
             rooms = self._split_memory.activation_rooms(counts, capacities)
             room = rooms[0]
             activations = SplitActivations.of(activations, counts, rooms)
-        return max(1, activations.max_tokens(room, self._blocks.always_checkpointed))
+        return max(1, activations.max_tokens(room, self.blocks.always_checkpointed))
 
     def _is_left_to_budget(self) -> bool:
-        """Return whether to leave checkpointing to `memory.budget`, which is more exact for fixed-length samples."""
+        """Return whether to rely on the budget's measured peaks alone, which are exact for fixed-length samples."""
         is_uniform = self._state.data is None or not self._state.data.variable_length
         return self._recipe.memory.budget is not None and is_uniform and not self._stream and self._ceiling == math.inf
 
     def _padding_bytes(self) -> float:
         """Return the bytes of a padding token in a packed micro-batch, which only the head and the loss see."""
-        activations = self._activations
+        activations = self.blocks.activations
         return activations.rest + (activations.logits if activations.logit_rows == MAX_TOKENS else 0.0)
-
-    def _blocks_to_checkpoint(self, tokens: int, room: float) -> int:
-        counts = range(self._blocks.always_checkpointed, len(self._blocks))
-        return next((count for count in counts if self._activations.peak(tokens, count) < room), len(self._blocks))
 
     def _measure(self, planned: int, block: nn.Module, forward: Forward, args: Any, kwargs: dict[str, Any]) -> None:
         """Measure the activation bytes that one block saves for backward, and use them in place of the estimate."""
@@ -370,18 +372,22 @@ class MemoryFitter:
             return
         saved, casts = measure_saved_bytes(block, forward, args, kwargs, shapes)
         boundary, self._measured_tokens = hidden.nbytes / tokens, planned
-        self._activations = replace(self._activations, block=saved / tokens + boundary, boundary=boundary, casts=casts)
+        block_bytes = saved / tokens + boundary
+        self.blocks.activations = replace(self.blocks.activations, block=block_bytes, boundary=boundary, casts=casts)
 
     def _announce(self) -> None:
         """Report the checkpointing and streaming in use, when memory first runs short and when streaming changes."""
         stream = self._stream if self._stream is not None and self._stream.streamed_bytes else None
-        streaming, blocks = stream.describe() if stream else "", len(self._blocks)
+        streaming, blocks = stream.describe() if stream else "", len(self.blocks)
         if streaming == self._announced:
             return
-        room, fewest = int(min(self._room, self._ceiling)), self._blocks.always_checkpointed
-        count, means = max(self._latest.checkpointed, self._blocks_to_checkpoint(self._longest_sample, room)), []
+        room, fewest = int(min(self._room, self._ceiling)), self.blocks.always_checkpointed
+        count = self.blocks.count(self._longest_sample, room)
+        if self._recipe.memory.budget is None:  # A budget checkpoints all blocks at first, and reports that itself.
+            count = max(count, self._latest.checkpointed)
+        means = []
         if count > fewest and not self._is_left_to_budget():
-            tokens = self._activations.max_tokens(room, 0) if self._is_text else 0
+            tokens = self.blocks.activations.max_tokens(room, 0) if self._is_text else 0
             which = f"micro-batches of more than {tokens:,} tokens" if tokens else "micro-batches"
             means.append(
                 f"{which} use activation checkpointing in as many of the {blocks} blocks as they need, which takes up "
@@ -411,65 +417,3 @@ def make_fitter(
     if session().world_size > 1 and any(isinstance(each, nn.SyncBatchNorm) for each in state.model.modules()):
         return None
     return MemoryFitter(state, state.config, session, notify)
-
-
-class _Blocks:
-    """Checkpoints a model's first blocks for one pass at a time, so that other passes can run compiled.
-
-    Args:
-        verifies: Whether the model's code is unknown, so that each block must prove that it can be recomputed.
-
-    Attributes:
-        always_checkpointed: The number of blocks that `parallel.recompute = "full"` checkpoints in every pass.
-        can_measure: Whether a block can run once more without side effects.
-    """
-
-    def __init__(self, model: nn.Module, *, verifies: bool) -> None:
-        self._model = model
-        self._modules = model_blocks(model, outline_model(model))
-        if split := gpu_split(model):
-            self._modules = [self._modules[block] for _, block in checkpointing_order(tuple(split.blocks.values()))]
-        self._kind = MeasuredBlock if verifies else CheckpointedBlock
-        self._wrappers: dict[nn.Module, CheckpointedBlock] = {}
-        self._restore_kv_cache: Callable[[], None] | None = None
-        self.always_checkpointed = sum(not _can_checkpoint_more(each) for each in self._modules)
-        self.can_measure = bool(self._modules) and not verifies
-
-    def __len__(self) -> int:
-        return len(self._modules)
-
-    @contextlib.contextmanager
-    def checkpointed(self, count: int, measure: Callable[..., None] | None) -> Iterator[None]:
-        """Checkpoint at least `count` blocks, and pass a typical block and its inputs to `measure`."""
-        self._restore_kv_cache = self._restore_kv_cache or disable_kv_cache(self._model)
-        candidates = [each for each in self._modules if _can_checkpoint_more(each)]
-        with contextlib.ExitStack() as stack:
-            for module in candidates[: max(0, count - (len(self) - len(candidates)))]:
-                stack.enter_context(preserved_wrapper(module, Slot.CHECKPOINTING))
-                if module not in self._wrappers:
-                    self._wrappers[module] = self._kind(module)
-                wrap_forward(module, Slot.CHECKPOINTING, self._wrappers[module])
-            if measure is not None:
-                module = self._modules[len(self) // 2]
-                inner = get_wrapper(module, Slot.CHECKPOINTING)
-                stack.enter_context(preserved_wrapper(module, Slot.CHECKPOINTING))
-                wrap_forward(module, Slot.CHECKPOINTING, partial(_measure_and_run, partial(measure, module), inner))
-            yield
-
-    def close(self) -> None:
-        """Turn the model's KV cache back on."""
-        if self._restore_kv_cache is not None:
-            self._restore_kv_cache()
-
-
-def _can_checkpoint_more(module: nn.Module) -> bool:
-    wrapper = get_wrapper(module, Slot.CHECKPOINTING)
-    return not isinstance(wrapper, CheckpointedBlock) or wrapper.can_checkpoint_more
-
-
-def _measure_and_run(
-    measure: Callable[..., None], inner: Wrapper | None, forward: Forward, /, *args: Any, **kwargs: Any
-) -> Any:
-    if torch.is_grad_enabled():
-        measure(forward, args, kwargs)
-    return forward(*args, **kwargs) if inner is None else inner(forward, *args, **kwargs)

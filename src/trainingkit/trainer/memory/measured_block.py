@@ -1,9 +1,8 @@
-"""Measure what activation checkpointing saves and costs in a block, by running it on its real input."""
+"""Measure what activation checkpointing saves in a block, by running it on its real input."""
 
 from __future__ import annotations
 
 import contextvars
-import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -12,7 +11,6 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.compat.tensors import never_compiled, tree_flatten, tree_leaves, tree_unflatten
-from trainingkit.device import synchronize
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.forward_wrappers import Forward
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, ModuleState
@@ -22,39 +20,26 @@ GRADIENT_TOLERANCE = 1e-4
 
 
 class MeasuredBlock(CheckpointedBlock):
-    """A model block whose activation checkpointing can be measured and switched on or off.
+    """A model block whose activation checkpointing is measured and verified in its first call.
 
     Attributes:
-        checkpointed: Whether checkpointing is enabled.
-        seconds: The time that recomputation costs, or None before it was measured.
         bytes: The memory that checkpointing saves.
         gradients_match: Whether the gradients are the same with and without checkpointing.
     """
 
     def __init__(self, module: nn.Module) -> None:
-        self.checkpointed = True
-        self.seconds: float | None = None
         self.bytes = 0.0
         self.gradients_match = True
         self._measure_pending = True  # the first call must verify that checkpointing is safe
         super().__init__(module)
 
-    @property
-    def can_checkpoint_more(self) -> bool:
-        """Whether activation checkpointing is off for this block but could safely be turned on."""
-        return self.gradients_match and not self.checkpointed
-
-    def measure_next(self) -> None:
-        """Measure the block during its next call."""
-        self._measure_pending = True
-
     def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        """Run `forward`, with checkpointing if it is enabled and safe."""
+        """Run `forward`, with checkpointing if that is safe."""
         if self._measure_pending and torch.is_grad_enabled():
             # transformers collects router logits in a context variable, which must not see the extra passes.
             contextvars.Context().run(self._measure, forward, args, kwargs)
             self._measure_pending = False
-        if self.checkpointed and self.gradients_match:
+        if self.gradients_match:
             return super().__call__(forward, *args, **kwargs)
         return forward(*args, **kwargs)
 
@@ -62,15 +47,15 @@ class MeasuredBlock(CheckpointedBlock):
     def _measure(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         saved = _SavedBytes(self._module, (args, kwargs))
         with torch.autograd.graph.saved_tensors_hooks(saved.note, lambda tensor: tensor):
-            self.seconds, gradients = self._run_isolated(forward, args, kwargs)
-        _, checkpointed = self._run_isolated(partial(super().__call__, forward), args, kwargs)
+            gradients = self._run_isolated(forward, args, kwargs)
+        checkpointed = self._run_isolated(partial(super().__call__, forward), args, kwargs)
         self.bytes = float(saved.bytes)
         self.gradients_match = _gradients_match(gradients, checkpointed, _tolerance(gradients))
 
     def _run_isolated(
         self, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[float, list[Tensor | None]]:
-        """Run the block without side effects. Return its forward time and its input and parameter gradients."""
+    ) -> list[Tensor | None]:
+        """Run the block without side effects. Return its input and parameter gradients."""
         leaves, structure = tree_flatten((args, kwargs))
         leaves = [_detach_as_leaf(value) for value in leaves]
         inputs = [value for value in leaves if isinstance(value, Tensor) and value.requires_grad]
@@ -79,16 +64,12 @@ class MeasuredBlock(CheckpointedBlock):
         devices = [device] if device.type == "cuda" else []
         with torch.random.fork_rng(devices=devices), ModuleState(self._module):
             args, kwargs = tree_unflatten(leaves, structure)
-            synchronize(device)
-            began_s = time.perf_counter()
             result = forward(*args, **kwargs)
-            synchronize(device)
-            seconds = time.perf_counter() - began_s
             outputs = [value for value in tree_leaves(result) if isinstance(value, Tensor) and value.requires_grad]
             if not outputs or not inputs:
-                return seconds, []
+                return []
             ones = [torch.ones_like(output) for output in outputs]
-            return seconds, list(torch.autograd.grad(outputs, inputs, ones, allow_unused=True))
+            return list(torch.autograd.grad(outputs, inputs, ones, allow_unused=True))
 
 
 def measure_saved_bytes(
