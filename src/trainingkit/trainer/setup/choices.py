@@ -24,7 +24,7 @@ def describe_choices(recipe: Recipe, session: Session, sync: Sync, *, has_journa
         "Exchange": _describe_exchange(recipe, sync, degrees),
         "Batch shares": _describe_shares(recipe, session, degrees),
         "Optimizer": OPTIMIZER_NAMES.get(kind, kind),
-        "Journal": "records the compressed steps" if has_journal else "off",
+        "Journal": _describe_journal(recipe, sync) if has_journal else "off",
         "After a failure": _describe_survival(recipe, session, degrees),
     }
     return "\n".join(["This run uses:", *(f"  {name}: {text}." for name, text in lines.items())])
@@ -44,6 +44,14 @@ def _describe_shares(recipe: Recipe, session: Session, degrees: Degrees) -> str:
     if degrees.replicate == 1 or recipe.balance == NO_BALANCE or session.data_per_host:
         return "equal"
     return "by each replica's measured speed" if is_adaptive_split(recipe.balance) else "as `balance` lists them"
+
+
+def _describe_journal(recipe: Recipe, sync: Sync) -> str:
+    if sync.round_messages is not None:
+        return "records only the sync rounds, so a replay ends at the last one"
+    if recipe.sync.setting.is_auto:
+        return "records only compressed synchronous steps, so a replay ends at an uncompressed, hidden or local step"
+    return "records every step"
 
 
 def _describe_survival(recipe: Recipe, session: Session, degrees: Degrees) -> str:
