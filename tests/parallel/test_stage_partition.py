@@ -136,7 +136,7 @@ def test_replicated_pipeline_can_iterate_its_loader_twice(tmp_path: Path) -> Non
     for _ in range(2):
         assert balance.wrap_loader(loader) == (loader, None)
         assert balance.record_step(1, {}, balance.control_values(), left=None) is None
-    assert not balance.can_repeat
+    assert not balance.can_shrink_batch
 
 
 def test_partition_explanation_names_the_source_of_speeds() -> None:

@@ -41,7 +41,6 @@ from trainingkit.models.token_rows import describe_token_rows
 from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS
 from trainingkit.recovery.layout import PUBLISHED, list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.balance.deal import MicroBatchLimit
-from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.global_loader import GlobalLoader
 from trainingkit.trainer.balance.replica_loader import ReplicaLoader, has_variable_shares
 from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
@@ -371,7 +370,7 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
     def validation_batches() -> Iterable[Any]:
         index, count = kit.session.data_shard
         balance = kit.loop.state.balance
-        if isinstance(loader, GlobalLoader) and isinstance(balance, Dealer):  # With data.per_host, speeds are equal.
+        if isinstance(loader, GlobalLoader):  # With data.per_host, speeds are equal.
             loader.limit_lengths(balance.longest)  # After a change of members, the loader has the old ranks' limits.
             return loader.eval_batches(
                 corpus.validation, index, balance.speeds[:count], samples, _fitted_limit(kit, loader)

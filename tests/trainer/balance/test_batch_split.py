@@ -6,13 +6,17 @@ import itertools
 import random
 from collections.abc import Callable
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from support.balance_runs import Words
 from trainingkit.config.sections import read_balance
-from trainingkit.trainer.balance.batch_split import Speed, StepTiming, ideal_step_seconds, split_batch, step_s
-from trainingkit.trainer.balance.split_policy import WARMUP_STEPS, BatchSplitPolicy, SplitChange
+from trainingkit.data.loader import Loader
+from trainingkit.trainer.balance.batch_split import Speed, ideal_step_seconds, split_batch, step_s
+from trainingkit.trainer.balance.dealer import Dealer
+from trainingkit.trainer.balance.split_policy import WARMUP_STEPS
 
 speeds = st.builds(Speed, sample_s=st.floats(0.001, 1.0), fixed_s=st.floats(0.0, 2.0))
 
@@ -50,36 +54,53 @@ def test_no_other_split_with_idle_ranks_finishes_earlier(several: list[Speed], m
 
 
 class Machines:
-    """Simulates ranks under a `BatchSplitPolicy`. `speed(rank, step)` is in samples per second."""
+    """Simulates ranks whose `Dealer`s deal by count. `speed(rank, step)` is in samples per second.
+
+    Attributes:
+        moves: The new batch sizes, by the step after which they changed.
+    """
 
     def __init__(self, speed: Callable[[int, int], float], *, ranks: int = 4, batch: int = 32, noise: float = 0.02):
         self.counts = (batch // ranks,) * ranks
-        self.moves: dict[int, SplitChange] = {}
+        self.moves: dict[int, tuple[int, ...]] = {}
+        self.stragglers: list[int] = []
         self.spent_s = 0.0
         self._speed = speed
         self._noise = noise
         self._random = random.Random(5)
 
     def run(
-        self, steps: int, *, overhead: float = 0.5, update_s: float = 0.02, update: float = 0.0, may_idle: bool = False
+        self,
+        steps: int,
+        *,
+        update_s: float = 0.02,
+        update: float = 0.0,
+        may_idle: bool = False,
+        fitting: int | None = None,
     ) -> None:
-        """Simulate steps and apply the policy's splits. An update takes `update_s` plus `update` samples' time."""
-        follower = BatchSplitPolicy(len(self.counts), may_idle=range(len(self.counts) if may_idle else 0))
-        waiting: list[StepTiming] = []
+        """Simulate steps. An update takes `update_s` plus `update` samples' time, and `fitting` samples fit a rank."""
+        ranks = len(self.counts)
+        loaders = [Loader(Words(), self.counts[0], 0, rank, ranks, threads=0) for rank in range(ranks)]
+        dealers = []
+        for rank, loader in enumerate(loaders):
+            growth = None if fitting is None else lambda rank=rank: (fitting + 0.5) / self.counts[rank]
+            idle = range(ranks if may_idle else 0)
+            dealers.append(Dealer("auto", rank=rank, ranks=ranks, may_idle=idle, by_length=False, batch_growth=growth))
+            dealers[rank].wrap_loader(loader)
         for step in range(1, steps + 1):
-            works = []
+            sums = np.sum([dealer.control_values() for dealer in dealers], axis=0).tolist()
+            seconds = []
             for rank, count in enumerate(self.counts):
                 sample_s = 1 / self._speed(rank, step) * (1 + self._noise * abs(self._random.gauss(0, 1)))
-                growing_s = (count + overhead) * sample_s if count else 0.0
-                fixed_s = update_s + update * sample_s
-                works.append(StepTiming(step, count, (0.0, growing_s / 3, growing_s * 2 / 3), fixed_s))
-            self.spent_s += max(work.samples_s + work.fixed_s for work in works)
-            move = follower.observe(waiting, left=steps - step) if waiting else None  # figures are a step old
-            waiting = works
-            if move is not None:
-                assert move.counts != self.counts
-                self.moves[step] = move
-                self.counts = move.counts
+                passes_s = (count + 0.5) * sample_s if count else 0.0
+                phases = {"backward": passes_s, "update": update_s + update * sample_s}
+                seconds.append(sum(phases.values()))
+                dealers[rank].record_step(step, phases, sums, left=steps - step)
+            self.spent_s += max(seconds)
+            self.stragglers += [dealers[0].straggler.rank] if dealers[0].straggler else []
+            (counts,) = {loader.counts for loader in loaders}
+            if counts != self.counts:
+                self.moves[step] = self.counts = counts
 
 
 def test_unequal_machines_are_balanced_within_ten_steps() -> None:
@@ -87,8 +108,6 @@ def test_unequal_machines_are_balanced_within_ten_steps() -> None:
     machines.run(100)
     assert min(machines.moves) <= WARMUP_STEPS + 8 and len(machines.moves) <= 2
     assert machines.counts == (10, 10, 10, 2)
-    reason = next(iter(machines.moves.values())).reason
-    assert reason.startswith("rank 3: 4.") and "x slower in backward;" in reason
 
 
 def test_batches_are_rebalanced_within_ten_steps_of_a_speed_change() -> None:
@@ -98,7 +117,6 @@ def test_batches_are_rebalanced_within_ten_steps_of_a_speed_change() -> None:
     after = [step for step in machines.moves if step > 60]
     assert min(after) <= 69 and len(machines.moves) <= 5
     assert machines.counts == (2, 10, 10, 10)
-    assert " since step 61;" in machines.moves[min(after)].reason
 
 
 @pytest.mark.parametrize("noise", [0.0, 0.02, 0.2])
@@ -121,12 +139,12 @@ def test_transient_straggler_causes_no_rebalancing() -> None:
     assert machines.moves == {}
 
 
+@pytest.mark.long
 def test_very_slow_rank_gets_no_samples_and_is_rechecked_with_little_overhead() -> None:
     machines = Machines(lambda rank, step: 1.0 if rank == 3 else 40.0)
     machines.run(6000, update=0.1, may_idle=True)
-    first, trial, again, *_ = machines.moves.values()
-    assert first.counts[3] == again.counts[3] == 0 and "no samples go to rank 3" in first.reason
-    assert trial.counts[3] == 1 and trial.reason == "checking whether rank 3 recovered"
+    first, trial, again, *_ = (size for size, _ in itertools.groupby(each[3] for each in machines.moves.values()))
+    assert (first, trial, again) == (0, 1, 0)
     without = Machines(lambda rank, step: 40.0, ranks=3, batch=33)
     without.run(6000, update=0.1)
     assert machines.spent_s < 1.07 * without.spent_s, "2% for trials, and 4% for the steps before the first change"
@@ -137,31 +155,29 @@ def test_idle_rank_regains_an_equal_batch_share_after_recovery(update: float, wi
     """A faster update reveals the recovery at once. Otherwise the next trial does."""
     machines = Machines(lambda rank, step: 1.0 if rank == 3 and step <= 50 else 40.0)
     machines.run(50 + within, update=update, may_idle=True)
-    assert [move.counts[3] for move in machines.moves.values()][:2] == [0, 1]
+    assert [size for size, _ in itertools.groupby(each[3] for each in machines.moves.values())][:2] == [0, 1]
     assert machines.counts == (8, 8, 8, 8)
 
 
 def test_moderately_slow_rank_always_gets_samples() -> None:
     machines = Machines(lambda rank, step: 10.0 if rank == 3 else 40.0, noise=0.1)
     machines.run(200, may_idle=True)
-    assert all(min(move.counts) > 0 and "without" not in move.reason for move in machines.moves.values())
+    assert all(min(counts) > 0 for counts in machines.moves.values())
 
 
 @pytest.mark.parametrize(("may_idle", "update", "count"), [(False, 0.0, 1), (True, 2.0, 0)])
 def test_balancer_reports_when_removing_a_rank_would_be_faster(may_idle: bool, update: float, count: int) -> None:
     machines = Machines(lambda rank, step: 1.0 if rank == 3 else 40.0)
-    machines.run(20, update=update, may_idle=may_idle)
-    (move,) = machines.moves.values()
-    assert move.counts[3] == count and move.reason.endswith("the run would be faster without rank 3")
+    machines.run(60, update=update, may_idle=may_idle)
+    assert machines.counts[3] == count and machines.stragglers == [3]
 
 
-def test_batch_shares_respect_per_rank_memory_limits() -> None:
-    """Rank 3 is four times as fast, but has memory for only nine samples. In the second case no rank has room."""
-    follower, least = BatchSplitPolicy(4), BatchSplitPolicy(4)
-    works = [StepTiming(1, 8, (0.0, 0.1, 0.4 if rank == 3 else 1.9), 0.0) for rank in range(4)]
-    moves = [follower.observe(works, left=None, limits=[32, 32, 32, 9]) for _ in range(WARMUP_STEPS + 4)]
-    assert moves[-1] is None or moves[-1].counts[3] <= 9
-    assert all(least.observe(works, left=None, limits=[8, 8, 8, 8]) is None for _ in range(20))
+@pytest.mark.parametrize("fitting", [8, 9, 11])
+def test_batch_shares_respect_per_rank_memory_limits(fitting: int) -> None:
+    """By speed alone, rank 3 would take 18 samples."""
+    machines = Machines(lambda rank, step: 40.0 if rank == 3 else 10.0)
+    machines.run(40, fitting=fitting)
+    assert machines.counts[3] == fitting and all(max(counts) <= fitting for counts in machines.moves.values())
 
 
 def test_rebalancing_must_repay_its_cost() -> None:

@@ -19,8 +19,9 @@ from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.balance import known_speeds
-from trainingkit.trainer.balance.balancer import LoadBalancer
+from trainingkit.trainer.balance.balancer import EARLIER_RUNS
 from trainingkit.trainer.balance.batch_split import Speed
+from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache, probed_speeds
 from trainingkit.trainer.kit import Kit
 
@@ -34,18 +35,10 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_cached_speeds_match_workers_in_any_order() -> None:
-    SpeedCache(WORKERS, "one").store([FAST, SLOW], [12, 4])
-    again, other = SpeedCache(WORKERS[::-1], "one").load(), SpeedCache(WORKERS, "two").load()
-    assert again is not None and again.speeds == (SLOW, FAST) and again.fitting_sizes == (4, 12)
-    assert other is not None and other.fitting_sizes == (0, 0), "another model may need more memory"
-    assert SpeedCache(["a, cpu, 0", "c, cpu, 0"], "one").load() is None
-
-
-def test_cached_batch_limits_require_as_much_free_memory() -> None:
-    SpeedCache(WORKERS, "one", [8e9, 8e9]).store([FAST, SLOW], [12, 4])
-    for free, held in (([8e9, 7.9e9], (12, 4)), ([4e9, 8e9], (0, 4)), ([], (0, 0))):
-        again = SpeedCache(WORKERS, "one", free).load()
-        assert again is not None and again.speeds == (FAST, SLOW) and again.fitting_sizes == held
+    SpeedCache(WORKERS).store([FAST, SLOW])
+    again = SpeedCache(WORKERS[::-1]).load()
+    assert again is not None and again.speeds == (SLOW, FAST)
+    assert SpeedCache(["a, cpu, 0", "c, cpu, 0"]).load() is None
 
 
 def test_speeds_are_not_cached_without_a_home_or_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,22 +48,22 @@ def test_speeds_are_not_cached_without_a_home_or_temporary_folder(monkeypatch: p
     monkeypatch.delenv("XDG_CACHE_HOME")
     monkeypatch.setattr(Path, "home", raise_no_home)
     monkeypatch.setattr("tempfile.tempdir", "/dev/null")
-    record = SpeedCache(WORKERS, "one")
-    record.store([FAST, SLOW], [12, 4])
+    record = SpeedCache(WORKERS)
+    record.store([FAST, SLOW])
     assert record.path is None and record.load() is None
 
 
 def test_unusable_speed_cache_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "cache").write_text("a file in place of the folder")
-    record = SpeedCache(WORKERS, "one")
-    record.store([FAST, SLOW], [12, 4])
+    record = SpeedCache(WORKERS)
+    record.store([FAST, SLOW])
     assert record.load() is None
 
 
 def test_a_cluster_file_is_refused_on_gpus_with_and_without_a_pipeline(tmp_path: Path) -> None:
     session = replace(open_alone(tmp_path), device=torch.device("cuda"))
     with pytest.raises(ConfigError, match="the probe measures only CPUs"):
-        known_speeds.known_speeds(session, "cluster.toml", ["a", "b"], SpeedCache(WORKERS, ""))
+        known_speeds.known_speeds(session, "cluster.toml", ["a", "b"], SpeedCache(WORKERS))
 
 
 @pytest.mark.parametrize(
@@ -78,26 +71,24 @@ def test_a_cluster_file_is_refused_on_gpus_with_and_without_a_pipeline(tmp_path:
     ['{"date": "", "workers": {"a, c', "", "[]", '{"workers": {}}', '{"date": "", "workers": {"a, cpu, 0": 3}}'],
 )
 def test_corrupt_speed_record_is_ignored(damage: str) -> None:
-    record = SpeedCache(WORKERS, "one")
+    record = SpeedCache(WORKERS)
     assert record.path is not None
     record.path.parent.mkdir(parents=True)
     record.path.write_text(damage)
     assert record.load() is None
 
 
-def initial_batch_sizes(known: KnownSpeeds) -> tuple[int, ...]:
+def initial_batch_sizes(*speeds: Speed, batch_growth: Any = None) -> tuple[int, ...]:
     loader = Loader(Words(), 8, 3, 0, 2, threads=0)
-    LoadBalancer("auto", rank=0, ranks=2, known=known).wrap_loader(loader)
+    known = KnownSpeeds(speeds, EARLIER_RUNS)
+    Dealer("auto", rank=0, ranks=2, by_length=False, batch_growth=batch_growth, known=known).wrap_loader(loader)
     return loader.counts
 
 
-def test_initial_shares_follow_known_speeds_within_memory_limits() -> None:
-    assert initial_batch_sizes(KnownSpeeds((FAST, SLOW), "", (16, 4))) == (14, 2)
-    assert initial_batch_sizes(KnownSpeeds((FAST, SLOW), "", (12, 4))) == (12, 4)
-    assert initial_batch_sizes(KnownSpeeds((FAST, SLOW), "", (0, 0))) == (8, 8)
-    assert initial_batch_sizes(KnownSpeeds((FAST, Speed(0.0102, 0.02)), "", (16, 16))) == (8, 8), (
-        "that is no difference"
-    )
+def test_initial_shares_follow_known_speeds_unless_memory_is_unmeasured() -> None:
+    assert initial_batch_sizes(FAST, SLOW) == (14, 2)
+    assert initial_batch_sizes(FAST, SLOW, batch_growth=lambda: 9.0) == (8, 8)
+    assert initial_batch_sizes(FAST, Speed(0.0102, 0.02)) == (8, 8), "that is no difference"
 
 
 def host(rank: int, name: str, gflops: float) -> dict[str, Any]:
@@ -125,10 +116,10 @@ def test_a_cluster_file_gives_speeds_with_their_uncertainty(tmp_path: Path) -> N
     assert probed_speeds(by_products, ["a", "b"]).speeds[1].sample_s == pytest.approx(100 / 65)
 
 
-def train_one_step(context: Context, folder: str, balance: Any, budget: str | None = None) -> tuple[int, ...]:
-    """Take one step, and return the per-rank batch sizes."""
+def train_briefly(context: Context, folder: str, balance: Any) -> tuple[int, ...]:
+    """Take the steps in which the ranks measure their memory, and return the per-rank batch sizes."""
     model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 16))
-    settings = config(run={"steps": 1}, balance=balance, memory={"budget": budget})
+    settings = config(run={"steps": 3}, balance=balance)
     with Kit(open_rank(context, Path(folder)), model, torch.optim.SGD(model.parameters(), lr=0.3), settings) as kit:
         loader = Loader(Words(), 8, 3, kit.rank, kit.world_size, threads=0)
         for batch in kit.batches(loader):
@@ -140,13 +131,10 @@ def test_a_run_begins_with_the_shares_of_a_cluster_file(pool: Pool, tmp_path: Pa
     """Both ranks are on this host, and the cluster file lists one as three times as fast."""
     hosts = [host(rank, socket.gethostname(), 1) for rank in range(2)]
     path = write_probe(tmp_path / "cluster.toml", hosts, {0: [3e9, 3e9], 1: [1e9, 1e9]})
-    assert pool.run(train_one_step, 2, str(tmp_path / "run"), str(path)) == [(12, 4)] * 2
+    assert pool.run(train_briefly, 2, str(tmp_path / "run"), str(path)) == [(12, 4)] * 2
     rows = [json.loads(line) for line in (tmp_path / "run" / "decisions.jsonl").read_text().splitlines()]
     (begun,) = [row for row in rows if row["choice"] == "balance"]
     assert begun["step"] == 0 and begun["value"] == [12, 4]
-    assert "3.0x slower (± 0 %) by " in begun["reason"] and "cluster.toml" in begun["reason"]
-    assert pool.run(train_one_step, 2, str(tmp_path / "budget"), str(path), "64GiB") == [(8, 8)] * 2, (
-        "it knows no samples' size"
-    )
+    assert "cluster.toml" in begun["reason"]
     with pytest.raises(RankFailed, match="Make it with `trainingkit probe`"):
-        pool.run(train_one_step, 2, str(tmp_path / "other"), str(tmp_path / "missing.toml"))
+        pool.run(train_briefly, 2, str(tmp_path / "other"), str(tmp_path / "missing.toml"))

@@ -13,11 +13,10 @@ import pytest
 from support.work import count_calls
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.balance import deal_groups, split_policy, timing_slots
-from trainingkit.trainer.balance.balancer import LoadBalancer
 from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, deal, too_long
 from trainingkit.trainer.balance.dealer import Dealer
-from trainingkit.trainer.balance.global_loader import WHOLE_DEAL_KEY, GlobalLoader
+from trainingkit.trainer.balance.global_loader import GlobalLoader
 
 LENGTHS = np.random.default_rng(0).lognormal(5.5, 0.5, 20_000).clip(8, 1024).astype(int).tolist()
 
@@ -44,7 +43,7 @@ def next_indices(loader: GlobalLoader) -> list[int]:
     return [int(sample["input_ids"][0]) for sample in next(loader).samples]
 
 
-def test_deals_of_few_ranks_equal_those_of_version_0_7() -> None:
+def test_deals_of_few_ranks_are_reproducible() -> None:
     deals = []
     for ranks in (2, 3, 8, 32):
         lengths = [8 + 7919 * number * number % 1009 for number in range(5 * ranks)]
@@ -88,20 +87,6 @@ def test_groups_evaluate_each_sample_once() -> None:
     assert len(indices) == len(set(indices)) == 100
 
 
-def test_large_run_of_an_earlier_release_keeps_dealing_as_one_group() -> None:
-    ranks = 40
-    state = make_loader(0, ranks, 4 * ranks).state_dict()
-    del state[WHOLE_DEAL_KEY]
-    for _ in range(2):  # The second resume reads what this release has stored.
-        loader = make_loader(5, ranks, 4 * ranks)
-        loader.load_state_dict(state)
-        indices = loader.order.indices(state["samples"], 4 * ranks)
-        batch = next(loader)
-        own = deal(batch.costs, [Speed(1.0)] * ranks)[5]
-        assert [int(sample["input_ids"][0]) for sample in batch.samples] == indices[own].tolist()
-        state = loader.state_dict()
-
-
 def count_step_calls(ranks: int) -> tuple[int, int]:
     """Return the calls of one step's deal and bookkeeping on the last rank, and the width of its timings."""
     loader = make_loader(ranks - 1, ranks, 8 * ranks)
@@ -125,14 +110,11 @@ def test_calls_and_timings_of_a_step_do_not_grow_with_the_ranks() -> None:
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make seven ranks a large job, with three groups and three turns."""
     monkeypatch.setattr(deal_groups, "MAX_GROUP_RANKS", 3)
-    monkeypatch.setattr("trainingkit.trainer.balance.global_loader.MAX_GROUP_RANKS", 3)
     monkeypatch.setattr(split_policy, "MAX_GROUP_RANKS", 3)
     monkeypatch.setattr(timing_slots, "MAX_SENDERS", 3)
 
 
-def simulate(
-    balancers: Sequence[Any], work: Callable[[int], float], steps: range, slowdown: float, oom_rank: int | None = None
-) -> list[Any]:
+def simulate(balancers: Sequence[Any], work: Callable[[int], float], steps: range, slowdown: float) -> list[Any]:
     """Take steps in which the last rank is slower, and return the changes, on which all ranks must agree."""
     changes = []
     for step in steps:
@@ -140,9 +122,7 @@ def simulate(
         seconds = [work(rank) for rank in range(len(balancers))]
         seconds[-1] *= slowdown
         results = {
-            each.record_step(
-                step, {"backward": seconds[rank], "update": 0.01}, sums, left=None, ran_out=rank == oom_rank
-            )
+            each.record_step(step, {"backward": seconds[rank], "update": 0.01}, sums, left=None)
             for rank, each in enumerate(balancers)
         }
         assert len(results) == 1
@@ -150,9 +130,11 @@ def simulate(
     return changes
 
 
-def make_balancers(ranks: int) -> tuple[list[LoadBalancer], list[Loader]]:
+def make_balancers(ranks: int) -> tuple[list[Dealer], list[Loader]]:
     loaders = [Loader(Chats(), batch_size=8, seed=0, rank=rank, world_size=ranks, threads=0) for rank in range(ranks)]
-    balancers = [LoadBalancer("auto", rank=rank, ranks=ranks, may_idle=range(ranks)) for rank in range(ranks)]
+    balancers = [
+        Dealer("auto", rank=rank, ranks=ranks, may_idle=range(ranks), by_length=False) for rank in range(ranks)
+    ]
     for balancer, loader in zip(balancers, loaders, strict=True):
         balancer.wrap_loader(loader)
     return balancers, loaders
@@ -162,8 +144,8 @@ def make_balancers(ranks: int) -> tuple[list[LoadBalancer], list[Loader]]:
 @pytest.mark.parametrize(("slowdown", "share"), [(4.0, 2), (100.0, 0)])
 def test_ranks_that_take_turns_relieve_a_slow_rank_until_it_recovers(slowdown: float, share: int) -> None:
     balancers, loaders = make_balancers(7)
-    (change,) = simulate(balancers, lambda rank: loaders[rank].counts[rank], range(1, 16), slowdown)
-    assert change.counts[-1] == share and change.reason.startswith(f"rank 6: {slowdown}x slower in backward")
+    assert len(simulate(balancers, lambda rank: loaders[rank].counts[rank], range(1, 16), slowdown)) == 1
+    assert {loader.counts[-1] for loader in loaders} == {share}
     if share:
         simulate(balancers, lambda rank: loaders[rank].counts[rank], range(16, 50), 1.0)
         assert loaders[0].counts == (8,) * 7
@@ -172,7 +154,8 @@ def test_ranks_that_take_turns_relieve_a_slow_rank_until_it_recovers(slowdown: f
 @pytest.mark.usefixtures("small_limits")
 def test_rank_that_runs_out_of_memory_does_not_wait_for_its_turn() -> None:
     balancers, loaders = make_balancers(7)
-    assert not simulate(balancers, lambda rank: 8.0, range(3, 4), 1.0, oom_rank=6)
+    assert not simulate(balancers, lambda rank: 8.0, range(3, 4), 1.0)
+    assert balancers[6].pass_on(tokens=0)
     (change,) = simulate(balancers, lambda rank: 8.0, range(4, 5), 1.0)
     assert change.counts[6] == 4 and loaders[0].counts == change.counts
 

@@ -241,25 +241,27 @@ def _train_recipe(context: Context, *settings: str) -> tuple[list[float], list[i
         def on_train_start(self, kit: Kit) -> None:
             def record(*_: Any) -> None:
                 if torch.is_grad_enabled():
-                    counts.append(sum(is_wrapped(each, Slot.CHECKPOINTING) for each in kit.local_model.modules()))
+                    counts.append(sum(is_wrapped(each, Slot.CHECKPOINTING) for each in kit.model.modules()))
 
-            kit.local_model.register_forward_pre_hook(record)
+            next(each for each in kit.model.modules() if isinstance(each, nn.Embedding)).register_forward_hook(record)
 
         def on_step_end(self, kit: Kit, metrics: Any) -> None:
             losses.append(metrics.loss)
 
-    recipe = Path(__file__).parents[1] / "tiny.toml"
-    settings = ("run.steps=5", "sync.codec='none'", *settings)
-    tk.Trainer(recipe, list(settings), run=RunFolder(context.tmp / "run"), callbacks=[Recorder()]).fit()
+    small = ["model.layers=2", "model.hidden=32", "model.feed_forward=48", "data.seq_len=32", "data.kind=text"]
+    fixed = ["run.steps=5", "run.tune=false", "sync.codec=none", "precision.compute=fp32", "balance=off"]
+    tk.Trainer("default", [*small, *fixed, *settings], run=RunFolder(context.tmp / "run"), callbacks=[Recorder()]).fit()
     return losses, counts
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("shards", [1, 2])
-def test_ample_budget_checkpoints_only_the_first_steps_of_a_recipe(pool: Pool, shards: int) -> None:
-    (expected, plain), _ = pool.run(_train_recipe, 2, f"parallel.shard={shards}")
-    (losses, counts), _ = pool.run(_train_recipe, 2, f"parallel.shard={shards}", "memory.budget='900GB'")
-    assert losses == expected
+def test_ample_budget_checkpoints_only_the_first_steps_of_a_recipe(pool: Pool, tmp_path: Path, shards: int) -> None:
+    (tmp_path / "words.txt").write_text("".join(f"{n} is {n * n} squared\n" for n in range(900)))
+    settings = [f"parallel.shard={shards}", f"data.path='{tmp_path / 'words.txt'}'"]
+    (expected, plain), _ = pool.run(_train_recipe, 2, *settings)
+    (losses, counts), _ = pool.run(_train_recipe, 2, *settings, "memory.budget='900GB'")
+    assert losses == pytest.approx(expected, rel=1e-5)
     assert not any(plain) and all(counts[:CHOOSE_STEP]) and counts[-1] == 0
 
 

@@ -32,7 +32,7 @@ from trainingkit.core.plainsum import plain_sum
 SCALING_PHASES = ("input", "forward", "backward")
 """The phases of a step whose duration scales with the batch size."""
 MIN_STEPS = 4
-"""The number of steps at one batch size that an estimate requires."""
+"""The number of steps that an estimate requires."""
 HISTORY_STEPS = 63
 """The number of recent steps that are kept."""
 MIN_BATCH_CHANGE = 0.1
@@ -48,8 +48,6 @@ MIN_WEIGHT = 0.1
 TIMING_NOISE = 0.05
 """The assumed relative noise when comparing two timings. Larger deviations get less weight (Huber's loss)."""
 MAX_PAIRS, FIT_SWEEPS = 192, 3
-SAME_SPEED_RATIO = 1.25
-"""Times per sample that differ by less than this factor count as the same speed."""
 MEDIAN_ERROR_FACTOR = 1.31
 """The standard error of a median of n normal values is this factor times median(|x[i+1] - x[i]|) / sqrt(n).
 
@@ -131,20 +129,6 @@ def split_batch(
     return tuple(counts)
 
 
-def give_one_sample(counts: Sequence[int], ranks: Collection[int]) -> tuple[int, ...]:
-    """Move one sample from the largest batch to each of `ranks` that has none.
-
-    >>> give_one_sample((5, 3, 0, 0), [2])
-    (4, 3, 1, 0)
-    """
-    new = list(counts)
-    for rank in ranks:
-        if not new[rank]:
-            new[new.index(max(new))] -= 1
-            new[rank] = 1
-    return tuple(new)
-
-
 def ideal_step_seconds(samples: int, speeds: Sequence[Speed]) -> float:
     """Return the step time that a perfect split with fractional batch sizes would achieve."""
     busy = plain_sum([speed.fixed_s / speed.sample_s for speed in speeds])
@@ -173,20 +157,16 @@ class SpeedFit(NamedTuple):
 
     steps: int = 0
     speed: Speed | None = None
-    phases: tuple[float, ...] = (0.0,) * len(SCALING_PHASES)
-    since: int | None = None
 
     def to_row(self) -> list[float]:
-        """Convert to the values that `from_row` reads. A speed or a step that is unknown becomes zero."""
-        return [self.steps, self.since or 0, *self.phases, *astuple(self.speed or Speed(0.0))]
+        """Convert to the values that `from_row` reads. An unknown speed becomes zero."""
+        return [self.steps, *astuple(self.speed or Speed(0.0))]
 
     @staticmethod
     def from_row(row: Sequence[float]) -> SpeedFit:
         """Read the result of `to_row`."""
-        steps, since, *values = row
-        speed = Speed(*values[len(SCALING_PHASES) :])
-        phases = tuple(values[: len(SCALING_PHASES)])
-        return SpeedFit(int(steps), speed if speed.sample_s else None, phases, int(since) or None)
+        speed = Speed(*row[1:])
+        return SpeedFit(int(row[0]), speed if speed.sample_s else None)
 
 
 @dataclass(frozen=True)
@@ -195,10 +175,10 @@ class StepTiming:
 
     Args:
         step: The step number.
-        samples: The rank's micro-batch size. Under `batch.global`, it is 1 if the rank had samples.
+        samples: 1 if the rank had samples, and otherwise 0.
         growing_s: Seconds in each phase of `SCALING_PHASES`.
         fixed_s: Seconds in the optimizer update and other phases that do not depend on the batch size.
-        dealt: The work that the rank was dealt under `batch.global`.
+        dealt: The FLOPs that the rank computed, in multiples of the mean sample's.
         fit: In a large job, the rank's own estimate of its speed up to this step.
     """
 
@@ -206,13 +186,8 @@ class StepTiming:
     samples: int
     growing_s: tuple[float, ...]
     fixed_s: float
-    dealt: Work | None = None
+    dealt: Work
     fit: SpeedFit | None = None
-
-    @property
-    def work(self) -> Work:
-        """The FLOPs that the rank computed in this step, in multiples of the mean sample's."""
-        return self.dealt or Work(self.samples)
 
     @property
     def samples_s(self) -> float:
@@ -253,11 +228,6 @@ class Overhead:
         self._pairs.append((*work, seconds, *other_work, other_s))
         return True
 
-    def learn(self, one: tuple[int, float], other: tuple[int, float]) -> None:
-        """Update the fit from one rank's (samples, seconds) at two batch sizes."""
-        if self.compare((Work(one[0]), one[1]), (Work(other[0]), other[1])):
-            self.fit()
-
     def fit(self) -> None:
         """Fit the coefficients by coordinate-wise Gauss-Newton, so that both steps of a pair imply the same speed."""
         samples, labels, attention, seconds = np.array(self._pairs, np.float64).reshape(-1, 2, 4).T  # [2, pairs] each
@@ -284,7 +254,7 @@ class SpeedEstimate:
         overhead: What is already known about this rank. It is updated.
 
     Attributes:
-        steps: The number of steps recorded at the current batch size.
+        steps: The number of recorded steps.
     """
 
     def __init__(self, overhead: Overhead | None = None) -> None:
@@ -292,24 +262,20 @@ class SpeedEstimate:
         self.steps = 0
         self._recent: deque[StepTiming] = deque(maxlen=HISTORY_STEPS)
         self._sample_s: deque[float] = deque(maxlen=HISTORY_STEPS)
-        self._since: int | None = None
         self._unfitted = 0
 
     def add(self, timing: StepTiming) -> None:
         """Record the timing of the next step."""
-        if self._recent and timing.samples != self._recent[-1].samples:
-            self.steps = 0
-        latest = timing.work, timing.samples_s
-        if timing.dealt is not None or self.steps < MIN_STEPS:
-            earlier = [(each.work, each.samples_s) for each in list(self._recent)[-MIN_STEPS:]]
-            self._unfitted += sum(self.overhead.compare(latest, each) for each in earlier)
+        latest = timing.dealt, timing.samples_s
+        earlier = [(each.dealt, each.samples_s) for each in list(self._recent)[-MIN_STEPS:]]
+        self._unfitted += sum(self.overhead.compare(latest, each) for each in earlier)
         self._recent.append(timing)
         self._sample_s.append(latest[1] / self.overhead.weigh(latest[0]))
         self.steps += 1
         if self._unfitted and not self.steps % MIN_STEPS:
             self.overhead.fit()
             self._sample_s.clear()
-            self._sample_s.extend(each.samples_s / self.overhead.weigh(each.work) for each in self._recent)
+            self._sample_s.extend(each.samples_s / self.overhead.weigh(each.dealt) for each in self._recent)
             self._unfitted = 0
 
     def speed(self, steps: int) -> Speed | None:
@@ -330,29 +296,9 @@ class SpeedEstimate:
             return self.speed(steps)
         return Speed(max(min(self._sample_s), MIN_SECONDS))
 
-    def phases(self, steps: int) -> tuple[float, ...]:
-        """Return the seconds per sample in each phase of `SCALING_PHASES`."""
-        seen = list(self._recent)[-self._steady_window(list(self._sample_s), steps)[0] :]
-        return tuple(
-            statistics.median([timing.growing_s[kind] / self.overhead.weigh(timing.work) for timing in seen])
-            for kind in range(len(SCALING_PHASES))
-        )
-
-    def since(self, steps: int) -> int | None:
-        """Return the step at which the current speed began, or None if the speed never changed."""
-        times = list(self._sample_s)
-        usual_s = statistics.median(times[-steps:])
-        same = [usual_s / SAME_SPEED_RATIO <= seconds <= usual_s * SAME_SPEED_RATIO for seconds in times]
-        if not all(same) and same[-1]:
-            self._since = self._recent[len(same) - same[::-1].index(False)].step
-        return self._since
-
     def summarize(self, steps: int) -> SpeedFit:
-        """Return `speed`, `phases` and `since` for this window."""
-        speed = self.speed(steps)
-        if speed is None:
-            return SpeedFit(self.steps)
-        return SpeedFit(self.steps, speed, self.phases(steps), self.since(steps))
+        """Return the `speed` for this window, and the number of recorded steps."""
+        return SpeedFit(self.steps, self.speed(steps))
 
     def _steady_window(self, times: Sequence[float], steps: int) -> tuple[int, float]:
         """Return how many recent steps match the current speed, and the noise of a single step."""
@@ -383,14 +329,6 @@ class ReportedEstimate:
     def speed(self, _steps: int) -> Speed | None:
         """See `SpeedEstimate.speed`."""
         return self._fit.speed
-
-    def phases(self, _steps: int) -> tuple[float, ...]:
-        """See `SpeedEstimate.phases`."""
-        return self._fit.phases
-
-    def since(self, _steps: int) -> int | None:
-        """See `SpeedEstimate.since`."""
-        return self._fit.since
 
 
 def _assign_greedily(samples: int, counts: list[int], speeds: Sequence[Speed], limits: Sequence[float]) -> None:

@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
-import math
 import secrets
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
-from functools import partial
 
 import torch
 from torch import nn
@@ -23,7 +17,6 @@ from trainingkit.core.logging import Detail
 from trainingkit.device import is_gpu
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.trainer.balance.balancer import LoadBalancer, MemoryHeadroom
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.history import SpeedHistory, WorkerFile
 from trainingkit.trainer.balance.known_speeds import (
@@ -35,7 +28,8 @@ from trainingkit.trainer.balance.known_speeds import (
     name_workers,
 )
 from trainingkit.trainer.balance.replicas import ReplicaBalancer
-from trainingkit.trainer.balance.split_policy import SplitChange, Straggler
+from trainingkit.trainer.balance.spare_memory import batch_growth_meter
+from trainingkit.trainer.balance.split_policy import SPLIT_CHOICE, SplitChange, Straggler
 from trainingkit.trainer.balance.stages import PARTITION_CHOICE, StageBalancer
 from trainingkit.trainer.session.session import Session
 
@@ -51,7 +45,7 @@ def make_balance(
     stages: StagePartition | None = None,
     may_idle: Collection[int] = (),
     is_dealt: bool = False,
-) -> LoadBalancer | Dealer:
+) -> Dealer:
     """Create the load balancer for this session. Every rank must call this.
 
     Args:
@@ -83,39 +77,38 @@ def make_balance(
             )
         notify("balance", f"`balance` has {len(setting)} shares for {ranks} ranks, so batches are split equally.")
         setting = NO_BALANCE
-    deals = isinstance(config, Recipe) and config.batch.global_size is not None
-    if can_measure and (ranks > 1 or (deals and setting == AUTO_BALANCE)):
-        return _adaptive_balance(session, config, notify, may_idle, deals=deals)
-    if deals:
-        return Dealer(setting, rank=session.rank, ranks=ranks, may_idle=may_idle, notify=notify)
-    return LoadBalancer(setting, rank=session.data_rank, ranks=session.data_ranks, notify=notify)
+    by_length = isinstance(config, Recipe) and config.batch.global_size is not None
+    if ranks == 1 and not by_length:
+        setting = NO_BALANCE
+    elif can_measure and (ranks > 1 or setting == AUTO_BALANCE):
+        return _adaptive_balance(session, config, notify, may_idle, by_length=by_length)
+    if not by_length:
+        may_idle = ()  # With fixed shares of `batch.size`, every rank keeps a sample.
+    return Dealer(setting, rank=session.rank, ranks=ranks, may_idle=may_idle, by_length=by_length, notify=notify)
 
 
 def _adaptive_balance(
-    session: Session, config: KitConfig, notify: Callable[[str, str], None], may_idle: Collection[int], *, deals: bool
-) -> LoadBalancer | Dealer:
+    session: Session,
+    config: KitConfig,
+    notify: Callable[[str, str], None],
+    may_idle: Collection[int],
+    *,
+    by_length: bool,
+) -> Dealer:
     """Create a balancer that measures rank speeds. "auto" needs only one collective, which keeps regrouping fast."""
-    (host, device), place, budget = local_hardware(session), session.place, config.memory.budget_bytes
+    host, device = local_hardware(session)
     kind = device if is_gpu(session.device) else f"{device}, {torch.get_num_threads()} threads"
-    file = WorkerFile(f"{host}, {kind}, {place.local_rank}")
-    memory = MemoryHeadroom(session.device, budget=budget)
-    own = host, device, kind, memory.free_bytes(), file.load(), secrets.token_hex(8)
+    file = WorkerFile(f"{host}, {kind}, {session.place.local_rank}")
+    own = host, device, kind, file.load(), secrets.token_hex(8)
     rows = on_all_ranks(session.snapshot_group, lambda: own, doing="comparing machines")
-    hosts, devices, kinds, free, records, tokens = zip(*rows, strict=True)
-    if not is_gpu(session.device):
-        sharing = Counter(hosts)
-        free = [each / sharing[name] for each, name in zip(free, hosts, strict=True)]
-    speed_cache = SpeedCache(name_workers(list(zip(hosts, devices, strict=True))), _workload_hash(config), free)
+    hosts, devices, kinds, records, tokens = zip(*rows, strict=True)
+    speed_cache = SpeedCache(name_workers(list(zip(hosts, devices, strict=True))))
     if config.balance == AUTO_BALANCE:
         known = speed_cache.load() if session.rank == 0 and len(hosts) > 1 else None
     else:
         known = known_speeds(session, config.balance, hosts, speed_cache)
-        if known is not None and budget is not None:
-            known = replace(known, fitting_sizes=(0.0,) * len(hosts))  # A cluster file has no memory measurements.
         records = [()] * len(hosts)  # The file takes precedence.
-    memory = MemoryHeadroom(session.device, sharing=hosts.count(host), budget=budget)
-    make = Dealer if deals else partial(LoadBalancer, accumulate=config.step.accumulate, memory=memory)
-    return make(
+    return Dealer(
         config.balance,
         rank=session.rank,
         ranks=len(hosts),
@@ -123,6 +116,8 @@ def _adaptive_balance(
         speed_cache=speed_cache if session.rank == 0 and len(hosts) > 1 else None,
         history=SpeedHistory(tokens[0], records, kinds, file),
         may_idle=may_idle,
+        by_length=by_length,
+        batch_growth=batch_growth_meter(session.device, sharing=hosts.count(host), budget=config.memory.budget_bytes),
         name=lambda rank: f"rank {rank} ({hosts[rank]})",
         notify=notify,
     )
@@ -164,15 +159,6 @@ def ranks_that_may_idle(model: nn.Module, ranks: int, *, is_script: bool = False
     return range(1 if has_buffers else 0, ranks)
 
 
-def _workload_hash(config: KitConfig) -> str:
-    """Hash the settings that determine memory per sample. Returns "" for a custom loop, whose model is unknown."""
-    if not isinstance(config, Recipe):
-        return ""
-    sections = [section.model_dump(mode="json") for section in (config.precision, config.memory, config.sync)]
-    parts = [config.model, config.data, config.optimizer, *sections]
-    return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:32]
-
-
 def _mesh_balance(
     session: Session, config: KitConfig, partition: StagePartition | None, notify: Callable[[str, str], None]
 ) -> ReplicaBalancer:
@@ -198,7 +184,7 @@ def _mesh_balance(
     hosts = [host for host, _ in places]
     known = None
     if is_adaptive and config.balance != AUTO_BALANCE and degrees.replicate > 1 and session.attempt == 1:
-        by_rank = known_speeds(session, config.balance, hosts, SpeedCache(name_workers(places), task=""))
+        by_rank = known_speeds(session, config.balance, hosts, SpeedCache(name_workers(places)))
         known = by_rank and _slowest_per_replica(by_rank, degrees.replicate)
     if partition is None or not (is_adaptive and partition.known):
         return ReplicaBalancer(setting, degrees, rank=session.rank, hosts=hosts, known=known, notify=notify)
@@ -215,11 +201,11 @@ def _mesh_balance(
 
 
 def _slowest_per_replica(known: KnownSpeeds, replicas: int) -> KnownSpeeds:
-    """Give each replica the speed of its slowest rank. Any share fits, because micro-batches do not grow."""
+    """Give each replica the speed of its slowest rank."""
     size = len(known.speeds) // replicas
     groups = [known.speeds[start : start + size] for start in range(0, len(known.speeds), size)]
     speeds = tuple(max(group, key=lambda speed: speed.sample_s) for group in groups)
-    return KnownSpeeds(speeds, known.source, (math.inf,) * replicas)
+    return KnownSpeeds(speeds, known.source)
 
 
 def explain_partition(partition: StagePartition, setting: str | Sequence[float]) -> str:
@@ -232,12 +218,5 @@ def explain_partition(partition: StagePartition, setting: str | Sequence[float])
 
 def record_split(session: Session, change: SplitChange, step: int) -> str:
     """Record a new split in the decision log and return a message that describes it."""
-    session.record_decision(step, change.choice, list(change.counts), change.reason)
-    text = change.message or _describe_split(change)
-    return text if change.is_warning else Detail(text)
-
-
-def _describe_split(change: SplitChange) -> str:
-    smallest, largest = min(change.counts), max(change.counts)
-    shares = ", ".join(map(str, change.counts)) if len(change.counts) <= 16 else f"{smallest} to {largest} each"
-    return f"New {change.subject}: {shares}. {change.reason[0].upper()}{change.reason[1:]}."
+    session.record_decision(step, SPLIT_CHOICE, list(change.counts), change.reason)
+    return change.message if change.is_warning else Detail(change.message)

@@ -27,7 +27,6 @@ class DealGroup:
         samples: The size of the whole batch.
         speeds, required, hosts: See `deal`. They describe all ranks.
         longest: Each rank's limit on the length of a sample, or nothing.
-        whole_ranks: Up to this many ranks form a single group.
 
     Attributes:
         rank: The index of the given rank within its group.
@@ -42,9 +41,8 @@ class DealGroup:
         required: Collection[int] = (),
         longest: Sequence[float] = (),
         hosts: Hosts = (),
-        whole_ranks: int = MAX_GROUP_RANKS,
     ) -> None:
-        if len(speeds) <= whole_ranks:
+        if len(speeds) <= MAX_GROUP_RANKS:
             groups = [list(range(len(speeds)))]
             counts = [samples]
             self.refinements = REFINEMENTS_PER_RANK * len(speeds)

@@ -1,6 +1,6 @@
-"""Load balancing under `batch.global`: estimate the ranks' speeds, and keep long samples off small devices.
+"""Load balancing: estimate the ranks' speeds, and keep long samples and large batches off small devices.
 
-Timings are exchanged and fitted as under `batch.size` (`balancer.py`), but a rank's work differs from step to step.
+A `GlobalLoader` deals its samples by length, and any other loader by count (`counted_batches.py`).
 The ranks count as equally fast unless their fitted speeds clearly shorten the step, so that equal machines always get
 the same deal. Only unequal ranks follow the fit, and use the slack of a hidden exchange.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import astuple, replace
 from typing import Any
 
@@ -19,7 +19,7 @@ import torch.distributed as dist
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.control import max_over_ranks
-from trainingkit.trainer.balance.balancer import EARLIER_RUNS, STORED_AFTER, VALUES_PER_RANK, Balancer
+from trainingkit.trainer.balance.balancer import EARLIER_RUNS, STORED_AFTER, Balancer, RankReport, RewindableLoader
 from trainingkit.trainer.balance.batch_split import (
     MIN_STEPS,
     TIMING_NOISE,
@@ -30,6 +30,7 @@ from trainingkit.trainer.balance.batch_split import (
     split_batch,
     step_s,
 )
+from trainingkit.trainer.balance.counted_batches import CountedBatches, SplittableLoader
 from trainingkit.trainer.balance.deal import Hosts, MicroBatchLimit, deal, deal_seconds
 from trainingkit.trainer.balance.global_loader import GlobalLoader
 from trainingkit.trainer.balance.split_policy import (
@@ -45,6 +46,8 @@ from trainingkit.trainer.balance.split_policy import (
     is_worthwhile,
     window_length,
 )
+from trainingkit.trainer.balance.torch_loader import prefetched_batches, with_unequal_batches
+from trainingkit.upgrade.balance import upgrade_balance
 
 SPEEDS_KEY, SLACK_KEY, TOKENS_KEY = "deal_speeds", "deal_slack_s", "micro_batch_tokens"
 """The snapshot keys of what the deal assumes, and of this rank's limit after it ran out of memory."""
@@ -55,6 +58,14 @@ FIRST_REFRESH, MAX_REFRESH = 4, 64
 EARLY_GAIN, EARLY_GAIN_S = 0.5, 5.0
 """After a membership change, one step's timings cause a rebalance if it saves both this fraction and these seconds."""
 OTHER_LOADER = "batch.global has no effect, and batches are not balanced, because this loop has a loader of its own."
+UNSUPPORTED_LOADER = (
+    "Batches are split equally because this loader does not support load balancing. Use a DataLoader with a "
+    "DistributedSampler."
+)
+LOADERS_DIFFER = (
+    "Batches are split equally because the ranks' loaders differ. To balance by speed, give every rank the "
+    "same num_workers and prefetch_factor."
+)
 
 
 def check_sample_count(required: int, global_batch: int) -> None:
@@ -70,9 +81,14 @@ def check_sample_count(required: int, global_batch: int) -> None:
 
 
 class Dealer(Balancer):
-    """Tells a `GlobalLoader` how fast the ranks are, and how large their samples and micro-batches may be.
+    """Tells a loader how fast the ranks are, and how large their samples and micro-batches may be.
 
     The ranks in `may_idle` can take a step without samples. A single rank is timed too, for later runs with others.
+
+    Args:
+        by_length: Whether the run has a `GlobalLoader`. Otherwise samples are dealt by count.
+        batch_growth: See `CountedBatches`.
+        options: The other arguments of `Balancer`.
 
     Attributes:
         speeds: The speeds that the deal assumes. They are the same on all ranks, and equal until `wrap_loader`.
@@ -80,16 +96,26 @@ class Dealer(Balancer):
     """
 
     def __init__(
-        self, setting: str | Sequence[float], *, rank: int, ranks: int, may_idle: Collection[int] = (), **options: Any
+        self,
+        setting: str | Sequence[float],
+        *,
+        rank: int,
+        ranks: int,
+        may_idle: Collection[int] = (),
+        by_length: bool = True,
+        batch_growth: Callable[[], float] | None = None,
+        **options: Any,
     ) -> None:
         tracker = SpeedTracker(ranks, may_idle, rank) if is_adaptive_split(setting) else None
-        # The extra values are the work for labels and for attention, and the seconds of a hidden exchange.
-        super().__init__(setting, tracker, rank=rank, ranks=ranks, values_per_rank=VALUES_PER_RANK + 2, **options)
+        super().__init__(setting, tracker, rank=rank, ranks=ranks, **options)
+        self.by_length = by_length
+        self._batch_growth = batch_growth
         self.speeds = (Speed(1.0),) * ranks
         self.longest: Sequence[float] = (math.inf,) * ranks
         self._own_longest = math.inf
         self._required = frozenset(each for each in range(ranks) if each not in may_idle)
         self._dealt: GlobalLoader | None = None
+        self._counted: CountedBatches | None = None
         self._restored: Sequence[Speed] | None = None
         self._tokens: int | None = None
         self._on_trial: set[int] = set()
@@ -102,18 +128,22 @@ class Dealer(Balancer):
 
     @property
     def width(self) -> int:
-        """The number of values in the control all-reduce: the timings, plus each rank's limit on sample length."""
-        return super().width + self._ranks
-
-    @property
-    def adapts(self) -> bool:
-        """Whether balancing is adaptive. Always true, because the ranks' free memory can change."""
-        return True
+        """The number of values in the control all-reduce: the timings, plus each rank's limit for its memory."""
+        return super().width + self._ranks if self._exchanges_limits else 0
 
     @property
     def is_idle(self) -> bool:
         """Whether this rank has no samples in the current step."""
+        if self._counted is not None:
+            return self._counted.work is None
         return self._dealt is not None and self._dealt.latest is not None and self._dealt.latest.work is None
+
+    @property
+    def can_shrink_batch(self) -> bool:
+        """Whether a rank that runs out of memory can take fewer samples, and the loader can repeat the step."""
+        if self._counted is None or self._tracker is None:
+            return False
+        return isinstance(self._counted.loader, RewindableLoader)
 
     @property
     def limit(self) -> MicroBatchLimit | None:
@@ -138,32 +168,48 @@ class Dealer(Balancer):
         """Set the maximum sample length that fits on this rank. It is sent to the other ranks in the next step."""
         self._own_longest = tokens
 
-    def agree_on_longest_samples(self, group: dist.ProcessGroup | None) -> None:
-        """Exchange the ranks' limits on sample length now. Every rank must call this."""
-        self._apply_length_limits(max_over_ranks(group, self._length_slots()))
+    def agree_on_limits(self, group: dist.ProcessGroup | None) -> SplitChange | None:
+        """Exchange the ranks' memory limits now, and return a resulting change. Every rank must call this.
+
+        Raises:
+            StepError: If a batch that is dealt by count does not fit in the ranks' combined memory.
+        """
+        if not self._exchanges_limits:
+            return None
+        return self._apply_limits(max_over_ranks(group, self._limit_slots()), "the step is repeated")
 
     def fits_elsewhere(self, tokens: int) -> bool:
-        """Return whether another rank has enough memory for samples of this length."""
-        return any(tokens <= each for rank, each in enumerate(self.longest) if rank != self._rank)
+        """Return whether another rank is known to have enough memory for samples of this length."""
+        return self.by_length and any(tokens <= each for rank, each in enumerate(self.longest) if rank != self._rank)
 
-    def can_pass_on(self, tokens: int) -> bool:
-        """Return whether lowering this rank's length limit would move samples of this length to another rank."""
+    def pass_on(self, tokens: int) -> bool:
+        """Let other ranks take what has not fit here, once they know this rank's limit. Return whether they may.
+
+        Args:
+            tokens: The length that has failed, which `offer_longest_sample` has already excluded.
+        """
+        if self._counted is not None and self.can_shrink_batch:
+            self._counted.halve_own_batch()
+            return True
         is_dealt = self._dealt is not None and self._dealt.deals_by_length
         return is_dealt and tokens <= self.longest[self._rank] and self.fits_elsewhere(tokens)
 
     def control_values(self) -> list[float]:
-        """Return this rank's timings and its limit on sample length, with zeros in the other ranks' slots."""
-        return [*super().control_values(), *self._length_slots()]
+        """Return this rank's timings and its limit, with zeros in the other ranks' slots."""
+        return [*super().control_values(), *self._limit_slots()] if self._exchanges_limits else []
 
     def load(self, saved: Mapping[str, Any] | None) -> None:
         """Restore the speeds and this rank's limit, if they were saved with the same number of ranks."""
-        speeds = (saved or {}).get(SPEEDS_KEY) or ()
-        if saved is not None and len(speeds) == self._ranks:
+        saved = upgrade_balance(saved or {})
+        speeds = saved.get(SPEEDS_KEY) or ()
+        if len(speeds) == self._ranks:
             self._restored = [Speed(*map(float, values)) for values in speeds]
             self._slack_s, self._tokens = float(saved.get(SLACK_KEY, 0.0)), saved.get(TOKENS_KEY)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the speeds used to assign samples to ranks, and this rank's token limit per micro-batch."""
+        if not self._exchanges_limits:
+            return {}
         speeds = [list(astuple(each)) for each in self._restored or self.speeds]
         return {SPEEDS_KEY: speeds, SLACK_KEY: self._slack_s, TOKENS_KEY: self._tokens}
 
@@ -179,30 +225,29 @@ class Dealer(Balancer):
     ) -> tuple[Iterable[Any], SplitChange | None]:
         """Start distributing the samples of `loader` across ranks. Every rank must call this.
 
+        Returns:
+            The loader to iterate over, wrapped if necessary, and the initial shares if they are unequal.
+
         Raises:
             ConfigError: If more ranks need a sample than a step has.
         """
+        if not self.by_length:
+            return self._deal_by_count(loader, group)
         if not isinstance(loader, GlobalLoader):
-            if not self._warned:
-                self._notify("balance", OTHER_LOADER)
-            self._dealt, self._warned = None, True
+            self._warn_once(OTHER_LOADER)
+            self._dealt = None
             return loader, None
         check_sample_count(len(self._required), loader.global_batch)
         if self._dealt is None and self._ranks > loader.global_batch:
             text = f"Only {loader.global_batch} of the {self._ranks} workers get a sample in each step."
             self._notify("balance", f"{text} To use all of them, raise batch.global.")
-        self._dealt, change = loader, None
+        self._dealt = loader
         if self._tokens is not None:
             loader.limit_tokens(self._tokens)
         if self._tracker is None:
             self._slack_s = 0.0
-            self.agree_on_longest_samples(group)
-        if self._manual_shares is not None:
-            self.speeds = tuple(Speed(1.0 / share) for share in self._manual_shares)
-        elif self._tracker is not None:
-            change = self._adopt_initial_speeds(group)
-        loader.deal_by(self.speeds, self._required, self._slack_s)
-        return loader, change
+            self.agree_on_limits(group)
+        return loader, self._begin_dealing(group)
 
     def set_streaming_hosts(self, hosts: Hosts) -> None:
         """Name the hosts that need not wait for each other in the next step. Fixed shares ignore them."""
@@ -225,25 +270,97 @@ class Dealer(Balancer):
             self._exchange_s = max(end for _, _, end in intervals) - min(begin for _, begin, _ in intervals)
 
     def record_step(
+        self, step: int, phases: Mapping[str, float], agreed: Sequence[float], *, left: int | None
+    ) -> SplitChange | None:
+        """Record a finished step, and return the new shares if they change. All ranks reach the same decision.
+
+        Args:
+            phases: This rank's seconds in each phase of the step.
+            agreed: The result of `control_values`, summed over ranks.
+            left: The number of remaining steps, if known.
+
+        Raises:
+            StepError: If a batch that is dealt by count does not fit in the ranks' combined memory.
+        """
+        if self._counted is not None:
+            work = self._counted.work
+        elif self._dealt is not None and self._dealt.latest is not None:
+            work = self._dealt.latest.work
+        else:
+            return None
+        shrinking = self._apply_limits(agreed[-self._ranks :], "its gradients were discarded")
+        if self._tracker is None:
+            return shrinking
+        change = self._record_timing(self._tracker, step, work or Work(0.0), phases, agreed, left)
+        return shrinking or change
+
+    @property
+    def _exchanges_limits(self) -> bool:
+        """Whether a rank's memory affects the deal. Fixed shares by count ignore it."""
+        return self.by_length or self._tracker is not None
+
+    @property
+    def _loader(self) -> GlobalLoader | CountedBatches:
+        loader = self._counted or self._dealt
+        assert loader is not None
+        return loader
+
+    def _warn_once(self, text: str) -> None:
+        if not self._warned:
+            self._notify("balance", text)
+        self._warned = True
+
+    def _deal_by_count(
+        self, loader: Iterable[Any], group: dist.ProcessGroup | None
+    ) -> tuple[Iterable[Any], SplitChange | None]:
+        if self._tracker is None and self._manual_shares is None:
+            return loader, None
+        splittable = (loader, loader) if isinstance(loader, SplittableLoader) else None
+        splittable = splittable or with_unequal_batches(loader, self._ranks)
+        loaders_match = True
+        if self._tracker is not None:
+            # With unequal prefetching, a new split would start at a different batch on each rank.
+            ahead = -1 if splittable is None else prefetched_batches(loader)
+            most, negated_least = max_over_ranks(group, [ahead, -ahead])
+            loaders_match = most == -negated_least
+        if splittable is None or not loaders_match:
+            self._warn_once(UNSUPPORTED_LOADER if loaders_match else LOADERS_DIFFER)
+            self._counted = None
+            return loader, None
+        wrapped, sizes = splittable
+        return wrapped, self._begin_counting(sizes, group)
+
+    def _begin_counting(self, sizes: SplittableLoader, group: dist.ProcessGroup | None) -> SplitChange | None:
+        if self._counted is None or self._counted.global_batch != sizes.global_batch:
+            self._counted = CountedBatches(sizes, self._rank, self._ranks, self._batch_growth)
+        self._counted.loader = sizes  # A script wraps its loader in every epoch, and the ranks keep their limits.
+        return self._begin_dealing(group)
+
+    def _begin_dealing(self, group: dist.ProcessGroup | None) -> SplitChange | None:
+        change = None
+        if self._manual_shares is not None:
+            self.speeds = tuple(Speed(1.0 / share) for share in self._manual_shares)
+        elif self._tracker is not None:
+            change = self._adopt_initial_speeds(group)
+        self._loader.deal_by(self.speeds, self._required, self._slack_s)
+        return change
+
+    def _record_timing(
         self,
+        tracker: SpeedTracker,
         step: int,
+        work: Work,
         phases: Mapping[str, float],
         agreed: Sequence[float],
-        *,
         left: int | None,
-        ran_out: bool = False,
     ) -> SplitChange | None:
-        """Record a finished step, and return the new shares if they change. See `LoadBalancer.record_step`."""
-        if self._dealt is None or self._dealt.latest is None:
-            return None
-        self._apply_length_limits(agreed[-self._ranks :])
-        if (tracker := self._tracker) is None:
-            return None
-        work, exchange_s, self._exchange_s = self._dealt.latest.work or Work(0.0), self._exchange_s, 0.0
-        own_extras = work.labels, work.attention, exchange_s
-        timings, extras = self._exchange_timings(agreed, step, work.samples, phases, *own_extras)
+        own = RankReport(self._exchange_s, 0.0 if self._counted is None else self._counted.measure_fitting_size())
+        self._exchange_s = 0.0
+        timings, reports = self._exchange_timings(agreed, step, work, phases, own)
         if not any(timing.samples for timing in timings):
             return None  # This is the first step, or some turns are still to come.
+        if self._counted is not None:
+            self._counted.set_fitting_sizes([report.fitting_size for report in reports])
         if self._has_late_ranks:
             return None  # They would count as too slow for a sample, and not as absent.
         is_due, change = tracker.record(timings), None
@@ -251,28 +368,51 @@ class Dealer(Balancer):
         if self._has_new_members and not tracker.step_s and not self._slots.takes_turns:
             change = self._rebalance_early(timings)
         elif self._ranks > 1 and tracker.step_s:
-            exchange_s = min(seconds for *_, seconds in extras)  # The last rank to begin it waits for no other.
-            self._spare_s.append(max(0.0, tracker.step_s - exchange_s) if exchange_s > 0 else 0.0)
-            self._batches.append(self._dealt.latest.costs)
+            self._record_slack(tracker.step_s, reports)
             self._age += 1
             self._schedule_trials(tracker, timings)
             change = self._update_speeds(tracker, left) if is_due else None
-            self._dealt.deal_by(self.speeds, self._required | self._on_trial, self._slack_s)
-        self._conclude_step([0] * self._ranks, is_equal=self._is_equal)
+        self._loader.deal_by(self.speeds, self._required | self._on_trial, self._slack_s)
+        self._conclude_step(is_equal=self._is_equal)
         return change
 
-    def _read_work(self, size: float, extras: Sequence[float]) -> Work:
-        labels, attention, _ = extras
-        return Work(size, labels, attention)
-
-    def _length_slots(self) -> list[float]:
-        """Return one all-reduce slot per rank. This rank's holds its length limit plus 1, so that 0 means unknown."""
-        return [self._own_longest + 1.0 if rank == self._rank else 0.0 for rank in range(self._ranks)]
-
-    def _apply_length_limits(self, slots: Sequence[float]) -> None:
-        if self._dealt is None or len(slots) != self._ranks or not all(slots):
+    def _record_slack(self, step_s: float, reports: Sequence[RankReport]) -> None:
+        """Note the latest batch, and the time that its hidden exchange left. A deal by count cannot use that time."""
+        if self._dealt is None or self._dealt.latest is None:
             return
-        before, self.longest = self.longest, tuple(each - 1.0 for each in slots)
+        exchange_s = min(report.exchange_s for report in reports)  # The last rank to begin it waits for no other.
+        self._spare_s.append(max(0.0, step_s - exchange_s) if exchange_s > 0 else 0.0)
+        self._batches.append(self._dealt.latest.costs)
+
+    def _limit_slots(self) -> list[float]:
+        """Return one all-reduce slot per rank. This rank's holds its limit plus 1, so that 0 means unknown.
+
+        The limit is the length of a sample, or the size of a batch if samples are dealt by count.
+        """
+        limit = self._own_longest if self.by_length else math.inf
+        if self._counted is not None:
+            limit = self._counted.own_limit
+        return [limit + 1.0 if rank == self._rank else 0.0 for rank in range(self._ranks)]
+
+    def _apply_limits(self, slots: Sequence[float], consequence: str = "") -> SplitChange | None:
+        """Apply the summed `_limit_slots`, and return a change if some rank's batch has to shrink."""
+        if len(slots) != self._ranks or not all(slots):
+            return None
+        limits = tuple(each - 1.0 for each in slots)
+        if self._counted is None:
+            self._apply_length_limits(limits)
+            return None
+        if not (lowered := self._counted.set_limits(limits, self.name)):
+            return None
+        reason = f"{' and '.join(map(self.name, lowered))} ran out of memory: its batch size is halved"
+        message = f"{reason[0].upper()}{reason[1:]}, and {consequence}."
+        return SplitChange(self._counted.next_sizes, reason, message, is_warning=True)
+
+    def _apply_length_limits(self, limits: Sequence[float]) -> None:
+        if self._dealt is None:
+            return
+        before = self.longest
+        self.longest = limits
         self._dealt.limit_lengths(self.longest)
         if self.longest == before or not self._dealt.deals_by_length:
             return
@@ -299,37 +439,34 @@ class Dealer(Balancer):
             speeds = expected if is_known else speeds
         self._known = self._restored = None
         own = [float(is_known), self._slack_s] if self._rank == 0 else [0.0, 0.0]
-        agreed, (from_known, self._slack_s, *offers) = self._broadcast_speeds(speeds, own + self._length_slots(), group)
-        self._apply_length_limits(offers)
+        agreed, (from_known, self._slack_s, *offers) = self._broadcast_speeds(speeds, own + self._limit_slots(), group)
+        self._apply_limits(offers)
         self.speeds = agreed or self.speeds
         self._tracker.expect(self.speeds)
         return self._describe_speeds(f" {known.source if known else EARLIER_RUNS}") if from_known else None
 
     def _rebalance_early(self, timings: Sequence[StepTiming]) -> SplitChange | None:
         """Relieve a far slower rank before speeds are fitted. It keeps a sample, as it may only be warming up."""
-        assert self._dealt is not None
         if not all(each.samples and each.samples_s for each in timings):
             return None
-        speeds = tuple(Speed(each.samples_s / each.work.samples) for each in timings)
+        speeds = tuple(Speed(each.samples_s / each.dealt.samples) for each in timings)
         gain = self._gain(self.speeds, speeds)
         if gain < EARLY_GAIN or gain * max(each.samples_s for each in timings) < EARLY_GAIN_S:
             return None
         self.speeds = speeds
         highest = max(self.longest)
         self._on_trial = {rank for rank, tokens in enumerate(self.longest) if tokens == highest}
-        self._dealt.deal_by(speeds, self._required | self._on_trial, self._slack_s)
         return self._describe_speeds(" in its first steps")
 
     def _schedule_trials(self, tracker: SpeedTracker, timings: Sequence[StepTiming]) -> None:
         """Periodically give an idle rank samples to measure its speed again, as in `split_policy`."""
-        assert self._dealt is not None
         highest = max(self.longest)
         for rank, timing in enumerate(timings):
             if timing.samples:
                 tracker.idle.pop(rank, None)
                 if tracker.estimates[rank].steps >= MIN_STEPS:
                     self._on_trial.discard(rank)
-            elif rank in self._on_trial or self._dealt.global_batch < self._ranks:
+            elif rank in self._on_trial or self._loader.global_batch < self._ranks:
                 continue
             elif self.longest[rank] < highest:  # A trial could force a sample on it that does not fit.
                 tracker.idle.pop(rank, None)
@@ -352,16 +489,17 @@ class Dealer(Balancer):
         gain = self._gain(self.speeds, speeds)
         is_better = is_worthwhile(gain * tracker.step_s, tracker.step_s, margin, left)
         if is_better and not self._slack_s:  # Without slack, whole samples decide.
-            gain = self._gain_on_recent_batches(speeds) if tracker.fits_all else self._gain_on_equal_samples(speeds)
+            knows_lengths = self.by_length and tracker.fits_all
+            gain = self._gain_on_recent_batches(speeds) if knows_lengths else self._gain_on_equal_samples(speeds)
             is_better = gain > margin
         if not is_better and (self._is_equal or self._age < self._refresh_at):
             return None
         if not self._is_equal and self._gain(equal, speeds) < MIN_GAIN / 2 + error:
             self.speeds, self._slack_s, self._store_after = equal, 0.0, STORED_AFTER
             text = "the ranks are equally fast now"
-            return SplitChange((round(100 / self._ranks),) * self._ranks, text, message=f"Equal shares, as {text}.")
+            return SplitChange(self._recorded_shares(), text, f"Equal shares, as {text}.")
         self.speeds = speeds
-        self._slack_s = min(USED_SLACK * statistics.median(self._spare_s), MAX_SLACK * tracker.step_s)
+        self._slack_s = min(USED_SLACK * statistics.median(self._spare_s or [0.0]), MAX_SLACK * tracker.step_s)
         self._age, self._refresh_at = 0, FIRST_REFRESH if is_better else min(2 * self._refresh_at, MAX_REFRESH)
         if not is_better:
             return None
@@ -385,8 +523,7 @@ class Dealer(Balancer):
 
     def _gain(self, assumed: Sequence[Speed], speeds: Sequence[Speed]) -> float:
         """Return the fraction of step time saved by an ideal split based on `speeds` instead of `assumed`."""
-        assert self._dealt is not None
-        now_s, then_s = (step_s(ideal_shares(self._dealt.global_batch, each), speeds) for each in (assumed, speeds))
+        now_s, then_s = (step_s(ideal_shares(self._loader.global_batch, each), speeds) for each in (assumed, speeds))
         return 1 - then_s / now_s
 
     def _gain_on_recent_batches(self, speeds: Sequence[Speed]) -> float:
@@ -397,18 +534,23 @@ class Dealer(Balancer):
         return 1 - then_s / now_s
 
     def _gain_on_equal_samples(self, speeds: Sequence[Speed]) -> float:
-        """Return the gain with whole samples in a large job, whose ranks know only the lengths in their own groups."""
-        assert self._dealt is not None
-        samples = self._dealt.global_batch
+        """Return the gain with whole samples of unknown length. A large job's ranks know only those in their groups."""
+        samples = self._loader.global_batch
         optional = set(range(self._ranks)) - self._required
         current = split_batch(samples, self.speeds, optional=optional)
         proposed = split_batch(samples, speeds, optional=optional)
         return 1 - step_s(proposed, speeds) / step_s(current, speeds)
 
+    def _recorded_shares(self) -> tuple[int, ...]:
+        """Return the ranks' batch sizes, or their shares in percent if samples are dealt by length."""
+        if self._counted is not None:
+            return self._counted.wanted_sizes(self.speeds, self._required | self._on_trial)
+        samples = self._loader.global_batch
+        return tuple(round(100 * each / samples) for each in ideal_shares(samples, self.speeds))
+
     def _describe_speeds(self, detail: str) -> SplitChange:
         """Describe the ranks' shares of the work in percent, and the slowest rank."""
-        assert self._dealt is not None
-        samples, rates = self._dealt.global_batch, [each.sample_s for each in self.speeds]
+        samples, rates = self._loader.global_batch, [each.sample_s for each in self.speeds]
         ideal = ideal_shares(samples, self.speeds)
         shares = tuple(round(100 * each / samples) for each in ideal)
         slowest = rates.index(max(rates))
@@ -416,4 +558,6 @@ class Dealer(Balancer):
         listed = ", ".join(f"{each}%" for each in shares)
         if self._ranks > 16:
             listed = f"{100 * min(ideal) / samples:.2g}% to {100 * max(ideal) / samples:.2g}%"
-        return SplitChange(shares, reason, message=f"New shares of the work: {listed}. R{reason[1:]}.")
+        return SplitChange(
+            self._recorded_shares(), reason, f"New shares of the work: {listed}. {reason[0].upper()}{reason[1:]}."
+        )

@@ -21,7 +21,7 @@ from trainingkit.data.batch import Batch, RankBatch, collate_for, read_samples, 
 from trainingkit.data.contract import Sample, Source
 from trainingkit.data.loader import HostLoader, Loader, Prefetcher
 from trainingkit.data.order import SampleOrder
-from trainingkit.trainer.balance.batch_split import MAX_GROUP_RANKS, Speed, Work, ideal_shares, step_s
+from trainingkit.trainer.balance.batch_split import Speed, Work, ideal_shares, step_s
 from trainingkit.trainer.balance.deal import (
     MAX_REFINED_SHARE,
     CostModel,
@@ -41,8 +41,6 @@ CARRY_STEPS = 16
 """The ranks' leads return to zero at every multiple of this step, so that a deal needs no state but the position."""
 MAX_HOST_LEAD = 0.5
 """A streaming host is planned to run at most this many steps ahead. Its messages need the rest of their delay."""
-WHOLE_DEAL_KEY = "whole_deal_ranks"
-"""The snapshot key of the most ranks that deal as a single group. Earlier releases had no groups and no such key."""
 
 
 class Share(NamedTuple):
@@ -97,7 +95,6 @@ class GlobalLoader(Loader):
         self.limit = self._initial_limit = limit
         self.latest: DealtBatch | None = None
         self._wanted = samples
-        self._whole_ranks = MAX_GROUP_RANKS
         self._costs = SampleCosts(source, cost_model)
         self.resize(self.rank, self.world_size)
 
@@ -122,16 +119,6 @@ class GlobalLoader(Loader):
         self._hosts: Hosts = ()
         self._excluded: frozenset[int] = frozenset()
         self._longest: tuple[float, ...] = ()
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of `Loader`, and in a large job whether its ranks deal in groups."""
-        is_large = max(self.world_size, self._whole_ranks) > MAX_GROUP_RANKS
-        return super().state_dict() | ({WHOLE_DEAL_KEY: self._whole_ranks} if is_large else {})
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Resume as `Loader` does. A large run that has dealt as one group continues so, in order to resume exactly."""
-        super().load_state_dict(state_dict)
-        self._whole_ranks = max(MAX_GROUP_RANKS, state_dict.get(WHOLE_DEAL_KEY, state_dict.get("world_size", 1)))
 
     def deal_by(self, speeds: Sequence[Speed], required: frozenset[int], slack_s: float = 0.0) -> None:
         """Assign samples by these speeds from the next step on. All ranks must pass equal values at the same step.
@@ -192,7 +179,7 @@ class GlobalLoader(Loader):
         longest = self._longest if costs.sizes else ()
         for start in range(0, len(indices), stride):
             part = indices[start : start + stride]
-            group = DealGroup(rank, len(part), speeds, longest=longest, whole_ranks=self._whole_ranks)
+            group = DealGroup(rank, len(part), speeds, longest=longest)
             part = part[group.offsets(functools.partial(costs.lengths, part))]
             excluded = costs.too_long(part, group.longest)
             if own := deal(costs(part), group.speeds, excluded=excluded, refinements=group.refinements)[group.rank]:
@@ -231,7 +218,6 @@ class GlobalLoader(Loader):
             required=self._required - self._excluded,
             longest=self._longest,
             hosts=self._hosts,
-            whole_ranks=self._whole_ranks,
         )
         speeds, hosts = group.speeds, group.hosts
         level = (0.0,) * len(speeds)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
-import math
 from collections.abc import Sequence
 from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
@@ -29,21 +28,17 @@ SEPARATE_RUNS_ERROR = 0.25
 
 @dataclass(frozen=True)
 class Workload:
-    """The quantities of a model and its data on which a rank's step time and memory depend.
+    """The quantities of a model and its data on which a rank's step time depends.
 
     Args:
         flops: The matmul FLOPs of a step, per sample in a rank's batch.
         operations: Parameter tensors times passes per step, on which the fixed cost of the passes depends.
         parameters: Trained parameters times optimizer steps per step, on which the cost of the update depends.
-        sample_bytes: A generous estimate of the activations of one sample, or infinity if there is none.
-        state_bytes: The memory for gradients and optimizer state, which the first step allocates.
     """
 
     flops: float
     operations: int
     parameters: int
-    sample_bytes: float = math.inf
-    state_bytes: float = 0.0
 
 
 @dataclass(frozen=True)

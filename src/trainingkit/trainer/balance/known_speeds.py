@@ -3,8 +3,7 @@
     ~/.cache/trainingkit/speeds/KEY.json    one file for each set of workers, written by rank 0
 
 A worker is identified by its host, device and local index. This file serves pipelines and scripts, whose FLOPs are not
-counted; other runs prefer `history.py`. Cached memory limits apply only to the same model and data, and only if about
-as much memory is free.
+counted; other runs prefer `history.py`.
 """
 
 from __future__ import annotations
@@ -31,9 +30,6 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.session.session import Session
 
-MIN_FREE_MEMORY_FRACTION = 0.9
-"""Cached batch sizes are trusted if at least this fraction of the earlier run's free memory is available."""
-
 
 @dataclass(frozen=True)
 class KnownSpeeds:
@@ -41,12 +37,10 @@ class KnownSpeeds:
 
     Args:
         source: Where the speeds come from, for messages.
-        fitting_sizes: The batch size that is known to fit on each rank.
     """
 
     speeds: tuple[Speed, ...]
     source: str
-    fitting_sizes: tuple[float, ...]
 
 
 def known_speeds(
@@ -124,17 +118,13 @@ class SpeedCache:
 
     Args:
         workers: The result of `name_workers`.
-        task: A hash of the settings that determine memory per sample, or "" if they are unknown.
-        free: Each worker's free bytes before the first step.
 
     Attributes:
         path: The cache file, or None if the user has no home folder.
     """
 
-    def __init__(self, workers: Sequence[str], task: str, free: Sequence[float] = ()) -> None:
+    def __init__(self, workers: Sequence[str]) -> None:
         self._workers = list(workers)
-        self._task = task
-        self._free = list(free) or [0.0] * len(workers)
         key = hashlib.sha256("\n".join(sorted(workers)).encode()).hexdigest()[:32]
         self.path: Path | None = None
         try:
@@ -150,11 +140,6 @@ class SpeedCache:
             entry = json.loads(self.path.read_text(encoding="utf-8"))
             rows = [entry["workers"][worker] for worker in self._workers]
             speeds = tuple(Speed(float(row["sample_s"]), float(row["fixed_s"]), float(row["error"])) for row in rows)
-            fits = [
-                now >= MIN_FREE_MEMORY_FRACTION * float(row.get("free", math.inf))
-                for now, row in zip(self._free, rows, strict=True)
-            ]
-            fitting = [float(row["samples"]) if fit else 0.0 for fit, row in zip(fits, rows, strict=True)]
             source = f"as in the run of {entry['date']} on these machines"
         except FileNotFoundError:
             return None
@@ -163,18 +148,14 @@ class SpeedCache:
             return None
         if not all(0 < speed.sample_s < math.inf and 0 <= speed.fixed_s < math.inf for speed in speeds):
             return None
-        same = bool(self._task) and entry.get("task") == self._task
-        return KnownSpeeds(speeds, source, tuple(fitting) if same else (0.0,) * len(speeds))
+        return KnownSpeeds(speeds, source)
 
-    def store(self, speeds: Sequence[Speed], samples: Sequence[int]) -> None:
-        """Cache each rank's speed and batch size. A write error is only logged."""
+    def store(self, speeds: Sequence[Speed]) -> None:
+        """Cache each rank's speed. A write error is only logged."""
         if self.path is None:
             return
-        rows = {
-            worker: {**asdict(speed), "samples": count, "free": free}
-            for worker, speed, count, free in zip(self._workers, speeds, samples, self._free, strict=True)
-        }
-        entry = {"date": f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", "task": self._task, "workers": rows}
+        rows = {worker: asdict(speed) for worker, speed in zip(self._workers, speeds, strict=True)}
+        entry = {"date": f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", "workers": rows}
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(self.path, json.dumps(entry, indent=1) + "\n")
@@ -208,7 +189,7 @@ def probed_speeds(path: Path, hosts: Sequence[str]) -> KnownSpeeds:
         known = by_host[host]
         speeds.append(known[seen[host]] if len(known) == ranks[host] else _share_of_host(known, ranks[host]))
         seen[host] += 1
-    return KnownSpeeds(tuple(speeds), f"by {short_path(path)}", (math.inf,) * len(hosts))
+    return KnownSpeeds(tuple(speeds), f"by {short_path(path)}")
 
 
 def _relative_speeds(rates: Sequence[Sequence[float]]) -> list[Speed]:

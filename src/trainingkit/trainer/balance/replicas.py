@@ -7,14 +7,13 @@ Only that rank sends timings. All ranks read them, and reach the same decisions.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 import torch.distributed as dist
 
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.parallel.section import Degrees
-from trainingkit.trainer.balance.balancer import LoadBalancer
+from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds
 from trainingkit.trainer.balance.replica_loader import ReplicaLoader, ReplicaShares
 from trainingkit.trainer.balance.split_policy import SplitChange
@@ -24,7 +23,7 @@ BUBBLE = "bubble"
 EQUAL_SHARES = "All replicas take equally many samples, because of SyncBatchNorm or a loader of the loop's own."
 
 
-class ReplicaBalancer(LoadBalancer):
+class ReplicaBalancer(Dealer):
     """Gives a slower replica fewer samples. Every replica keeps at least one micro-batch.
 
     Args:
@@ -51,37 +50,39 @@ class ReplicaBalancer(LoadBalancer):
             return f"replica {replica} ({hosts[replica * size]})"
 
         super().__init__(
-            setting, rank=rank // size, ranks=degrees.replicate, name=name_replica, known=known, notify=notify
+            setting if degrees.replicate > 1 else NO_BALANCE,
+            rank=rank // size,
+            ranks=degrees.replicate,
+            by_length=False,
+            name=name_replica,
+            known=known,
+            notify=notify,
         )
-        self.name = lambda rank: name_replica(rank // size)
         self._replica_size = size
         self._is_first_rank = rank % size == 0
         self._is_enabled = degrees.replicate > 1 and setting != NO_BALANCE
-        self._shares: ReplicaShares | None = None
 
     @property
     def has_unequal_shares(self) -> bool:
         """Whether the replicas take different numbers of samples in the current step."""
-        return self._shares is not None and len(set(self._shares.counts)) > 1
+        return self._counted is not None and len(set(self._counted.loader.counts)) > 1
 
     def wrap_loader(
         self, loader: Iterable[Any], group: dist.ProcessGroup | None = None
     ) -> tuple[Iterable[Any], SplitChange | None]:
         """Start balancing the steps of `loader`. Every rank must call this."""
-        self._loader = None
-        self._shares = None
         if not self._is_enabled:
             return loader, None
         if not isinstance(loader, ReplicaLoader):
-            if not self._warned:
-                self._notify("balance", EQUAL_SHARES)
-            self._warned = True
+            self._warn_once(EQUAL_SHARES)
+            self._counted = None
             return loader, None
-        self._shares = ReplicaShares(loader, self._ranks)
-        self._loader = self._shares
-        if self._policy is not None:
-            self._agree_on_start(loader, group)
-        return loader, self._in_samples(self._initial_split(self._shares))
+        return loader, self._begin_counting(ReplicaShares(loader, self._ranks), group)
+
+    def _recorded_shares(self) -> tuple[int, ...]:
+        """Return the samples that each replica takes per step."""
+        assert self._counted is not None and isinstance(self._counted.loader, ReplicaShares)
+        return tuple(count * self._counted.loader.samples for count in super()._recorded_shares())
 
     def control_values(self) -> list[float]:
         """Return the replica's timings of the previous step on its first rank, and zeros on the others."""
@@ -93,25 +94,9 @@ class ReplicaBalancer(LoadBalancer):
         return []
 
     def record_step(
-        self,
-        step: int,
-        phases: Mapping[str, float],
-        agreed: Sequence[float],
-        *,
-        left: int | None,
-        ran_out: bool = False,
+        self, step: int, phases: Mapping[str, float], agreed: Sequence[float], *, left: int | None
     ) -> SplitChange | None:
-        """Record a finished step, and return the new samples per replica if they change."""
+        """Record a finished step, and return the replicas' new shares if they change."""
         # While a stage waits for another stage, its replica is still busy.
         whole = {**phases, "backward": phases.get("backward", 0.0) + phases.get(BUBBLE, 0.0)}
-        change = super().record_step(step, whole, agreed, left=left)
-        if self.straggler is not None:
-            self.straggler = replace(self.straggler, rank=self.straggler.rank * self._replica_size)
-        return self._in_samples(change)
-
-    def _in_samples(self, change: SplitChange | None) -> SplitChange | None:
-        """Express a change in the samples that each replica takes per step."""
-        if change is None or self._shares is None:
-            return None
-        samples = tuple(count * self._shares.samples for count in change.counts)
-        return replace(change, counts=samples, subject="samples per step by replica")
+        return super().record_step(step, whole, agreed, left=left)

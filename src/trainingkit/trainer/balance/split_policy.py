@@ -1,4 +1,4 @@
-"""Decide when to change the batch split, from timings that every rank has.
+"""Track the ranks' speeds, and define when the `Dealer` changes the batch split.
 
 The split changes if the slowest rank would finish significantly earlier and the remaining steps repay the cost of the
 change. Brief slowdowns are ignored: a new speed must last about a second, or more than half of `MAX_WINDOW` steps.
@@ -14,31 +14,24 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from trainingkit.core.units import format_seconds
 from trainingkit.trainer.balance.batch_split import (
     MAX_GROUP_RANKS,
     MIN_SECONDS,
     MIN_STEPS,
-    SCALING_PHASES,
     Overhead,
     ReportedEstimate,
     Speed,
     SpeedEstimate,
     SpeedFit,
     StepTiming,
-    give_one_sample,
-    ideal_step_seconds,
-    split_batch,
-    step_s,
 )
-from trainingkit.trainer.balance.known_speeds import KnownSpeeds
 from trainingkit.trainer.balance.timing_slots import MAX_SENDERS
 
 SPLIT_CHOICE = "balance"
-"""Key in `decisions.jsonl` of the per-rank micro-batch sizes."""
+"""Key in `decisions.jsonl` of the ranks' shares."""
 TRIAL_BUDGET = 0.02
 """The fraction of the training time that trials of a rank that is still slow may cost."""
 TRIAL_STEPS = MIN_STEPS + 1
@@ -52,8 +45,6 @@ MIN_LATER_GAIN = 0.02
 """The relative gain that is required to adjust a split that is already unequal."""
 ERROR_MARGIN = 2.0
 """Standard errors of the slowest rank's speed that are added to the required gain."""
-IDLE_SLOWDOWN = 2.0
-"""A rank loses its last sample only if it is this many times slower than the fastest, which rules out noise."""
 CHANGE_COST_S = 0.5
 """The cost of changing the split: prefetched batches are read again and buffers are reallocated."""
 HORIZON_STEPS = 200
@@ -74,19 +65,15 @@ class SplitChange:
     """A change of the batch split.
 
     Args:
-        counts: The new micro-batch size of each rank. Under `batch.global`, it is a share in percent or a limit.
+        counts: Each rank's batch size, or its share of the work in percent if samples are dealt by length.
         reason: An explanation with the measurements behind the change.
-        choice: The key in `decisions.jsonl`.
-        message: The text for the user, unless it is the usual one about batch sizes.
-        subject: What that usual text calls the counts.
+        message: The text for the user.
         is_warning: Whether a rank has run out of memory, which the user is always told.
     """
 
     counts: tuple[int, ...]
     reason: str
-    choice: str = SPLIT_CHOICE
-    message: str | None = None
-    subject: str = "batch sizes per rank"
+    message: str
     is_warning: bool = False
 
 
@@ -188,7 +175,7 @@ class SpeedTracker:
 
     def _find_straggler(self, timings: Sequence[StepTiming], seconds: Sequence[float]) -> Straggler | None:
         """Track how much the slowest rank delays each step, and return a `Straggler` if the delay persists."""
-        work = [timing.work.samples for timing in timings]
+        work = [timing.dealt.samples for timing in timings]
         contributing = frozenset(rank for rank, each in enumerate(work) if each > (rank not in self._may_idle))
         last, total = seconds.index(self.step_s), math.fsum(work)
         if last not in contributing and work[last] < total:
@@ -212,149 +199,6 @@ def is_worthwhile(gain_s: float, now_s: float, margin: float, left: int | None) 
     return gain_s > margin * now_s and gain_s * min(left or HORIZON_STEPS, HORIZON_STEPS) > CHANGE_COST_S
 
 
-class BatchSplitPolicy(SpeedTracker):
-    """Chooses the batch split under `batch.size`.
-
-    Args:
-        name: Formats a rank for messages.
-        may_idle, rank: See `SpeedTracker`.
-    """
-
-    def __init__(
-        self,
-        ranks: int,
-        *,
-        name: Callable[[int], str] = "rank {}".format,
-        may_idle: Collection[int] = (),
-        rank: int = 0,
-    ) -> None:
-        super().__init__(ranks, may_idle, rank)
-        self._name = name
-        self._pending: tuple[int, ...] | None = None
-
-    def observe(
-        self, timings: Sequence[StepTiming], *, left: int | None, limits: Sequence[float] | None = None
-    ) -> SplitChange | None:
-        """Record every rank's timing of one step, and return a new split if one is worthwhile.
-
-        Args:
-            timings: The timings, in rank order.
-            left: The number of remaining steps, if known.
-            limits: Each rank's memory limit in samples.
-        """
-        is_due = self.record(timings)
-        counts = tuple(timing.samples for timing in timings)
-        if self._pending not in (None, counts):
-            return None  # These timings predate the latest split.
-        self._pending = None
-        if not is_due:
-            return None
-        self.idle = {rank: idle for rank, idle in self.idle.items() if counts[rank] <= 1}
-        return self._try_idle_ranks(counts) or self._better_split(counts, window_length(self.step_s), left, limits)
-
-    def _try_idle_ranks(self, counts: tuple[int, ...]) -> SplitChange | None:
-        """Give one sample to each idle rank whose speed is due to be measured again, and discard its old timings."""
-        due = [rank for rank, idle in self.idle.items() if not counts[rank] and idle.trial_due]
-        if not due:
-            return None
-        for rank in due:
-            self.begin_trial(rank)
-        self._pending = give_one_sample(counts, due)
-        return SplitChange(self._pending, f"checking whether {' and '.join(map(self._name, due))} recovered")
-
-    def _better_split(
-        self, counts: tuple[int, ...], steps: int, left: int | None, limits: Sequence[float] | None
-    ) -> SplitChange | None:
-        """Return a split that clearly beats `counts`, judged by at least the last `steps` steps."""
-        speeds = [speed for each in self.estimates if (speed := each.speed(steps)) is not None]
-        if len(speeds) < len(counts):
-            return None
-        samples = sum(counts)
-        now_s = step_s(counts, speeds)
-        min_gain = MIN_GAIN if max(counts) - min(counts) <= 1 else MIN_LATER_GAIN
-        if now_s - ideal_step_seconds(samples, speeds) <= min_gain * now_s:
-            return None
-        new = self._best_split(counts, speeds, limits)
-        limits = limits or [math.inf] * len(new)
-        fits = all(count <= max(limit, now) for count, limit, now in zip(new, limits, counts, strict=True))
-        slowest = max(range(len(counts)), key=lambda rank: speeds[rank].seconds(counts[rank]))
-        margin = min_gain + ERROR_MARGIN * speeds[slowest].error
-        if not (fits and is_worthwhile(now_s - step_s(new, speeds), now_s, margin, left)):
-            return None
-        self._pending = new
-        for rank in range(len(new)):
-            if counts[rank] and not new[rank]:
-                self.idle.setdefault(rank, IdleRank(speeds[rank], CHANGE_COST_S)).restart(speeds[rank])
-        return SplitChange(new, self._explain_split(speeds, steps, now_s, new))
-
-    def _best_split(
-        self, counts: Sequence[int], speeds: Sequence[Speed], limits: Sequence[float] | None
-    ) -> tuple[int, ...]:
-        """Return the best split. It leaves ranks idle only if that clearly beats giving each a sample."""
-        all_active = split_batch(sum(counts), speeds, limits)
-        fastest_s = min(speed.seconds(1) for speed in speeds)
-        slow = {rank for rank in self._may_idle if speeds[rank].seconds(1) >= IDLE_SLOWDOWN * fastest_s}
-        some_idle = split_batch(sum(counts), speeds, limits, optional=slow) if slow else all_active
-        gain = MIN_GAIN if all(counts) else 0.0
-        return some_idle if step_s(some_idle, speeds) < (1 - gain) * step_s(all_active, speeds) else all_active
-
-    def begin(self, known: KnownSpeeds, counts: Sequence[int], limits: Sequence[float]) -> SplitChange | None:
-        """Return a split based on cached or probed speeds, if it clearly beats the current one.
-
-        Args:
-            counts: The current batch size of each rank.
-            limits: Each rank's memory limit in samples.
-        """
-        speeds = known.speeds
-        self.expect(speeds)
-        new = split_batch(sum(counts), speeds, limits)
-        now_s = step_s(counts, speeds)
-        slowest = max(range(len(speeds)), key=lambda rank: speeds[rank].sample_s)
-        error = speeds[slowest].error
-        fits = all(count <= limit for count, limit in zip(new, limits, strict=True))
-        if not fits or now_s - step_s(new, speeds) <= (MIN_GAIN + error) * now_s:
-            return None
-        usual_s = statistics.median([each.sample_s for rank, each in enumerate(speeds) if rank != slowest])
-        self._pending = new
-        times = f"{speeds[slowest].sample_s / usual_s:.1f}x slower (± {100 * error:.0f} %)"
-        return SplitChange(new, f"{self._name(slowest)}: {times} {known.source}")
-
-    def register_split(self, counts: tuple[int, ...]) -> None:
-        """Register a batch split that this policy did not choose, and propose no other until the timings reflect it."""
-        self._pending = counts
-
-    def _explain_split(self, speeds: Sequence[Speed], steps: int, old_s: float, new_counts: Sequence[int]) -> str:
-        then_s = step_s(new_counts, speeds)
-        gain = f"the longest compute time drops from {format_seconds(old_s)} to about {format_seconds(then_s)} per step"
-        parts = [self.describe_slowest(speeds, steps), gain]
-        if idle := [rank for rank, count in enumerate(new_counts) if not count]:
-            names = " and ".join(map(self._name, idle))
-            parts.append(f"no samples go to {names}, where even one would delay the step")
-        last = max(range(len(new_counts)), key=lambda rank: speeds[rank].seconds(new_counts[rank]))
-        others = [speed for rank, speed in enumerate(speeds) if rank != last]
-        if new_counts[last] <= 1 and step_s(split_batch(sum(new_counts), others), others) < (1 - MIN_GAIN) * then_s:
-            parts.append(f"the run would be faster without {self._name(last)}")
-        return "; ".join(parts)
-
-    def describe_slowest(self, speeds: Sequence[Speed], steps: int) -> str:
-        """Describe the slowest rank, the phase in which it is slow, and when that began. For example:
-
-        "rank 3 (host b): 3.1x slower in backward since step 412"
-        """
-        rank = max(range(len(speeds)), key=lambda each: speeds[each].sample_s)
-        others = [each for each in range(len(speeds)) if each != rank]
-        usual_s = statistics.median([speeds[each].sample_s for each in others])
-        phases = [estimate.phases(steps) for estimate in self.estimates]
-        more = [
-            phases[rank][kind] - statistics.median([phases[o][kind] for o in others])
-            for kind in range(len(SCALING_PHASES))
-        ]
-        times = speeds[rank].sample_s / usual_s
-        since = self.estimates[rank].since(steps)
-        onset = "" if since is None else f" since step {since}"
-        return f"{self._name(rank)}: {times:.1f}x slower in {SCALING_PHASES[more.index(max(more))]}{onset}"
-
-
 class IdleRank:
     """Tracks a rank that gets no samples because it is too slow, and decides when to measure its speed again.
 
@@ -367,13 +211,7 @@ class IdleRank:
         self._change_s = change_s
         self._update_s: deque[float] = deque(maxlen=IDLE_WINDOW)
         self._reference_s = speed.seconds(0)
-        self.restart(speed)
-
-    def restart(self, speed: Speed) -> None:
-        """Start a new idle period, remembering the rank's shortest update time so that a recovery can be detected."""
         self.speed = speed
-        self._reference_s = min(self._reference_s, statistics.median(self._update_s or [speed.seconds(0)]))
-        self._update_s.clear()
         self._idle_s = 0.0
         self._step_s = 0.0
 

@@ -34,7 +34,6 @@ from trainingkit.parallel.splitting import SplitModel
 from trainingkit.parallel.stage_partition import StagePartition, slowest_speed_per_stage
 from trainingkit.parallel.stage_planning import SCHEDULES
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.trainer.balance.balancer import MemoryHeadroom
 from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.balance.known_speeds import (
     KnownSpeeds,
@@ -44,6 +43,7 @@ from trainingkit.trainer.balance.known_speeds import (
     name_workers,
 )
 from trainingkit.trainer.balance.replicas import ReplicaBalancer
+from trainingkit.trainer.balance.spare_memory import peak_growth
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens, checkpoint_by_length
 from trainingkit.trainer.memory_model import MemoryModel, device_capacity
@@ -312,11 +312,9 @@ class StageBalancer(ReplicaBalancer):
         self._session = session
         self._places = degrees.pipeline_places
         self._partition = partition
-        self._stage_cache = SpeedCache(name_workers(places), task="")
+        self._stage_cache = SpeedCache(name_workers(places))
         self._repartition_policy: RepartitionPolicy | None = None
-        self._stage_memory = MemoryHeadroom(
-            session.device, sharing=self._hosts.count(self._hosts[session.rank]), budget=budget
-        )
+        self._budget = budget
         self._spent_s = self._headroom = 0.0
         self._wants_repartition = False
         self._can_move = can_move
@@ -341,13 +339,13 @@ class StageBalancer(ReplicaBalancer):
         agreed: Sequence[float],
         *,
         left: int | None,
-        ran_out: bool = False,
     ) -> SplitChange | None:
         """Record a finished step, request a restart if needed, and return the replicas' shares if they change."""
         replica_values = super().width
         self._spent_s = phases.get("forward", 0.0) + phases.get("backward", 0.0)
         if step % WINDOW == 0 or not self._headroom:
-            self._headroom = self._stage_memory.headroom_factor()
+            sharing = self._hosts.count(self._hosts[self._session.rank])
+            self._headroom = peak_growth(self._session.device, sharing=sharing, budget=self._budget)
         self.wants_restart = agreed[-1] > 0 and self.restart_s is not None and left != 0
         if self._session.rank == 0 and not self._wants_repartition:
             repartition = self._consider_repartition(agreed[replica_values:], left)
@@ -374,9 +372,9 @@ class StageBalancer(ReplicaBalancer):
         fits = "estimated from each rank's current memory use"
         record_block_limits(self._session.run, repartition.max_blocks, step=step, reason=fits)
         # Later runs start with equal shares.
-        counts = self._shares.counts if self._shares is not None else [1] * self._ranks
+        counts = self._counted.loader.counts if self._counted is not None else [1] * self._ranks
         speeds = [speed * counts[rank // self._replica_size] for rank, speed in enumerate(repartition.speeds)]
-        self._stage_cache.store([Speed(min(speeds) / speed) for speed in speeds], [0] * len(speeds))
+        self._stage_cache.store([Speed(min(speeds) / speed) for speed in speeds])
         how = "Restarting from a snapshot to apply this" if self.restart_s is not None else "Resume to apply this"
         self._notify("balance", f"{repartition.reason[0].upper()}{repartition.reason[1:]}. {how}.")
 
@@ -384,7 +382,7 @@ class StageBalancer(ReplicaBalancer):
 def _look_up_speeds(setting: str, session: Session) -> list[float] | None:
     """Look up cached or probed speeds, and record them so that a resume uses the same partition."""
     places = gather_rank_hardware(session)
-    known = known_speeds(session, setting, [host for host, _ in places], SpeedCache(name_workers(places), task=""))
+    known = known_speeds(session, setting, [host for host, _ in places], SpeedCache(name_workers(places)))
     if known is None:
         return None
     times = [speed.sample_s for speed in known.speeds]

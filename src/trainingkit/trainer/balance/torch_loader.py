@@ -135,6 +135,10 @@ class _UnequalLoader(DataLoader[Any]):
         """Whether a position, counted in batches, is valid for any number of ranks."""
         return isinstance(self.batch_sampler, GlobalBatchSampler)
 
+    def again(self, batches: int) -> None:
+        """Rewind by `batches` batches, but not past the start of the epoch."""
+        self.batch_sampler.again(batches)
+
     def __iter__(self) -> Any:
         """Iterate over one epoch. After a rewind, loader workers restart with the same seeds."""
         seeds = _seed_state(self.generator)

@@ -21,9 +21,8 @@ from trainingkit.device import is_gpu
 from trainingkit.precision.overflow import OverflowSearch
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.gradients.step_ddp import StepDDP, send_nan_gradients
-from trainingkit.trainer.balance.balancer import LoadBalancer, free_memory
+from trainingkit.trainer.balance.balancer import free_memory
 from trainingkit.trainer.balance.build import record_split
-from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.resume import RollbackPlanner
 from trainingkit.trainer.memory.fitting import MemoryFitter
@@ -123,10 +122,8 @@ def make_guards(
         guards.append(SpikeGuard(state.spikes, collectives, state.parallel.mesh if state.parallel else None))
     if is_gpu(session.device):
         guards.append(DenominatorGuard(collectives))
-    if fitter is not None:
+    if fitter is not None or state.balance.adapts:
         guards.append(FittingGuard(state, fitter, session, collectives, events, stop))
-    elif state.balance.adapts:
-        guards.append(OutOfMemoryGuard(state.balance, session, events))
     if state.compute.uses_low_precision:
         retries_alone = needs_fp32_retries(state.config, session, has_loss_scale=state.scaler is not None)
         replica = Collectives(lambda: sync.host_group) if retries_alone else None
@@ -191,43 +188,28 @@ class DenominatorGuard(StepGuard):
         return Retry(WRONG_DENOMINATOR, attempt.micro_batches, is_final=False)
 
 
-class OutOfMemoryGuard(StepGuard):
-    """Retries a step after halving the batch share of the ranks that ran out of memory and sent NaN gradients."""
-
-    def __init__(self, balance: LoadBalancer | Dealer, session: Session, events: Dispatcher) -> None:
-        self._balance = balance
-        self._session = session
-        self._events = events
-
-    def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
-        """Turn a skip into a retry if any rank ran out of memory and the loader can repeat the samples."""
-        if not isinstance(verdict, Skip) or attempt.is_local or attempt.is_retry or isinstance(self._balance, Dealer):
-            return verdict
-        change = self._balance.shrink_after_out_of_memory(attempt.out_of_memory, self._session.control_group)
-        if change is None:
-            return verdict
-        self._events.notify("balance", record_split(self._session, change, attempt.step - 1))
-        return Retry(verdict.reason)
-
-
-class FittingGuard(OutOfMemoryGuard):
-    """Handles an out-of-memory error in a recipe's run after the affected rank's own retries have failed.
+class FittingGuard(StepGuard):
+    """Handles an out-of-memory error after the affected rank's own retries have failed.
 
     All ranks repeat the step if that rank has another means to reduce its memory, or if others can take its samples.
     Otherwise the run is saved and ends before this step. The others do not wait for a local step, so they complete it
     without this rank's samples.
+
+    Args:
+        fitter: It is None for a script, which can only pass samples on, and gets a `StepError` if that fails.
     """
 
     def __init__(
         self,
         state: TrainState,
-        fitter: MemoryFitter,
+        fitter: MemoryFitter | None,
         session: Session,
         collectives: Collectives,
         events: Dispatcher,
         stop: StopRequest,
     ) -> None:
-        super().__init__(state.balance, session, events)
+        self._session = session
+        self._events = events
         self._state = state
         self._fitter = fitter
         self._collectives = collectives
@@ -236,40 +218,54 @@ class FittingGuard(OutOfMemoryGuard):
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
         """Turn a skip into a retry if any rank ran out of memory, and stop the run if the retry cannot succeed."""
         loader = self._state.position.rewindable_loader
-        balance = self._balance
+        balance = self._state.balance
+        fitter = self._fitter
         if not isinstance(verdict, Skip) or attempt.is_retry or loader is None:
-            return super().check(attempt, verdict)
-        is_stuck = attempt.out_of_memory and not (self._fitter.recover() or self._can_pass_on())
+            return verdict
+        if fitter is None and not balance.can_shrink_batch:
+            return verdict
+        needs_others = attempt.out_of_memory and not (fitter is not None and fitter.recover())
+        is_stuck = needs_others and not self._pass_on()
         if attempt.is_local:
-            if is_stuck and not balance.can_repeat:
-                self._fitter.give_up()
+            if is_stuck and fitter is not None:
+                fitter.give_up()
                 self._stop.request(LACK_OF_MEMORY)
             return verdict
         ran_out, stuck = self._collectives.sum(attempt.out_of_memory, is_stuck)
         if not ran_out:
             return verdict
-        if stuck and balance.can_repeat:
-            with contextlib.suppress(StepError):  # All ranks raise it together if no split of the batch is left.
-                return super().check(attempt, verdict)
-        if is_stuck:
-            self._fitter.give_up()
+        if not stuck and not self._agree_on_limits(attempt.step - 1):
+            stuck = True
+            is_stuck = needs_others
+        if is_stuck and fitter is not None:
+            fitter.give_up()
         if stuck:
             self._state.stopped = LACK_OF_MEMORY
-        elif isinstance(balance, Dealer):
-            balance.agree_on_longest_samples(self._session.control_group)
-        is_dealt = isinstance(balance, Dealer) and balance.limit is not None
-        loader.again(1 if is_dealt else self._state.config.step.accumulate)
+        has_whole_steps = balance.limit is not None
+        loader.again(1 if has_whole_steps else self._state.config.step.accumulate)
         return Retry(verdict.reason)
 
-    def _can_pass_on(self) -> bool:
-        """Return whether other ranks will take the oversized sample. Raise if this rank must leave the run first."""
-        balance = self._balance
-        tokens = self._fitter.failed_length
-        if isinstance(balance, Dealer) and balance.can_pass_on(tokens):
+    def _pass_on(self) -> bool:
+        """Return whether other ranks may take what did not fit. Raise if this rank must leave the run first."""
+        balance = self._state.balance
+        tokens = 0 if self._fitter is None else self._fitter.failed_length
+        if balance.pass_on(tokens):
             return True
-        if isinstance(balance, Dealer) and self._session.is_elastic and balance.fits_elsewhere(tokens):
+        if self._session.is_elastic and balance.fits_elsewhere(tokens):
             raise torch.OutOfMemoryError(f"A sample of {tokens:,} tokens does not fit, so the other workers take over.")
         return False
+
+    def _agree_on_limits(self, step: int) -> bool:
+        """Apply the ranks' new limits, and return whether the batch fits into them. All ranks get the same result."""
+        try:
+            change = self._state.balance.agree_on_limits(self._session.control_group)
+        except StepError:
+            if self._fitter is None:
+                raise
+            return False  # A recipe's run saves its last step before it fails.
+        if change is not None:
+            self._events.notify("balance", record_split(self._session, change, step))
+        return True
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,6 @@ from trainingkit.core.exchange_plan import MIN_HOSTS_FOR_OWNERS, plan_exchange
 from trainingkit.core.topology import Topology
 from trainingkit.sync.transport import prefers_host_replicas
 from trainingkit.trainer.balance.batch_split import MAX_GROUP_RANKS
-from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.loop.topology import may_choose_owners
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.train_state import TrainState
@@ -56,7 +55,7 @@ def _may_skip_hosts(state: TrainState, session: Session) -> bool:
         return False
     if not session.is_elastic or session.data_per_host or session.world_size > MAX_GROUP_RANKS:
         return False
-    is_dealt = state.driver.deals_samples or isinstance(state.balance, Dealer)
+    is_dealt = state.driver.deals_samples or state.balance.by_length
     return is_dealt and is_adaptive_split(config.balance) and prefers_host_replicas(sync.setting, sync.islands)
 
 

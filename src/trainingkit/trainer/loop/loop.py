@@ -603,11 +603,8 @@ class Loop:
             hidden = self.runtime.sync.hidden if result.is_hidden else None
             if hidden is not None and hidden.prefix.steps == 1:
                 state.balance.record_hidden_exchange(result.stats.intervals)
-            ran_out = attempt.out_of_memory and attempt.is_local
             phases = {**metrics.phases, BUBBLE: state.clock.bubble_s}
-            change = state.balance.record_step(
-                state.step, phases, result.control.speeds, left=state.steps_left, ran_out=ran_out
-            )
+            change = state.balance.record_step(state.step, phases, result.control.speeds, left=state.steps_left)
             self.report_split(change)
             slow = state.balance.straggler
             if slow is not None and not state.all_done:

@@ -274,7 +274,7 @@ class LossSource:
         """Return whether the step can be repeated with less memory, or is a skippable fp32 retry."""
         can_skip = self._sync.ranks == 1 or isinstance(self._sync.module, StepDDP)
         can_fit = self._fitter is not None and self._state.position.rewindable_loader is not None
-        return can_fit or self._state.balance.can_repeat or (self._accumulator.is_retry and can_skip)
+        return can_fit or self._state.balance.can_shrink_batch or (self._accumulator.is_retry and can_skip)
 
     def _expire_logits(self) -> None:
         for head in self._chunked_heads:

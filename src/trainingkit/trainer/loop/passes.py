@@ -14,7 +14,6 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.data.script_loaders import count_batches, describe_divided_data
-from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.torch_loader import GlobalBatchSampler, with_global_batches
 from trainingkit.trainer.evaluate import evaluate
 from trainingkit.trainer.loop.loop import Loop
@@ -74,15 +73,12 @@ def iterate_steps(loop: Loop) -> Generator[int]:
 
 def _update_streaming_hosts(loop: Loop) -> None:
     """Tell the dealer whether hosts can run ahead of each other at the current compression level."""
-    balance = loop.state.balance
-    if not isinstance(balance, Dealer):
-        return
     runtime = loop.runtime
     hosts = runtime.replica_hosts
     if not hosts and runtime.topology is not None and len(runtime.topology.training_hosts) > 2:
         # Whole samples rarely divide evenly among more than two hosts, so they take turns with the remainder.
         hosts = tuple((rank,) for rank in range(loop.session.world_size))
-    balance.set_streaming_hosts(hosts if runtime.lag > 1 else ())
+    loop.state.balance.set_streaming_hosts(hosts if runtime.lag > 1 else ())
 
 
 def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:

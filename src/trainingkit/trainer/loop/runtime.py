@@ -23,7 +23,6 @@ from trainingkit.recovery.journal.segments import rank_slots
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
@@ -288,10 +287,9 @@ class Runtime:
 
     def _relieve_late_hosts(self, late_hosts: LateHosts, metrics: StepMetrics, control: Control) -> None:
         balance = self._state.balance
-        may_idle = not isinstance(balance, Dealer) or balance.can_rely_on(late_hosts.root)
+        may_idle = self._state.driver.deals_samples or balance.can_rely_on(late_hosts.root)
         late_hosts.after_step(metrics.step, metrics.seconds, control.late, self.lag if may_idle else 1)
-        if isinstance(balance, Dealer):
-            balance.set_late_ranks(late_hosts.idle_ranks)
+        balance.set_late_ranks(late_hosts.idle_ranks)
 
     def _load_handover(self, handover: Handover) -> None:
         self.sync.load_state_dict(handover.sync)

@@ -32,10 +32,10 @@ from trainingkit.models.forward_wrappers import Forward
 from trainingkit.models.packing import is_token_batch, packs_samples
 from trainingkit.models.streaming import weight_stream
 from trainingkit.parallel.gpu_split import gpu_split
-from trainingkit.trainer.balance.balancer import READ_INTERVAL_S, free_memory
+from trainingkit.trainer.balance.balancer import free_memory
 from trainingkit.trainer.balance.deal import MicroBatchLimit
-from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.global_loader import DealtBatch
+from trainingkit.trainer.balance.spare_memory import READ_INTERVAL_S
 from trainingkit.trainer.balance.split_memory import SplitActivations, SplitMemory
 from trainingkit.trainer.batch import count_samples, fields
 from trainingkit.trainer.memory.checkpointing import BlockChooser
@@ -162,9 +162,8 @@ class MemoryFitter:
         self._release(-self._room)
         if self._regrowth.is_due(self._state.step) and not self._recipe.run.deterministic:
             self._ceiling = math.inf
-            if isinstance(balance := self._state.balance, Dealer):
-                # A snapshot's limit is out of date.
-                balance.raise_token_limit(MAX_TOKENS if self._regrowth.has_failed else 0)
+            # A snapshot's limit is out of date.
+            self._state.balance.raise_token_limit(MAX_TOKENS if self._regrowth.has_failed else 0)
 
     def limit(self, limit: MicroBatchLimit) -> MicroBatchLimit:
         """Return the loader's micro-batch limit, further restricted to what fits in memory."""
@@ -187,7 +186,7 @@ class MemoryFitter:
     def micro_batches(self, batch: RankBatch) -> Sequence[Batch]:
         """Group this rank's samples into micro-batches that fit."""
         balance = self._state.balance
-        if isinstance(batch, DealtBatch) and isinstance(balance, Dealer) and balance.limit is not None:
+        if isinstance(batch, DealtBatch) and balance.limit is not None:
             return batch.regrouped(self.limit(balance.limit))
         return batch.micro_batches
 
@@ -230,7 +229,7 @@ class MemoryFitter:
             change = f"{format_bytes(capacity - self._capacity)} less is free than before"
         elif is_new:  # The shortage may have passed, or the cache may have been fragmented.
             change = "unused memory is freed"
-        elif samples > 1 and isinstance(balance, Dealer) and balance.limit_tokens(samples * length // 2):
+        elif samples > 1 and balance.limit_tokens(samples * length // 2):
             change = "its micro-batches are halved"
         elif checkpointed < len(self.blocks) and self._ceiling > 0:
             floor = self.blocks.activations.fixed if peak > self.blocks.activations.fixed + 1 else -peak
@@ -319,14 +318,12 @@ class MemoryFitter:
 
     def _offer_longest_sample(self) -> None:
         """Report the maximum sample length that fits on this rank to the load balancer."""
-        if not isinstance(balance := self._state.balance, Dealer):
-            return
         room, longest = self._room + (0 if self._stream is None else self._stream.releasable_bytes), math.inf
         if self._is_text and self.blocks.activations.peak(self._longest_sample, len(self.blocks)) > room:
             longest = self.blocks.activations.max_tokens(room, len(self.blocks))
         if self.failed_length and GPU_SHARE * self._capacity <= self._failed_capacity:  # No memory has come back.
             longest = min(longest, 3 * self.failed_length // 4)
-        balance.offer_longest_sample(longest)
+        self._state.balance.offer_longest_sample(longest)
 
     def _release(self, nbytes: int) -> None:
         if nbytes > 0 and self._stream is not None and self._stream.releasable_bytes:

@@ -28,7 +28,6 @@ from trainingkit.models.streaming import weight_stream
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, body_matrices
 from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader, SampleCosts
 from trainingkit.trainer.balance.history import Workload
-from trainingkit.trainer.memory_model import MemoryModel
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.packing_and_fusion import wants_fused_kernels
 
@@ -38,8 +37,6 @@ MIN_CPU_TOKENS, MAX_CPU_TOKENS, MAX_GPU_TOKENS = 512, 2048, 16384
 CHECKPOINTED_SHARE = 0.25
 """The share of the activations that is assumed to remain with full activation checkpointing."""
 PREFIX_SAMPLES = 8
-ACTIVATION_MARGIN = 4
-"""Before any step has run, a rank gets a larger batch only if this multiple of its estimated activations is free."""
 
 
 @dataclass(frozen=True)
@@ -47,14 +44,12 @@ class ModelCosts:
     """A model's compute and memory costs per token, counted before quantization and fusion change its layers.
 
     Args:
-        memory: The memory of a replica that computes in fp32.
         token_bytes: The fp32 inputs and outputs of one token's matmuls, and its logits. They size a CPU's
-            micro-batches, so a change would alter the rounding of resumed runs.
+            micro-batches.
         tensors, trained: The number of parameter tensors, and of trained parameters.
     """
 
     time: CostModel
-    memory: MemoryModel
     token_bytes: int
     tensors: int = 1
     trained: int = 1
@@ -75,12 +70,11 @@ class ModelCosts:
         time = CostModel.of_model(model, head_skips_unlabeled=skips_unlabeled)
         sizes = [each.numel() * each.requires_grad for each in model.parameters()]
         token_bytes = 4 * max(1, values + (0 if is_chunked else 3 * classes))
-        memory = MemoryModel.of(model, recipe, ranks=2, on_gpu=False, compute="fp32")
-        return cls(time, memory, token_bytes, max(1, len(sizes)), max(1, sum(sizes)))
+        return cls(time, token_bytes, max(1, len(sizes)), max(1, sum(sizes)))
 
     def workload(self, recipe: Recipe, corpus: Corpus) -> Workload | None:
         """Describe a step for load balancing, or return None if the size of the samples cannot be read."""
-        sizes, is_text = SampleCosts(corpus.train, self.time).sizes, corpus.info.task == "language"
+        sizes = SampleCosts(corpus.train, self.time).sizes
         if not sizes:
             try:
                 sizes = [(sample_length(read_samples(corpus.train, np.zeros(1), [0])[0]),) * 2]
@@ -89,12 +83,8 @@ class ModelCosts:
         passes = recipe.step.accumulate
         flops = statistics.fmean(self.time.cost(*size) for size in sizes)
         flops *= passes if recipe.batch.global_size is None else 1
-        activations, state_bytes = self.memory.activations, self.memory.training_state - self.memory.trained
-        checkpointed = activations.blocks if recipe.parallel.recompute == "full" else 0
-        longest = activations.peak(max(sizes)[0], checkpointed) - activations.peak(0, checkpointed)
-        sample_bytes = ACTIVATION_MARGIN * max(1, longest) if is_text else math.inf
         updates = 2 if recipe.sync.hidden else 1  # A hidden exchange adds a trial step.
-        return Workload(flops, passes * self.tensors, updates * self.trained, sample_bytes, state_bytes)
+        return Workload(flops, passes * self.tensors, updates * self.trained)
 
 
 def micro_batch_limit(recipe: Recipe, costs: ModelCosts, model: nn.Module, device: torch.device) -> MicroBatchLimit:

@@ -28,7 +28,6 @@ from trainingkit.precision.updates import OptimizerStepper
 from trainingkit.recovery import detach_tensors, jsonstate
 from trainingkit.sync.loop.traits import Trait
 from trainingkit.sync.loop_contract import ATTACH, RECIPE, LoopContract
-from trainingkit.trainer.balance.balancer import LoadBalancer
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.data_position import DataPosition
@@ -137,7 +136,7 @@ class TrainState:
     spikes: SpikeDetector | None
     data: DataInfo | None
     position: DataPosition
-    balance: LoadBalancer | Dealer
+    balance: Dealer
     clock: PhaseClock
     driver: Driver
     flops: FlopCounter | None = None

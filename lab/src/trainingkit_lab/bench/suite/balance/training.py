@@ -12,7 +12,6 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.records import StepRecord
 from trainingkit.data.loader import Loader
 from trainingkit.trainer.balance.batch_split import ideal_shares
-from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.global_loader import DealtBatch
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loss import call_model
@@ -55,7 +54,7 @@ class BalancedTraining:
 
     def split(self) -> list[float]:
         """Return each rank's batch size. With `batch.global`, this is its ideal share of the global batch."""
-        if isinstance(balance := self._loop.state.balance, Dealer):
+        if (balance := self._loop.state.balance).by_length:
             return ideal_shares(self._loader.global_batch, balance.speeds)
         return list(map(float, self._loader.counts))
 
