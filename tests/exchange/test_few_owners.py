@@ -71,7 +71,7 @@ def exchange_with_changing_owners(context: Context) -> dict:
         ddp = nn.parallel.DistributedDataParallel(model, process_group=context.group, find_unused_parameters=True)
         sync, messages = build_sync(ddp, INT4, topology=with_fast_hosts(*fast), embeddings=True), []
         sync.load_state_dict(state)
-        sync.tap = messages.append
+        sync.gradients.tap = messages.append
         for step in range(2):
             messages.clear()
             generators = [torch.Generator().manual_seed(100 * len(used) + 10 * step + rank) for rank in range(4)]
@@ -81,7 +81,7 @@ def exchange_with_changing_owners(context: Context) -> dict:
             sync.commit()
             error += (torch.stack(wanted).double().mean(0) - model.weight.grad).flatten()
         used.append(sync.describe()["owners"])
-        replayed = GradientDecoder(model, sync.wire_format, 4, {})(messages)["weight"]
+        replayed = GradientDecoder(model, sync.gradients.wire_format, 4, {})(messages)["weight"]
         assert torch.equal(replayed, model.weight.grad.flatten())
         state = sync.state_dict()
         sync.close()

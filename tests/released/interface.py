@@ -170,12 +170,27 @@ def _fields() -> dict[str, Any]:
     return table
 
 
-def documented_imports() -> list[str]:
-    """Return the names, as `module:name`, that the user docs import or list as supported."""
+def documented_interface() -> dict[str, Any]:
+    """Return `interface` without the members of `Kit` and `Sync` that the user docs do not mention."""
+    table = interface()
+    mentioned = set(re.findall(r"[.`](\w+)", _read_user_docs()))
+    for name in list(table["python"]):
+        owner, _, member = name.partition(".")
+        if owner in ("Kit", "Sync") and member not in mentioned:
+            del table["python"][name]
+    return table
+
+
+def _read_user_docs() -> str:
     import trainingkit
 
     root = Path(trainingkit.__file__).parents[2]
-    text = "\n".join(page.read_text(encoding="utf-8") for pattern in USER_PAGES for page in root.glob(pattern))
+    return "\n".join(page.read_text(encoding="utf-8") for pattern in USER_PAGES for page in root.glob(pattern))
+
+
+def documented_imports() -> list[str]:
+    """Return the names, as `module:name`, that the user docs import or list as supported."""
+    text = _read_user_docs()
     imports = re.findall(r"from (trainingkit[\w.]*) import ([\w, ]+)", text)
     imports += re.findall(r"(?m)^\| `(trainingkit[\w.]*)` \| (`[\w`, ]+`) \|$", text)
     return sorted({f"{module}:{name}" for module, names in imports for name in re.findall(r"\w+", names)})
@@ -219,4 +234,4 @@ def _plain(value: Any) -> Any:
 
 
 if __name__ == "__main__":
-    print(json.dumps(interface(), indent=1))
+    print(json.dumps(documented_interface(), indent=1))

@@ -146,10 +146,10 @@ def check_message_replay(context: Context) -> None:
     """Check that a GPU step's recorded messages reproduce its gradients on both the GPU and the CPU."""
     with closing(Run(context, "cuda", INT4)) as run, closing(Run(context, "cpu", INT4)) as on_cpu:
         recorded = []
-        run.sync.tap = lambda messages: recorded.append(replace(messages, rows=messages.rows.clone()))
+        run.sync.gradients.tap = lambda messages: recorded.append(replace(messages, rows=messages.rows.clone()))
         run.step(0)
         for sync in (run.sync, on_cpu.sync):
-            means = sync.replay_gradients(recorded)
+            means = sync.gradients.replay_gradients(recorded)
             assert digest(means[name].cpu() for name, _ in run.model.named_parameters()) == digest(
                 each.cpu() for each in gradients(run.model)
             )

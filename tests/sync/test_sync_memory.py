@@ -184,7 +184,7 @@ def run_non_finite_rounds(
         with contextlib.closing(Run(context, kind, "every(1, outer_momentum=0.5, decay=0.9)", dtype=dtype)) as run:
             for number in range(5):
                 if (context.rank, number) == (1, 3):
-                    run.sync.fragments[0].buckets[-1].parts[0].residuals.own[:1].fill_(math.inf)
+                    run.sync.local.fragments[0].buckets[-1].parts[0].residuals.own[:1].fill_(math.inf)
                 stats = run.step(number, factor=math.nan if (context.rank, number) == (1, 1) else 1.0)
                 history.append((digest(collect_tensors(run.sync.state_dict())), stats.wire_bytes, len(stats.events)))
     return history

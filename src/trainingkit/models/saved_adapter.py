@@ -147,8 +147,6 @@ class SavedAdapter:
             next_step="Use that model, with the labels and added tokens that the adapter was trained with.",
         )
 
-    mismatch = mismatch_error  # The released name.
-
     def _read_tensors(self, *, adapters: bool) -> dict[str, Tensor]:
         """Return the LoRA and trainable-token tensors if `adapters` is True, and all other tensors if it is False."""
         from trainingkit.compat.weight_files import open_weights, tensor_names

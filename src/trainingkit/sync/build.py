@@ -34,11 +34,11 @@ from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.kernels.self_check import REFERENCE, device_name, warn_once
 from trainingkit.optim.trial_step import is_known_optimizer, trial_step_seconds
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
-from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
+from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
 from trainingkit.sync.auto.estimates import estimate_costs
 from trainingkit.sync.auto.forecast import ExchangeLoad, PredictLoad
-from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
+from trainingkit.sync.auto.levels import JOURNAL_CODECS, PLAIN, START_CODEC, Level, possible_levels
 from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import (
@@ -275,7 +275,7 @@ class _CompressionBuilder:
                 local_steps=local_steps,
                 can_hide=hides,
             )
-        levels = list_auto_levels(self.auto, self.contract, local_steps=local_steps)
+        levels = possible_levels(self.auto.max_every if local_steps else 1)
         group = ddp_process_group(ddp)
         self._add_codecs(levels)
         control = new_group(dist.get_process_group_ranks(group), self.options.timeout_s)
@@ -332,7 +332,8 @@ class _CompressionBuilder:
         return has_room_to_hide(self.ddp.module, optimizer, self.auto.local_workers, accumulates=accumulates)
 
     def _add_codecs(self, levels: Sequence[Level]) -> None:
-        self._codecs |= {name: Codec(name) for name in self._codec_names(levels) if name not in self._codecs}
+        names = [*self._codec_names(levels), *(JOURNAL_CODECS if self.setting.is_auto else ())]
+        self._codecs |= {name: Codec(name) for name in names if name not in self._codecs}
 
     def _compile(self, level: Level) -> None:
         """Compile the kernels that a level needs, unless that was done before. All ranks must call this."""
@@ -340,6 +341,7 @@ class _CompressionBuilder:
             return
         self._compiled.add((level.codec, level.normalise, level.reply))
         levels = [level, Level(START_CODEC)] if level.normalise and self.setting.is_auto else [level]  # its warm-up
+        self._add_codecs(levels)  # A resumed run may begin at a level that the policy does not list.
         codecs = [self._codecs[name] for name in self._codec_names(levels)]
         if level.keep and level.density < 1.0:
             codecs.append(Codec(FINAL_CODEC))

@@ -80,28 +80,7 @@ class Checkpoints(Protocol):
         ...
 
 
-class _FormerNames:
-    """The names that earlier releases used for members of `Sync`."""
-
-    @property
-    def apart(self: Any) -> bool:
-        """Alias of `local_steps`."""
-        return self.local_steps
-
-    def rhythm(self: Any) -> tuple[int, int]:
-        """Call `sync_period`. This alias exists for backward compatibility."""
-        return self.sync_period()
-
-    def agreed_weights(self: Any) -> contextlib.AbstractContextManager[None]:
-        """Call `global_weights`. This alias exists for backward compatibility."""
-        return self.global_weights()
-
-    def goes_on_from(self: Any, state_dict: Mapping[str, Any]) -> bool:
-        """Call `continues`. This alias exists for backward compatibility."""
-        return self.continues(state_dict)
-
-
-class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
+class Sync(LoopHooks, PolicyHooks, JournalHooks):
     """Synchronizes the replicas of one model.
 
     After a step's last backward pass, `.grad` holds the mean over ranks, bitwise equal on every rank. The exceptions

@@ -236,9 +236,6 @@ class PolicyHooks:
         """The number of steps that the policy has counted."""
         return 0
 
-    def report_loss(self, loss: float) -> None:
-        """Do nothing. This exists for backward compatibility: no policy depends on the loss."""
-
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
         """Set the callbacks that every rank runs before a new compression level or bucket format takes effect."""
 

@@ -39,8 +39,7 @@ class GradientDecoder:
     ) -> None:
         exchange, _, names, *flags = wire_format
         owners = next((flag["owners"] for flag in flags if isinstance(flag, dict)), ranks)
-        self._matrices = {name: Codec(name) for name in names}
-        codecs = Codecs(self._matrices, Codec(EXEMPT_CODEC), exchange)
+        codecs = Codecs({name: Codec(name) for name in names}, Codec(EXEMPT_CODEC), exchange)
         compressed = compressed_names(model, with_embeddings="embeddings" in flags)
         self._sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items()}
         self._buckets = Buckets(
@@ -56,8 +55,6 @@ class GradientDecoder:
 
     def __call__(self, messages: Sequence[BucketMessages]) -> dict[str, torch.Tensor]:
         """Return one step's flat gradients by name."""
-        for name in {each.codec for each in messages} - self._matrices.keys():  # "auto" does not list all its codecs
-            self._matrices[name] = Codec(name)
         return decode_mean_gradients(self._buckets, messages, self._sizes, rank=0)
 
     @property

@@ -154,7 +154,7 @@ class SplitReplica(Replica):
         return 1
 
     def share_policy(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Give all ranks the first one's policy. In earlier releases, each part of the model chose its own level."""
+        """Give all ranks the first one's policy, because all parts of the model must use the same level."""
         policy = self.gather(state.get("pilot"))[0]
         return {**state, "pilot": policy} if policy else state
 

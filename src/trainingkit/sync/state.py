@@ -21,7 +21,7 @@ AGREED = "agreed"
 CORRECTION = "correction"
 """The key of a rank's measurements for the learning-rate correction of `stream`."""
 PULL = "pull"
-"""The key of a rank's measurements of whether the ranks pull apart. Version 0.7 and earlier did not store it."""
+"""The key of a rank's measurements of whether the ranks pull apart."""
 GRADIENTS_KEY = "gradients"
 """The key of the gradient synchronizer's state, in a run that switched to local steps (`Synchronizer`)."""
 

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 from torch import nn
@@ -29,7 +29,7 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import ddp_process_group, is_under_join
 from trainingkit.core.logging import LOG
 from trainingkit.sync.auto.auto_policy import AutoPolicy
-from trainingkit.sync.auto.levels import DENSE_STREAM_LEVELS, PLAIN, FormatChoice, Level, LevelChange, is_released
+from trainingkit.sync.auto.levels import DENSE_STREAM_LEVELS, PLAIN, FormatChoice, Level, LevelChange
 from trainingkit.sync.auto.measurement import Measurement, RoundTimer
 from trainingkit.sync.auto.policy import Policy
 from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detached, was_detached
@@ -466,7 +466,7 @@ class Synchronizer(Sync):
                 undo.callback(parameter.requires_grad_, True)
             self._active_mode.settle()
         local.merge_replicas()
-        # Opposed gradients have inflated the moments. Other endings keep them, so that released runs replay exactly.
+        # Opposed gradients have inflated the moments. After other endings they are still valid.
         has_ended_before = self._script is not None and self._script.has_fallen_back
         if local.correction is not None and Trait.PULLED_APART in self.guard.agreed_traits and not has_ended_before:
             local.correction.rescale_second_moments()
@@ -575,23 +575,14 @@ class Synchronizer(Sync):
         return local
 
     def _change_local_steps(self, old: LocalMode, spec: EverySpec) -> LocalMode:
-        """Continue with new settings and the same residuals. The next sync round includes the steps since the last one.
-
-        Levels from version 0.1 first run a final sync round instead, so that old runs replay exactly.
-        """
+        """Continue with new settings and the same residuals. The next round includes the steps since the last one."""
         every = old.spec.every
-        level = Level(str(old.spec.codec), every=every.steps, tau=every.tau, streams=isinstance(every, Stream))
-        settles = is_released(level)
         with detect_lost_peers():
-            if settles:
-                old.settle()
             new = self._build_local(spec)
             new.restore(on_host(old.state_views(), copy=False))  # Its tensors may be on several devices.
         if old.correction is not None and new.correction is None:
             old.correction.remove()
-        if settles:
-            new.adopt()
-        new.steps = 0 if settles else min(old.steps % every.steps, spec.every.steps - 1)
+        new.steps = min(old.steps % every.steps, spec.every.steps - 1)
         if isinstance(every, Stream) and isinstance(spec.every, Stream):
             # Continue at the same place in the model, so that frequent changes leave no weights unsent.
             next_fragment = (old.steps % every.steps + 1) * spec.every.steps // every.steps
@@ -691,8 +682,14 @@ class Synchronizer(Sync):
         """Return whether `state_dict` was saved during local steps that this run can continue."""
         if not self.may_switch:
             return self._synchronous is None and is_local_steps(state_dict)
-        specs = {str(parse_every(str(level))) for level in self.gradients.policy.levels if level.local_steps}
-        return is_local_steps(state_dict) and state_dict["spec"] in specs and not was_detached(state_dict)
+        if not is_local_steps(state_dict) or was_detached(state_dict):
+            return False
+        policy = self.gradients.policy
+        spec = state_dict["spec"]
+        if spec in {str(parse_every(str(level))) for level in policy.levels if level.local_steps}:
+            return True
+        was_chosen_by_policy = "pilot" in state_dict.get(GRADIENTS_KEY, {})
+        return was_chosen_by_policy and policy.can_resume(Level.from_name(spec))
 
     def state_views(self) -> dict[str, Any]:
         """Return the state of the active mode. After a switch to local steps, it includes the gradient residuals."""
@@ -779,16 +776,3 @@ class Synchronizer(Sync):
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle as None, so that a copied or saved model has no synchronizer."""
         return type(None), ()
-
-    if not TYPE_CHECKING:  # Type checkers should still report unknown members.
-
-        def __getattr__(self, name: str) -> Any:
-            """Return a mode's attribute, such as `level`. In earlier releases, `compress` returned the mode itself."""
-            if name == "rounds" and self.may_switch:
-                return self.local
-            hidden = vars(self).get("_hidden")
-            return getattr(hidden if hasattr(hidden, name) else vars(self).get("_base_mode"), name)
-
-        def __setattr__(self, name: str, value: Any) -> None:
-            """Set an attribute. Those that a script could set in earlier releases belong to the mode."""
-            object.__setattr__(self._base_mode if name in ("steps", "tap") else self, name, value)

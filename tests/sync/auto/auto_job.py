@@ -12,10 +12,10 @@ from trainingkit.codec import parse
 from trainingkit.codec.cost import cpu_seconds
 from trainingkit.codec.size import matrix_bytes
 from trainingkit.core.exchange_plan import ExchangePlan
-from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
+from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.estimates import JobCosts
 from trainingkit.sync.auto.forecast import ExchangeLoad, Link
-from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.auto.levels import PLAIN, Level, possible_levels
 from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import AutoSettings
@@ -90,7 +90,7 @@ class Job:
         self.used: list[Level] = []
         self.compiled: set[str] = set()
         self._random = random.Random(0)
-        levels = list_auto_levels(self.settings, self.contract, local_steps=True)
+        levels = possible_levels(self.settings.max_every)
         self.policy = AutoPolicy(
             levels,
             self.settings,

@@ -125,14 +125,6 @@ def test_batch_stays_if_the_settings_rule_out_a_larger_one(setting: str) -> None
     assert {level.accumulate for level in simulate_ten_steps(0.5, AutoSettings(pretraining=pretraining)).used} == {1}
 
 
-def test_run_of_an_earlier_release_keeps_its_batch() -> None:
-    state = simulate_ten_steps(1000, LONG_RUN).policy.state_dict()
-    del state["may_grow_batch"]
-    job = Job(0.8, SHAPES, compute_s=1.0, estimate_s=1.0, settings=LONG_RUN)
-    job.policy.load_state_dict(state)
-    assert {level.accumulate for level in job.run(20).used} == {1}
-
-
 def test_extra_steps_keep_growing_beyond_eight_ranks() -> None:
     costs = [Pretraining(ranks, True).extra_steps(Level(START_CODEC, hidden=True), {}) for ranks in (2, 8, 9, 64)]
     assert costs == sorted(set(costs))

@@ -180,14 +180,12 @@ def test_resume_across_level_changes_is_bitwise_exact(pool: Pool, tmp_path: Path
     assert pool.run(train_with_resumes, 2, COURSE, str(tmp_path), CUTS) == whole
 
 
-def test_compression_schedule_state_round_trips_and_loads_the_older_format() -> None:
+def test_compression_schedule_state_round_trips() -> None:
     course, again = LevelSchedule(Level(START_CODEC)), LevelSchedule(Level(START_CODEC))
     for level in (Level(START_CODEC, every=4, tau=1), Level(START_CODEC, hidden=True)):
         course.change(10, level)
-        again.load(course.state(), Level(PLAIN))
+        again.load(course.state())
         assert again.at(11) == level
-    again.load([[3, "all|int8(block=64)", False]], Level(START_CODEC))
-    assert again.at(4) == Level("all|int8(block=64)")
 
 
 def test_normalized_level_warms_up_its_second_moment_first() -> None:

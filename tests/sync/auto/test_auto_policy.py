@@ -15,7 +15,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.exchange_plan import plan_exchange
 from trainingkit.core.topology import Host, Topology
 from trainingkit.sync.auto.auto_policy import STABLE_STEPS
-from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, is_watched, released_levels, stored_levels
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, is_watched, possible_levels
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.auto.quality_floor import FIRST_RETRY_STEPS
 from trainingkit.sync.loop_contract import COMPRESS, RECIPE
@@ -226,20 +226,34 @@ def test_resume_reselects_the_compression_level_immediately_if_conditions_change
     )
 
 
+UNLISTED_LEVELS = [
+    Level("all|int3(block=64)", normalise=True),
+    Level("lowrank(rank=40)|int4(block=64)"),
+    Level("topk(density=0.05, chunk=4096)|int4(block=64)"),
+    Level(START_CODEC, every=8, tau=8),
+]
+
+
 @pytest.mark.parametrize("version", [{}, {"version": 2}])
-def test_older_policy_states_load_for_every_released_compression_level(version: dict[str, int]) -> None:
-    job = Job(10_000, settings=AutoSettings(max_every=32))
-    for level in [level for level in stored_levels() if not level.streams] if version else released_levels(8):
-        course = [[0, level.codec, level.normalise, level.every, level.tau]]
-        job.policy.load_state_dict({"controller": {"rung": str(level), "lifted": True}, "course": course, **version})
-        job.policy.load_state_dict(job.policy.state_dict())
-        assert job.policy.at(20) == level and job.policy.embeddings == bool(version)
+@pytest.mark.parametrize("level", UNLISTED_LEVELS, ids=str)
+def test_a_stored_level_that_is_no_longer_offered_serves_until_the_next_decision(level, version) -> None:
+    job = Job(10_000)
+    job.policy.load_state_dict({"controller": {"rung": str(level), "lifted": True}, **version})
+    job.policy.load_state_dict(job.policy.state_dict())
+    assert job.policy.level == level
+    assert job.run(40).policy.level.synchronous in possible_levels()
 
 
-def test_an_unknown_level_is_refused() -> None:
+def test_a_level_survives_the_codec_string_with_which_a_joining_host_starts_streaming() -> None:
+    levels = [level for level in possible_levels() if level.local_steps]
+    assert [Level.from_name(str(level)) for level in levels] == levels
+
+
+@pytest.mark.parametrize("row", [[0, "all|fp7", False, 1, 0], [0, START_CODEC, False, 8, 1]])
+def test_an_unknown_codec_or_a_period_above_max_every_is_refused(row: list[object]) -> None:
     state = Job(2.5).run(2).policy.state_dict()
     with pytest.raises(CheckpointError, match="compression level"):
-        Job(2.5).policy.load_state_dict({**state, "course": [[0, "all|fp8", False, 1, 0]]})
+        Job(2.5, settings=AutoSettings(max_every=4)).policy.load_state_dict({**state, "course": [row]})
 
 
 def test_auto_never_selects_exchange_overlap_when_unavailable() -> None:

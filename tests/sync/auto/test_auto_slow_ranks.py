@@ -155,28 +155,23 @@ def test_loops_that_cannot_take_local_steps_keep_exchanging_gradients(pool: Pool
     assert "no local steps in this run" in first[2] and why in first[2]
 
 
-def load_legacy_state(context: Context) -> list[Any]:
-    state = {"steps": 9, "own": {}, "answer": {}, "pilot": {"controller": {"rung": "all|int4(block=64)"}}}
+def resume_at_an_unlisted_level(context: Context) -> list[Any]:
+    state = {"steps": 9, "own": {}, "answer": {}, "pilot": {"controller": {"rung": "lowrank(rank=24)|int4(block=64)"}}}
     with simulate_slow_link(context):
         script = Script(context)
         script.sync.load_state_dict(state)
         script.train(range(2))
-        sent = script.sync.stats()["sent_bytes"] / 2
-        script.sync.load_state_dict(script.sync.state_dict())
-        script.train(range(10))
-        found = [sent, script.sync.gradient_messages.wire_format, script.sync.local_steps]
-        found.append(max(change.level.ratio for change in script.sync.policy.changes[1:]))
+        found = [script.sync.current_level.rank, script.sync.gradient_messages.wire_format, script.weights()]
         script.sync.close()
     return found
 
 
-def test_state_from_an_earlier_release_keeps_compression_limits_and_bf16_embeddings(pool: Pool) -> None:
-    sent, wire_format, local_steps, ratio = pool.run(load_legacy_state, 2)[0]
-    assert sent == pytest.approx(2 * 2 * VOCABULARY * WIDTH + 4.25 / 8 * WIDTH**2, rel=0.01)
+def test_an_unlisted_level_is_exchanged_and_journals_keep_their_wire_format(pool: Pool) -> None:
+    first, second = pool.run(resume_at_an_unlisted_level, 2)
     dense = ["all|bf16", "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)", "all|int8(block=64)"]
     sparse = ["topk(density=0.015625, chunk=4096)|int2(block=256)", "topk(density=0.05, chunk=4096)|int4(block=64)"]
-    assert wire_format == ["gather", 4096, [*dense, *sparse]]
-    assert not local_steps and ratio <= 10
+    assert first[:2] == [24, ["gather", 4096, [*dense, *sparse], "embeddings"]]
+    assert first == second
 
 
 def train_attached(context: Context, folder: Path, sync: dict[str, Any]) -> str:
@@ -234,7 +229,7 @@ def replay_level_changes(context: Context, changes: list[LevelChange]) -> tuple[
         with torch.no_grad():
             model[1].weight.add_(1.0 + 2.0 * context.rank)  # pyright: ignore[reportIndexIssue]
         sync.commit()
-    rounds = sync.rounds.rounds
+    rounds = sync.local.rounds
     sync.settle()
     sync.close()
     return rounds, model.state_dict()

@@ -16,8 +16,6 @@ from trainingkit.sync import build
 from trainingkit.sync.auto.levels import (
     LEVELS,
     PLAIN,
-    RELEASED_MAX_RATIO,
-    RELEASED_MIN_DENSITY,
     START_CODEC,
     initial_level,
     within_limits,
@@ -32,7 +30,7 @@ INT8, BF16 = "all|int8(block=64)", "all|bf16"
     ("max_ratio", "codec"),
     [
         (1e9, START_CODEC),
-        (RELEASED_MAX_RATIO, START_CODEC),
+        (10.0, START_CODEC),
         (7.6, START_CODEC),
         (7.4, INT8),
         (4.0, INT8),
@@ -42,7 +40,7 @@ INT8, BF16 = "all|int8(block=64)", "all|bf16"
     ],
 )
 def test_planner_assumes_the_strongest_level_within_the_limits(max_ratio: float, codec: str) -> None:
-    for min_density in (RELEASED_MIN_DENSITY, 1.0):
+    for min_density in (0.05, 1.0):
         first = initial_level(max_ratio=max_ratio, min_density=min_density)
         assert first.codec == codec and within_limits(first, max_ratio=max_ratio, min_density=min_density)
         worse = LEVELS[LEVELS.index(first) + 1 : 4]

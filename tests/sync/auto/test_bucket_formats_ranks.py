@@ -62,7 +62,7 @@ def train(context: Context, codec: str, options: dict[str, Any]) -> dict[str, An
     ddp, choices, sent, seen = wrapped(GivenGradients()), list[FormatChoice](), [], []
     got = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in SHAPES.items()}
     with compressed(ddp, codec, **options) as sync:
-        sync.formats.on_choice = choices.append
+        sync.gradients.formats.on_choice = choices.append
         for step in range(STEPS):
             sent.append(run_step(ddp, sync, step, context.rank))
             seen.append(digest(gradients(ddp)))

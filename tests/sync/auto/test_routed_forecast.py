@@ -18,8 +18,8 @@ from trainingkit.sync.auto.levels import (
     LevelChange,
     LevelSchedule,
     adapt_levels,
+    possible_levels,
     read_changes,
-    stored_levels,
     write_change,
 )
 from trainingkit.sync.auto.link_probe import Network
@@ -60,10 +60,10 @@ def test_a_denser_reply_loads_only_the_uplink_of_the_hub() -> None:
 @pytest.mark.parametrize("replicas", [3, 5])
 def test_levels_of_many_replicas_survive_the_state_the_log_and_their_codec_string(replicas, tmp_path) -> None:
     levels = adapt_levels(LOCAL_STEP_LEVELS, replicas)
-    assert adapt_levels(levels, 2) == LOCAL_STEP_LEVELS and set(levels) <= set(stored_levels())
+    assert adapt_levels(levels, 2) == LOCAL_STEP_LEVELS and set(levels) <= set(possible_levels())
     for step, level in enumerate(levels):
         schedule = LevelSchedule(Level(PLAIN))
-        schedule.load(json.loads(json.dumps(LevelSchedule(level).state())), Level(PLAIN))
+        schedule.load(json.loads(json.dumps(LevelSchedule(level).state())))
         assert schedule.latest == level == replace(Level.from_local_steps(parse_every(str(level))), codec=level.codec)
         write_change(tmp_path / "log", LevelChange(step, level, ""))
     assert tuple(change.level for change in read_changes(tmp_path / "log")) == levels

@@ -52,15 +52,15 @@ def kill_peer_during_exchange(context: Context, stage: int) -> dict[str, Any]:
 
 def _die_at(sync: Any, stage: int) -> None:
     """Die in a stage of the first bucket. Later buckets are withheld, or a peer could complete the step first."""
-    put = sync._queue.put
+    put = sync.gradients._queue.put
 
     def put_with_fatal_stage(stages: Any, done: Any) -> None:
         stages = list(stages)
         stages[stage] = lambda: os.kill(os.getpid(), signal.SIGKILL)
-        sync._queue.put = lambda stages, done: None
+        sync.gradients._queue.put = lambda stages, done: None
         put(stages, done)
 
-    sync._queue.put = put_with_fatal_stage
+    sync.gradients._queue.put = put_with_fatal_stage
 
 
 @pytest.mark.parametrize(("ranks", "stage"), [(2, 0), (2, 1), (3, 0), (3, 1), (3, 2)])
@@ -85,12 +85,12 @@ def fail_in_exchange(context: Context) -> list[str]:
     told = []
     with compressed(ddp) as sync:
         train(ddp, context, range(2))
-        put = sync._queue.put
+        put = sync.gradients._queue.put
 
         def put_with_failing_stage(stages: Any, done: Any) -> None:
             put([*stages[:-1], _raise_step_error], done)
 
-        sync._queue.put = put_with_failing_stage
+        sync.gradients._queue.put = put_with_failing_stage
         for step in (2, 3):
             try:
                 with detect_lost_peers():

@@ -122,7 +122,7 @@ def check_encoding_overlaps_backward(context: Context) -> None:
         sync.commit()
         ddp.zero_grad()
         ddp.module[0].weight.register_hook(release_exchange_thread)
-        sync._queue.put([lambda: queued.wait(60)], lambda _error: None)
+        sync.gradients._queue.put([lambda: queued.wait(60)], lambda _error: None)
         with simulated_cuda.trace() as trace:
             loss = loss_of(ddp, x)
             forward = simulated_cuda.mark()

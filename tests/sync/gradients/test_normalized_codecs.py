@@ -202,7 +202,7 @@ def train_and_resume(context: Context, codec: str, stop_at: int, buckets_mb: flo
         loss_of(fresh, batch(0, context.rank)).backward()
         sync.abort()
         placed = state_digest(sync.state_dict())
-        sync.steps = stop_at
+        sync.gradients.steps = stop_at
         again = train(fresh, context, range(stop_at, 7))
         found = {"straight": straight, "again": again, "before": before, "placed": placed}
         return {**found, "end": end, "end_again": state_digest(sync.state_dict())}

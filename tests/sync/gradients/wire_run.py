@@ -76,8 +76,10 @@ def measure_sent_bytes(rank: int, codec: str) -> dict[str, Any]:
     found = {"interface": (_interface_bytes() - before) / STEPS / RANKS, "counted": counted}
     if codec != "none":
         sizes = {name: parameter.numel() for name, parameter in model.named_parameters()}
-        found["formula"] = predicted_bytes(list(sync._buckets._buckets), sizes, compressed_names(model), codec)
-        found["buckets"] = len(sync._buckets._buckets)
+        found["formula"] = predicted_bytes(
+            list(sync.gradients._buckets._buckets), sizes, compressed_names(model), codec
+        )
+        found["buckets"] = len(sync.gradients._buckets._buckets)
     found["parameters"] = sum(parameter.numel() for parameter in model.parameters())
     sync.close()
     return found

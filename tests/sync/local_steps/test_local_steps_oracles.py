@@ -146,9 +146,9 @@ def block_exchange(context: Context, text: str, free: int) -> list[float]:
     gate = threading.Event()
     waited = []
     with local_steps(context, model, optimizer, text) as sync:
-        assert sync._wire is not None
-        put = sync._wire.queue.put
-        sync._wire.queue.put = (
+        assert sync.local._wire is not None
+        put = sync.local._wire.queue.put
+        sync.local._wire.queue.put = (
             lambda stages, done: put(  # type: ignore[method-assign]
                 [lambda: gate.wait() and stages[0](), *stages[1:]], done
             )
@@ -201,7 +201,7 @@ def adopt_weights(context: Context) -> list[bool]:
         moved = [sync.settle(), sync.settle()]
         for p in model.parameters():
             p.data.add_(1.0)
-        sync.adopt()
+        sync.local.adopt()
         same = all(torch.equal(v, p.flatten()) for v, p in zip(agreed(sync).values(), model.parameters(), strict=True))
         run_steps(sync, optimizer, context, range(4, 8))
     return [*moved, same, digest(list(model.parameters())) == digest(list_global_weights(sync, model))]

@@ -25,7 +25,7 @@ def corrupt_final_round(context: Context, text: str, steps: int) -> dict[str, An
     model = new_model()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, text) as sync, log_lines() as heard:
-        residuals = sync.fragments[0].buckets[0].parts[0].residuals
+        residuals = sync.local.fragments[0].buckets[0].parts[0].residuals
         begun = torch.cat([p.detach().flatten().clone() for p in model.parameters()])
         run_steps(sync, optimizer, context, range(H - 1))
         if context.rank == 1:
@@ -96,7 +96,7 @@ def resume_after_dropped_round(context: Context) -> bool:
         model = new_model()
         optimizer = sgd(model)
         with local_steps(context, model, optimizer, f"every({H})|{INT4}") as sync:
-            residuals = sync.fragments[0].buckets[0].parts[0].residuals
+            residuals = sync.local.fragments[0].buckets[0].parts[0].residuals
             if context.rank == 1:
                 residuals.own.fill_(math.inf)
             run_steps(sync, optimizer, context, range(H))

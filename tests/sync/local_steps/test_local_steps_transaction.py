@@ -89,7 +89,7 @@ def drop_one_round(context: Context, text: str) -> dict[str, Any]:
     model = new_model()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, text) as sync:
-        residuals = sync.fragments[0].buckets[0].parts[0].residuals
+        residuals = sync.local.fragments[0].buckets[0].parts[0].residuals
         if context.rank == 1:
             residuals.own.fill_(math.inf)
         before = digest(agreed(sync))
@@ -122,7 +122,7 @@ def reset_during_round(context: Context) -> dict[str, Any]:
     optimizer = sgd(model)
     first = next(model.parameters())
     with local_steps(context, model, optimizer, f"every({H}, delay=1)|{INT4}") as sync:
-        residuals = sync.fragments[0].buckets[0].parts[0].residuals
+        residuals = sync.local.fragments[0].buckets[0].parts[0].residuals
         if context.rank == 1:
             residuals.own.fill_(math.inf)
         run_steps(sync, optimizer, context, range(H))
@@ -154,13 +154,13 @@ def load_during_round(context: Context) -> dict[str, Any]:
         run_steps(sync, optimizer, context, range(2 * H - 1, 3 * H + 1))
         after = [digest(list(model.parameters())), digest(agreed(sync)), sync.stats()["decayed"]]
         run_steps(sync, optimizer, context, range(3 * H + 1, 4 * H))
-        assert all(fragment.in_flight for fragment in sync.fragments)
+        assert all(fragment.in_flight for fragment in sync.local.fragments)
         sync.load_state_dict(state)
         back = sync.stats()["decayed"]
         run_steps(sync, optimizer, context, range(2 * H - 1, 3 * H + 1))
         again = [digest(list(model.parameters())), digest(agreed(sync)), sync.stats()["decayed"]]
         run_steps(sync, optimizer, context, range(3 * H + 1, 3 * H + 1 + H))
-        assert all(fragment.in_flight for fragment in sync.fragments)
+        assert all(fragment.in_flight for fragment in sync.local.fragments)
         with torch.no_grad():
             for parameter in model.parameters():
                 parameter.fill_(0.5)

@@ -34,7 +34,7 @@ def digest_run(run):
 
 def write_shared_weights(run):
     """Prune some elements while rounds are in flight, as a callback would."""
-    for bucket in run.sync.fragments[0].buckets + run.sync.fragments[-1].buckets:
+    for bucket in run.sync.local.fragments[0].buckets + run.sync.local.fragments[-1].buckets:
         own = [piece.values.clone() for piece in bucket.slices.values()]
         bucket.write(bucket.global_weights)
         for piece in bucket.slices.values():

@@ -11,11 +11,14 @@ Where streaming lets the ranks be several steps apart, they gather them once in 
 
 from __future__ import annotations
 
+import contextlib
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from trainingkit.codec import parse
+from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.core.units import format_rate, format_seconds
@@ -31,8 +34,6 @@ from trainingkit.sync.auto.levels import (
     LevelSchedule,
     adapt_levels,
     all_levels,
-    released_levels,
-    stored_levels,
     within_limits,
 )
 from trainingkit.sync.auto.link_probe import Network
@@ -52,6 +53,7 @@ from trainingkit.sync.auto.rule import SLACK, Choice, forecast_choice, quality_n
 from trainingkit.sync.auto.shard_traffic import ShardTraffic
 from trainingkit.sync.control import RowExchange
 from trainingkit.sync.loop_contract import LoopContract
+from trainingkit.upgrade.sync_states import upgrade_policy_state
 
 CHECK_STEPS = 5
 """The number of timed steps after which the first choice is checked."""
@@ -76,23 +78,16 @@ ONE_HOST_LINK = Link(1e12)
 """Stands for the link between the ranks of one host, which is not probed."""
 
 
-def list_auto_levels(settings: AutoSettings, contract: LoopContract, *, local_steps: bool) -> tuple[Level, ...]:
-    """Return the levels that "auto" may choose, followed by those needed to resume runs of earlier releases."""
-    max_every = settings.max_every if local_steps else 1
-    released = released_levels(max_every if contract.reports_steps else 1)
-    return tuple(dict.fromkeys((*stored_levels(max_every), *released)))
-
-
 class AutoPolicy(Policy):
     """Chooses each step's compression level with `forecast_hosts`, identically on all ranks.
 
     Args:
-        levels: The result of `list_auto_levels`. The rule may also choose their hidden forms.
+        levels: The result of `possible_levels`. The rule may also choose their hidden forms.
         contract: If it names no optimizers, local steps wait for `review_loop`.
         load: Predicts the traffic at one of `levels`, until DDP has formed its buckets.
         rows_exchange: Gathers the measurements of all ranks.
         prepare: Compiles a level's kernels. All ranks call it before the level's first exchange.
-        embeddings: The user's setting. With None, embeddings are compressed unless the run began in version 0.1.
+        embeddings: The user's setting. With None, embeddings are compressed.
         traffic: Makes the ranks of a split replica decide alike. `load` must then be that of its `model`.
 
     Attributes:
@@ -137,7 +132,7 @@ class AutoPolicy(Policy):
     @property
     def embeddings(self) -> bool:
         """Whether embeddings and the output head are compressed."""
-        return self._state.defaults.embeddings if self._embeddings is None else self._embeddings
+        return self._embeddings is not False
 
     @property
     def extra_steps(self) -> float:
@@ -260,10 +255,8 @@ class AutoPolicy(Policy):
         """Return the levels that the settings, the loop and the floor on quality allow now."""
         settings = self._settings
         limits = {} if self._state.limits_lifted else self._limits()
-        defaults = self._state.defaults
-        default = defaults.max_every if self._contract.reports_steps else defaults.max_detected_every
         local_steps = local_steps and settings.may_take_local_steps and not self._state.no_local_steps
-        max_every = (settings.max_every or default) if local_steps else 1
+        max_every = settings.max_every if local_steps else 1
         levels = all_levels(
             max_every,
             embeddings=self.embeddings,
@@ -309,9 +302,33 @@ class AutoPolicy(Policy):
         self._rows_exchange.finish()
         self._restart()
         if state:
-            self._state = PolicyState.from_stored(state, self.levels)
+            state = upgrade_policy_state(state)
+            self._state = PolicyState.from_stored(state)
+            self._check_restored_level()
             self._revise_restored_level(SavedConditions.from_stored(state))
         self._unprepared = self.level
+
+    def can_resume(self, level: Level) -> bool:
+        """Return whether a run that was saved at `level` can continue with it, even if the rule would not choose it."""
+        if not level.local_steps:
+            return True
+        has_local_levels = any(each.local_steps for each in self.levels)
+        return has_local_levels and level.every <= (self._settings.max_every or MAX_EVERY)
+
+    def _check_restored_level(self) -> None:
+        """Raise CheckpointError unless this run can use the restored level."""
+        with contextlib.suppress(ConfigError):
+            if self.level.codec != PLAIN:
+                parse(self.level.codec)
+            if self.can_resume(self.level):
+                return
+        raise CheckpointError(
+            "This run does not have the snapshot's compression level.",
+            field="compression level",
+            found=str(self.level),
+            expected="a known codec, and local steps only as far as sync.max_every and the loop allow them",
+            next_step="Resume with a codec that is named, for example --set sync.codec='all|int4'.",
+        )
 
     def _restart(self) -> None:
         """Discard all measurements, and choose the initial compression level again."""
@@ -333,6 +350,8 @@ class AutoPolicy(Policy):
             cause = "the link is slow" if level.codec == PLAIN and self.slow_link else ""
         else:
             cause = self._restore_conditions(saved)
+        if level.synchronous not in self.levels:  # It serves until the check after a few steps decides again.
+            self._startup.is_checked = False
         if level.hidden and not self._costs.can_hide:
             cause = cause or "this run cannot hide its exchange"
         elif level.accumulate > (self._settings.max_every or MAX_EVERY):
@@ -435,8 +454,6 @@ class AutoPolicy(Policy):
         window = self._assumed.window
         loads = {level: self._load_with_codec_time(level) for level in levels}
         pretraining = None if self._costs.finetuning else self._settings.pretraining
-        if pretraining is not None and not self._state.may_grow_batch:
-            pretraining = replace(pretraining, max_period=1)
         return Job(
             lambda _ranks: loads,
             update_s=self._costs.trial_s,
@@ -577,11 +594,7 @@ class AutoPolicy(Policy):
         return f"{cause}; {text}" if cause else text
 
     def _limits(self) -> dict[str, float | None]:
-        defaults = self._state.defaults
-        return {
-            "max_ratio": self._settings.max_ratio or defaults.max_ratio,
-            "min_density": self._settings.min_density or defaults.min_density,
-        }
+        return {"max_ratio": self._settings.max_ratio, "min_density": self._settings.min_density}
 
     def _load(self, level: Level) -> ExchangeLoad:
         return self._network.route(level, self._predict_load(level))

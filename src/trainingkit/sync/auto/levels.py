@@ -1,7 +1,7 @@
 """The compression levels of "auto", the schedule of a run's level changes, and its records in `decisions.jsonl`.
 
 To add a level, add a row to `LEVELS` or `LOCAL_STEP_LEVELS`. The latter exchange weight updates every H steps instead
-of gradients (`sync.local_steps`). Stored states name their level, so a removed row moves to `RETIRED_LEVELS`.
+of gradients (`sync.local_steps`).
 
 A step's level depends only on the earlier changes, so replaying them reproduces a run bitwise. This module avoids
 torch, so that planning can use it.
@@ -95,6 +95,12 @@ class Level:
         if not isinstance(every, Stream):
             return level
         return replace(level, streams=True, keep=every.keep, reply=every.reply or 0.0, scale_mean=every.scale_mean)
+
+    @staticmethod
+    def from_name(name: str) -> Level:
+        """Return the level of local steps whose `str` is `name`."""
+        level = Level.from_local_steps(parse_every(name))
+        return replace(level, codec=name.partition("|")[2] or level.codec)  # Parsing spells out the codec's defaults.
 
     @staticmethod
     def from_codec(text: str, *, normalise: bool = False) -> Level:
@@ -234,7 +240,6 @@ class Level:
 
 
 INT2 = "all|int2(block=256)"
-TOP_12 = "topk(density=0.125, chunk=4096)|int4(block=64)"
 TOP_5 = "topk(density=0.05, chunk=4096)|int4(block=64)"
 TOP_1 = "topk(density=0.015625, chunk=4096)|int2(block=256)"
 
@@ -283,45 +288,19 @@ SHORT_DELAY_LEVELS = tuple(replace(level, tau=1) for level in LOCAL_STEP_LEVELS)
 WHOLE_ROUND_LEVELS = (Level(START_CODEC, every=2, tau=1), Level(START_CODEC, every=4, tau=1))
 """The local steps of a run whose embeddings must stay in bf16, since `stream` compresses every parameter."""
 
-RETIRED_LEVELS = (
-    Level("all|int3(block=64)", normalise=True),
-    *_low_rank_levels(40, 24),
-    Level(TOP_12),
-    Level(TOP_5),
-    Level(TOP_1),
-    Level(INT2, every=4, tau=1),
-    Level(INT2, every=8, tau=1),
-    Level(TOP_12, every=8, tau=1),
-    Level(TOP_12, every=16, tau=1),
-    Level(TOP_5, every=16, tau=1),
-    Level(TOP_5, every=32, tau=1),
-    *(stream_level(period) for period in (12, 16, 24, 32)),
+JOURNAL_CODECS = (
+    "all|bf16",
+    INT2,
+    "all|int3(block=64)",
+    START_CODEC,
+    "all|int8(block=64)",
+    TOP_1,
+    TOP_5,
 )
-"""The levels that only earlier releases chose. A resumed run keeps such a level until its next decision."""
+"""Identifies "auto" in a journal, and determines how its messages are aligned. Changing it would invalidate journals.
 
-
-# The levels and limits of "auto" in version 0.1. A run that began there keeps them, and its embeddings stay in bf16.
-# Do not change these values: stored snapshots, journals and decision logs depend on them.
-RELEASED_MAX_RATIO = 10.0
-RELEASED_MIN_DENSITY = 0.05
-RELEASED_MAX_EVERY = 4
-_INT4 = "all|int4(block=64)"
-_RELEASED_LEVELS = (
-    Level(PLAIN),
-    Level("all|bf16"),
-    Level("all|int8(block=64)"),
-    Level(_INT4),
-    Level("all|int3(block=64)", normalise=True),
-    Level("all|int2(block=256)", normalise=True),
-    Level(_INT4, every=2, tau=1),
-    Level(_INT4, every=4, tau=2),
-    Level(_INT4, every=4, tau=4),
-    Level(_INT4, every=8, tau=8),
-    Level("topk(density=0.05, chunk=4096)|int4(block=64)"),
-    Level("topk(density=0.015625, chunk=4096)|int2(block=256)"),
-)
-JOURNAL_CODECS = sorted({level.codec for level in _RELEASED_LEVELS} - {PLAIN})
-"""Identifies "auto" in a journal. Each recorded message names its own codec, so new levels need no entry."""
+Each recorded message names its own codec, so a new level needs no entry.
+"""
 
 
 def all_levels(
@@ -362,11 +341,11 @@ def adapt_levels(levels: Iterable[Level], replicas: int) -> tuple[Level, ...]:
     return tuple(adapted)
 
 
-def stored_levels(max_every: int | None = None) -> tuple[Level, ...]:
-    """Return the levels with a period of at most `max_every` that a state of version 2 or later may name."""
+def possible_levels(max_every: int | None = None) -> tuple[Level, ...]:
+    """Return the levels with a period of at most `max_every` that "auto" may choose in any loop and on any hosts."""
     offered = all_levels(is_lockstep=True)
     adapted = (*adapt_levels(offered, MIN_REPLICAS_FOR_REPLIES), *adapt_levels(offered, MIN_REPLICAS_FOR_SCALING))
-    levels = dict.fromkeys((*offered, *adapted, *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS, *RETIRED_LEVELS))
+    levels = dict.fromkeys((*offered, *adapted, *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS))
     return tuple(level for level in levels if level.every <= (max_every or MAX_EVERY))
 
 
@@ -394,16 +373,6 @@ def initial_level(*, max_ratio: float | None, min_density: float | None) -> Leve
         expected="at least 1" if name == "max_ratio" else "at most 1",
         next_step=f"Leave {name} out.",
     )
-
-
-def released_levels(max_every: int | None = None) -> tuple[Level, ...]:
-    """Return the levels of version 0.1 with at most `max_every` steps between exchanges, least lossy first."""
-    return tuple(level for level in _RELEASED_LEVELS if level.every <= (max_every or RELEASED_MAX_EVERY))
-
-
-def is_released(level: Level) -> bool:
-    """Return whether version 0.1 could choose this compression level."""
-    return level in _RELEASED_LEVELS
 
 
 @dataclass(frozen=True)
@@ -545,9 +514,9 @@ class LevelSchedule:
             for step, level in self._changes[begin:]
         ]
 
-    def load(self, rows: Sequence[Sequence[Any]], first: Level) -> None:
-        """Restore the schedule from the result of `state()`. If `rows` is empty, restart at the level `first`."""
-        self._changes = [(int(row[0]), _parse_level(row)) for row in rows] or [(0, first)]
+    def load(self, rows: Sequence[Sequence[Any]]) -> None:
+        """Restore the schedule from the result of `state()`."""
+        self._changes = [(int(row[0]), _parse_level(row)) for row in rows]
 
     def _change_index_at(self, step: int) -> int:
         return max((i for i, (begin, _) in enumerate(self._changes) if begin <= step), default=0)
@@ -560,10 +529,10 @@ class LevelSchedule:
 
 
 def _parse_level(row: Sequence[Any]) -> Level:
-    """Parse a row from `LevelSchedule.state`. Older rows lack the fields for local steps and overlapped exchange."""
-    every, tau = row[3:5] or (1, 0)
+    """Parse a row from `LevelSchedule.state`, which omits trailing fields that have their defaults."""
+    every, tau = row[3:5]
     accumulate, lookahead = row[6:8] or (1, "trial")
-    level = Level(str(row[1]), bool(row[2]), int(every), int(tau), any(row[5:6]), accumulate, lookahead)
+    level = Level(str(row[1]), bool(row[2]), int(every), int(tau), bool(row[5]), accumulate, lookahead)
     return replace(level, **dict(zip(STREAM_FIELDS, row[8:], strict=False)))
 
 

@@ -17,13 +17,13 @@ from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.forecast import Link, PredictLoad
 from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
+    LEVELS,
     PLAIN,
     Level,
     LevelChange,
     LevelSchedule,
     initial_level,
     read_changes,
-    released_levels,
 )
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.codec_setting import AUTO_CODEC
@@ -81,6 +81,10 @@ class Policy:
     def initial_levels(self) -> Sequence[Level]:
         """The levels to compile before the first step. The policy compiles others when it switches to them."""
         return (self.at(0),)
+
+    def can_resume(self, level: Level) -> bool:
+        """Return whether a run that was saved at `level` can continue with it, although `levels` may lack it."""
+        return False
 
     def at(self, step: int) -> Level:
         """Return the compression level of the zero-based `step`."""
@@ -257,8 +261,7 @@ def build_replay_policy(
         ConfigError: If the file is invalid, or has a level that this loop cannot use.
     """
     changes = read_changes(path)
-    # The released levels determine how messages are aligned, whichever of them the run used.
-    levels = tuple(dict.fromkeys((*released_levels(1), *(change.level for change in changes))))
+    levels = tuple(dict.fromkeys((*LEVELS, *(change.level for change in changes))))
     for level in levels:
         _check_replayed_level(level, local_steps=local_steps, can_hide=can_hide)
     return ReplayPolicy(changes, levels, prepare, embeddings=embeddings)

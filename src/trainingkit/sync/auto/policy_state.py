@@ -1,51 +1,20 @@
-"""The state of `sync.auto.auto_policy.AutoPolicy`, and its stored form. Only this module reads older formats."""
+"""The state of `sync.auto.auto_policy.AutoPolicy`, and its stored form."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, astuple, dataclass, field
 from typing import Any
 
-from trainingkit.core.errors import CheckpointError
 from trainingkit.sync.auto.forecast import ComputeWindow, Link
 from trainingkit.sync.auto.levels import (
-    MAX_EVERY,
     PLAIN,
-    RELEASED_MAX_EVERY,
-    RELEASED_MAX_RATIO,
-    RELEASED_MIN_DENSITY,
     Level,
     LevelSchedule,
 )
 from trainingkit.sync.auto.observations import LinkMonitor, StepHistory
 from trainingkit.sync.auto.quality_floor import QualityFloor
-
-STATE_VERSION = 3
-"""The version of the saved state. Versions 1 (which has no number) and 2 hold a level, but no link or compute time."""
-
-
-@dataclass(frozen=True)
-class RunDefaults:
-    """The values of the settings that the user has left out. A run keeps those of the release in which it began.
-
-    Args:
-        max_every, max_detected_every: The longest period for a loop that reports its steps, and for any other.
-    """
-
-    embeddings: bool = True
-    max_ratio: float | None = None
-    min_density: float | None = None
-    max_every: int = MAX_EVERY
-    max_detected_every: int = MAX_EVERY
-
-
-FIRST_RELEASE_DEFAULTS = RunDefaults(
-    embeddings=False,
-    max_ratio=RELEASED_MAX_RATIO,
-    min_density=RELEASED_MIN_DENSITY,
-    max_every=RELEASED_MAX_EVERY,
-    max_detected_every=1,
-)
+from trainingkit.upgrade.sync_states import POLICY_VERSION
 
 
 @dataclass
@@ -53,7 +22,6 @@ class PolicyState:
     """What a run has decided. It stays valid when the run resumes on other hosts or another link.
 
     Args:
-        may_grow_batch: Whether several steps may share one update.
         stable_steps: The number of consecutive committed steps.
         limits_lifted: Whether `max_ratio` and `min_density` have expired.
         no_local_steps: Whether the loop has refused local steps.
@@ -62,42 +30,33 @@ class PolicyState:
 
     schedule: LevelSchedule = field(default_factory=lambda: LevelSchedule(Level(PLAIN)))
     floor: QualityFloor = field(default_factory=QualityFloor)
-    defaults: RunDefaults = field(default_factory=RunDefaults)
-    may_grow_batch: bool = True
     stable_steps: int = 0
     limits_lifted: bool = False
     no_local_steps: bool = False
     unrecorded: str = ""
 
     @classmethod
-    def from_stored(cls, stored: Mapping[str, Any], levels: Sequence[Level]) -> PolicyState:
-        """Read a state of any version. Raise CheckpointError if its level is not among `levels`."""
-        version = stored.get("version", 1)
-        saved = stored if version >= STATE_VERSION else stored.get("controller", {})
+    def from_stored(cls, stored: Mapping[str, Any]) -> PolicyState:
+        """Read the result of `to_stored`."""
         state = cls(
-            floor=QualityFloor.from_state(saved.get("floor", {})),
-            defaults=FIRST_RELEASE_DEFAULTS if saved.get("first_release", version == 1) else RunDefaults(),
-            may_grow_batch=saved.get("may_grow_batch", False),  # A run of an earlier release keeps its batch.
-            stable_steps=saved.get("steady", 0),
-            limits_lifted=saved.get("lifted", False),
-            no_local_steps=saved.get("together", False),
-            unrecorded=saved.get("unrecorded", ""),
+            floor=QualityFloor(**stored["floor"]),
+            stable_steps=stored["steady"],
+            limits_lifted=stored["lifted"],
+            no_local_steps=stored["together"],
+            unrecorded=stored["unrecorded"],
         )
-        state.schedule.load(stored.get("course", []), _find_level(saved.get("rung", PLAIN), levels))
-        _find_level(str(state.schedule.latest.synchronous), levels)
+        state.schedule.load(stored["course"])
         return state
 
     def to_stored(self) -> dict[str, Any]:
         """Return this object's entries of the stored state."""
         return {
-            "version": STATE_VERSION,
+            "version": POLICY_VERSION,
             "course": self.schedule.state(),
             "unrecorded": self.unrecorded,
-            "first_release": self.defaults == FIRST_RELEASE_DEFAULTS,
             "steady": self.stable_steps,
             "lifted": self.limits_lifted,
             "together": self.no_local_steps,
-            "may_grow_batch": self.may_grow_batch,
             "floor": asdict(self.floor),
         }
 
@@ -199,8 +158,8 @@ class SavedConditions:
 
     @classmethod
     def from_stored(cls, stored: Mapping[str, Any]) -> SavedConditions | None:
-        """Read the conditions, or return None for a version that stored none."""
-        if stored.get("version", 1) < STATE_VERSION:
+        """Read the conditions, or return None if the state has none."""
+        if "link" not in stored:
             return None
         compute_s, hide_s, *_ = stored["window"]
         return cls(
@@ -224,16 +183,3 @@ class SavedConditions:
             "decided": not self.startup.awaits_first_step,
             "checked": self.startup.is_checked,
         }
-
-
-def _find_level(name: str, levels: Sequence[Level]) -> Level:
-    by_name = {str(level): level for level in levels}
-    if name not in by_name:
-        raise CheckpointError(
-            "This run does not have the snapshot's compression level.",
-            field="compression level",
-            found=name,
-            expected="one of " + ", ".join(by_name),
-            next_step="Resume with a codec that is named, for example --set sync.codec='all|int4'.",
-        )
-    return by_name[name]

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
 import torch
 
@@ -66,11 +65,6 @@ class QualityFloor:
     min_rank: int = 0
     steps: int = 0
     retry_steps: int = FIRST_RETRY_STEPS
-
-    @classmethod
-    def from_state(cls, state: Mapping[str, int]) -> QualityFloor:
-        """Restore a saved floor. Version 0.6 also stored limits on the period of streaming, which no longer apply."""
-        return cls(**{field.name: state[field.name] for field in fields(cls) if field.name in state})
 
     def allows(self, level: Level) -> bool:
         """Return whether a level is within the limit."""

@@ -62,6 +62,10 @@ class Codecs:
     exempt: Codec
     exchange: str
 
+    def find(self, name: str) -> Codec:
+        """Return a matrix codec. A journal or a resumed run may name one that is not among `matrices`."""
+        return self.matrices[name] if name in self.matrices else Codec(name)
+
     @property
     def granule(self) -> int:
         """The shard alignment, in elements, that suits all matrix codecs."""
@@ -134,7 +138,7 @@ class Bucket:
     def round(self, level: Level, rank: int, codec: str) -> Round:
         """Return the exchange round for a level and a matrix codec, replacing the previous round if they changed."""
         if self._round is None or self._round_settings != (level, codec):
-            matrices = self._codecs.matrices[codec]
+            matrices = self._codecs.find(codec)
             coded = []
             for part, compressed in zip(self.parts, self._is_compressed, strict=True):
                 part.set_normalise(on=compressed and level.normalise, rank=rank)
@@ -291,7 +295,7 @@ class Buckets:
         if level is not None and level.low_rank and name != HIERARCHICAL:
             name = plan_flat_exchange(communicators[0].world_size, low_rank=True).algorithm
             communicators = communicators[:1]
-            low_rank = self._codecs.matrices[level.codec].spec
+            low_rank = self._codecs.find(level.codec).spec
         kind = EXCHANGES.get(name)
         return _Scheme(low_rank, kind, communicators, kind.role(communicators))
 
@@ -313,7 +317,7 @@ class Buckets:
     def _message_bytes(self, shape: BucketShape, level: Level, scheme: _Scheme) -> int:
         total = HEADER_BYTES
         for plan in self._split_into_parts(shape, scheme):
-            codec = self._codecs.matrices[level.codec] if plan.compressed else self._codecs.exempt
+            codec = self._codecs.find(level.codec) if plan.compressed else self._codecs.exempt
             layout = Layout(sum(segment.elements for segment in plan.segments), scheme.role.shards, plan.granule)
             total += matrix_codec(codec, plan.matrix).message_bytes(layout.shard)
         return total
@@ -444,7 +448,3 @@ class PolicyReporter:
             self._load = functools.cache(lambda level: buckets.loads(shapes, [level], ranks)[0])
         with detect_lost_peers():
             self._policy.step_done(step, measurement, self._load if predicts else None)
-
-    def forget_loads(self) -> None:
-        """Discard the cached traffic estimates, after the set of compressed parameters has changed."""
-        self._predicted_shapes = []

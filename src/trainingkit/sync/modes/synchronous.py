@@ -330,7 +330,6 @@ class SynchronousMode(Mode):
         """Restore the state returned by `progress`, leaving residuals and second moments unchanged."""
         self.steps = progress.get("steps", 0)
         self.policy.load_state_dict(progress.get("pilot", {}))
-        self._follow_embeddings()
         self.formats.load_state_dict(progress.get("values", {}))
         self.detached = progress.get("detached", False)
         self._plain_state.reference_weight = progress.get("plain_reference", 0.0)
@@ -350,8 +349,6 @@ class SynchronousMode(Mode):
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""
         sizes = {name: parameter.numel() for parameter, name in self.names.items()}
         return decode_mean_gradients(self._buckets, messages, sizes, rank=self._buckets.owner)
-
-    mean_again = replay_gradients  # the released name
 
     # What the other modes borrow
 
@@ -416,14 +413,14 @@ class SynchronousMode(Mode):
         self.counted_bytes = self._total_sent_bytes()
 
     def lend_transport(self, codec: str) -> RoundTransport:
-        """Lend the communicators, threads and clock to sync rounds that use `codec`, one of the policy's codecs."""
-        matrices = next(each for each in self._codecs.matrices.values() if str(each.spec) == codec)
+        """Lend the communicators, threads and clock to sync rounds that use `codec`."""
+        matrices = next((each for each in self._codecs.matrices.values() if str(each.spec) == codec), None)
         exempt = self._codecs.exempt
         exchange = self._codecs.exchange
         self._buckets.release()
         placement = self._placement.choose_for_rounds()
         return RoundTransport(
-            matrices,
+            matrices or self._codecs.find(codec),
             exempt,
             exchange,
             self._communicators,
@@ -437,8 +434,6 @@ class SynchronousMode(Mode):
             replica=self.replica,
             limits=self._placement.choose_limits(),
         )
-
-    wire = lend_transport  # the released name
 
     def take_transfers(self) -> list[Transfer]:
         """Return the transfers measured since the last call. Use this only during local steps."""
@@ -521,15 +516,6 @@ class SynchronousMode(Mode):
         return self._compressed_buckets.send(
             buffer, shape, scale=self._exchange.scale, on_fabric=on_fabric, is_last=is_last
         )
-
-    def _follow_embeddings(self) -> None:
-        """Apply the policy's choice of whether to compress embeddings, which loading a checkpoint can change."""
-        if self.policy.embeddings not in (None, self._embeddings):
-            self._embeddings = not self._embeddings
-            self._buckets.release()
-            self._policy_feed.forget_loads()
-            self._compressed.clear()  # the buckets share this set
-            self._compressed |= compressed_names(self.ddp.module, with_embeddings=self._embeddings)
 
     def register_new_parameters(self) -> None:
         """Register parameters that were added to the model after `compress`."""

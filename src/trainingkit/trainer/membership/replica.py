@@ -42,7 +42,8 @@ from trainingkit.recovery.pretrained import PRETRAINED
 from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.auto.auto_policy import ONE_HOST_LINK
-from trainingkit.sync.auto.policy_state import STATE_VERSION
+from trainingkit.sync.auto.levels import Level, LevelSchedule
+from trainingkit.sync.auto.policy_state import PolicyState
 from trainingkit.sync.contract import ACCUMULATED, PERIOD, UNFINISHED, UNSENT, is_local_steps
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
@@ -250,9 +251,9 @@ class Replica:
         self._local = {name: each.detach().to("cpu", copy=True).reshape(-1) for name, each in trainable.items()}
         weights = {name: base.get(name, own).to(torch.float32, copy=True) for name, own in self._local.items()}
         self._tokens = [FIRST_ROUND_WEIGHT]
+        schedule = LevelSchedule(Level.from_name(start.level))
         policy = {
-            "version": STATE_VERSION,
-            "rung": start.level,
+            **PolicyState(schedule, unrecorded="a host has joined on a slow link").to_stored(),
             "ranks": ranks,
             "link": list(astuple(ONE_HOST_LINK)),
             "window": [start.step_s, 0.0],
@@ -261,8 +262,6 @@ class Replica:
             "is_timed": True,
             "decided": True,
             "checked": False,
-            "may_grow_batch": True,
-            "unrecorded": "a host has joined on a slow link",
         }
         self._shared = {
             "spec": str(parse_every(start.level)),
