@@ -7,7 +7,6 @@ import pytest
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section, check
-from trainingkit.core.units import listen_for_readings
 
 
 class Run(Section):
@@ -54,10 +53,3 @@ def test_oversized_overrides_are_refused() -> None:
 
 def test_messages_escape_terminal_controls() -> None:
     assert "\\x1b[2J" in str(ConfigError("Bad name.", found="\x1b[2J"))
-
-
-def test_a_count_with_a_thousands_dot_is_reported(tmp_path: Path) -> None:
-    said: list[str] = []
-    with listen_for_readings(said.append):
-        assert load_section(tmp_path, "steps = 10.000\nlr = 1.000").steps == 10
-    assert said == ["steps 10.000: 10 (the dot is a decimal point)"]

@@ -27,14 +27,13 @@ class PythonText(Section):
 
 READ = {
     units.parse_count: {
-        7e9: ["7B", "7b", "7 billion", "7,000,000,000", "7 000 000 000", "7e9", "7.000.000.000", "7bn", "7B params"],
-        1024: ["1,024", "1024", "1.024k", "1'024", "1_024", "1,024 samples"],
-        350e6: ["350M", "350m", "350 million", "0.35B", "0,35 bn", "３５０M"],
-        7e6: ["70,00,000"],
-        0.001: [".001", "0,001", "1e-3"],
+        7e9: ["7B", "7b", "7 billion", "7_000_000_000", "7e9", "7bn", "7B params"],
+        1024: ["1024", "1.024k", "1_024", "1024 samples"],
+        350e6: ["350M", "350m", "350 million", "0.35B"],
+        0.001: [".001", "1e-3"],
     },
     units.parse_seconds: {
-        2.5: ["2.5 sec", "2,5s", "2.5", "2500 ms", "2.5 seconds"],
+        2.5: ["2.5 sec", "2.5", "2500 ms", "2.5 seconds"],
         300.0: ["5 minutes", "5min", "5m", "5 MIN", "0:05:00"],
         86400.0: ["24 hours", "1d", "1 day", "24h", "1-00:00:00"],
         500e-6: ["500 µs", "500 μs", "500us", "0.5 ms"],
@@ -42,19 +41,20 @@ READ = {
         5400.0: ["1h30m", "1 h 30 min", "1.5 hours", "1:30:00", "90 minutes"],
     },
     units.parse_bytes: {
-        64e6: ["64M", "64 MB", "64MB", "64 megabytes", "0.064G", "64,000 kB"],
+        64e6: ["64M", "64 MB", "64MB", "0.064G", "6.4e4 kB"],
+        8.2e9: ["8.2GB"],
         2**30: ["1GiB", "1 Gi", "1024 MiB"],
     },
     units.parse_rate: {
-        10e9: ["10Gbps", "10gbps", "10G", "10GbE", "10 Gbit/s", "1.25 GB/s", "10,000 Mbit/s", "10 gigabit ethernet"],
+        10e9: ["10Gbps", "10gbps", "10G", "10GbE", "10 Gbit/s", "1.25 GB/s", "10000 Mbit/s", "10 gigabit ethernet"],
         100e6: ["100mbit", "100 Mb/s", "100Mbps", "100 Mbit/sec", "100 megabits per second", "12.5 MBps"],
     },
-    units.parse_share: {0.01: ["1%", "0.01", "1 %", "1/100", "1 percent"], 0.025: ["2,5%", "2.5 %"]},
+    units.parse_share: {0.01: ["1%", "0.01", "1 %", "1/100", "1 percent"], 0.025: ["2.5 %"]},
 }
 REFUSED = {
     units.parse_count: ["", "many", "7 parsecs", "-3", "12 34", "1,2,3", "9" * 100, "1e999999999", "10\u00b2"],
     units.parse_seconds: ["soon", "-1s", "5 5", "1m 1m", "3 min h"],
-    units.parse_bytes: ["64 X", "big"],
+    units.parse_bytes: ["64 X", "big", "2 GB x", "8 Gbit"],
     units.parse_rate: ["100", "100mbps", "100 mb/s", "10GB", "5mbit 6mbit", "nan mbit"],
     units.parse_share: ["x", "1/0", "5 kg"],
 }
@@ -75,16 +75,21 @@ def test_ambiguous_value_error_names_the_field_and_gives_an_example(reader):
 
 
 @settings(max_examples=200)
-@given(st.integers(0, 10**15), st.sampled_from([",", "'", " ", "_", "\u202f"]))
-def test_thousands_separators_are_parsed(number, sign):
-    assert parse_number(f"{number:,}".replace(",", sign)) == number
-
-
-@settings(max_examples=200)
 @given(st.decimals(0, 10**9, places=2))
-def test_decimal_commas_are_parsed(number):
-    german = f"{number:,}".translate(str.maketrans(",.", ".,"))
-    assert parse_number(german, decimal=",") == number
+def test_numbers_are_parsed_exactly(number):
+    assert parse_number(str(number)) == number
+
+
+@pytest.mark.parametrize("number", ["1,024", "2,5", "12,34,567", "1.024,5"])
+def test_commas_are_refused_with_advice(number):
+    units_of = {units.parse_count: "M", units.parse_seconds: "s", units.parse_bytes: "GB", units.parse_rate: "Mbit"}
+    for reader, unit in (units_of | {units.parse_share: "%"}).items():
+        with pytest.raises(ConfigError, match="without a comma"):
+            reader(number + unit, field="x")
+    for key in ("run.steps", "optimizer.lr", "run.grace_s", "snapshot.every"):
+        with pytest.raises(ConfigError, match="without a comma") as caught:
+            load_recipe("default", [f"{key}={number}"])
+        assert caught.value.field == key
 
 
 def test_choices_accept_any_case_and_common_aliases():
@@ -107,7 +112,7 @@ OVERRIDES = [
     ("name=2024-05-01", lambda r: r.name, "2024-05-01"),
     ("optimizer.lr=.001", lambda r: r.optimizer_section().lr, 0.001),
     ("run.steps=1e3", lambda r: r.run.steps, 1000),
-    ("run.steps=1,024", lambda r: r.run.steps, 1024),
+    ("run.steps=1_024", lambda r: r.run.steps, 1024),
     ("run.grace_s=2 min", lambda r: r.run.grace_s, 120.0),
     ("journal.queue_mb=64 MB", lambda r: r.journal.queue_mb, 64.0),
     ("run.device=CUDA", lambda r: r.run.device, "cuda"),

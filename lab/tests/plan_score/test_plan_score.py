@@ -120,6 +120,8 @@ def test_unusable_files_are_refused(tmp_path: Path) -> None:
 SPELLED = [
     *(
         ("vocab", "51,200"),
+        ("vocab", "51'200"),
+        ("step_time_s", "14,45 s"),
         ("seq_len", "2048 tokens"),
         ("params_b", "39.1B"),
         ("kv_heads", "64 (all)"),

@@ -19,7 +19,7 @@ from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.files import check_local_path, short_path
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.units import format_names
+from trainingkit.core.units import comma_advice, format_names
 
 MAX_SUGGESTED_RUNS = 3
 
@@ -49,6 +49,8 @@ def _convert_text(kind: Any, text: str) -> Any:
         value = coerce(text, kind, name="")
         if value is not text or get_origin(kind) is Literal:
             return value
+    if kind in (int, float) and comma_advice(text):
+        raise ValueError("a number without a comma is expected, such as 1024 or 2.5")
     if kind is int:
         try:
             return int(text, 0)  # 0xff

@@ -7,10 +7,11 @@ that needs more has a `Requirement` here, which the feature checks and `training
 from __future__ import annotations
 
 import functools
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib import metadata
+
+from packaging.version import InvalidVersion, Version
 
 from trainingkit.core.errors import ConfigError
 
@@ -39,7 +40,10 @@ def installed_version(package: str) -> str:
 
 def minor_release(version: str) -> tuple[int, ...]:
     """Return the first two numbers of a version, or none for a text such as "not installed"."""
-    return tuple(map(int, re.findall(r"\d+", version)[:2]))
+    try:
+        return Version(version).release[:2]
+    except InvalidVersion:
+        return ()
 
 
 @functools.cache

@@ -31,8 +31,6 @@ _BY_SUFFIX: dict[str, tuple[Callable[..., float], float]] = {
 }
 """The parser and unit size for settings whose name ends in a unit."""
 
-AMBIGUOUS_THOUSANDS = re.compile(r"[1-9][0-9]{0,2}\.000")
-"""A float such as `10.000`, which in many countries means ten thousand."""
 _HOME = re.compile(r"~[\w.-]*(/|$)")
 """Matches a leading `~` or `~user`, which only paths have."""
 
@@ -79,8 +77,6 @@ def coerce(value: Any, wanted: Any, *, name: str) -> Any:
     if isinstance(value, bool):
         return _to_text(value) if str in kinds and bool not in kinds else value
     if isinstance(value, (int, float)):
-        if isinstance(value, SpelledFloat) and int in kinds and AMBIGUOUS_THOUSANDS.fullmatch(value.spelling):
-            units.report_reading(f"{name} {value.spelling}".strip(), f"{value:g} (the dot is a decimal point)")
         return _from_number(value, kinds)
     if isinstance(value, (date, datetime)) and str in kinds:
         return value.isoformat()

@@ -17,6 +17,7 @@ from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.familiar_names import FAMILIAR_KEYS, advise_on_name
 from trainingkit.core.registry import Registry
+from trainingkit.core.units import comma_advice
 
 
 class Section(BaseModel):
@@ -120,7 +121,7 @@ def _to_config_error(section: type[BaseModel], error: ValidationError, field: st
         expected=", or ".join(
             each["msg"].removeprefix("Input should be ").removeprefix("Value error, ") for each in alternatives
         ),
-        next_step=f"Change it; {_DOCS_HINT}",
+        next_step=comma_advice(first["input"]) or f"Change it; {_DOCS_HINT}",
     )
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import tomli_w
 
 from trainingkit.core.choices import match_choice, nearest
-from trainingkit.core.coerce import AMBIGUOUS_THOUSANDS, SpelledFloat, SpelledInt
+from trainingkit.core.coerce import SpelledFloat, SpelledInt
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.textfile import read_text
@@ -165,13 +165,9 @@ def _parse(text: str) -> Table:
     # tomllib needs memory quadratic in the number of parts of a dotted key, so those are checked first.
     if _DEEP_KEY.search(_STRING_OR_COMMENT.sub("s", text)):
         raise RecursionError
-    table = tomllib.loads(text, parse_float=_parse_float)
+    table = tomllib.loads(text)
     _check_limits(table, 0)
     return table
-
-
-def _parse_float(text: str) -> float:
-    return SpelledFloat(float(text), text) if AMBIGUOUS_THOUSANDS.fullmatch(text) else float(text)
 
 
 def _check_limits(value: Any, depth: int) -> None:

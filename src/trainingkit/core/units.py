@@ -1,8 +1,8 @@
 """Parse and format numbers, counts, sizes, durations, link rates and fractions.
 
-Numbers such as "7,000,000", "1.5e9", "2,5", "1'000" and "10 000" are parsed into exact decimals. A "read as" notice
-tells the user how a loosely written value was interpreted. The parsers that take a `field` raise a ConfigError that
-names it if the text is invalid.
+Numbers are written as in Python, such as "1.5e9" or "7_000_000", and are parsed into exact decimals. A comma is
+refused, because "1,024" has two readings. A "read as" notice tells the user how a loosely written value was
+interpreted. The parsers that take a `field` raise a ConfigError that names it if the text is invalid.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import contextlib
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from fractions import Fraction
 
 from trainingkit.core.errors import ConfigError
@@ -46,77 +46,43 @@ def listen_for_readings(listener: Callable[[str], None]) -> Iterator[None]:
 MAX_NUMBER_CHARS = 60
 """Maximum length of a number, in characters."""
 
-_PLAIN = str.maketrans(
-    {"\u2212": "-", "\u2019": "'", "\u00b5": "u", "\u03bc": "u"}
-    | dict.fromkeys("\u00a0\u2007\u2009\u202f\t", " ")
-    | {chr(0xFF10 + digit): str(digit) for digit in range(10)}
-)
-_PARTS = re.compile(r"([+-]?)([0-9.,' _]*[0-9][.,]?)(?:[eE]([+-]?[0-9]{1,2}))?")
-_GROUPED = re.compile(r"[0-9]{1,3}(?:(?P<by>[,.' _])[0-9]{3})(?:(?P=by)[0-9]{3})*|[0-9]{1,2}(?:,[0-9]{2})+,[0-9]{3}")
-_QUANTITY = re.compile(r"([+-]?[0-9.,'][0-9.,' _]*(?:[eE][+-]?[0-9]+)?)\s*([^0-9]*)")
+_NUMBER = re.compile(r"[+-]?[0-9._]+(?:[eE][+-]?[0-9]{1,2})?")
+"""A short exponent keeps exact arithmetic fast."""
+_QUANTITY = re.compile(rf"({_NUMBER.pattern})\s*([^0-9]*)")
 
 
-def plain_text(text: str) -> str:
-    """Replace typographic signs and spaces with ASCII, and collapse repeated spaces."""
-    return re.sub("  +", " ", text.translate(_PLAIN)).strip()
-
-
-def parse_number(text: str, *, decimal: str = ".") -> Decimal | None:
-    """Parse a number, or return None if `text` is not one.
-
-    Thousands may be separated by commas, dots, apostrophes, spaces or underscores. If both a comma and a dot occur, the
-    last is the decimal separator. A single comma is a decimal separator unless exactly three digits follow it.
-
-    Args:
-        decimal: The decimal separator to assume for ambiguous numbers such as "1,024" and "1.024".
-    """
-    text = plain_text(text)
-    match = _PARTS.fullmatch(text) if len(text) <= MAX_NUMBER_CHARS else None
-    if match is None:
+def parse_number(text: str) -> Decimal | None:
+    """Parse a number, or return None if `text` is not one."""
+    text = text.strip()
+    if len(text) > MAX_NUMBER_CHARS or not _NUMBER.fullmatch(text):
         return None
-    sign, mantissa, exponent = match.groups(default="")
-    whole, fraction = _split_at_decimal(mantissa, decimal)
-    if whole and not whole.isdecimal():
-        if _GROUPED.fullmatch(whole) is None:
-            return None
-        whole = re.sub(r"[^0-9]", "", whole)
-    if not (whole or fraction) or (fraction and not fraction.isdecimal()):
+    try:
+        return Decimal(text)
+    except InvalidOperation:
         return None
-    return Decimal(f"{sign}{whole or 0}.{fraction or 0}e{exponent or 0}")
 
 
 def split_quantity(text: str) -> tuple[Decimal, str] | None:
-    """Split '2,5 GB/s' into (2.5, 'GB/s'). Return None unless the text starts with its only number."""
-    text = plain_text(text)
-    match = _QUANTITY.fullmatch(text) if len(text) <= 4 * MAX_NUMBER_CHARS else None
+    """Split '2.5 GB/s' into (2.5, 'GB/s'). Return None unless the text starts with its only number."""
+    match = _QUANTITY.fullmatch(text.strip()) if len(text) <= 4 * MAX_NUMBER_CHARS else None
     number = parse_number(match[1]) if match else None
-    return None if match is None or number is None else (number, match[2].strip())
+    return None if match is None or number is None else (number, match[2])
 
 
-def _split_at_decimal(mantissa: str, decimal: str) -> tuple[str, str]:
-    """Split a number at its decimal separator."""
-    last = max(mantissa.rfind(","), mantissa.rfind("."))
-    if last < 0:
-        return mantissa, ""
-    sign, before, after = mantissa[last], mantissa[:last], mantissa[last + 1 :]
-    if sign in before:
-        return mantissa, ""
-    if {",", "."} <= set(mantissa) or sign == decimal:
-        return before, after
-    groups = decimal == "," or sign == ","
-    ambiguous = len(after) == 3 and re.fullmatch(r"[1-9][0-9]{0,2}", before) is not None
-    return (mantissa, "") if groups and ambiguous else (before, after)
+def comma_advice(value: object) -> str | None:
+    """Return the next step for a refused value that starts with a number which has a comma, or else None."""
+    if isinstance(value, str) and re.match(r"\s*[+-]?[0-9][0-9.]*,[0-9]", value):
+        return "Write the number without a comma, as in 1024 or 2.5."
+    return None
 
 
-_PREFIXES = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12, "p": 10**15}
-_BINARY = {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40, "pi": 2**50}
-_SPELLED_PREFIXES = {"kilo": "k", "mega": "m", "giga": "g", "tera": "t", "peta": "p"}
-_COUNTS = {"": 1, "k": 10**3, "thousand": 10**3, "m": 10**6, "mn": 10**6, "mio": 10**6, "million": 10**6}
-_COUNTS |= {"b": 10**9, "bn": 10**9, "g": 10**9, "billion": 10**9, "t": 10**12, "tn": 10**12, "trillion": 10**12}
+_SPELLED_PREFIXES = {"kilo": "k", "mega": "m", "giga": "g", "tera": "t"}
+_COUNTS = {"": 1, "k": 10**3, "thousand": 10**3, "m": 10**6, "million": 10**6}
+_COUNTS |= {"b": 10**9, "bn": 10**9, "g": 10**9, "billion": 10**9, "t": 10**12, "trillion": 10**12}
 _COUNTED = re.compile(r"\s*(param(eter)?|token|sample|step)s?$", re.IGNORECASE)
 _SECONDS = {
     **dict.fromkeys(("ns", "nsec", "nanosecond"), Fraction(1, 10**9)),
-    **dict.fromkeys(("us", "usec", "microsecond"), Fraction(1, 10**6)),
+    **dict.fromkeys(("us", "\u00b5s", "\u03bcs", "usec", "microsecond"), Fraction(1, 10**6)),
     **dict.fromkeys(("ms", "msec", "millisecond"), Fraction(1, 10**3)),
     **dict.fromkeys(("", "s", "sec", "second"), Fraction(1)),
     **dict.fromkeys(("m", "min", "minute"), Fraction(60)),
@@ -125,7 +91,7 @@ _SECONDS = {
     **dict.fromkeys(("w", "week"), Fraction(604800)),
 }
 _CLOCK = re.compile(r"(?:([0-9]+)-)?([0-9]{1,3}):([0-5][0-9]):([0-5][0-9])")
-_DURATION_PART = re.compile(r"([0-9]+(?:[.,][0-9]+)?)\s*([a-z]+)[\s,]*")
+_DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([a-z]+)[\s,]*")
 _DOCUMENTED = re.compile(r"[0-9.]+(e[+-]?[0-9]+)?\s*([kmgt]?i?b|us|ms|s|min|h|[kmg]?bit(/s)?)?", re.IGNORECASE)
 _RATE = re.compile(
     r"(?P<prefix>[kmgt]i?|kilo|mega|giga|tera)?\s*(?P<what>bits?|bytes?|be|b(?=p?s?$|\W)|)\s*(?P<per>ps|/\s*s(ec(ond)?)?|"
@@ -190,9 +156,9 @@ def _round_3_digits(value: float) -> float:
 
 
 def parse_count(text: str, *, field: str) -> float:
-    """Parse a count such as '7B', '1.5 billion', '7,000,000,000' or '1e9 tokens'."""
-    expected = "a number, for example '350M', '7B' or '7,000,000,000'"
-    value = _parse_quantity(_COUNTED.sub("", plain_text(text)), _count_unit, field, expected, "k, M, B (billion), T")
+    """Parse a count such as '7B', '1.5 billion' or '1e9 tokens'."""
+    expected = "a number, for example '350M', '7B' or '7e9'"
+    value = _parse_quantity(_COUNTED.sub("", text.strip()), _count_unit, field, expected, "k, M, B (billion), T")
     return value if re.fullmatch(r"[0-9.]+[kMT]", text) else _report_if_unusual(text, field, value, format_count)
 
 
@@ -210,7 +176,7 @@ def parse_device_gib(text: str, *, field: str) -> float:
 
 def parse_seconds(text: str, *, field: str) -> float:
     """Parse a duration such as '20ms', '5 minutes', '1h30m' or SLURM's '2-12:00:00' into seconds."""
-    duration_s = _parse_compound_duration(plain_text(text).lower())
+    duration_s = _parse_compound_duration(text.strip().lower())
     if duration_s is None:
         duration_s = float(
             _parse_quantity(text, _time_unit, field, "a time, for example '20ms' or '5min'", "us, ms, s, min, h, d")
@@ -243,7 +209,7 @@ def parse_share(text: str, *, field: str) -> float:
             field=field,
             found=repr(text),
             expected="for example '1%' or '0.01'",
-            next_step="Write a decimal number or a percentage.",
+            next_step=comma_advice(text) or "Write a decimal number or a percentage.",
         )
     return float(quantity[0] / (denominator or 1) / (100 if quantity[1] else 1))
 
@@ -262,7 +228,7 @@ def _parse_quantity(
     quantity = split_quantity(text)
     size = unit_of(quantity[1]) if quantity else None
     if quantity is None or size is None or quantity[0] < 0:
-        next_step = next_step or f"Use a number and one of these units: {units}."
+        next_step = comma_advice(text) or next_step or f"Use a number and one of these units: {units}."
         raise ConfigError(problem, field=field, found=repr(text), expected=expected, next_step=next_step)
     value = Fraction(quantity[0]) * size
     return int(value) if value.denominator == 1 else float(value)
@@ -286,12 +252,18 @@ def _time_unit(unit: str) -> Fraction | None:
 
 
 def _byte_unit(unit: str) -> int | None:
-    """Return the bytes in a unit such as 'MB', 'MiB', 'M' or 'megabytes'."""
-    unit = unit.lower().replace(" ", "")
-    for spelled, prefix in _SPELLED_PREFIXES.items():
-        unit = prefix + unit.removeprefix(spelled) if unit.startswith(spelled) else unit
-    prefix = re.sub(r"(bytes?|b)$", "", unit)
-    return _BINARY.get(prefix) or _PREFIXES.get(prefix)
+    """Return the bytes in a unit such as 'MB', 'MiB' or 'M'.
+
+    `ByteSize` gets only the unit, because it reads '1,5GB' as 1, and rounds '8.2GB' down.
+    """
+    from pydantic import ByteSize, TypeAdapter, ValidationError  # Commands that only format start faster without it.
+
+    if not re.fullmatch(r"[A-Za-z]*", unit):
+        return None
+    try:
+        return TypeAdapter(ByteSize).validate_python(f"1 {unit.lower().removesuffix('b')}b")
+    except ValidationError:
+        return None
 
 
 def _parse_compound_duration(text: str) -> float | None:
@@ -316,7 +288,8 @@ def _rate_unit(unit: str) -> int | None:
         return None
     prefix = (match["prefix"] or "").lower()
     prefix = _SPELLED_PREFIXES.get(prefix, prefix)
-    size = _BINARY.get(prefix) or _PREFIXES[prefix]
+    size = _byte_unit(prefix)
+    assert size is not None
     what, per = match["what"], match["per"]
     if what == "b" and prefix and unit == unit.lower() and unit != "gbps":
         return None

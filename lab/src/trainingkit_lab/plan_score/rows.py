@@ -37,6 +37,8 @@ INTEGER_COLUMNS = (
 )
 FLOAT_COLUMNS = ("tflops_6nd", "tokens_per_s_per_gpu", "samples_per_s_per_gpu")
 MISSING = {"", "-", "--", "?", "n/a", "na", "null", "unknown", "\u2013", "\u2014"}
+_GROUPED = re.compile(r"([1-9]\d{0,2}([,.'\u2019\s])\d{3}(?:\2\d{3})*)(?!\d)(.*)")
+"""A number whose thousands may be separated: its whole part, the separator, and what follows."""
 _UNIT_PARSERS: dict[str, Callable[[str, str], float]] = {
     "params_b": lambda text, field: parse_count(text, field=field) / 1e9,
     "params_active_b": lambda text, field: parse_count(text, field=field) / 1e9,
@@ -212,7 +214,7 @@ def read_sheet(text: str) -> tuple[list[str], list[dict[str, str]], str]:
 
 def _with_unit(cell: str, unit: str) -> str:
     """Append the header's unit to a bare number: '6600' under "Step time (ms)" becomes '6600 ms'."""
-    return f"{cell} {unit}" if unit and parse_number(cell) is not None else cell
+    return f"{cell} {unit}" if unit and parse_number(_with_plain_number(cell, ".")) is not None else cell
 
 
 def normalize_header(header: str) -> str:
@@ -281,8 +283,19 @@ def _normalize_number(column: str, text: str, decimal: str) -> str | None:
     return text
 
 
+def _with_plain_number(text: str, decimal: str) -> str:
+    """Rewrite a spreadsheet's number: '1.024,5 ms' becomes '1024.5 ms'. `decimal` decides for '1,024' and '1.024'."""
+    if match := _GROUPED.fullmatch(text.strip()):
+        whole, separator, rest = match.groups()
+        is_decimal = separator == decimal and whole.count(separator) == 1 and not rest.startswith((",", "."))
+        if not is_decimal:
+            text = whole.replace(separator, "") + rest
+    return text.replace(",", ".")
+
+
 def _parse_cell_quantity(column: str, text: str, decimal: str) -> float | None:
-    number = parse_number(text, decimal=decimal)
+    text = _with_plain_number(text, decimal)
+    number = parse_number(text)
     if number is not None:
         return float(number)
     try:
