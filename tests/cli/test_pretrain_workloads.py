@@ -99,7 +99,7 @@ def test_resnet_has_the_requested_size_and_images_are_flipped_only_on_request(co
     flipping = command(*words, "--set", 'data.augment=["crop", "flip"]').stdout
     assert tomllib.loads(flipping)["data"]["augment"] == ["crop", "flip"]
     output = command(*words).stdout
-    assert tomllib.loads(output)["data"]["augment"] == ["crop"]
+    assert "augment" not in tomllib.loads(output)["data"]
 
     config = transformers.AutoConfig.for_model(**json.loads(tomllib.loads(output)["model"]["config"]))
     with torch.device("meta"):

@@ -16,6 +16,8 @@ RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text(encod
 INTENDED: dict[str, str] = {
     "commands / trainingkit advise / --workers": "advise times no workers, so it also forecasts recipes for GPUs",
     "commands / trainingkit advise / --lab": "advise times no workers, so it also forecasts recipes for GPUs",
+    "recipe / data kind=hf / seq_len / default": "rows stay whole; running text still has windows of 256",
+    "recipe / data kind=text / seq_len / default": "rows stay whole; running text still has windows of 256",
 }
 """Changes since that release, with what users gain. The changelog gives the upgrade step of each."""
 

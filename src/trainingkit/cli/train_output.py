@@ -47,7 +47,8 @@ from trainingkit.report.next_step import (
     stop_others_lines,
 )
 from trainingkit.trainer.memory.check import minimum_memory
-from trainingkit.trainer.setup.open_data import open_data, saved_data_info
+from trainingkit.trainer.memory.sample_length import with_fitting_length
+from trainingkit.trainer.setup.open_data import open_data, open_data_once, saved_data_info
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
 if TYPE_CHECKING:
@@ -248,7 +249,12 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_
         recipe = with_gpu_split(recipe, prefix="# ")
     world_size = recipe.workers * hosts  # assumes that the other hosts have as many workers as this one
     try:
-        layout, info = check_with_layout(recipe, run, hosts=hosts, resuming=resuming, is_range=is_range, prefix="# ")
+        with open_data_once():
+            if not has_snapshots(run):
+                recipe = with_fitting_length(recipe, hosts=hosts, prefix="# ")
+            layout, info = check_with_layout(
+                recipe, run, hosts=hosts, resuming=resuming, is_range=is_range, prefix="# "
+            )
     except ConfigError:
         if "vocab_digest" in recipe.data:  # A pretraining plan is useful even if this machine is too small for it.
             info = open_data(recipe).info

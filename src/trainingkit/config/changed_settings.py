@@ -35,6 +35,7 @@ NEUTRAL = (
     "run.min_workers",
     "batch.threads",
     "batch.depth",
+    "data.truncate",
     "eval.prompt",
     "eval.answers",
     "snapshot",

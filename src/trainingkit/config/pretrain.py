@@ -343,7 +343,8 @@ def _with_image_plan(recipe: Recipe, info: DataInfo, parameters: int) -> DataInf
     steps = recipe.total_steps(info, recipe.workers)
     batch = recipe.samples_per_step(recipe.workers)
     shape = " x ".join(map(str, info.image_shape or ()))
-    augmentation = ", ".join(recipe.data.get("augment") or ["none"])
+    advice = """none; for photos, add --set 'data.augment=["crop", "flip"]'"""
+    augmentation = ", ".join(recipe.data.get("augment") or [advice])
     lines = [
         f"Images:     {info.train_samples:,} for training and {info.validation_samples:,} for validation, "
         f"{shape}, in {info.classes} classes",

@@ -98,7 +98,7 @@ def expand_for_images(own: toml.Table, given: Recipe, config: dict[str, Any] | N
 
 def _prepare_data(given: Recipe) -> tuple[dict[str, Any], DataInfo]:
     """Return the [data] table and the metadata of its images."""
-    settings = {"augment": ["crop"], **given.data}
+    settings = dict(given.data)
     del settings["kind"]
     is_idx = find_idx_folder(user_path(str(settings["path"]))) is not None
     if not is_idx:

@@ -17,6 +17,7 @@ from trainingkit.core.files import user_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, choose
 from trainingkit.core.units import report_reading
+from trainingkit.upgrade.inputs import upgrade_inputs
 from trainingkit.upgrade.recipes import defining_settings, upgrade_recipe
 
 _CHECKSUM = re.compile(rb"# crc32 ([0-9a-f]{8}) of what follows[^\n]*\n")
@@ -82,7 +83,7 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
 
 def read_stored_recipe(run: RunFolder) -> toml.Table:
     """Return a run's recipe in today's format, with the present paths of inputs that have moved with its folder."""
-    table = upgrade_recipe(toml.load(run.recipe))
+    table = upgrade_recipe(upgrade_inputs(toml.load(run.recipe), run))
     moved = moved_inputs(table, run.root)
     for key, path in moved.items():
         report_reading(f"{key} (moved with the run folder)", path)

@@ -299,7 +299,8 @@ class Recipe(KitConfig):
         uses_muon = self.optimizer["kind"] == "muon"
         # A snapshot applies an update early, which would move adaptive clipping's limits in the middle of a period.
         max_period = 1 if self.step.clip == "adaptive" else self.sync.max_period or MAX_EVERY
-        step_tokens = (self.batch.global_size or 0) * (getattr(self.data_section(), "seq_len", None) or 0)
+        data = self.data_section()
+        step_tokens = (self.batch.global_size or 0) * data.window_len if hasattr(data, "seq_len") else 0
         has_large_batch = step_tokens >= LARGE_BATCH_TOKENS
         return Pretraining(replicas, uses_muon, self.run.steps, max_period, has_large_batch)
 

@@ -8,6 +8,29 @@ from typing import Any
 
 
 @dataclass(frozen=True)
+class DataLoss:
+    """How much of a dataset training will not see whole. Blank rows hold no data, and are not counted.
+
+    Args:
+        total: The number of rows or images, as `unit` says.
+        too_long: The rows that are cut to `max_tokens`, or dropped because nothing to learn is left in that length.
+        unusable: The others that are skipped, or that lose a part to the chat template.
+        causes: One sentence for each reason why some are unusable.
+        context: The model's context length, if it has one.
+        first_too_long: The file and line of the first long row.
+    """
+
+    total: int = 0
+    unit: str = "rows"
+    too_long: int = 0
+    unusable: int = 0
+    causes: tuple[str, ...] = ()
+    max_tokens: int = 0
+    context: int | None = None
+    first_too_long: str = ""
+
+
+@dataclass(frozen=True)
 class DataInfo:
     """Metadata of an opened dataset.
 
@@ -18,6 +41,7 @@ class DataInfo:
         licence: SPDX identifier or a sentence; "not stated" for the user's own data.
         train_samples, validation_samples: Sizes of the two splits.
         rows_read, rows_dropped: The rows of tables in both splits, and those of them that gave no sample.
+        loss: What is cut or skipped.
         vocab_size: Number of token ids.
         seq_len: Tokens per sample, or in the longest sample if their lengths differ.
         bytes_per_token: Mean bytes of text per token (1.0 for byte tokens), used to compute bits per byte.
@@ -74,6 +98,7 @@ class DataInfo:
     question_format: str | None = None
     rows_read: int | None = None
     rows_dropped: int | None = None
+    loss: DataLoss = DataLoss()
 
     def summary(self, *, for_export: bool = False) -> dict[str, Any]:
         """Return the fields that are set, for the run's records.
@@ -81,7 +106,7 @@ class DataInfo:
         Warnings are omitted because `notes` repeats them, and the overview because it quotes the user's data.
         The control tokens, the system prompt and the tools are included only `for_export`.
         """
-        omitted = ("warnings", "overview", "variable_length")
+        omitted = ("warnings", "overview", "variable_length", "loss")
         omitted += () if for_export else ("input_token_ids", "target_token_ids", "system_prompt", "tools")
         fields = dataclasses.asdict(self)
         return {key: value for key, value in fields.items() if value not in (None, ()) and key not in omitted}

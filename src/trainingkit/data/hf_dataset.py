@@ -18,6 +18,7 @@ from typing import IO, Any
 import numpy as np
 
 from trainingkit.core.choices import nearest
+from trainingkit.core.datainfo import DataLoss
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit.data.files import DataFile, missing_path_error
@@ -242,8 +243,8 @@ class TableImages:
 
 def usable_images(
     splits: Sequence[DatasetSplit], name: str, labels: Sequence[Any], key: str, total_bytes: int, image_size: int | None
-) -> tuple[list[DatasetSplit], pixels.CommonShape, tuple[str, ...]]:
-    """Drop unusable images, and return the remaining rows, their common shape, and notes for the user.
+) -> tuple[list[DatasetSplit], pixels.CommonShape, DataLoss]:
+    """Drop unusable images, and return the remaining rows, their common shape, and the count of those dropped.
 
     Args:
         name: The name of the image column.
@@ -269,7 +270,7 @@ def usable_images(
     usable = [DatasetSplit(split.table, split.rows[mask]) for split, mask in zip(splits, masks, strict=True)]
     usable_headers = [header for header in headers if not header.problem]
     shape = pixels.common_shape(usable_headers, channels=None, image_size=image_size)
-    return usable, shape, (*pixels.unusable_image_notes(names, headers), *shape.notes)
+    return usable, shape, pixels.unusable_images(names, headers)
 
 
 def _undecoded_column(split: DatasetSplit, name: str) -> Any:

@@ -22,6 +22,9 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.rows import is_table
 
+PLAIN_WINDOW_LEN = 256
+"""The default length of a window of running text, for every kind of data but "auto" with a tokenizer."""
+
 
 class DataSection(Section):
     """The settings of a recipe's [data] table. Each entry of SOURCES is a subclass."""
@@ -34,6 +37,11 @@ class DataSection(Section):
     per_host: bool = Field(
         default=False, description="each host trains on its own data; by default all hosts must have the same data"
     )
+
+    @property
+    def window_len(self) -> int:
+        """The length of the windows into which `open` cuts running text."""
+        return getattr(self, "seq_len", None) or PLAIN_WINDOW_LEN
 
     def pinned(self) -> Self:
         """Return these settings with the revision of a Hub dataset resolved to a commit."""
@@ -62,6 +70,7 @@ class FileSection(DataSection):
         description="validation data in the format of `path`; nothing is then held out",
     )
     skip_unusable: bool = Field(default=False, description="skip data that cannot be used, instead of stopping")
+    truncate: bool = Field(default=False, description="cut rows that are too long, also if over 2% of them are")
 
     def digest(self, *groups: Sequence[DataFile]) -> str:
         """Return the digest of the training files and any validation files.

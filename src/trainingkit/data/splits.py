@@ -88,6 +88,11 @@ def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:
     return train, ordered[min(validation_candidates)[-1]] if validation_candidates else None
 
 
+def is_held_out(name: str) -> bool:
+    """Return whether `name` is that of a validation or test split."""
+    return _group_index(name, VALIDATION_NAMES) is not None
+
+
 def _words(name: str) -> list[str]:
     return re.findall(r"[a-z]+", name.lower())
 

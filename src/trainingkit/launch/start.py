@@ -69,6 +69,7 @@ from trainingkit.launch.workers.worker_count import (
     workers_given,
 )
 from trainingkit.launch.workload import RecipeWorkload
+from trainingkit.trainer.memory.sample_length import with_fitting_length
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data_once
 
@@ -217,7 +218,10 @@ def _check_and_run(
     with open_data_once() if trains_here else contextlib.nullcontext():
         if hosts is None:
             announce_checks()
-            layout, info = check_with_layout(recipe, run, resuming=resuming)
+            with open_data_once():
+                if not has_snapshots(run):
+                    recipe = with_fitting_length(recipe)
+                layout, info = check_with_layout(recipe, run, resuming=resuming)
             recipe = layout.apply(recipe)
             show_warnings(info)
             download_weights(recipe, hosts=1)

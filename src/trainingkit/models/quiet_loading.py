@@ -6,10 +6,6 @@ import contextlib
 import logging
 from collections.abc import Iterator
 
-from trainingkit.models.new_tensors import restoring_snapshot
-
-without_tensor_notices = restoring_snapshot
-
 
 @contextlib.contextmanager
 def without_progress_bars() -> Iterator[None]:

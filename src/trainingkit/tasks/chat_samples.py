@@ -40,6 +40,8 @@ from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 THINKING = "enable_thinking"
 _ROLE_NAMES = {"system": "the system prompt", "developer": "the system prompt", "user": "a user message"}
 _MAX_CACHED_SHAPES = 1024
+_DISCARDS = "The chat template discards"
+_REASONING = "the reasoning of an answer"
 
 
 @dataclass(frozen=True)
@@ -93,12 +95,21 @@ class ChatEncoder:
             truncated = skipped or any(len(tokens) > self._seq_len for _, tokens in tokenized)
             notes = tuple(dict.fromkeys(chat.notes))
             if labeled:
+                first, *more = labeled
+                lost_parts = tuple(note for note in notes if _reports_loss(note, chat))
                 results.append(
-                    EncodedRow(labeled[0], truncated, more=labeled[1:], notes=notes, prompting=_prompting(chat))
+                    EncodedRow(
+                        first, truncated, more=more, notes=notes, prompting=_prompting(chat), lost_parts=lost_parts
+                    )
+                )
+            elif truncated:
+                results.append(
+                    DroppedRow(f"no answer within the first {self._seq_len} tokens", "too long", notes=notes)
                 )
             else:
-                reason = f"no answer within the first {self._seq_len} tokens" if truncated else "no answer"
-                results.append(DroppedRow(reason, notes=notes))
+                turns = [each for each in chat.messages if each["role"] not in ("system", "developer")]
+                has_data = any(each["content"].strip() or "tool_calls" in each for each in turns)
+                results.append(DroppedRow("no answer", "unusable" if has_data else "blank", notes=notes))
         return results
 
     def _read_conversation(self, row: Row) -> Conversation:
@@ -145,7 +156,7 @@ class ChatEncoder:
         content, calls = message["content"].strip(), message.get("tool_calls", ())
         inline, text = split_reasoning(content, opened=True)
         if (message.get("reasoning_content") or inline or "").strip() not in completion:
-            chat.notes.append(_discard_warning("the reasoning of an answer"))
+            chat.notes.append(_discard_warning(_REASONING))
         names = Counter(call.get("function", call)["name"] for call in calls)
         if any(completion.count(name) < count for name, count in names.items()):
             chat.notes.append(_discard_warning("tool calls"))
@@ -308,4 +319,10 @@ def _merge_answers(answers: list[tuple[Answer, list[Span]]]) -> list[TextSample]
 
 
 def _discard_warning(part: str) -> str:
-    return f"The chat template discards {part}; to train on that, {TEMPLATE_ADVICE}."
+    return f"{_DISCARDS} {part}; to train on that, {TEMPLATE_ADVICE}."
+
+
+def _reports_loss(note: str, chat: Conversation) -> bool:
+    """Return whether a note says that the template discards a part of the chat, without the user's request."""
+    is_requested = note == _discard_warning(_REASONING) and not chat.variables.get(THINKING, True)
+    return note.startswith(_DISCARDS) and not is_requested

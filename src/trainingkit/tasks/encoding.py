@@ -14,7 +14,7 @@ import threading
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, replace
@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from trainingkit.cluster.machine import usable_cores
+from trainingkit.core.datainfo import DataLoss
 from trainingkit.core.errors import DataError
 from trainingkit.core.status import with_progress
 from trainingkit.data.dataset_files import HEAD_ROWS, DatasetFiles, cell
@@ -130,16 +131,24 @@ class EncodedSplits:
     def warnings(self, seq_len: int) -> tuple[str, ...]:
         """Return the reader's warnings, and one sentence per reason for which rows were dropped or truncated."""
         sentences = [warning for stats in self.stats for warning in stats.warnings]
-        sentences += [
-            f"{note} This affects {_format_row_count(count)} (first: {first})."
-            for stats in self.stats
-            for note, (count, first) in stats.notes.items()
-        ]
+        sentences += [sentence for stats in self.stats for sentence in _describe_notes(stats.notes)]
         sentences += self.unused
         sentences += [f"Dropped {each}." for stats in self.stats for each in _describe_dropped(stats)]
         if truncated := sum(stats.truncated for stats in self.stats):
             sentences.append(f"Truncated {_format_row_count(truncated)} to {seq_len} tokens (data.seq_len).")
         return tuple(sentences)
+
+    def loss(self, seq_len: int, context: int | None) -> DataLoss:
+        """Count the rows that are cut or skipped in both splits."""
+        return DataLoss(
+            total=self.rows_read - sum(stats.blank for stats in self.stats),
+            too_long=sum(stats.too_long for stats in self.stats),
+            unusable=sum(count for stats in self.stats for count, _ in stats.unusable.values()),
+            causes=tuple(sentence for stats in self.stats for sentence in _describe_notes(stats.unusable)),
+            max_tokens=seq_len,
+            context=context,
+            first_too_long=next((stats.first_too_long for stats in self.stats if stats.too_long), ""),
+        )
 
 
 def encode_for_model(
@@ -249,6 +258,13 @@ def text_of(row: Row, *columns: str) -> str:
         if value is not None and str(value).strip():
             return str(value)
     return ""
+
+
+def without_text(row: Row, *columns: str) -> DroppedRow:
+    """Drop a row that has no text in `columns`. Data is lost if it lacks these columns, and has words in another."""
+    lacks_columns = all(cell(row, column) is None for column in columns)
+    has_words = any(isinstance(value, str) and " " in value.strip() for value in row.values.values())
+    return DroppedRow("no text", "unusable" if lacks_columns and has_words else "blank")
 
 
 def valid_unicode(text: str) -> str:
@@ -372,6 +388,12 @@ def _count_lines(tables: Sequence[DataFile]) -> int | None:
             while block := file.read(1 << 20):
                 total += block.count(b"\n")
     return total
+
+
+def _describe_notes(notes: Mapping[str, tuple[int, str]]) -> list[str]:
+    return [
+        f"{note} This affects {_format_row_count(count)} (first: {first})." for note, (count, first) in notes.items()
+    ]
 
 
 def _describe_dropped(stats: CacheStats) -> list[str]:

@@ -15,7 +15,7 @@ from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.contract import Corpus, Padding, Sample, Source
 from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
-from trainingkit.data.registry import DataSection
+from trainingkit.data.registry import PLAIN_WINDOW_LEN, DataSection
 from trainingkit.data.sources.auto import AutoData
 from trainingkit.data.sources.corpus import CorpusData
 from trainingkit.data.sources.hf import HfData
@@ -31,7 +31,7 @@ from trainingkit.tasks.ignored_labels import ignored_label_warnings
 from trainingkit.tasks.kinds.image_classification import with_plain_processor
 from trainingkit.tasks.kinds.masked_lm import MaskedLM, add_missing_tokens, mask_corpus
 from trainingkit.tasks.overview import Labels, name_list, overview_detail, overview_line, with_sample_preview
-from trainingkit.tasks.pretrained import Pretrained
+from trainingkit.tasks.pretrained import MAX_SEQ_LEN, Pretrained
 from trainingkit.tasks.registry import COLUMN_SETTINGS, TASKS, TaskInput, choose_task
 from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, row_corpus, token_columns
 
@@ -172,7 +172,7 @@ def _task_input(section: DataSection, model: Pretrained, fixed_length: bool) -> 
     if settings.text_column and model.family == "encoder" and not (model.architecture or settings.label_column):
         # In these sources, naming only a text column means language modeling, even beside a label column.
         settings = settings.model_copy(update={"task": "masked_lm"})
-    return TaskInput(settings, section, files, model, fixed_length)
+    return TaskInput(settings, section, files, model, fixed_length, default_window_len=PLAIN_WINDOW_LEN)
 
 
 def _prepare_task_corpus(data: TaskInput) -> Corpus:
@@ -246,7 +246,7 @@ def _open_user_samples(
     labels = LABELS_BY_FAMILY.get(model.family, "next") if model else "next"
     pad_token_id = max(0, getattr(model.config, "pad_token_id", None) or 0) if model else 0
     if isinstance(section, HfData) and section.has_loss_masks():
-        corpus = _labeled_rows(section, labels, pad_token_id, fixed_length)
+        corpus = _labeled_rows(section, model, labels, pad_token_id, fixed_length)
         if labels == "separate":
             corpus = corpus.with_info(objective="seq2seq", model_class="AutoModelForSeq2SeqLM")
     else:
@@ -265,18 +265,22 @@ def _open_user_samples(
     return corpus
 
 
-def _labeled_rows(section: HfData, labels: Labels, pad_token_id: int, fixed_length: bool) -> Corpus:
+def _labeled_rows(
+    section: HfData, model: Pretrained | None, labels: Labels, pad_token_id: int, fixed_length: bool
+) -> Corpus:
     """Keep one sample per row, because packing the rows would lose their labels and masks."""
     assert section.input_ids_column is not None
     files = find_dataset_files(section.local_path(), section.local_validation_path())
-    encode = TokenRows(token_columns(files.head[0], section.input_ids_column), labels, section.seq_len)
+    seq_len = section.seq_len or (model.default_seq_len if model else MAX_SEQ_LEN)
+    encode = TokenRows(token_columns(files.head[0], section.input_ids_column), labels, seq_len)
     splits = encode_tables(files, section.validation_share, encode, repr(encode))
     corpus = row_corpus(
         files,
         splits,
         TOKEN_LAYOUT,
         encode.columns,
-        seq_len=section.seq_len,
+        seq_len=seq_len,
+        context=model.context_length if model else None,
         pad_token_id=pad_token_id,
         fixed_length=fixed_length,
     )

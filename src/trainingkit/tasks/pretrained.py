@@ -15,6 +15,8 @@ from trainingkit.core.errors import ModelError
 from trainingkit.models.model_folder import read_config
 
 Family = Literal["decoder", "encoder", "encoder-decoder", "vision"]
+MAX_SEQ_LEN = 1 << 24
+"""The length of a sample that nothing else limits. No memory suffices for it."""
 TOKENIZER_FILES = ("tokenizer*.json", "vocab.*", "*.model", "*.spm")
 
 
@@ -111,11 +113,20 @@ class Pretrained:
     @property
     def context_length(self) -> int | None:
         """The longest sequence that the model accepts, or None if it has no limit."""
-        positions = getattr(self.config.get_text_config(), "max_position_embeddings", None)
+        config = self.config.get_text_config()
+        positions = getattr(config, "max_position_embeddings", None) or getattr(config, "max_seq_len", None)
         if not positions or positions < 0:
             return None
         # RoBERTa reserves two positions, which only its tokenizer accounts for.
-        return min(positions, self.tokenizer.model_max_length) if self.family == "encoder" else positions
+        if self.family == "encoder" and self.has_tokenizer:
+            return min(positions, self.tokenizer.model_max_length)
+        return positions
+
+    @property
+    def default_seq_len(self) -> int:
+        """The context length, or for a model without one, such as T5, the length that its tokenizer states."""
+        stated = self.tokenizer.model_max_length if self.has_tokenizer else MAX_SEQ_LEN
+        return self.context_length or min(stated, MAX_SEQ_LEN)
 
     @property
     def pad_token_id(self) -> int:

@@ -24,7 +24,7 @@ from trainingkit.data.registry import DataSection
 from trainingkit.data.sources.auto import AutoData
 from trainingkit.tasks.pretrained import Family, Pretrained
 
-DEFAULT_SEQ_LEN = 1024
+DEFAULT_WINDOW_LEN = 1024
 LABEL_COLUMNS = ("label", "labels", "class", "category", "sentiment", "intent", "target")
 COLUMN_SETTINGS = ("text_column", "text_pair_column", "target_column", "system_column", "label_column")
 
@@ -41,6 +41,7 @@ class TaskInput:
         files: What the path holds.
         model: The pretrained model.
         fixed_length: Whether all batches must have the same shape.
+        default_window_len: The length of a window of running text, if `data.seq_len` is not set.
     """
 
     settings: AutoData
@@ -48,13 +49,14 @@ class TaskInput:
     files: DatasetFiles
     model: Pretrained
     fixed_length: bool = False
+    default_window_len: int = DEFAULT_WINDOW_LEN
 
     @cached_property
     def seq_len(self) -> int:
-        """The maximum number of tokens per sample."""
+        """The most tokens that a sample may have. Batches are only as long as their samples."""
         context, requested = self.model.context_length, self.settings.seq_len
         if requested is None:
-            return min(DEFAULT_SEQ_LEN, context or self.model.tokenizer.model_max_length)
+            return self.model.default_seq_len
         # Rotary embeddings work beyond the stated context, and some runs extend it on purpose.
         rotary = rope_parameters(self.model.config.get_text_config())
         if context is not None and requested > context and not rotary:
@@ -74,6 +76,11 @@ class TaskInput:
                 next_step="Increase data.seq_len.",
             )
         return requested
+
+    @property
+    def window_len(self) -> int:
+        """The length of the windows into which running text is cut, which loses none of it."""
+        return self.seq_len if self.settings.seq_len else min(self.default_window_len, self.seq_len)
 
     def with_selected_columns(self) -> TaskInput:
         """Return a copy whose rows have a column for each of `selectors`."""

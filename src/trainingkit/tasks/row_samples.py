@@ -70,6 +70,7 @@ def task_corpus(
         layout,
         columns,
         seq_len=data.seq_len,
+        context=data.model.context_length,
         pad_token_id=data.model.pad_token_id,
         fixed_length=data.fixed_length,
         class_ids=class_ids,
@@ -83,6 +84,7 @@ def row_corpus(
     columns: Sequence[str],
     *,
     seq_len: int,
+    context: int | None,
     pad_token_id: int,
     fixed_length: bool,
     class_ids: Mapping[str, int] | None = None,
@@ -92,12 +94,12 @@ def row_corpus(
     longest = {name: max(int(each.cache.lengths(name).max()) for each in selections) for name in splits.stats[0].totals}
     padding = Padding(pad_token_id, lengths={**longest, "attention_mask": longest["input_ids"]} if fixed_length else {})
     train, validation = (RowSamples(selection, padding, class_ids or {}) for selection in selections)
-    corpus = Corpus(train, validation, table_info(files, splits, layout, columns, seq_len))
+    corpus = Corpus(train, validation, table_info(files, splits, layout, columns, seq_len, context))
     return corpus.with_info(seq_len=longest["input_ids"], variable_length=not fixed_length)
 
 
 def table_info(
-    files: DatasetFiles, splits: EncodedSplits, layout: str, columns: Sequence[str], seq_len: int
+    files: DatasetFiles, splits: EncodedSplits, layout: str, columns: Sequence[str], seq_len: int, context: int | None
 ) -> DataInfo:
     """Describe tokenized tables: their digest, format, row counts and warnings."""
     warnings = (*files.warnings, *splits.warnings(seq_len))
@@ -110,6 +112,7 @@ def table_info(
         len(splits.validation.rows),
         rows_read=splits.rows_read,
         rows_dropped=splits.rows_dropped,
+        loss=splits.loss(seq_len, context),
         notes=warnings,
         warnings=warnings,
         overview=(format_line(files, layout, columns), overview_detail("rows", splits.counts())),
@@ -136,7 +139,7 @@ class TokenRows:
     def _encode_row(self, row: Row) -> EncodedRow | DroppedRow:
         ids = _read_integer_list(row, self.columns[0])
         if not len(ids):
-            return DroppedRow("no tokens")
+            return DroppedRow("no tokens", "blank")
         for name in ("labels", "attention_mask", *LOSS_MASKS):
             if name not in self.columns and _holds_list(row, name):
                 raise ValueError(f"the row has {name!r}, but the first training row does not")
@@ -149,9 +152,12 @@ class TokenRows:
             for name in values.keys() & {"attention_mask", *LOSS_MASKS}:
                 values["labels"][values[name] == 0] = IGNORED
         sequences = {name: sequence[: self.seq_len] for name, sequence in values.items() if name not in LOSS_MASKS}
-        if "labels" in sequences and (sequences["labels"][1 if self.labels == "next" else 0 :] == IGNORED).all():
-            return DroppedRow(f"no label within the first {self.seq_len} tokens")
-        return EncodedRow(sequences, truncated=any(len(sequence) > self.seq_len for sequence in values.values()))
+        truncated = any(len(sequence) > self.seq_len for sequence in values.values())
+        if "labels" not in sequences or (sequences["labels"][1 if self.labels == "next" else 0 :] != IGNORED).any():
+            return EncodedRow(sequences, truncated)
+        if truncated:
+            return DroppedRow(f"no label within the first {self.seq_len} tokens", "too long")
+        return DroppedRow("no label")
 
 
 def token_columns(row: Row, ids_column: str) -> tuple[str, ...]:

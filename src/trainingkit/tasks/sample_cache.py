@@ -9,23 +9,23 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import fcntl
 import hashlib
 import json
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Literal
 from uuid import uuid4
 
+import filelock
 import numpy as np
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit.data.fields import FieldStats, count_unused
 
-VERSION = 4
+VERSION = 5
 """Part of every cache key. Increase it when the layout or the encoding of any task changes."""
 CLASS_KEY = "class"
 
@@ -43,6 +43,7 @@ class EncodedRow:
         notes: Warnings about the row. Equal ones are counted.
         unused: The start of each field of the row that is not in the samples, by its path.
         prompting: What a chat's prompts have besides its turns: `system`, `tools` and template `variables`.
+        lost_parts: Those of the `notes` which say that a part of the row is missing from its samples.
     """
 
     sequences: Mapping[str, Any]
@@ -54,13 +55,19 @@ class EncodedRow:
     location: str = ""
     unused: Mapping[str, str] = field(default_factory=dict)
     prompting: Mapping[str, Any] = field(default_factory=dict)
+    lost_parts: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class DroppedRow:
-    """A row that yields no sample, with the reason and its place in the file."""
+    """A row that yields no sample, with the reason and its place in the file.
+
+    Args:
+        cause: Whether the row is too long, is unusable for another reason, or is blank, so that no data is lost.
+    """
 
     reason: str
+    cause: Literal["too long", "unusable", "blank"] = "unusable"
     location: str = ""
     notes: tuple[str, ...] = ()
     unused: Mapping[str, str] = field(default_factory=dict)
@@ -73,6 +80,8 @@ class CacheStats:
     Args:
         kept: The number of rows that were not dropped.
         samples: The number of samples that they became.
+        blank, too_long: The number of rows without data, and of those that were cut or dropped for their length.
+        unusable: For each cause, the number of other rows that lose data, and the location of the first.
         dropped, notes: For each reason or warning, the number of rows and the location of the first.
         labels: Class names in order of first appearance. The sequence `CLASS_KEY` indexes this list.
         totals: The number of values stored for each key.
@@ -85,6 +94,10 @@ class CacheStats:
     samples: int = 0
     truncated: int = 0
     text_bytes: int = 0
+    blank: int = 0
+    too_long: int = 0
+    first_too_long: str = ""
+    unusable: dict[str, tuple[int, str]] = field(default_factory=dict)
     dropped: dict[str, tuple[int, str]] = field(default_factory=dict)
     notes: dict[str, tuple[int, str]] = field(default_factory=dict)
     labels: list[str] = field(default_factory=list)
@@ -142,9 +155,9 @@ def cached_samples(key: str, encode: Callable[[], Iterable[EncodedRow | DroppedR
     partial = folder.with_name(f".{folder.name}.{uuid4().hex}.tmp")
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with open(folder.with_suffix(".lock"), "w") as lock:
+        with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):  # Without locks, as on some network disks, ranks repeat the work.
-                fcntl.flock(lock, fcntl.LOCK_EX)
+                stack.enter_context(filelock.FileLock(folder.with_suffix(".lock")))
             if _open_if_complete(folder) is None:
                 shutil.rmtree(folder, ignore_errors=True)
                 _write_cache_entry(partial, encode())
@@ -179,6 +192,19 @@ def _count_occurrence(counts: dict[str, tuple[int, str]], key: str, location: st
     counts[key] = (count + 1, first)
 
 
+def _count_loss(stats: CacheStats, row: EncodedRow | DroppedRow) -> None:
+    is_dropped = isinstance(row, DroppedRow)
+    if is_dropped and row.cause == "blank":
+        stats.blank += 1
+    elif is_dropped and row.cause == "unusable":
+        _count_occurrence(stats.unusable, f"A row has {row.reason}.", row.location)
+    elif is_dropped or row.truncated:
+        stats.too_long += 1
+        stats.first_too_long = stats.first_too_long or row.location
+    elif row.lost_parts:
+        _count_occurrence(stats.unusable, row.lost_parts[0], row.location)
+
+
 def _write_cache_entry(folder: Path, rows: Iterable[EncodedRow | DroppedRow | str]) -> None:
     folder.mkdir()
     stats, digest = CacheStats(), hashlib.sha256()
@@ -198,6 +224,7 @@ def _write_cache_entry(folder: Path, rows: Iterable[EncodedRow | DroppedRow | st
                 stats.warnings.append(row)
                 continue
             count_unused(stats.unused, row.unused, row.location)
+            _count_loss(stats, row)
             for note in row.notes:
                 _count_occurrence(stats.notes, note, row.location)
             if isinstance(row, DroppedRow):

@@ -68,7 +68,7 @@ def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int])
         stats = splits.validation.cache.stats
         info = dataclasses.replace(info, bytes_per_token=stats.text_bytes / max(1, stats.totals["input_ids"]))
     special = len(prefix) + len(suffix)
-    length = min(data.seq_len, max(2, *map(len, streams)) + special)
+    length = min(data.window_len, max(2, *map(len, streams)) + special)
     padding = Padding(data.model.pad_token_id, add_mask=True, lengths={"input_ids": length, "labels": length})
     train, validation = (FramedWindows(stream, length - special, prefix, suffix, padding) for stream in streams)
     if not len(train) or not len(validation):
@@ -99,11 +99,14 @@ def _encode_column(data: TaskInput) -> tuple[encoding.EncodedSplits, DataInfo]:
         texts = [encoding.text_of(row, *columns) for row in rows]
         # Windows get their own BOS, and documents their own EOS.
         texts = [text.removeprefix(bos).removesuffix(tokenizer.eos_token or "") for text in texts]
-        pairs = zip(texts, _tokenize(tokenizer, texts), strict=True)
-        return [_text_row(text, ids + separator) if text else DroppedRow("no text") for text, ids in pairs]
+        pairs = zip(rows, texts, _tokenize(tokenizer, texts), strict=True)
+        return [
+            _text_row(text, ids + separator) if text else encoding.without_text(row, *columns)
+            for row, text, ids in pairs
+        ]
 
     splits = encode_text_column(data, encode, columns, "documents")
-    return splits, table_info(data.files, splits, "text", columns, data.seq_len)
+    return splits, table_info(data.files, splits, "text", columns, data.seq_len, None)
 
 
 def encode_text_column(
@@ -175,7 +178,7 @@ def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> encoding.CachedSpli
 
 
 def _open_token_folder(data: TaskInput, source: TokensData) -> Corpus:
-    corpus = source.model_copy(update={"seq_len": data.seq_len}).open()
+    corpus = source.model_copy(update={"seq_len": data.window_len}).open()
     built_with, model_vocab = load_tokenizer(source.tokenizer_folder).get_vocab(), data.model.tokenizer.get_vocab()
     if differing := sum(model_vocab.get(token) != id_ for token, id_ in built_with.items()):
         raise DataError(

@@ -15,7 +15,9 @@ RETIRED_KEYS: tuple[str, ...] = (
 
 _IMPLIED_VALUES: dict[tuple[str, str | None], Table] = {
     ("data", None): {"preprocessing": "plain"},
-    ("data", "text"): {"raw": True},
+    ("data", "text"): {"raw": True, "truncate": True},
+    ("data", "auto"): {"truncate": True},
+    ("data", "hf"): {"truncate": True},
     ("model", "hf"): {"whole_checkpoint": False, "balance_experts": False, "init": "eager"},
     ("model", "llama"): {"init": "eager"},
     ("lora", None): {"skip_fused": False, "train_tokens": False},

@@ -15,8 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
-from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.datainfo import DataInfo, DataLoss
 from trainingkit.core.errors import DataError
+from trainingkit.core.files import resolve_all
 from trainingkit.core.units import format_names
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import (
@@ -29,10 +30,12 @@ from trainingkit.data.files import (
     without_files,
 )
 from trainingkit.data.images import pixels
-from trainingkit.data.splits import find_splits, split_by_name
+from trainingkit.data.splits import find_splits, is_held_out, split_by_name
 
 IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
-HEIF_SUFFIXES = {".heic", ".heif"}
+OTHER_IMAGE_SUFFIXES = {".heic", ".heif", ".avif", ".jxl", ".jp2", ".pbm", ".tga", ".svg", ".psd", ".exr", ".dcm"}
+OTHER_IMAGE_SUFFIXES |= {".dng", ".raw", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".raf"}
+"""Formats that are not read. Unlike a README, such a file is data that the run would lose."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +95,7 @@ def open_folders(
 ) -> Corpus:
     """Open `folder`/CLASS/*, or `folder`/train/CLASS/* with a validation, dev or test folder beside it.
 
-    All images are checked first. Unusable ones are skipped and listed in a warning.
+    All images are checked first. Unusable ones are skipped, listed in a warning, and counted in `info.loss`.
 
     Raises:
         DataError: If there are no classes or images, a class occurs only in the validation split, or pillow is not
@@ -101,23 +104,23 @@ def open_folders(
     pixels.import_pillow()
     files, notes = find_files(str(folder))
     image_files = [file for file in files if _is_in_class_folder(file)]
-    skipped_notes = _skipped_file_notes(files)
     if held_out is None:
         train, validation, split_notes = _split_images(image_files, share)
     else:
         validation_files, _ = find_files(str(held_out), field="data.validation_path")
-        skipped_notes += _skipped_file_notes(validation_files)
         train = _images_of_split(without_files(image_files, validation_files), validation=False)
         validation = _images_of_split(list(filter(_is_in_class_folder, validation_files)), validation=True)
         split_notes = ()
-    train, validation, headers, problems = _drop_unusable(train, validation)
+        files += validation_files
+    unread = _unread_images(files, train + validation)
+    train, validation, headers, loss = _drop_unusable(train, validation)
     classes = sorted({image.label for image in train})
     _check_splits(folder, train, validation, classes)
     common = pixels.common_shape(headers, channels=channels, image_size=image_size)
     normalizer = pixels.Normalizer(mean, std, common.shape[0])
     labeled = ([(image.file, classes.index(image.label)) for image in split] for split in (train, validation))
     splits = [ImageFiles(each, common.shape, common.resize, normalizer) for each in labeled]
-    warnings = (*skipped_notes, *split_notes, *problems, *common.notes)
+    warnings = (*_skipped_file_notes(files), *split_notes, *loss.causes, *common.notes)
     used = sorted((image.file for image in train + validation), key=lambda file: file.name)
     info = DataInfo(
         f"images in {folder.name}",
@@ -131,6 +134,7 @@ def open_folders(
         image_shape=common.shape,
         notes=(*warnings, *notes, *sampled_digest_notes(used)),
         warnings=warnings,
+        loss=_with_unread(loss, unread),
     )
     return Corpus(splits[0], splits[1], info)
 
@@ -236,14 +240,32 @@ def _skipped_file_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
         return ()
     extensions = Counter(file.path.suffix.lower() or "without an extension" for file in others)
     kinds = ", ".join(f"{count} {extension}" for extension, count in extensions.most_common(5))
-    hint = " Save .heic photos as .jpg to train on them." if extensions.keys() & HEIF_SUFFIXES else ""
+    formats = sorted(extensions.keys() & OTHER_IMAGE_SUFFIXES)
+    hint = f" Save {formats[0]} photos as .jpg to train on them." if formats else ""
     return (f"{len(others)} files were skipped because they are not images in a class folder: {kinds}.{hint}",)
+
+
+def _unread_images(files: Sequence[DataFile], read: Sequence[LabeledImage]) -> list[str]:
+    """Return the images in neither split, apart from those in a test or validation folder, which the user holds out."""
+    paths = set(resolve_all(image.file.path for image in read))
+    suffixes = IMAGE_SUFFIXES | OTHER_IMAGE_SUFFIXES
+    pairs = zip(files, resolve_all(file.path for file in files), strict=True)
+    unread = (file for file, path in pairs if file.path.suffix.lower() in suffixes and path not in paths)
+    return [file.name for file in unread if not any(map(is_held_out, file.name.split("/")[:-1]))]
+
+
+def _with_unread(loss: DataLoss, unread: Sequence[str]) -> DataLoss:
+    if not unread:
+        return loss
+    cause = f"{len(unread)} images have another format, or lie outside the classes: {format_names(unread, 3)}."
+    count = len(unread)
+    return replace(loss, total=loss.total + count, unusable=loss.unusable + count, causes=(cause, *loss.causes))
 
 
 def _drop_unusable(
     train: list[LabeledImage], validation: list[LabeledImage]
-) -> tuple[list[LabeledImage], list[LabeledImage], list[pixels.ImageHeader], tuple[str, ...]]:
-    """Drop unusable images, and return both splits, the remaining images' headers, and notes on those dropped."""
+) -> tuple[list[LabeledImage], list[LabeledImage], list[pixels.ImageHeader], DataLoss]:
+    """Drop unusable images, and return both splits, the remaining images' headers, and the count of the dropped."""
     images = train + validation
     files = [image.file for image in images]
     openers = [partial(open, file.path, "rb") for file in files]
@@ -253,7 +275,7 @@ def _drop_unusable(
     unusable = {image for image, header in zip(images, headers, strict=True) if header.problem}
     train, validation = ([image for image in split if image not in unusable] for split in (train, validation))
     usable_headers = [header for header in headers if not header.problem]
-    return train, validation, usable_headers, pixels.unusable_image_notes(names, headers)
+    return train, validation, usable_headers, pixels.unusable_images(names, headers)
 
 
 def _check_splits(folder: Path, train: list[LabeledImage], validation: list[LabeledImage], classes: list[str]) -> None:

@@ -19,6 +19,7 @@ from typing import IO, Any
 
 import numpy as np
 
+from trainingkit.core.datainfo import DataLoss
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import cache_folder, write_atomic
 
@@ -214,7 +215,7 @@ def common_shape(headers: Sequence[ImageHeader], *, channels: int | None, image_
     return CommonShape((channels, height, width), len(sizes) > 1, tuple(notes))
 
 
-def unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -> tuple[str, ...]:
+def _unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -> tuple[str, ...]:
     """Return one note per kind of problem, naming the first affected images."""
     by_problem: dict[str, list[str]] = {}
     for name, header in zip(names, headers, strict=True):
@@ -225,6 +226,12 @@ def unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -
         + ", ..." * (len(affected) > MAX_NAMES_SHOWN)
         for problem, affected in by_problem.items()
     )
+
+
+def unusable_images(names: Sequence[str], headers: Sequence[ImageHeader]) -> DataLoss:
+    """Count the images that cannot be read, with one cause per kind of problem."""
+    unusable = sum(bool(header.problem) for header in headers)
+    return DataLoss(len(headers), "images", unusable=unusable, causes=_unusable_image_notes(names, headers))
 
 
 def require_usable(classes: Sequence[object], names: Sequence[str], headers: Sequence[ImageHeader], field: str) -> None:

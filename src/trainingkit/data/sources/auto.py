@@ -45,8 +45,8 @@ class AutoData(HubDatasetSection):
     seq_len: int | None = Field(
         default=None,
         ge=2,
-        description="maximum tokens per sample; default: 1024, or the model's context if shorter; 256 without a "
-        "tokenizer",
+        description="maximum tokens per sample; default: for rows, what fits the model's context and the memory; for "
+        "running text, 1024, or 256 without a tokenizer",
     )
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out if there is no such split")
     text_column: str | None = Field(

@@ -43,7 +43,11 @@ class HfData(HubDatasetSection):
     image_size: int | None = Field(default=None, ge=1, description="resize images to this height and width")
     label_column: str = Field(default="label", description="column with the integer class of each image")
     vocab_size: int | None = Field(default=None, ge=1, description="number of token ids; default: the highest id + 1")
-    seq_len: int = Field(default=256, ge=2, description="tokens per sample")
+    seq_len: int | None = Field(
+        default=None,
+        ge=2,
+        description="maximum tokens per sample; default: 256 for running text, and the model's context for rows",
+    )
     mean: list[float] = Field(
         default=[0.5], min_length=1, description="for image normalization: one value, or one per channel"
     )
@@ -110,7 +114,7 @@ class HfData(HubDatasetSection):
         assert self.text_column is not None
         columns = [typed_column(part, self.text_column, "data.text_column", _is_text, "strings") for part in splits]
         info = byte_corpus_info(name, digest, "not stated", (*notes, *_empty_row_notes(columns, splits)))
-        return language_corpus(*_token_streams(columns, splits, FILE_SEPARATOR), self.seq_len, info)
+        return language_corpus(*_token_streams(columns, splits, FILE_SEPARATOR), self.window_len, info)
 
     def _open_token_ids(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.input_ids_column is not None
@@ -122,7 +126,7 @@ class HfData(HubDatasetSection):
         notes += _empty_row_notes(columns, splits)
         notes += ("Bits per byte are unknown: the dataset has token ids but no text.",)
         info = language_info(name, digest, "not stated", vocab_size=vocab_size, notes=notes)
-        return language_corpus(*_token_streams(columns, splits, None), self.seq_len, info)
+        return language_corpus(*_token_streams(columns, splits, None), self.window_len, info)
 
     def _open_images(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.image_column is not None
@@ -143,7 +147,8 @@ class HfData(HubDatasetSection):
         _check_labeled(labels, self.label_column)
         files = [file for group in self._data_files() for file in group]
         size, key = total_bytes(files), files_cache_key(files)  # a large dataset's digest can miss changes
-        parts, common, warnings = usable_images(splits, self.image_column, labels, key, size, self.image_size)
+        parts, common, loss = usable_images(splits, self.image_column, labels, key, size, self.image_size)
+        warnings = (*loss.causes, *common.notes)
         normalizer = Normalizer(self.mean, self.std, common.shape[0])
         images = [TableImages(part, self.image_column, self.label_column, common, normalizer) for part in parts]
         classes = max(_max_value(each) for each in labels) + 1
@@ -160,6 +165,7 @@ class HfData(HubDatasetSection):
             image_shape=common.shape,
             notes=(*warnings, *notes),
             warnings=warnings,
+            loss=loss,
         )
         return Corpus(images[0], images[1], info)
 

@@ -37,7 +37,11 @@ class TextData(FileSection):
 
     path: str = Field(min_length=1, description="a file, a folder or a glob of text files")
     extra_paths: list[str] | None = Field(default=None, description="more local paths, read after `path`")
-    seq_len: int = Field(default=256, ge=2, description="tokens per sample")
+    seq_len: int | None = Field(
+        default=None,
+        ge=2,
+        description="maximum tokens per sample; default: 256 for running text, and the model's context for rows",
+    )
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out for validation")
     text_column: str | None = Field(default=None, description="column to read from tables; default: detected")
     raw: bool = Field(default=False, description="use the bytes of every file as tokens, without any conversion")
@@ -53,7 +57,7 @@ class TextData(FileSection):
             train, validation = (MappedFiles(each, separator=FILE_SEPARATOR) for each in (files, held_out))
         else:
             train, validation = _split_into_streams(files, self.validation_share)
-        return language_corpus(train, validation, self.seq_len, info)
+        return language_corpus(train, validation, self.window_len, info)
 
     def documents(self) -> tuple[list[Span], list[Span], DataInfo]:
         """Return the training and validation documents for a tokenizer, and their metadata."""

@@ -15,7 +15,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from trainingkit.core.units import parse_number
 from trainingkit.data import conversations, fields
 from trainingkit.data.chat_rows import (
     MESSAGE_ROWS,
@@ -34,6 +33,8 @@ SAMPLE_ROWS = 100
 """Number of leading rows from which the columns are chosen."""
 _SENTENCE_WORDS = 6
 _MAX_NAMES_SHOWN, _MAX_WARNINGS_SHOWN = 12, 10
+_LOCAL_NUMBER = re.compile(r"[+\u2212-]?\d[\d.,'\u2019\s]*")
+"""A number as spreadsheets write it, with a decimal comma or separated thousands."""
 _METADATA_NAME = re.compile(
     r"(.*[ _.-])?(id|idx|uid|uuid|guid|index|key|hash|url|link|path|file|filename|source|dataset|split|label|class"
     r"|category|type|tag|lang|language|licen[cs]e|model|author|role|date|time|timestamp|version)",
@@ -123,7 +124,7 @@ def _is_text(value: Any) -> bool:
     try:
         float(value)
     except ValueError:
-        return parse_number(value[:100]) is None
+        return not _LOCAL_NUMBER.fullmatch(value.strip()[:100])
     return False
 
 

@@ -13,7 +13,6 @@ Time is linear in the size of the corpus. Memory depends only on the vocabulary 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import os
@@ -28,6 +27,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import filelock
 import numpy as np
 
 from trainingkit.cluster.machine import usable_cores
@@ -240,8 +240,7 @@ def _locked(key: str) -> Iterator[Path]:
     folder = cache_folder("corpora")
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with open(folder / f"{key}.lock", "w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with filelock.FileLock(folder / f"{key}.lock"):
             yield folder / key
     except OSError as error:
         raise DataError(

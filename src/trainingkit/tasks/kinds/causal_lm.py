@@ -11,7 +11,7 @@ from trainingkit.data.rows import Row
 from trainingkit.data.text.tables import UnclearColumn
 from trainingkit.tasks.chat_template import ChatTemplate, install_template, usable_template
 from trainingkit.tasks.control_tokens import adopt_text_template, matching_template
-from trainingkit.tasks.encoding import CHARS_PER_TOKEN, text_of, tokenize_prefixes, valid_unicode
+from trainingkit.tasks.encoding import CHARS_PER_TOKEN, text_of, tokenize_prefixes, valid_unicode, without_text
 from trainingkit.tasks.overview import with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
@@ -99,7 +99,7 @@ def _is_preformatted(data: TaskInput, applied: ChatTemplate | None = None) -> bo
         text = text.strip()
         is_framed = applied is not None or text.startswith(ends) or text.endswith(ends)
         is_chat = any(token in text[1:-1] for token in controls)
-        return is_chat or (is_framed and len(text) <= CHARS_PER_TOKEN * data.seq_len)
+        return is_chat or (is_framed and len(text) <= CHARS_PER_TOKEN * data.window_len)
 
     return 2 * sum(map(is_sample, _first_texts(data))) > len(data.files.head)
 
@@ -112,19 +112,20 @@ def _row_corpus(data: TaskInput, applied: ChatTemplate | None) -> Corpus:
         stops |= {template.end_of_turn, *([applied.end_of_call] if applied else [])}
     end = tokenizer.convert_tokens_to_ids(applied.end_of_turn) if applied else tokenizer.eos_token_id
 
-    def encode_text(text: str, ids: list[int]) -> EncodedRow | DroppedRow:
+    def encode_text(row: Row, text: str, ids: list[int]) -> EncodedRow | DroppedRow:
         ids = ids if ids[: len(prefix)] == prefix else prefix + ids
         if tokenizer.eos_token and not text.rstrip().endswith(tuple(stops)):
             ids = [*ids, end]
         if not text or len(ids) < 2:
-            return DroppedRow("no text")
+            return without_text(row, *columns)
         truncated = ids[: data.seq_len]
         return EncodedRow({"input_ids": truncated, "labels": truncated}, ids != truncated)
 
     def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         texts = [valid_unicode(text_of(row, *columns)) for row in rows]
         texts = list(map(applied.end_earlier_answers, texts)) if applied else texts
-        return list(map(encode_text, texts, (each.ids for each in tokenize_prefixes(tokenizer, texts, data.seq_len))))
+        encodings = tokenize_prefixes(tokenizer, texts, data.seq_len)
+        return list(map(encode_text, rows, texts, (each.ids for each in encodings)))
 
     splits = encode_text_column(data, encode, columns, "formatted", applied and tokenizer.chat_template)
     corpus = task_corpus(data, splits, "preformatted text", columns)

@@ -46,7 +46,8 @@ class SequenceToSequence(Task):
             for text, answer, encoded, labels in zip(texts, targets, inputs, outputs, strict=True):
                 sequences = {"input_ids": encoded.sequences["input_ids"], "labels": labels.sequences["input_ids"]}
                 pair = EncodedRow(sequences, encoded.truncated or labels.truncated)
-                results.append(pair if text and answer else DroppedRow("no source or no target"))
+                dropped = DroppedRow("no source or no target", "unusable" if text or answer else "blank")
+                results.append(pair if text and answer else dropped)
             return results
 
         report = UnusedFieldReport(partial(pair_advice, sources, target))

@@ -144,7 +144,11 @@ def _merge_branches(results: list[EncodedRow | DroppedRow], row: chat_rows.Conve
     if kept:
         notes += [f"A branch with {each.reason} is dropped." for each in results if isinstance(each, DroppedRow)]
         first, *more = (sample for result in kept for sample in (result.sequences, *result.more))
-        merged = replace(kept[0], sequences=first, more=more, truncated=any(result.truncated for result in kept))
+        truncated = any(
+            each.truncated if isinstance(each, EncodedRow) else each.cause == "too long" for each in results
+        )
+        lost_parts = tuple(part for result in kept for part in result.lost_parts)
+        merged = replace(kept[0], sequences=first, more=more, truncated=truncated, lost_parts=lost_parts)
     return replace(merged, notes=tuple(dict.fromkeys(notes)), unused=row.unused)
 
 

@@ -15,7 +15,14 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
 from trainingkit.data.fields import UnusedFieldReport, join_selectors, setting_advice
 from trainingkit.data.rows import Row
-from trainingkit.tasks.encoding import EncodedSplits, encode_columns, encode_for_model, text_of, tokenize_truncated
+from trainingkit.tasks.encoding import (
+    EncodedSplits,
+    encode_columns,
+    encode_for_model,
+    text_of,
+    tokenize_truncated,
+    without_text,
+)
 from trainingkit.tasks.overview import name_list, overview_line, with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
 from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, task_corpus
@@ -104,7 +111,11 @@ def _tokenize(
 ) -> list[EncodedRow | DroppedRow]:
     texts = {argument: [text_of(row, *columns) for row in rows] for argument, columns in inputs.items()}
     results = tokenize_truncated(data.model.tokenizer, data.seq_len, **texts)
-    return [result if text else DroppedRow("no text") for result, text in zip(results, texts["text"], strict=True)]
+    columns = inputs["text"]
+    return [
+        result if text_of(row, *columns) else without_text(row, *columns)
+        for row, result in zip(rows, results, strict=True)
+    ]
 
 
 def _attach_label(result: EncodedRow | DroppedRow, name: str) -> EncodedRow | DroppedRow:

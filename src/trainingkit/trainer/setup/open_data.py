@@ -18,6 +18,7 @@ from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.contract import Corpus
+from trainingkit.data.losses import check_loss
 from trainingkit.models.saved_adapter import SavedAdapter
 from trainingkit.tasks import open_corpus
 
@@ -30,7 +31,8 @@ DATA_INFO = "data_info.json"
 @contextlib.contextmanager
 def open_data_once() -> Iterator[None]:
     """Make `open_data` return the same corpus for the same settings, so that training reuses what the checks opened."""
-    token = _CORPUS_CACHE.set({})
+    outer = _CORPUS_CACHE.get()
+    token = _CORPUS_CACHE.set({} if outer is None else outer)
     try:
         yield
     finally:
@@ -43,6 +45,9 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
     Args:
         recipe: The recipe that names the data and the model.
         fixed_length: Pad every batch to the longest sample of the dataset instead of the longest in the batch.
+
+    Raises:
+        DataError: If the data cannot be read, or too much of it would be cut or skipped.
     """
     fixed_length = fixed_length or (recipe.parallel.pipeline > 1 and not recipe.has_flexible_stages)
     data, model, opened = recipe.data_section(), recipe.model_section(), _CORPUS_CACHE.get()
@@ -51,6 +56,7 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
     key = repr((data, model, fixed_length))
     if key not in opened:
         opened[key] = open_corpus(data, model, fixed_length=fixed_length)
+    check_loss(opened[key].info.loss, data)
     tokenizer = opened[key].preprocessor
     if recipe.lora.adapter and hasattr(tokenizer, "get_vocab"):
         SavedAdapter.open(recipe.lora.adapter, recipe.lora.adapter_revision).check_tokenizer(tokenizer)

@@ -21,8 +21,8 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ProgressEstimator, ShowStatus, ignore_status
 from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.device import is_gpu
+from trainingkit.models.new_tensors import restoring_snapshot
 from trainingkit.models.quantization import round_to_4bit
-from trainingkit.models.quiet_loading import without_tensor_notices
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import SnapshotStatus, find, newest_good
@@ -85,7 +85,7 @@ def load_trained(
         snapshot = _with_all_adapters(run, snapshot)
     info = saved_data_info(run) or open_data(recipe).info
     if recipe.freezes_weights:
-        with without_tensor_notices():
+        with restoring_snapshot():
             model = build_initial_model(recipe, info)
     else:
         model = recipe.build_model(info, weights=False, deferred=True)
