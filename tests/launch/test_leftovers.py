@@ -1,17 +1,22 @@
 """`trainingkit clean` deletes what `join` has written, and nothing else. Real joins are in test_lending.py."""
 
+import sys
 from pathlib import Path
 
 import pytest
 
+from ranks.cli import run_cli
 from ranks.polling import until
 from trainingkit.core import run_index
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.received_files import new_aside, set_aside
+from trainingkit.core.run_files import note_opened, note_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.leftovers import Leftovers, delete_leftovers, has_leftovers
+from trainingkit.launch.sharing import versions
+from trainingkit.launch.sharing.same_program import WORK_VARIABLE
 
 
 @pytest.fixture(autouse=True)
@@ -30,14 +35,20 @@ def write(path: Path, text: str = "text") -> Path:
     return path
 
 
+def receive(run: RunFolder, name: str) -> Path:
+    path = write(run.work / name)
+    note_written(run, [path])
+    return path
+
+
 def begin_join(run: RunFolder, *downloads: Path) -> Leftovers:
     leftovers = Leftovers()
     leftovers.begin(run)
     leftovers.add_downloads(list(downloads))
     run.create()
     HostRecord(part="joined").write(run)
-    write(run.snapshots / "step-00000001" / "weights")
-    write(run.work / "train.py")
+    write(run.snapshots / "step-00000001" / "model-00000.safetensors")
+    receive(run, "train.py")
     write(run.output)
     return leftovers
 
@@ -59,7 +70,7 @@ def test_files_that_precede_the_join_or_have_other_names_are_kept(run, is_killed
 
 def test_files_that_are_added_or_edited_after_a_join_survive_the_next_one(run):
     leftovers = begin_join(run)
-    edited = write(run.work / "helper.py")
+    edited = receive(run, "helper.py")
     leftovers.finish()
     own = {write(edited, "my own version"), write(run.snapshots / "between")}
     begin_join(run).finish()
@@ -75,7 +86,7 @@ def test_files_that_a_transfer_has_moved_aside_are_kept(run):
     aside = new_aside(run.root / "aside")
     aside.mkdir(parents=True)
     set_aside(run.work, "train.py", aside)
-    write(run.root / "aside" / "branch-1" / "weights")
+    write(run.root / "aside" / "branch-20270105-120000-a1b2" / "decisions.jsonl")
     leftovers.finish()
     delete_leftovers(run)
     assert files_in(run.root) == {aside / "train.py"}
@@ -98,7 +109,9 @@ def test_links_are_deleted_without_their_targets(run, tmp_path):
     dataset = write(tmp_path / "datasets" / "chats.jsonl")
     leftovers = begin_join(run)
     (run.work / "data").symlink_to(dataset.parent)
-    run.best_checkpoint.symlink_to(dataset.parent)
+    note_written(run, [run.work / "data"])
+    run.best_checkpoint.mkdir()
+    (run.best_checkpoint / "10").symlink_to(dataset.parent)
     leftovers.finish()
     delete_leftovers(run)
     assert dataset.exists() and not run.root.exists()
@@ -146,8 +159,12 @@ def test_folder_that_another_command_has_trained_in_since_is_refused(run, is_kil
 def test_every_path_of_a_run_folder_is_known(run):
     leftovers = begin_join(run)
     for name, member in vars(RunFolder).items():
-        if isinstance(member, property) and not getattr(run, name).exists():
-            write(getattr(run, name))
+        if isinstance(member, property) and not (path := getattr(run, name)).exists():
+            is_folder = name.endswith("_folder") or name in ("journal", "best_checkpoint")
+            path.mkdir() if is_folder else write(path)
+    for path in (run.metrics(3), run.log(3), run.timeline(3), run.outcome(3)):
+        write(path)
+    run.record_copied_step(1)
     leftovers.finish()
     delete_leftovers(run)
     assert not run.root.exists()
@@ -156,3 +173,64 @@ def test_every_path_of_a_run_folder_is_known(run):
 def test_a_missing_folder_is_reported_as_missing(tmp_path):
     with pytest.raises(RunFolderError, match="does not exist"):
         delete_leftovers(RunFolder(tmp_path / "shop"))
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_files_that_the_user_adds_edits_or_moves_during_a_join_are_kept(run, tmp_path, is_killed):
+    write(run.work / "thesis" / "chapter.tex")
+    write(tmp_path / "photos" / "cat.png")
+    leftovers = begin_join(run)
+    own = {write(run.root / folder / "notes.txt") for folder in ("work", "logs", "snapshots/step-00000001", "journal")}
+    own.add(write(run.work / "train.py", "my own version"))
+    own.add((run.work / "thesis").rename(run.work / "paper") / "chapter.tex")
+    own.add((tmp_path / "photos").rename(run.work / "photos") / "cat.png")
+    write(run.output)
+    if not is_killed:
+        leftovers.finish()
+    delete_leftovers(run)
+    assert files_in(run.root) == own
+
+
+def test_outputs_of_a_job_are_kept_unless_the_first_host_has_them(run):
+    leftovers = begin_join(run)
+    write(run.job, "{}")
+    delivered, pending, unshared = (write(run.work / name) for name in ("out/a.pt", "out/b.pt", "shard-1.pt"))
+    for path in (delivered, pending, unshared):
+        note_opened(run, path)
+    versions.Manifest(run).put("out/a.pt", versions.Stored(versions.Stamp.of(delivered), "a1"))
+    versions.Manifest(run).put("out/b.pt", versions.Stored(versions.Stamp.of(pending), "b1", is_own=True))
+    leftovers.finish()
+    assert delete_leftovers(run).undelivered == ["work/out/b.pt", "work/shard-1.pt"]
+    assert files_in(run.root) == {pending, unshared}
+
+
+SCRIPT = """
+import os, pathlib, pickle, safetensors.torch, tokenizers, torch
+from trainingkit.launch.sharing.script_writes import recording_writes
+
+with recording_writes():
+    os.mkdir("tmp")
+    torch.save(torch.ones(1), "tmp/model.pt")
+    safetensors.torch.save_file({"w": torch.ones(1)}, "tmp/model.safetensors")
+    tokenizers.Tokenizer(tokenizers.models.BPE()).save("tmp/tokenizer.json")
+    pathlib.Path("tmp/state.json").write_text("{}")
+    os.rename("tmp", "checkpoint-1")
+    os.symlink("checkpoint-1", "latest")
+    for name in ("diary.txt", "new.log"):
+        with open(name, "a") as file:
+            file.write("a line")
+    os.rename("draft.txt", "final.txt")
+    assert pickle.loads(pickle.dumps(torch.save)) is torch.save
+"""
+
+
+@pytest.mark.long
+def test_outputs_of_a_script_are_deleted_without_the_files_that_it_has_only_moved_or_extended(run):
+    leftovers = begin_join(run)
+    for name in ("diary.txt", "draft.txt"):
+        write(run.work / name)
+    ended = run_cli(["-c", SCRIPT], cwd=run.work, env={WORK_VARIABLE: str(run.work)}, command=(sys.executable,))
+    assert ended.code == 0, ended.stderr
+    leftovers.finish()
+    delete_leftovers(run)
+    assert set(run.root.rglob("*")) == {run.work, run.work / "diary.txt", run.work / "final.txt"}

@@ -6,6 +6,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
 
 from trainingkit.cli.host_options import parse_join_target, prepare_multi_host, with_upload_limit
 from trainingkit.cli.leave import print_cleanup_line
@@ -38,6 +41,7 @@ def join(
     detach: Detach = False,
     dry_run: Flag = False,
     verbose: Verbose = False,
+    needs_others: Annotated[bool, Parameter(parse=False)] = False,  # `resume` sets it.
 ) -> int:
     """Join a run that another machine started with `--invite` or `--hosts N`.
 
@@ -140,7 +144,14 @@ def join(
     leftovers = Leftovers()
     download = Download(max_bytes, display_progress, leftovers.add_downloads)
     launcher = partial(
-        join_run, target, overrides, folder=folder, allow_code=allow_code, download=download, leftovers=leftovers
+        join_run,
+        target,
+        overrides,
+        folder=folder,
+        allow_code=allow_code,
+        download=download,
+        leftovers=leftovers,
+        needs_others=needs_others,
     )
     try:
         return run_launcher(launcher)

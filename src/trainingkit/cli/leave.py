@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from trainingkit.cli.options import active_runs, only_run, resolve_name, run_folder
+from trainingkit.cli.options import Flag, active_runs, only_run, resolve_name, run_folder
 from trainingkit.core import exitcodes, run_index
 from trainingkit.core.errors import ClusterError, RunFolderError
 from trainingkit.core.files import cache_folder, short_path
@@ -116,22 +116,23 @@ def _free_machine(pid: int, wait_s: float, is_active: Callable[[], bool]) -> int
 def print_cleanup_line(run: RunFolder) -> None:
     """Print the command that deletes what `join` has left of a run, if it has left anything."""
     from trainingkit.launch.hosts.leftovers import has_leftovers
-    from trainingkit.report.status import read_status
+    from trainingkit.report.only_copy import describe_only_copy
 
     if has_leftovers(run):
-        if read_status(run).missing:
-            print_line("Warning: Another machine is missing, so this one may have the only copy of the latest steps.")
+        if reason := describe_only_copy(run):
+            print_line(f"Warning: This machine may have the only copy, so `clean` refuses to delete it. {reason}")
         folder = short_path(run.root)
         folder = f"./{folder}" if folder.startswith("-") else folder
         print_line(f"To delete this machine's copy: trainingkit clean {shlex.quote(folder)}")
 
 
-def clean(run: Path) -> int:
+def clean(run: Path, *, force: Flag = False) -> int:
     """Delete what `trainingkit join` has left of a run on this machine.
 
     That is the run folder with its snapshots (checkpoints) and a script's outputs, the saved invitation, and the files
-    that were downloaded from the run. Files that you have added or changed before or after `join` are kept, as are
-    downloads that another run uses. A run that this machine has started is never deleted.
+    that were downloaded from the run. Files that you have added or changed are kept, as are downloads that another run
+    uses. A run that this machine has started is never deleted. The command refuses while this machine may have the only
+    copy of the newest step.
 
     Example: trainingkit clean runs/finetune-20261130-120000
 
@@ -139,15 +140,30 @@ def clean(run: Path) -> int:
     ----------
     run
         The run folder, as `join` has printed it.
+    force
+        Also delete steps and outputs that no other machine is known to have. Your own files are still kept.
     """
-    from trainingkit.launch.hosts.leftovers import delete_leftovers
+    from trainingkit.launch.hosts.leftovers import delete_leftovers, require_leftovers
+    from trainingkit.report.only_copy import describe_only_copy
 
     folder = RunFolder(run.resolve())
     shown = short_path(folder.root)
-    result = delete_leftovers(folder)
+    require_leftovers(folder)
+    if not force and (reason := describe_only_copy(folder)):
+        raise RunFolderError(
+            f"{reason} Nothing was deleted.",
+            field="RUN",
+            found=shown,
+            next_step="Give the run's owner the result of `trainingkit export`, or let their machine catch up: run "
+            "`trainingkit resume` on both. If they have what they need, repeat this command with --force.",
+        )
+    result = delete_leftovers(folder, keeps_undelivered=not force)
     print_line(f"Deleted {format_bytes(result.deleted_bytes)} of the run {shown}.")
     if folder.root.is_dir() and (kept := sorted(path.name for path in folder.root.iterdir())):
-        print_line(f"Kept in {shown}, because `join` did not write it: {format_names(kept, MAX_NAMED_FILES)}")
+        print_line(f"Kept in {shown}, because it may be yours or the only copy: {format_names(kept, MAX_NAMED_FILES)}")
+    if result.undelivered:
+        names = format_names(result.undelivered, MAX_NAMED_FILES)
+        print_line(f"The job wrote these files only on this machine. Delete them if its owner needs none: {names}")
     if result.shared:
         paths = format_names([short_path(path) for path in result.shared], MAX_NAMED_FILES)
         print_line(f"Kept, because another run uses it: {paths}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from dataclasses import dataclass, replace
 from functools import partial
@@ -76,8 +77,9 @@ def resume(
     machine of a multi-host run can resume it. The machine that invited the others keeps its invitation and its
     addresses. The exit codes are those of `train`.
 
-    An unfinished run with --invite is connected and shared as before, and a machine that has joined it joins again. A
-    run with --hosts, or one from version 0.7 or earlier, continues on this machine alone unless you repeat its options.
+    An unfinished run with --invite is connected and shared as before, and a machine that has joined it joins again, on
+    the same GPUs. That machine exits if nobody answers, unless you add --alone. A run with --hosts continues on this
+    machine alone unless you repeat its options.
 
     Examples:
       trainingkit resume
@@ -126,6 +128,8 @@ def resume(
         advice = "Remove it, or the options that connect machines."
         raise ConfigError("`--alone` connects to no other machine.", field="--alone", next_step=advice)
     earlier = HostRecord.read(folder)
+    for name, value in earlier.gpu_variables.items():  # A crontab does not have the lender's environment.
+        os.environ.setdefault(name, value)
     # `launch` has its own way to continue, and an external launcher connects its ranks itself.
     may_reconnect = not (alone or given.chooses_hosts or (record and record.is_launched)) and find_place().alone
     was_connected = may_reconnect and reconnects_by_default(folder)
@@ -135,6 +139,12 @@ def resume(
         forget_given_invitation()
     elif was_joined and not (tokens or set_) and given == _Connection():
         return _join_again(folder, earlier, workers, detach=detach)
+    elif was_joined and earlier.has_joined:
+        raise ConfigError(
+            "With other settings, this machine cannot rejoin the run.",
+            field="--alone",
+            next_step=f"To train without the others, add --alone. To join them: {_join_command(folder, earlier)}",
+        )
     if new_invitation or (was_connected and not was_joined):
         given = given.completed_by(earlier)
     multi_host = given.parse()
@@ -142,7 +152,7 @@ def resume(
         restart_with_hash_seed("resume", record.hash_seed)
     console.outlive_terminal("resume", detach=detach)
     if was_joined:
-        command = shlex.join(["trainingkit", "join", *earlier.join_arguments, "--folder", short_path(folder.root)])
+        command = _join_command(folder, earlier)
         print_line(f"Note: With changed settings, this machine trains alone. To join the others instead: {command}")
     elif was_connected and not new_invitation:
         print_line(f"Connecting as before: {given.describe(earlier)}. To train only here, add --alone.")
@@ -225,8 +235,12 @@ def _is_unfinished(run: RunFolder) -> bool:
     return not (has_finished or run.job.is_file() or run_index.is_active(run))
 
 
+def _join_command(run: RunFolder, record: HostRecord) -> str:
+    return shlex.join(["trainingkit", "join", *record.join_arguments, "--folder", short_path(run.root)])
+
+
 def _join_again(run: RunFolder, record: HostRecord, workers: str | None, *, detach: bool) -> int:
-    """Repeat the `join` command of a run, which continues alone if no other host answers."""
+    """Repeat the `join` command of a run. If no other host answers, only the run's owner continues alone."""
     words = ["join", *record.join_arguments, "--folder", short_path(run.root)]
     if workers is not None and "--workers" in words:
         words[words.index("--workers") + 1] = workers
@@ -234,9 +248,10 @@ def _join_again(run: RunFolder, record: HostRecord, workers: str | None, *, deta
         words += ["--workers", workers]
     console.outlive_terminal("resume", detach=detach)
     print_line(f"Connecting as before: {shlex.join(words)}. To train only here, add --alone.")
-    parser = App(default_parameter=Parameter(converter=convert_option), suppress_keyboard_interrupt=False)
+    parser = App(default_parameter=Parameter(converter=convert_option))
     parser.command(join)
-    return parser(words, exit_on_error=False, print_error=True, result_action="return_value")
+    _, bound, _ = parser.parse_args(words, exit_on_error=False, print_error=True)
+    return join(*bound.args, **bound.kwargs, needs_others=record.has_joined)
 
 
 def _check_renewal(run: RunFolder, record: HostRecord) -> None:

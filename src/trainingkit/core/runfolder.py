@@ -26,6 +26,8 @@ best-checkpoint/        link to a Trainer's best one     written by the script's
 precision.json          number format of each layer      written by rank 0, read by another run's precision.policy
 preprocessing/          tokenizer or image processor     written at the start, read by export
 tracker-id              the run's ID in trackers         written by rank 0, read by resume
+copied-step             a step that other hosts have too written after a save or a leave, read by clean
+written.jsonl           received files, script's outputs written by their writers, read by clean
 aside/                  undone steps and lost branches   written by recover and at a join, kept for inspection
 answers.json            answers before and after         written after a fine-tune, read by the report
 report.html             the HTML report                  written by report
@@ -44,6 +46,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.core.errors import RunFolderError
+from trainingkit.core.files import write_atomic
 from trainingkit.core.folderlock import hold, is_held, reserve_path
 
 _FREE_SPACE = "Free space on that disk and resume, or start a new run with run.folder on another disk."
@@ -186,6 +189,17 @@ class RunFolder:
     def outcome(self, rank: int) -> Path:
         """Return the path of a rank's outcome."""
         return self.outcomes_folder / f"rank-{rank}.json"
+
+    def record_copied_step(self, step: int) -> None:
+        """Note that another host has the state of `step` too. After a write error, `clean` merely refuses."""
+        with contextlib.suppress(OSError):
+            write_atomic(self.root / "copied-step", str(step))
+
+    def read_copied_step(self) -> int | None:
+        """Return the step of the latest `record_copied_step`, or None."""
+        with contextlib.suppress(OSError, ValueError):
+            return int((self.root / "copied-step").read_bytes())
+        return None
 
     def create(self) -> None:
         """Create the folder and its subfolders. Raise `RunFolderError` if it is not writable."""

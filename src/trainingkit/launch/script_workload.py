@@ -28,6 +28,7 @@ from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.received_files import require_inside
+from trainingkit.core.run_files import note_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.units import format_plural
@@ -264,18 +265,19 @@ def link_local_inputs(run: RunFolder, overrides: Sequence[str], folder: Path | N
             if not Path(name).exists():
                 raise ConfigError("There is nothing at this path.", found=name, next_step="Check the spelling.")
             with run.written():
-                _link_missing(Path(name).absolute(), run.work / link)
+                _link_missing(run, Path(name).absolute(), run.work / link)
     return as_overrides(settings)
 
 
-def _link_missing(source: Path, link: Path) -> None:
+def _link_missing(run: RunFolder, source: Path, link: Path) -> None:
     """Link a path. If the run has shared a part of it, link the rest."""
     if not os.path.lexists(link):
         link.parent.mkdir(parents=True, exist_ok=True)
         link.symlink_to(source)
+        note_written(run, [link])
     elif source.is_dir() and link.is_dir() and not link.is_symlink():
         for each in source.iterdir():
-            _link_missing(each, link / each.name)
+            _link_missing(run, each, link / each.name)
     elif not link.is_symlink():
         print_line(f"Note: The script reads the run's own copy of {source.name}, and not {source}.")
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 import tempfile
 import time
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from typing import NamedTuple
 from pydantic import TypeAdapter
 
 from trainingkit.core.files import write_atomic
+from trainingkit.core.run_files import delete_written, note_moved
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery.in_memory import retire_memory_id
 from trainingkit.recovery.journal.rollback import ASIDE
@@ -82,7 +82,8 @@ def switch_branch(run: RunFolder, lineage: Sequence[Branch], step: int) -> Path 
     common = last_common_step(own, lineage, step)
     with run.written():
         snapshots = [each.path for each in list_snapshot_folders(run.snapshots) if each.step > common]
-        snapshots += [each for each in run.best_checkpoint.glob("[0-9]*") if int(each.name) > common]
+        checkpoints = (each for each in run.best_checkpoint.glob("*") if each.name.isdecimal())
+        snapshots += [each for each in checkpoints if int(each.name) > common]
         has_lost = bool(own) and own[-1] not in lineage
         # A change of members applies the residuals of local steps, so the branches already differ at the common step.
         best_at_fork = run.best_checkpoint / str(common)
@@ -90,15 +91,20 @@ def switch_branch(run: RunFolder, lineage: Sequence[Branch], step: int) -> Path 
             snapshots.append(best_at_fork)
         if snapshots or has_lost:
             (parent := run.root / ASIDE).mkdir(exist_ok=True)
-            older = sorted(parent.glob("branch-*"), key=lambda path: path.stat().st_mtime, reverse=True)
+            older = sorted(parent.glob("branch-[0-9]*-*-*"), key=lambda path: path.stat().st_mtime, reverse=True)
             for path in older[KEPT_ASIDE - 1 :]:
-                shutil.rmtree(path, ignore_errors=True)
+                delete_written(run, path)
             aside = Path(tempfile.mkdtemp(prefix=time.strftime("branch-%Y%m%d-%H%M%S-"), dir=parent))
             retire_memory_id(run.snapshots)
-            records = (*run.metrics_folder.glob("*"), *run.timeline_folder.glob("*"), run.decisions)
+            records = (
+                *run.metrics_folder.glob("rank-*.jsonl"),
+                *run.timeline_folder.glob("rank-*.json"),
+                run.decisions,
+            )
             for path in filter(Path.exists, (run.journal, *snapshots, *records, run.root / BRANCHES_FILE)):
                 (target := aside / path.relative_to(run.root)).parent.mkdir(exist_ok=True)
                 path.rename(target)
+                note_moved(run, path, target)
     write_lineage(run, lineage)
     return aside
 

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.core.files import crc32_of
+from trainingkit.core.run_files import SNAPSHOT_FILE, TEMPORARY_FILE
 from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.recovery.read_errors import ABSENT, retrying
 
@@ -43,9 +44,7 @@ STATE = "state"
 PER_RANK = "rank"
 """File name prefix for tensors that belong to one rank, such as its residuals."""
 _RANK_FILE = re.compile(r"rank-(\d+)(?:\.json|-\d+\.safetensors)")
-_FILE_NAME = r"(model|state|frozen|rank-\d+)-[0-9a-f]{5,}\.safetensors|(rank-\d+|shared|index|holders|manifest)\.json"
-_WRITTEN_NAME = re.compile(rf"{_FILE_NAME}|\.({_FILE_NAME})\.\d+\.tmp|\.[0-9a-f]{{16}}\.partial")
-"""The names of a snapshot's files, and those that they have while they are written or received."""
+_WRITTEN_NAME = re.compile(f"{SNAPSHOT_FILE}|{TEMPORARY_FILE}")
 
 
 def owner_of_file(name: str) -> int | None:

@@ -13,6 +13,7 @@ from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.leaving import can_leave
 from trainingkit.launch.hosts.leftovers import has_leftovers
 from trainingkit.report.next_step import command_after_training, newest_step, resume_command
+from trainingkit.report.only_copy import describe_only_copy
 from trainingkit.report.status import RunStatus
 
 
@@ -40,7 +41,7 @@ def _has_model_section(run: RunFolder) -> bool:
 
 
 def _commands_after_training(run: RunFolder, status: RunStatus) -> dict[str, str]:
-    if status.is_for_another_host and has_leftovers(run):  # Version 0.7 did not record what a join leaves.
+    if status.is_for_another_host and has_leftovers(run) and not describe_only_copy(run):
         return {"clean up": f"trainingkit clean {shlex.quote(short_path(run.root))}"}
     if run.job.is_file() or run.script.is_file() or not _has_model_section(run):  # A script saves its own model.
         return {}

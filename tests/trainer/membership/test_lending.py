@@ -104,9 +104,15 @@ def test_commands_printed_at_a_stop_and_at_ctrl_c_reunite_both_machines(open_run
     assert FROM_HERE in screen(open_run, LENDER) and "may have the only copy" in screen(open_run, LENDER)
     assert saved_step(hosts.run(LENDER)) > saved_step(hosts.run(OWNER))
 
-    open_run.start(LENDER, "resume")
-    open_run.expect(LENDER, f"Connecting as before: join{TWO_STEPS}")
+    newest_step = saved_step(hosts.run(LENDER))
+    assert "--force" in run_beside(open_run, LENDER, *printed(screen(open_run, LENDER), "copy"), code=2)
+    assert "--alone" in run_beside(open_run, LENDER, "resume", code=1)
+    assert "--alone" in run_beside(open_run, LENDER, "resume", "--set", "run.threads=1", code=2)
+    assert saved_step(hosts.run(LENDER)) == newest_step
+
     open_run.start(OWNER, *printed(output, "next step"))
+    open_run.start(LENDER, "resume")
+    hosts.expect(LENDER, "Connecting as before: join")
     open_run.expect(OWNER, f"2 workers continue{TWO_STEPS}")
     open_run.pace(LENDER, "inf")
     hosts.commands[LENDER].interrupt()

@@ -14,10 +14,10 @@ from typing import Any
 from trainingkit.cluster.disks import find_disks
 from trainingkit.compat import trainer as private
 from trainingkit.core.failpoints import failpoint
-from trainingkit.core.files import remove_path
 from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_line
 from trainingkit.core.received_files import make_folder, new_aside, receiving, require_inside
+from trainingkit.core.run_files import delete_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.unchanged.worker_group import WorkerGroup
 from trainingkit.recovery.file_copies import send_files
@@ -141,7 +141,7 @@ class Outputs:
             link.parent.mkdir(exist_ok=True)
             link.symlink_to(Path(trainer.state.best_model_checkpoint).absolute())
             for older in set(link.parent.iterdir()) - {link}:
-                remove_path(older)
+                delete_written(run, older)
 
     def adopt_recorded_checkpoint(self, trainer: Any, run: RunFolder) -> None:
         """Accept the best checkpoint if this host has it from an earlier worker, or has copied it as a spare."""
@@ -152,8 +152,9 @@ class Outputs:
         if recorded.resolve() != best.resolve():
             with _receiving_checkpoint(best) as staging:
                 shutil.copytree(recorded, staging)
-            remove_path(recorded)  # Otherwise each later worker would copy it again.
-            recorded.symlink_to(best.absolute())
+            delete_written(run, recorded)  # Otherwise each later worker would copy it again.
+            if not recorded.exists():  # The user's files may remain.
+                recorded.symlink_to(best.absolute())
         self._saved_steps.add(trainer.state.best_global_step)
 
     def locate_best_checkpoint(self, trainer: Any) -> bool:

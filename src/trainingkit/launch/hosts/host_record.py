@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 OPEN_RUN_HOSTS = 64
 """The most hosts that train together in an open run."""
+GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+"""The environment variables with which a user chooses the GPUs to lend."""
 HostPart = Literal["first", "joined", ""]
 """Whether a host has started the run or has joined it. It is empty in the records of version 0.7 and earlier."""
 
@@ -65,6 +67,7 @@ class HostRecord:
         invite_file: The file through which a hub passes on its invitation, if it must not print it.
         join_arguments: If the launch was a `join` with an invitation, the arguments that repeat it, without `--folder`.
         needs_all_hosts: Whether the others cannot continue without this host.
+        gpu_variables: Those of `GPU_VARIABLES` that were set for its latest `join`.
     """
 
     hosts: int = 1
@@ -86,6 +89,7 @@ class HostRecord:
     invite_file: str = ""
     join_arguments: tuple[str, ...] = ()
     needs_all_hosts: bool = False
+    gpu_variables: dict[str, str] = field(default_factory=dict, hash=False)
 
     @property
     def has_joined(self) -> bool:

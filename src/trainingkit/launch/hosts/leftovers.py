@@ -1,8 +1,8 @@
 """Record what `join` puts on this machine, so that `trainingkit clean` deletes that and nothing else.
 
 The run folder may be one of the user's own, and downloads are shared between runs. A file is therefore deleted only if
-it has one of a run folder's names, has appeared while `join` was running, and has not changed since. The record is in
-the user's cache, where nothing that the run sends can reach it.
+the run is known to have written it (`core.run_files`), it was not there before `join`, and it has not changed since.
+The record of the last two is in the user's cache, where nothing that the run sends can reach it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import re
 import shutil
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -22,28 +22,20 @@ from trainingkit.core import run_index
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.files import cache_folder, short_path
 from trainingkit.core.received_files import partial_path
+from trainingkit.core.run_files import Stamp, delete_entries, has_own_name, list_entries, read_ledger, stamp_of
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.invitations import saved_path
+from trainingkit.launch.sharing.versions import Manifest
+from trainingkit.launch.sharing.versions import Stamp as FileStamp
 from trainingkit.launch.workers.job_reports import read_report, write_report
 
-RUN_ENTRIES = (
-    *("aside", "best-checkpoint", "journal", "logs", "metrics", "outcomes", "preprocessing", "previous"),
-    *("snapshots", "timeline", "work", "exchange", ".lock", ".first-launch", ".latest-launch", ".needs-*", ".result-*"),
-    *("answers.json", "arrivals", "batch_sizes.json", "branches.json", "cached.json", "choices.json", "claims.jsonl"),
-    *("decisions.jsonl", "history.json", "hosts.json", "job.json", "last-start", "listing.json", "output.log"),
-    *("outputs.jsonl", "precision.json", "previous.jsonl", "received.json", "recipe.toml", "report.html"),
-    *("script.json", "sharded.jsonl", "skips.json", "stop", "tracker-id", "unfinished"),
-)
-"""The patterns of all that a run writes at the top of its folder."""
 _UPDATED_LATER = ("output.log", "report.html")
 """The command's last lines, and `trainingkit report`, change these files after the record is complete."""
 _SIGNS_OF_LIFE = re.compile(r"output\.log|(hosts|job)\.json|logs/rank-\d+\.log|metrics/rank-\d+\.jsonl")
-_DISPLACED = re.compile(r"aside/(?!branch-)|work/(.*/)?_aside(/|$)")
-"""The places to which a transfer moves what is in its way, which may be the user's own."""
 _MEMORY_ID = "snapshots/.memory-id"
-_Stamp = tuple[int, int]
-"""A file's size and modification time. It is (0, 0) if changes do not count."""
+_NO_STAMP = (0, 0)
+"""Stands for the stamp of an entry whose changes do not count."""
 
 
 @dataclass
@@ -62,24 +54,38 @@ class _Record:
     began_s: float = 0.0
     ended_s: float = 0.0
     foreign: list[str] = field(default_factory=list)
-    written: dict[str, _Stamp] = field(default_factory=dict)
+    written: dict[str, Stamp] = field(default_factory=dict)
     downloads: list[str] = field(default_factory=list)
 
-    def own_entries(self) -> dict[str, _Stamp]:
-        """Return the entries of the run folder that the commands have written."""
-        if self.ended_s:
-            return {name: stamp for name, stamp in _scan(Path(self.folder)) if self.written.get(name) == stamp}
-        # The command was killed. A file that has appeared after its last sign of life may be the user's.
+    def own_entries(self) -> dict[str, Stamp]:
+        """Return the entries of the run folder that the commands have written, and that have not changed since."""
         entries = self.new_entries()
+        if self.ended_s:
+            return {name: stamp for name, stamp in entries.items() if self.written.get(name) == stamp}
+        # The command was killed, so there are no final stamps. The user may have edited what is newer than its logs.
         root = Path(self.folder)
         signs = {name for name in entries if _SIGNS_OF_LIFE.fullmatch(name)}
         alive_ns = max(((root / name).lstat().st_mtime_ns for name in signs), default=0)
-        return {name: entries[name] for name in entries if name in signs or not _is_newer_file(root / name, alive_ns)}
+        return {
+            name: entries[name] for name in entries if name in signs or not _has_changed_after(root, name, alive_ns)
+        }
 
-    def new_entries(self) -> dict[str, _Stamp]:
-        """Return the entries of the run folder that are not known to be the user's."""
+    def new_entries(self) -> dict[str, Stamp]:
+        """Return the new folders, and the new files that the run is known to have written."""
+        run = RunFolder(Path(self.folder))
         foreign = set(self.foreign)
-        return {name: stamp for name, stamp in _scan(Path(self.folder)) if name not in foreign}
+        ledger = read_ledger(run)
+        received = read_report(dict[str, int], run.root / "received.json") or {}
+        received_ns = {f"work/{name}": modified_ns for name, modified_ns in received.items()}
+
+        def is_own(name: str, status: os.stat_result) -> bool:
+            if stat.S_ISDIR(status.st_mode) or has_own_name(name):
+                return True
+            is_entered = name in ledger and ledger[name] in (None, stamp_of(status))
+            return is_entered or received_ns.get(name) == status.st_mtime_ns
+
+        entries = {name: status for name, status in _scan(run) if name not in foreign and is_own(name, status)}
+        return {name: _stamp(name, status) for name, status in entries.items()}
 
     def may_need_downloads(self) -> bool:
         """Return whether the run folder exists, or may be about to, because its command has not ended."""
@@ -102,10 +108,12 @@ class Cleanup:
 
     Args:
         shared: The downloads that were kept, because another run uses them.
+        undelivered: The outputs of a job that were kept, because the first host may lack them.
     """
 
     deleted_bytes: int
     shared: list[Path]
+    undelivered: list[str]
 
 
 class Leftovers:
@@ -127,7 +135,7 @@ class Leftovers:
         if holds_run and (earlier is None or run.is_in_use()):
             return
         own = earlier.own_entries() if earlier else {}
-        foreign = [name for name, _ in _scan(root) if name not in own]
+        foreign = [name for name, _ in _scan(RunFolder(root)) if name not in own]
         downloads = earlier.downloads if earlier else []
         self._record = _Record(str(root), os.getpid(), time.time(), foreign=foreign, downloads=downloads)
         self._save()
@@ -166,12 +174,8 @@ def has_leftovers(run: RunFolder) -> bool:
     return _record_path(run.root.resolve()).is_file()
 
 
-def delete_leftovers(run: RunFolder) -> Cleanup:
-    """Delete what `join` has written to a run folder, its invitation, and the downloads that no other run uses.
-
-    Raises:
-        RunFolderError: If the folder is in use or is not one that `join` has left, or a file cannot be deleted.
-    """
+def require_leftovers(run: RunFolder) -> None:
+    """Raise RunFolderError if the folder is in use, or is not one that `join` has left."""
     root = run.root.resolve()
     record = read_report(_Record, _record_path(root))
     if run_index.is_active(run):
@@ -187,12 +191,25 @@ def delete_leftovers(run: RunFolder) -> Cleanup:
             found=str(root),
             next_step="If you no longer need it, delete it yourself.",
         )
+
+
+def delete_leftovers(run: RunFolder, *, keeps_undelivered: bool = True) -> Cleanup:
+    """Delete what `join` has written to a run folder, its invitation, and the downloads that no other run uses.
+
+    Raises:
+        RunFolderError: As `require_leftovers` does, or if a file cannot be deleted.
+    """
+    require_leftovers(run)
+    root = run.root.resolve()
+    record = read_report(_Record, _record_path(root))
+    assert record is not None
     shared = _used_by_other_runs(record)
     try:
-        entries = record.own_entries()
-        if _MEMORY_ID in entries:
+        names = set(record.own_entries())
+        undelivered = _find_undelivered_outputs(run, names) if keeps_undelivered else set()
+        if _MEMORY_ID in names:
             _delete_memory_snapshots(run)
-        deleted_bytes = _delete_entries(root, entries)
+        deleted_bytes = delete_entries(RunFolder(root), {name: (root / name).lstat() for name in names - undelivered})
         for download in record.downloads:
             if download not in shared:
                 deleted_bytes += _delete_download(Path(download))
@@ -204,48 +221,47 @@ def delete_leftovers(run: RunFolder) -> Cleanup:
             found=short_path(error.filename or root),
             next_step="Check its permissions, and repeat the command.",
         ) from error
-    return Cleanup(deleted_bytes, [Path(download) for download in sorted(shared)])
+    return Cleanup(deleted_bytes, [Path(download) for download in sorted(shared)], sorted(undelivered))
 
 
 def _record_path(root: Path) -> Path:
     return cache_folder("joined") / f"{hashlib.sha256(os.fsencode(root)).hexdigest()[:16]}.json"
 
 
-def _scan(root: Path) -> Iterator[tuple[str, _Stamp]]:
-    """Yield the folder itself, and all entries in it that a run may have written. Links are never followed."""
-    if not root.is_dir():
-        return
-    yield ".", (0, 0)
-    pending = [path for pattern in RUN_ENTRIES for path in root.glob(pattern)]
-    while pending:
-        path = pending.pop()
-        name = str(path.relative_to(root))
-        if _DISPLACED.match(name):
-            continue
-        with contextlib.suppress(OSError):
-            status = path.lstat()
-            is_folder = stat.S_ISDIR(status.st_mode)
-            yield name, (0, 0) if is_folder or name in _UPDATED_LATER else (status.st_size, status.st_mtime_ns)
-            if is_folder:
-                pending += path.iterdir()
+def _scan(run: RunFolder) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the folder itself, and all entries in it that a run may have written."""
+    if run.root.is_dir():
+        yield ".", run.root.stat()
+        yield from list_entries(run)
 
 
-def _is_newer_file(path: Path, time_ns: int) -> bool:
-    status = path.lstat()
-    return not stat.S_ISDIR(status.st_mode) and status.st_ctime_ns > time_ns  # Unlike mtime, this also shows a move.
+def _stamp(name: str, status: os.stat_result) -> Stamp:
+    return _NO_STAMP if stat.S_ISDIR(status.st_mode) or name in _UPDATED_LATER else stamp_of(status)
 
 
-def _delete_entries(root: Path, entries: dict[str, _Stamp]) -> int:
-    """Delete files, and the folders that are empty afterward. Return the size of the files."""
-    deleted_bytes = 0
-    for path in sorted((root / name for name in entries), reverse=True):  # A folder follows its contents.
-        status = path.lstat()
-        if not stat.S_ISDIR(status.st_mode):
-            deleted_bytes += status.st_size
-            path.unlink()
-        elif not any(path.iterdir()):
-            path.rmdir()
-    return deleted_bytes
+def _has_changed_after(root: Path, name: str, time_ns: int) -> bool:
+    """Return whether a file was edited or moved after a time. A snapshot is moved with its folder."""
+    path = root / name
+    if path.is_dir() and not path.is_symlink():
+        return False
+    places = [path, path.parent] if path.parent.parent == root / "snapshots" else [path]
+    return any(place.lstat().st_ctime_ns > time_ns for place in places)
+
+
+def _find_undelivered_outputs(run: RunFolder, names: Iterable[str]) -> set[str]:
+    """Return the files that a job of `launch` has written here, and that the first host is not known to have."""
+    if not run.job.is_file():
+        return set()
+    versions = Manifest(run)
+    ledger = read_ledger(run)
+    undelivered = set()
+    for name in names:
+        stored = versions[name.removeprefix("work/")]
+        stamp = FileStamp.of(run.root / name)
+        is_output = name in ledger and ledger[name] is None and stamp.kind == "file" and "__pycache__" not in name
+        if is_output and stamp.n_bytes and (stored.is_own or stored.stamp != stamp):
+            undelivered.add(name)
+    return undelivered
 
 
 def _delete_memory_snapshots(run: RunFolder) -> None:

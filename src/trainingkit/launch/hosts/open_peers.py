@@ -31,7 +31,7 @@ from trainingkit.core.status import ShowStatus, Status
 from trainingkit.launch.hosts.access import InvitedAccess
 from trainingkit.launch.hosts.lobby import JoinServer
 from trainingkit.launch.hosts.offer import Offer
-from trainingkit.launch.sharing.run_copies import RunCopy, list_served, served_step, stored_step
+from trainingkit.launch.sharing.run_copies import RunCopy, list_served, list_served_files, served_step, stored_step
 from trainingkit.launch.sharing.shared_data import DataServer, SharedData
 
 ANSWER_S = 10.0
@@ -146,7 +146,8 @@ class Peers:
     def _serve(self, run: RunFolder, *, is_result: bool) -> None:
         with contextlib.suppress(TrainingKitError, OSError, IndexError):
             before = self._result
-            self._result = DataServer(self._access.ip, list_served(run, is_result=is_result), copy=False)
+            served = list_served(run, is_result=is_result)
+            self._result = DataServer(self._access.ip, served, copy=False, list_files=list_served_files)
             if before is not None:
                 before.close()
 

@@ -18,6 +18,8 @@ from __future__ import annotations
 import abc
 import contextlib
 import math
+import os
+import shlex
 import socket
 import uuid
 from collections.abc import Iterator, Sequence
@@ -32,7 +34,7 @@ from trainingkit.config.chosen_layout import chosen_settings, with_chosen_layout
 from trainingkit.config.compatibility import check_compatibility, continues_in_process, has_independent_workers
 from trainingkit.config.recipe import KitConfig, Recipe, load_run_recipe
 from trainingkit.core import exitcodes, outcome
-from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
+from trainingkit.core.errors import ClusterError, ConfigError, RunFolderError, TrainingKitError
 from trainingkit.core.files import short_path
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_detail, print_line
@@ -44,7 +46,14 @@ from trainingkit.launch.checks import announce_checks, report_changes, show_warn
 from trainingkit.launch.hosts.access import Access, InvitedAccess, first_host, introduce_host, joining_host
 from trainingkit.launch.hosts.continuation import joined_run, joining_folder
 from trainingkit.launch.hosts.group_start import gather_and_train, join_late, train_with_group
-from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, HostPart, HostRecord, ScriptRecord
+from trainingkit.launch.hosts.host_record import (
+    GPU_VARIABLES,
+    OPEN_RUN_HOSTS,
+    HostOptions,
+    HostPart,
+    HostRecord,
+    ScriptRecord,
+)
 from trainingkit.launch.hosts.invitations import InviteOptions, explain_private, saved_path
 from trainingkit.launch.hosts.kernels import compiling_ahead
 from trainingkit.launch.hosts.last_lines import read_tail
@@ -83,6 +92,9 @@ from trainingkit.launch.workload import RecipeWorkload, Workload
 from trainingkit.recovery.branches import read_lineage
 from trainingkit.sync.codec_setting import AUTO_CODEC, parse_setting
 from trainingkit.trainer.session.agreement import compare_fingerprints
+
+ANSWER_WAIT_S = 20.0
+"""How long the `resume` of a joined host looks for the others, which may be resuming at the same time."""
 
 
 class Meeting(NamedTuple):
@@ -222,17 +234,27 @@ def join_run(
     allow_code: bool,
     download: Download | None = None,
     leftovers: Leftovers | None = None,
+    needs_others: bool = False,
 ) -> int:
     """Receive the recipe at an address or with an invitation, train with the other hosts, and return the exit code.
 
     Args:
         download: Fetches the data that the run shares with invited hosts.
         leftovers: Records what this command writes.
+        needs_others: Whether to fail if no host answers, instead of continuing an unfinished run alone.
     """
     preload_workers()
 
     def join(route: Address | InviteOptions) -> int:
-        host = _JoiningHost(route, overrides, folder, allow_code=allow_code, download=download, leftovers=leftovers)
+        host = _JoiningHost(
+            route,
+            overrides,
+            folder,
+            allow_code=allow_code,
+            download=download,
+            leftovers=leftovers,
+            needs_others=needs_others,
+        )
         return run_host(host, conclude)
 
     if isinstance(target, InviteOptions) and target.invitation is None:
@@ -348,11 +370,13 @@ class _JoiningHost(JobMember):
         allow_code: bool,
         download: Download | None = None,
         leftovers: Leftovers | None = None,
+        needs_others: bool = False,
     ) -> None:
         if isinstance(target, InviteOptions):
             consent = ("--allow-code",) if allow_code else ()
             target = replace(target, join_folder=folder, join_options=(*consent, *target.join_options))
         self._leftovers = leftovers
+        self._needs_others = needs_others
         self._target = target
         self._overrides = overrides
         self._folder = folder
@@ -375,7 +399,10 @@ class _JoiningHost(JobMember):
             route = replace(route, on_wait=Countdown(no_contact_s, explain_private(route.invitation)).tick)
         access = stack.enter_context(joining_host(route, timeout_s=self._retry.remaining_s))
         self._has_connected = True
-        if earlier and isinstance(access, InvitedAccess) and not access.finds_run(2 * SEARCH_S):
+        search_s = ANSWER_WAIT_S if self._needs_others else 2 * SEARCH_S
+        if earlier and isinstance(access, InvitedAccess) and not access.finds_run(search_s):
+            if self._needs_others:
+                raise _nobody_answers_error(earlier)
             print_line(
                 printable(f"No other host answers. Continuing the unfinished run {short_path(earlier.root)} alone.")
             )
@@ -499,6 +526,15 @@ def join_open_run(
             no_contact_s=no_contact_s,
         )
     return Meeting(run, access, workload.config, verdict)
+
+
+def _nobody_answers_error(run: RunFolder) -> ClusterError:
+    return ClusterError(
+        f"No other host has answered within {format_seconds(ANSWER_WAIT_S)}, so this machine does not train. "
+        "The run may have stopped or finished.",
+        next_step="Repeat the command once its owner has resumed it. To continue on this machine alone: "
+        f"trainingkit resume {shlex.quote(short_path(run.root))} --alone",
+    )
 
 
 def _compiling_for(config: KitConfig) -> contextlib.AbstractContextManager[None]:
@@ -635,6 +671,9 @@ def _lock_folder(
             can_continue = offer.is_open or bool(offer.members)  # For any other run, `train_with_group` decides.
             record = replace(record, part=part, needs_all_hosts=record.needs_all_hosts and not can_continue)
             record = replace(record, is_open=is_open or offer.is_open)
+            if part == "joined":
+                chosen = {name: os.environ[name] for name in GPU_VARIABLES if name in os.environ}
+                record = replace(record, gpu_variables=chosen)
             replace(record, launch_id=launch_id, run_name=offer.run_name, machine=socket.gethostname()).write(run)
         console.record(run, owns_folder=owns_folder)
         try:

@@ -11,6 +11,7 @@ from pathlib import Path
 from trainingkit.cluster.network import Address
 from trainingkit.core.gate import Gate
 from trainingkit.core.received_files import make_folder, new_aside
+from trainingkit.core.run_files import note_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.sharing.claims import read_claimed
 from trainingkit.launch.sharing.local_copy import CHECKPOINTS, LOG, NATIVELY_READ, LocalCopy, Moment, in_order
@@ -192,6 +193,7 @@ class JoinedCopy(LocalCopy):
             file.write(received + appended)
             if growth < 0:
                 file.truncate()
+        note_written(self._run, [path])
         stamp = Stamp.of(path)._replace(n_bytes=change.stamp.n_bytes)
         self._store(change.name, Stored(stamp, change.version, digest=self._digest(change.name, stamp)))
 

@@ -20,6 +20,7 @@ from trainingkit.cluster.network import Address
 from trainingkit.core.files import short_path
 from trainingkit.core.gate import Gate
 from trainingkit.core.received_files import is_plain_file, make_folder, receiving
+from trainingkit.core.run_files import note_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.sharing.claims import SCRATCH, Claims
 from trainingkit.launch.sharing.paths import SharedPaths
@@ -68,6 +69,7 @@ class LocalCopy:
         self.manifest.begin(shown)
         self.claims = Claims(run)
         self.paths = SharedPaths(roots, self.manifest)
+        self._run = run
         self._aside = run.root / ASIDE
         self._logs: set[Path] = set()
         self._watcher = Watcher(self.paths, self.lock, self._inspect, self._warn)
@@ -272,12 +274,16 @@ class LocalCopy:
     def _link(self, name: str, target: str) -> Stamp:
         with receiving(*self.paths.locate(name)) as link:
             link.symlink_to(target)
-            return Stamp.of(link)
+            stamp = Stamp.of(link)
+        note_written(self._run, [self.paths.path(name)])
+        return stamp
 
     def _replace(self, name: str, contents: Path) -> Stamp:
         with receiving(*self.paths.locate(name)) as partial:
             shutil.move(contents, partial)
-            return Stamp.of(partial)
+            stamp = Stamp.of(partial)
+        note_written(self._run, [self.paths.path(name)])
+        return stamp
 
     def _store(self, name: str, stored: Stored, *, is_output: bool = True) -> None:
         self.remote.pop(name, None)

@@ -23,6 +23,7 @@ from pydantic import TypeAdapter
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.received_files import receiving
+from trainingkit.core.run_files import delete_written, note_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names
 from trainingkit.launch.sharing.file_stream import Log, read_lines
@@ -171,10 +172,11 @@ class History:
         if not (backups and all(path.exists() for path in backups.values())):
             return
         folder = self._run.root / ASIDE / "previous"
-        shutil.rmtree(folder, ignore_errors=True)
+        delete_written(self._run, folder)
         with contextlib.suppress(OSError):
             for name, backup in backups.items():
                 duplicate(backup, folder, name)
+                note_written(self._run, [folder / name])
             print_line(f"Note: If the last save was interrupted, use the earlier shards in {short_path(folder)}.")
 
     def _can_undo(self, event: _Event) -> bool:
@@ -246,6 +248,7 @@ def set_incomplete_aside(run: RunFolder, paths: Mapping[str, Path]) -> None:
         elif Stamp.of(path).kind in ("file", "link"):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(path, folder / name)
+            note_written(run, [folder / name])
         with contextlib.suppress(OSError):  # An empty folder could pass for the latest checkpoint.
             for above, above_name in zip(path.parents, Path(name).parents[:-1], strict=False):
                 if len(above_name.parts) > 1 or has_number(above.name):
@@ -253,7 +256,7 @@ def set_incomplete_aside(run: RunFolder, paths: Mapping[str, Path]) -> None:
     if folder.exists():
         print_line(f"Note: This host's part of an incomplete checkpoint is in {short_path(folder)}.")
         for number in numbers[: 1 - KEPT_INCOMPLETE]:
-            shutil.rmtree(parent / f"incomplete-{number}", ignore_errors=True)
+            delete_written(run, parent / f"incomplete-{number}")
 
 
 def has_number(name: str) -> bool:

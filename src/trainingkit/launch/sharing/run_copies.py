@@ -20,11 +20,12 @@ from pathlib import Path
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError, TrainingKitError
 from trainingkit.core.failpoints import failpoint
-from trainingkit.core.files import remove_path
 from trainingkit.core.logging import print_line
+from trainingkit.core.run_files import delete_written, has_own_name, list_files, note_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ShowStatus, ignore_status
-from trainingkit.launch.sharing.shared_data import SharedData, fetch_data
+from trainingkit.data.files import DataFile
+from trainingkit.launch.sharing.shared_data import SharedData, fetch_data, input_files
 from trainingkit.recovery import layout, newest_good
 from trainingkit.recovery.branches import BRANCHES_FILE, read_lineage, switch_branch
 from trainingkit.recovery.reading import IMPROVEMENTS, read_shared
@@ -55,8 +56,16 @@ def list_served(run: RunFolder, *, is_result: bool) -> dict[str, Path]:
     if is_result:  # Until then, the records grow while they are sent.
         paths += map(run.root.joinpath, _RECORDS)
     else:  # A script's final snapshot holds its best weights already.
-        paths += run.best_checkpoint.glob("*")
+        paths += (path for path in run.best_checkpoint.glob("*") if path.name.isdecimal())
     return {path.relative_to(run.root).as_posix(): path for path in paths if path.exists()}
+
+
+def list_served_files(key: str, path: Path) -> list[DataFile]:
+    """Return the files under a key of `list_served`, without those that the user has put among them."""
+    files = input_files(key, path)
+    if _BEST_CHECKPOINT.fullmatch(key) or not path.is_dir():  # Only the Trainer knows the files of its checkpoint.
+        return files
+    return [file for file in files if has_own_name(f"{key}/{file.name}")]
 
 
 def served_step(served: SharedData) -> int:
@@ -96,13 +105,35 @@ class RunCopy:
         with run.written(), self._staging:
             aside = switch_branch(run, read_lineage(self._received), self.step)
             if any(map(_BEST_CHECKPOINT.fullmatch, self._keys)):
-                remove_path(run.best_checkpoint)
-                run.best_checkpoint.mkdir()
+                delete_written(run, run.best_checkpoint)
+                run.best_checkpoint.mkdir(exist_ok=True)
             # The newest snapshot comes last, so that an interruption never leaves it without the rest.
             for key in sorted(self._keys, key=lambda each: (bool(_SNAPSHOT.fullmatch(each)), each)):
-                shutil.rmtree(run.root / key, ignore_errors=True)
-                (self._received.root / key).replace(run.root / key)
+                if match := _SNAPSHOT.fullmatch(key):
+                    self._publish(int(match["step"]))
+                else:
+                    self._move_in(key)
+        run.record_copied_step(self.step)
         return aside
+
+    def _publish(self, step: int) -> None:
+        folder = self._run.snapshots
+        layout.discard(folder, step)
+        layout.published_path(self._received.snapshots, step).rename(layout.hidden_path(folder, step, "partial"))
+        layout.publish(folder, step)
+        layout.remove(folder, step, layout.hidden_path(folder, step, "replaced"))
+
+    def _move_in(self, key: str) -> None:
+        """Replace the run's files under a key, and leave the user's."""
+        run = self._run
+        received = self._received.root
+        names = list(list_files(self._received, received / key))
+        if (run.root / key).is_dir():
+            delete_written(run, run.root / key)
+        for name in names if (run.root / key).is_dir() else [key]:
+            (run.root / name).parent.mkdir(parents=True, exist_ok=True)
+            (received / name).replace(run.root / name)
+        note_written(run, [run.root / name for name in names if not has_own_name(name)])
 
 
 def remove_interrupted_copies(run: RunFolder) -> None:

@@ -12,7 +12,6 @@ import itertools
 import json
 import os
 import shlex
-import shutil
 import signal
 import sys
 import tempfile
@@ -33,6 +32,7 @@ from trainingkit.core.exitcodes import PREEMPTED
 from trainingkit.core.files import cache_folder, short_path
 from trainingkit.core.logging import Detail, print_detail, print_line
 from trainingkit.core.outcome import Verdict
+from trainingkit.core.run_files import delete_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.summary import MissingHost, Speedup, describe_finish
 from trainingkit.core.units import format_names, format_plural
@@ -163,7 +163,7 @@ class Job:
         access: Access | None,
         exchange: FileExchange | None,
     ) -> Verdict:
-        shutil.rmtree(self.run.metrics_folder, ignore_errors=True)  # Each start counts its steps from 1.
+        delete_written(self.run, self.run.metrics_folder)  # Each start counts its steps from 1.
         host_of_rank, position = self._agree_on_ranks(group, script.workers)
         if offer.members:
             print_line("The job is already training. This host starts alone, catches up, and is then admitted.")

@@ -31,6 +31,7 @@ from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import detach_from_root_logger, print_line
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.sharing.script_writes import recording_writes
 from trainingkit.launch.workers.child_commands import refers_to_attach
 from trainingkit.launch.workers.hand_over import HandOver
 from trainingkit.launch.workers.program import find_program
@@ -72,7 +73,7 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
     faulthandler.enable(STDERR)  # A crash in native code would otherwise leave no trace of its cause.
     result = outcome.Outcome(place.rank, "done", exitcodes.DONE, 0)
     try:
-        with around or contextlib.nullcontext(), as_on_first_host():
+        with around or contextlib.nullcontext(), as_on_first_host(), recording_writes():
             failpoint("worker.start")
             hand_over.run()
         failpoint("script.returned")

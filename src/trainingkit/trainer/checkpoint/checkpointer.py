@@ -109,6 +109,7 @@ class Checkpointer:
         self._has_reported_staging = False
         self._notify = notify
         self.saved_step = 0
+        self._writing_step = 0
         self._pretrained = pretrained_digests(state.model)
         self._improvements: list[tuple[int, float]] = []
         self._may_lack_best = False
@@ -243,6 +244,7 @@ class Checkpointer:
             save(memory=self._memory)
             return
         started_s = time.perf_counter()
+        self._writing_step = step
         self._partly_written = None
         try:
             self._schedule.saved(save(wait=wait))
@@ -329,6 +331,9 @@ class Checkpointer:
     def _after_write(self, in_memory: bool) -> None:
         if not in_memory:
             self._last_failure = None
+            disks = self._session.disks
+            if disks.is_leader and not disks.shared:  # This runs only if the save has succeeded on every disk.
+                self._session.run.record_copied_step(self._writing_step)
         self._mirror_records()
 
     def check(self) -> None:

@@ -137,6 +137,7 @@ def leave(loop: Loop, membership: Membership, departure: Departure, close: Calla
     saves = is_last_on_disk(session, members, departure.members)
     close(saves)
     if saves:
+        session.run.record_copied_step(state.step)  # The remaining hosts continue from it.
         with contextlib.suppress(OSError):
             for rank in range(session.world_size):
                 Outcome(rank, "preempted", exitcodes.PREEMPTED, state.step).write(session.run)
