@@ -159,10 +159,12 @@ def advise(
 
         workload = options.stated_workload(round(params), options.stated_steps_alone())
         return _report_advice(estimate_inputs(workload), None, json_, steps, options.network_kind())
+    from trainingkit.config.outputs import check_json_output
     from trainingkit.config.recipe import load_recipe
 
     name = recipe or "default"
     loaded = load_recipe(name, recipe_overrides(name, model=model, data=data, settings=set_))
+    check_json_output(json_, name, loaded)
     return _report_advice(_estimate_recipe_inputs(loaded, options), loaded, json_, steps, options.network_kind())
 
 

@@ -60,12 +60,14 @@ def memory(
         Write the prediction to this JSON file.
     """
     from trainingkit.config.compatibility import check_compatibility
+    from trainingkit.config.outputs import check_json_output
     from trainingkit.launch.workers.worker_count import load_for_devices
     from trainingkit.trainer.memory.check import host_memory
     from trainingkit.trainer.memory.worker_peak import estimate_peak
     from trainingkit.trainer.setup.open_data import open_data
 
     loaded = load_for_devices(recipe, recipe_overrides(recipe, model=model, data=data, workers=workers, settings=set_))
+    check_json_output(json_, recipe, loaded)
     check_compatibility(loaded, world_size=loaded.workers * hosts)
     with display_progress(patience_s=0.0) as show:
         show(Status("Reading the data and the model's shapes"))

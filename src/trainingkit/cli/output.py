@@ -21,6 +21,7 @@ from trainingkit.core.errors import ClusterError, ConfigError, PeerLost, Trainin
 from trainingkit.core.exitcodes import CLOSED_PIPE
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import print_line
+from trainingkit.core.output_paths import check_output_file
 
 if TYPE_CHECKING:
     from trainingkit.report.tables import Table
@@ -73,6 +74,7 @@ def write_json_file(path: Path, content: str | bytes) -> None:
 
 def write_file(path: Path, content: str | bytes, option: str, *, subject: str = "file") -> None:
     """Write a file atomically, or raise a `ConfigError` that names the option which chose the path."""
+    check_output_file(path, option)
     try:
         write_atomic(path, content)
     except OSError as error:

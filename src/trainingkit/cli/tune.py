@@ -60,10 +60,12 @@ def tune(
     set_
         Override a setting of the recipe, as section.key=value. May be repeated.
     """
+    from trainingkit.config.outputs import check_json_output
     from trainingkit.launch.workers.worker_count import load_for_devices
     from trainingkit.report.tables import tuning_table
 
     loaded = load_for_devices(recipe, recipe_overrides(recipe, model=model, data=data, workers=workers, settings=set_))
+    check_json_output(json, recipe, loaded)
     _check_tunable(loaded)
     with tempfile.TemporaryDirectory(prefix="trainingkit-tune-") as folder:
         run = RunFolder(Path(folder) / "run")

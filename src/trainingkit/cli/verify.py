@@ -82,12 +82,14 @@ def verify(
     from pydantic import TypeAdapter
 
     from trainingkit.config.compatibility import check_compatibility
+    from trainingkit.config.outputs import check_json_output
     from trainingkit.launch.checks import check_start, show_warnings
     from trainingkit.launch.start import load_for_host
     from trainingkit.verify.run import Verification
 
     overrides = recipe_overrides(recipe, model=model, data=data, task=task, workers=workers, settings=set_)
     loaded = load_for_host(recipe, overrides, None)
+    check_json_output(json, recipe, loaded)
     check_compatibility(loaded, world_size=loaded.workers)
     with progress():  # SIGTERM acts like Ctrl-C here, so the temporary folder is removed
         result = Verification(

@@ -5,9 +5,15 @@ This happens when a run starts, and not when its settings are parsed, because ea
 
 from __future__ import annotations
 
+import tomllib
+from pathlib import Path
+
+from trainingkit.config.local_settings import input_paths
+from trainingkit.config.saved import resolved_text
 from trainingkit.config.schema import KitConfig
 from trainingkit.core import toml
 from trainingkit.core.files import check_local_path
+from trainingkit.core.output_paths import check_new_run_folder, check_output_file
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import choose
 from trainingkit.trackers import TRACKERS
@@ -16,16 +22,27 @@ from trainingkit.trackers import TRACKERS
 def check_output_paths(config: KitConfig, run: RunFolder | None = None) -> None:
     """Raise `ConfigError` if the run folder or a tracker's folder is a URL, unless a stored run already uses it.
 
+    A new run's folder must also hold none of the user's files under the names that a run writes.
+
     Args:
         run: The run folder, if it has been chosen in another way than by `run.folder`.
     """
     if run is None and config.run.folder is not None:
         check_local_path(config.run.folder, field="run.folder")
         run = RunFolder(config.run.folder)
+    if run is not None:
+        check_new_run_folder(run, field="run.folder")
     for table in config.trackers:
         for key, path in choose(TRACKERS, table, field="trackers").output_paths().items():
             if not _is_stored(run, key, path):
                 check_local_path(path, field=f"trackers.{key}")
+
+
+def check_json_output(path: Path | None, recipe_name: str, recipe: KitConfig) -> None:
+    """Raise `ConfigError` if `--json` would replace a run's file, the recipe, or the model or data that it names."""
+    if path is not None:
+        inputs = input_paths(tomllib.loads(resolved_text(recipe)))
+        check_output_file(path, "--json", [recipe_name, *inputs.values()])
 
 
 def _is_stored(run: RunFolder | None, key: str, path: str) -> bool:

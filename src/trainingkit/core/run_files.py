@@ -22,7 +22,7 @@ _TOP_FILES = (
     *("copied-step", "decisions.jsonl", "history.json", "hosts.json", "job.json", "last-start", "listing.json"),
     *("output.log", "outputs.jsonl", "precision.json", "previous.jsonl", "received.json", "recipe.toml", "report.html"),
     *("script.json", "sharded.jsonl", "skips.json", "stop", "tracker-id", "unfinished", LEDGER),
-    *(".lock", ".first-launch", ".latest-launch"),
+    *("audience", "retired.jsonl", ".lock", ".first-launch", ".latest-launch"),
 )
 _SCRATCH_FOLDERS = ("exchange", "previous")
 """A launcher empties these folders at every start."""
@@ -35,7 +35,7 @@ SNAPSHOT_FILE = (
 TEMPORARY_FILE = r"\.[^/]+\.\d+\.tmp|\.[0-9a-f]{16,32}\.partial"
 """The name of a file while `write_atomic` writes it, or while it is received."""
 _PREPROCESSING_FILE = (
-    r"(data_info|tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab|(pre)?processor_config)\.json"
+    r"(data_info|earlier_data|tokenizer(_config)?|special_tokens_map|added_tokens|vocab|(pre)?processor_config)\.json"
     r"|(merges|vocab)\.txt|(tokenizer|spiece|spm|sentencepiece\.bpe)\.model|(source|target)\.spm"
     r"|(chat_template|additional_chat_templates/\w+)\.jinja"
 )
@@ -45,14 +45,15 @@ _NAMES = (
     r"\.needs-[^/]+",
     r"best-checkpoint/\d+",
     r"journal/(run-id|rank-\d+/seg-\d+\.a\d+\.tkj)",
-    r"logs/rank-\d+\.log",
+    r"logs/(rank|joined)-\d+\.log",
     r"metrics/rank-\d+\.jsonl",
     r"(outcomes|timeline)/rank-\d+\.json",
     rf"preprocessing/({_PREPROCESSING_FILE})",
     rf"snapshots/(\.memory-id|\.?step-\d{{8,}}(\.(partial|replaced|removed))?/({SNAPSHOT_FILE}))",
     rf"(.+/)?({TEMPORARY_FILE})",
 )
-_OWN_NAME = re.compile(rf"(aside/branch-\d{{8}}-\d{{6}}-\w+/)?({'|'.join(_NAMES)})")
+_OWN_NAME = rf"(aside/branch-\d{{8}}-\d{{6}}-\w+/)?({'|'.join(_NAMES)})"
+"""It is compiled on first use, because `--help` imports this module."""
 
 Stamp = tuple[int, int]
 """A file's size and modification time."""
@@ -60,17 +61,30 @@ Stamp = tuple[int, int]
 
 def has_own_name(name: str) -> bool:
     """Return whether TrainingKit writes a file of this name, relative to a run folder."""
-    return _OWN_NAME.fullmatch(name) is not None
+    return re.fullmatch(_OWN_NAME, name) is not None
+
+
+def has_held_run(run: RunFolder) -> bool:
+    """Return whether a run has been started in a folder. A project may have a `recipe.toml` or `snapshots/` too."""
+    has_folders = all(map(os.path.lexists, (run.outcomes_folder, run.metrics_folder)))
+    has_launch = all(map(os.path.lexists, (run.root / ".lock", run.job)))
+    with contextlib.suppress(OSError):
+        if has_folders or has_launch or any(run.snapshots.glob("step-*/manifest.json")):
+            return True
+        with open(run.recipe, "rb") as recipe:
+            return recipe.readline().startswith(b"# crc32 ")
+    return False
 
 
 def find_name_conflicts(run: RunFolder) -> list[str]:
     """Return the entries that a run would overwrite or delete, in a folder that has held no run so far."""
-    names = [name for name in _TOP_FILES if (status := _status(run.root / name)) and status.st_size]
+    replaced = (name for name in _TOP_FILES if name != "output.log")  # The log is only appended to.
+    names = [name for name in replaced if (status := _status(run.root / name)) and status.st_size]
     for name in (*_SCRATCH_FOLDERS, "preprocessing"):
-        names += [name] if any(map(has_own_name, list_files(run, run.root / name))) else []
-    # This comes last, because another rank may create the run in the meantime.
-    has_held_run = any(map(os.path.lexists, (run.root / ".lock", run.outcomes_folder, run.snapshots)))
-    return [] if has_held_run else names
+        if any(map(has_own_name, list_files(run, run.root / name))):
+            names.append(name)
+    # This comes last, because another rank may start the run in the meantime. A launcher locks the folder first.
+    return [] if os.path.lexists(run.root / ".lock") or has_held_run(run) else names
 
 
 def list_entries(run: RunFolder, top: Path | None = None) -> Iterator[tuple[str, os.stat_result]]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
+import os
 import shlex
 import sys
 import time
@@ -16,11 +18,14 @@ import jinja2
 import numpy as np
 from markupsafe import Markup
 
-from trainingkit.core import run_index, timeline
-from trainingkit.core.errors import RunFolderError, TrainingKitError
+from trainingkit.config.local_settings import input_paths
+from trainingkit.core import run_index, timeline, toml
+from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
 from trainingkit.core.files import check_local_path, short_path, write_atomic
 from trainingkit.core.logging import print_detail
+from trainingkit.core.output_paths import check_output_file
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.hosts.host_record import ScriptRecord
 from trainingkit.report import figures, hosts, sentences, steptable, summary, tables
 from trainingkit.report.cards import cost_card, headline_cards, state_card, throughput_unit
 from trainingkit.report.commands import next_commands
@@ -35,10 +40,13 @@ def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float |
 
     Raises:
         RunFolderError: If the file cannot be written. An existing report is left unchanged.
+        ConfigError: If `output` is another file of a run, or one of this run's inputs.
     """
     path = run.report if output is None else Path(output)
     if output is not None:
         check_local_path(output, field="output")
+    if path.resolve() != run.report.resolve():
+        check_output_file(path, "output", _list_inputs(run))
     content = render(read_run(run), folder=run, price_per_hour=price_per_hour)
     try:
         write_atomic(path, content)
@@ -53,6 +61,18 @@ def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float |
             next_step="Choose another file with --output FILE.html." if output is not None else elsewhere,
         ) from error
     return path
+
+
+def _list_inputs(run: RunFolder) -> list[Path]:
+    """Return the model and the data of a run's recipe, or its script and the paths that it shares."""
+    paths: list[Path] = []
+    if script := ScriptRecord.read(run):
+        names = [*script.command, *script.share]
+        # A folder such as `--share .` may also hold an earlier report.
+        paths += [path for name in names if os.path.isfile(path := Path(script.folder, name))]  # noqa: PTH113
+    with contextlib.suppress(ConfigError):  # The report itself says that the recipe is missing or damaged.
+        paths += input_paths(toml.load(run.recipe)).values()
+    return paths
 
 
 def print_run_and_report(run: RunFolder) -> None:

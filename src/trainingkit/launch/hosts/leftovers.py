@@ -32,7 +32,7 @@ from trainingkit.launch.workers.job_reports import read_report, write_report
 
 _UPDATED_LATER = ("output.log", "report.html")
 """The command's last lines, and `trainingkit report`, change these files after the record is complete."""
-_SIGNS_OF_LIFE = re.compile(r"output\.log|(hosts|job)\.json|logs/rank-\d+\.log|metrics/rank-\d+\.jsonl")
+_SIGNS_OF_LIFE = re.compile(r"output\.log|(hosts|job)\.json|logs/(rank|joined)-\d+\.log|metrics/rank-\d+\.jsonl")
 _MEMORY_ID = "snapshots/.memory-id"
 _NO_STAMP = (0, 0)
 """Stands for the stamp of an entry whose changes do not count."""

@@ -39,6 +39,7 @@ from trainingkit.core.files import short_path
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.outcome import Verdict
+from trainingkit.core.output_paths import check_new_run_folder
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
 from trainingkit.launch import console
@@ -437,6 +438,7 @@ class _JoiningHost(JobMember):
         return Meeting(run, access, recipe, _prepare_and_train(recipe, run, access, lobby, offer, stack, wait))
 
     def _track(self, run: RunFolder) -> None:
+        check_new_run_folder(run, field="--folder")
         if self._leftovers is not None:
             self._leftovers.begin(run)
 
