@@ -38,8 +38,10 @@ from trainingkit.launch.sharing.work_folder import WorkFolder, join_exchange
 SMALL_BYTES = 2000
 DOWNLOAD = Download(10**9, partial(contextlib.nullcontext, ignore_status))
 PROJECT = {"train.py": "", "model.py": "0", ".gitignore": "out\nckpt\nlocal.yaml\n", "data/a": "input", "rows.txt": ""}
-PRIVATE = ["local.yaml", "out/notes.txt", ".vscode/sftp.json"]
+PRIVATE = ["local.yaml", "out/notes.parquet", ".vscode/sftp.json"]
 SECRET = "for the user's eyes"
+LENDERS_FILES = ["diary.md", "out/diary.parquet"]
+LENDERS_SECRET = "for the lender's eyes"
 HOSTS = range(3)
 AREAS = ["out", "data"]
 NAMES = ["a", "b", "d", "d/a", "e", "e/b"]
@@ -107,7 +109,7 @@ class Folder:
     def names(self):
         walk = os.walk(self.work, followlinks=True)
         names = {f"{folder}/{file}".removeprefix(f"{self.work}/") for folder, _, files in walk for file in files}
-        return sorted(names - {".gitignore", *PRIVATE})
+        return sorted(names - {".gitignore", *PRIVATE, *LENDERS_FILES})
 
     def contents(self):
         files = {}
@@ -251,6 +253,10 @@ class OneDisk:
     def user_saves_private_file(self, name):
         write(self.first.work, {name: SECRET + self.text(5)})
 
+    @rule(host=[1, 2], name=LENDERS_FILES)
+    def lender_saves_private_file(self, host, name):
+        write(self.joiners[host % len(self.joiners)].work, {name: LENDERS_SECRET})
+
     @rule(size=SIZES, has_barrier=BOTH)
     def save_checkpoint(self, size, has_barrier):
         self.step()
@@ -323,6 +329,7 @@ class OneDisk:
         self.safe_step = self.saved_step
         self.compare([Folder(self.first.work)], reads=True)
         assert not any(SECRET in text for host in self.joiners for text in read(host.disk).values())
+        assert LENDERS_SECRET not in read(self.first.disk).values()
 
     @rule(victim=HOSTS, is_replaced=BOTH)
     def kill(self, victim, is_replaced):
@@ -385,8 +392,11 @@ def run_sequence(seed):
     options = {"count": draw([2, 2, 3]), "share": draw([["."], [".", "ckpt", "data"]]), "rotates": draw(BOTH)}
     calls = [("launch", options)]
     names = [*RULES, *["write_file"] * 6, *["barrier", "rename"] * 3]
+    names.remove("lender_saves_private_file")  # It is added below, so that each seed keeps its other calls.
     for name in (draw(names) for _ in range(10)):
         calls.append((name, {key: draw(values) for key, values in RULES[name].items()}))
+    lenders_choices = {key: draw(values) for key, values in RULES["lender_saves_private_file"].items()}
+    calls.insert(draw(range(1, len(calls))), ("lender_saves_private_file", lenders_choices))
     with contextlib.redirect_stdout(io.StringIO()), contextlib.closing(OneDisk()) as job:
         for done, (name, arguments) in enumerate([*calls, ("finish", {})], 1):
             try:

@@ -50,18 +50,18 @@ class Host:
         self.shown = None
         self.exchange = None
 
-    def start(self, first, roots, tracked=(), max_bytes=10**9, is_project=False):
+    def start(self, first, roots, tracked=(), max_bytes=10**9, is_project=False, audience=""):
         """Start with the present files as the inputs. All new files are shared, unless the root is a project."""
         paths = {name: self.work / name for name in roots}
         inputs = [name for name in read(self.work) if "/." not in name and name != "ignored"]
         self.shown = {name: Stamp.of(self.work / name) for name in inputs} if self.shown is None else self.shown
+        named = () if is_project else roots
         if first is None:
             History(self.run, Manifest(self.run)).roll_back()
-            named = () if is_project else paths.values()
-            copy = FirstCopy(self.run, paths, Gate(), self.shown, named=named, tracked=tracked)
+            copy = FirstCopy(self.run, paths, Gate(), self.shown, named=named, tracked=tracked, audience=audience)
             self.exchange = FirstExchange(copy, "127.0.0.1")
         else:
-            copy = JoinedCopy(self.run, paths, Gate(), self.shown)
+            copy = JoinedCopy(self.run, paths, Gate(), self.shown, named)
             self.exchange = JoinedExchange(copy, "127.0.0.1", first, max_bytes)
         self.ask("start")
 
@@ -351,29 +351,27 @@ def test_folder_is_fetched_before_it_leaves_the_shared_paths(hosts, code):
 
 
 @pytest.mark.parametrize(
-    ("line", "needed", "may_write"),
+    ("line", "needed"),
     [
-        ("ls out; free -m && nvidia-smi > /dev/null 2>&1; rm -r out/a", [], False),
-        ("if [ -d out ]; then mv 'out/b c' out/a; fi  # mv out x", ["out/b c"], True),
-        ("cp -a $OUT/a* x 2>/dev/null", ["out/a"], True),
-        ("cp -r --target-directory=x out/a", ["out/a"], True),
-        ("cp -rt x out/a", ["out/a"], True),
-        ('echo "save #3"; cp -r out/a x', ["out/a"], True),
-        ("mv out/$step x", [], True),
-        ("tar -C . -cf x.tar out/a", ["out/a"], True),
-        ("python export.py --from=out/a", ["out/a"], True),
-        ("git rev-parse HEAD | head -1; python -m pip freeze", [], False),
-        ("git diff > changes; git log", [], True),
-        ("git clone ../other", [], True),
-        ("./keep", ["keep", "out/a"], True),
+        ("ls out; free -m && nvidia-smi > /dev/null 2>&1; rm -r out/a", []),
+        ("if [ -d out ]; then mv 'out/b c' out/a; fi  # mv out x", ["out/b c"]),
+        ("cp -a $OUT/a* x 2>/dev/null", ["out/a"]),
+        ("cp -r --target-directory=x out/a", ["out/a"]),
+        ("cp -rt x out/a", ["out/a"]),
+        ('echo "save #3"; cp -r out/a x', ["out/a"]),
+        ("mv out/$step x", []),
+        ("tar -C . -cf x.tar out/a", ["out/a"]),
+        ("python export.py --from=out/a", ["out/a"]),
+        ("git rev-parse HEAD | head -1; python -m pip freeze", []),
+        ("git clone ../other", []),
+        ("./keep", ["keep", "out/a"]),
     ],
 )
-def test_command_needs_only_the_paths_that_it_may_read(tmp_path, monkeypatch, line, needed, may_write):
+def test_command_needs_only_the_paths_that_it_may_read(tmp_path, monkeypatch, line, needed):
     write(tmp_path, {"out/a/shard": "", "out/b c/shard": "", "keep": "#!/bin/sh\nFROM=out/a\nmv $FROM x || ./keep"})
     monkeypatch.setenv("OUT", "out")
     effects = CommandEffects(["/bin/sh", "-c", line], tmp_path)
     assert effects.read == {tmp_path / name for name in needed}
-    assert effects.may_write == may_write
 
 
 def test_shell_script_moves_a_remote_shard_to_another_file_system(hosts):
@@ -542,8 +540,8 @@ def test_large_file_that_both_hosts_have_written_is_not_sent(hosts):
         "import tokenizers as t; t.Tokenizer(t.models.BPE()).save('out')",
         "import sqlite3; sqlite3.connect('out').execute('create table t (a)').connection.close()",
         "os.close((made := tempfile.mkstemp(dir='.'))[0]); os.replace(made[1], 'out')",
-        "os.system('echo a > out')",
-        "subprocess.run([sys.executable, '-c', 'open(\"tuo\"[::-1], \"w\")'])",
+        "Path('part').write_text('a'); os.system('mv part out')",
+        "Path('part').write_text('a'); barrier(); os.system('F=part; mv $F out')",
     ],
 )
 def test_project_shares_what_the_script_writes_but_not_what_the_user_saves(hosts, capsys, code):
@@ -555,21 +553,65 @@ def test_project_shares_what_the_script_writes_but_not_what_the_user_saves(hosts
     assert "'notes', which stays on this host" in capsys.readouterr().out
 
 
-def test_private_file_stays_although_the_script_maps_it_or_runs_a_service(hosts):
+def test_private_file_stays_although_the_script_maps_it(hosts):
     write(hosts[0].work, {"ignored": "private"})
     first, second = start(hosts, is_project=True)
-    first.execute("""
-import numpy
-from trainingkit.launch.sharing.opening import FileOpener
-numpy.memmap("ignored")
-opener = FileOpener()
-on_exit = opener.prepare_command(["service"], None)
-os.mknod("saved by the user")
-opener.tick(is_step=True)
-on_exit()
-barrier()
-""")
+    first.execute("import numpy; numpy.memmap('ignored'); barrier()")
     assert read(second.work) == {}
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["first host", "joining host"])
+def test_file_that_appears_while_a_command_runs_stays_in_any_folder(hosts, order, capsys):
+    writer, other = start(hosts, is_project=True)[::order]
+    # The launcher cannot tell this command from the user's editor.
+    writer.execute("""
+write(Path(), {"out/model": "weights"})
+os.system("echo private > diary.md; printf 'PK\\\\0' > out/salaries.xlsx; echo private > out/table.parquet")
+""")
+    writer.ask("barrier")
+    assert read(other.work) == {"out/model": "weights"}
+    assert "'diary.md', 'out/salaries.xlsx', 'out/table.parquet', which stays" in capsys.readouterr().out
+    assert not any("diary" in warning for host in hosts for warning in host.exchange.warnings)
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["first host", "joining host"])
+def test_file_of_a_command_is_sent_from_a_named_folder(hosts, order):
+    writer, other = start(hosts, ["out"])[::order]
+    writer.execute("os.system('mkdir out; echo a > out/scores'); barrier()")
+    assert read(other.work) == {"out/scores": "a\n"}
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["first host", "joining host"])
+def test_moved_folder_is_shared_without_the_users_files(hosts, order):
+    writer, other = start(hosts, is_project=True)[::order]
+    writer.execute("write(Path(), {'tmp/deep/model': 'weights'}); write(Path('..'), {'outside/config': 'settings'})")
+    write(writer.work, {"tmp/earlier": "private"})
+    writer.execute("os.rename('tmp', 'last'); os.rename('../outside', 'best')")
+    write(writer.work, {"last/later": "private", "best/later": "private"})
+    writer.ask("barrier")
+    assert read(other.work) == {"last/deep/model": "weights", "best/config": "settings"}
+
+
+def test_new_audience_gets_only_listed_outputs_and_may_replace_the_others(hosts, tmp_path, capsys):
+    first, second = start(hosts, is_project=True, audience="old")
+    first.save({"out/model": "old", "listed": "old"})
+    second.save({"out/state": "old"})
+    start(hosts, is_project=True, audience="old")
+    assert read(second.work).keys() == {"out/model", "out/state", "listed"}
+
+    second.stop()
+    hosts[1] = Host(tmp_path, 2)
+    first.shown = {"listed": Stamp.of(first.work / "listed")}
+    for _ in range(2):
+        _, newcomer = start(hosts, is_project=True, audience="new")
+        assert read(newcomer.work) == {"listed": "old"}
+    assert capsys.readouterr().out.count("written to 'out' is not sent") == 1
+    with contextlib.closing(Connection.to(first.exchange.offer.address)) as peer:
+        peer.request("fetch", "out/model", 0, 100)
+        assert peer.read(TypeAdapter(tuple[Stamp, int]))[0] == Stamp()
+    newcomer.save({"out/state": "new"})
+    assert read(first.work) == {"out/model": "old", "out/state": "new", "listed": "old"}
+    assert first.exchange.warnings == []
 
 
 def test_open_memory_map_crosses_each_barrier(hosts):
@@ -628,13 +670,6 @@ def test_checkpoint_whose_token_cannot_be_masked_cannot_be_fetched(hosts):
     first.save({"state.pt": f"{TOKEN} {LARGE}"})
     with pytest.raises(OSError, match="credential"):
         second.load("state.pt")
-
-
-def test_user_is_told_of_a_file_that_only_seems_to_be_the_jobs(hosts, capsys):
-    first, _ = start(hosts, is_project=True)
-    first.execute("Path('certain').write_text(''); os.system('echo a > presumed')")
-    first.ask("barrier")
-    assert "Sharing 'presumed', which" in capsys.readouterr().out
 
 
 def test_hosts_that_fill_parts_of_one_file_get_an_error(hosts):

@@ -189,6 +189,14 @@ def test_link_to_a_cache_is_skipped_and_named(pair, tmp_path, capsys):
     assert "not sent: 'out/wandb/debug.log'" in capsys.readouterr().out
 
 
+def test_link_to_an_unshared_file_of_the_project_is_skipped(pair):
+    write(pair.first, {".gitignore": "private\n", "private/letter": "private", "out/run": "kept"})
+    (pair.first / "out/letter").symlink_to("../private/letter")
+    (pair.first / "letter").symlink_to("private/letter")
+    pair.start(".", "out")
+    assert "private" not in read(pair.work).values() and read(pair.work / "out") == {"run": "kept"}
+
+
 @pytest.mark.parametrize("script", [repr(TOKEN), "import tools.upload", "exec(open('tools/upload.py').read())"])
 def test_token_in_the_code_is_refused(pair, script):
     write(pair.first, PLANTED | {"a.py": script})

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import importlib
+import json
 import math
 import os
 import socket
@@ -27,6 +28,7 @@ from trainingkit.config.outputs import check_output_paths
 from trainingkit.core import outcome, run_index
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE
+from trainingkit.core.files import write_atomic
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
@@ -71,6 +73,9 @@ from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.program import MODULE_OPTION
 from trainingkit.launch.workers.supervisor import Conclude, Supervisor, interruptible
 from trainingkit.sync.codec_setting import parse_setting
+
+_JOB_SUFFIX = ".job"
+"""The file beside a saved invitation that holds the digest of its job."""
 
 
 def start_script(record: ScriptRecord, hosts: HostOptions | None, conclude: Conclude, *, resume: bool = False) -> int:
@@ -182,7 +187,7 @@ def start_job(
             host = _FirstJobHost(job, script, hosts, access, offer, OldCheckpoints.begin(job.run), start_s)
             code = run_host(host, conclude)
     if code == DONE:
-        _invitation_file(script).unlink(missing_ok=True)
+        _forget_invitation(script)
     return code
 
 
@@ -275,7 +280,9 @@ class _FirstJobHost(HostRole):
         offer = replace(self.offer, script=script, data=data, shared=shared)
         if not self.script.record.share:
             return offer, None
-        exchange = files.open_exchange(self.job.run, self.access.lobby.address.host)
+        assert isinstance(self.access, InvitedAccess)
+        audience = hashlib.sha256(self.access.invitation.secret + _digest_job(self.script).encode()).hexdigest()
+        exchange = files.open_exchange(self.job.run, self.access.lobby.address.host, audience)
         stack.callback(exchange.close)
         return replace(offer, exchange=exchange.offer), exchange
 
@@ -289,17 +296,22 @@ class _FirstJobHost(HostRole):
 
 @contextlib.contextmanager
 def _inviting(script: ScriptWorkload, run: RunFolder, hosts: HostOptions, *, is_renewed: bool) -> Iterator[Access]:
-    """Listen for other hosts, with the invitation of the script's last launch if that did not finish."""
+    """Listen for other hosts, with the invitation of the last launch if that was the same job, and did not finish."""
     saved = _invitation_file(script)
+    job_file = saved.with_suffix(_JOB_SUFFIX)
+    if job_file.is_file() and job_file.read_text(encoding="utf-8") != _digest_job(script):
+        _forget_invitation(script)
     with first_host(hosts, LAUNCH, script.join_arguments, earlier=saved) as access:
         if is_renewed:
             print_line(RENEWAL_NOTICE)
         elif hosts.invite is not None and hosts.invite.invitation is None and read_saved(saved) is not None:
             print_line(
-                "Note: This is the invitation of the script's last launch, which did not finish. "
+                "Note: This is the invitation of this job's last launch, which did not finish. "
                 "For a new one, stop this command, and repeat it with --new-invitation before the script."
             )
         invite_file = access.remember(HostRecord(), saved).invite_file
+        if saved.is_file():
+            write_atomic(job_file, _digest_job(script))
         if invite_file and invite_file != str(saved):  # `--new-invitation` must find the file again.
             replace(HostRecord.read(run), invite_file=invite_file).write(run)
         yield access
@@ -320,6 +332,19 @@ def _renew_invitation(script: ScriptWorkload, job_name: str, invite: InviteOptio
             files.append(earlier_file)
     renew_secret(*files)
     return replace(invite, invitation=read_saved(invite.file) if invite.file else None)
+
+
+def _digest_job(script: ScriptWorkload) -> str:
+    """Identify a job by what its hosts receive: the command, the shared paths and the variables."""
+    record = script.record
+    values = [record.command, sorted(map(os.path.normpath, record.share)), record.variables]
+    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
+
+
+def _forget_invitation(script: ScriptWorkload) -> None:
+    saved = _invitation_file(script)
+    saved.unlink(missing_ok=True)
+    saved.with_suffix(_JOB_SUFFIX).unlink(missing_ok=True)
 
 
 def _invitation_file(script: ScriptWorkload) -> Path:

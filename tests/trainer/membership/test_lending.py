@@ -372,9 +372,14 @@ def test_new_invitation_of_launch_locks_out_the_earlier_one(hosts: Hosts, open_r
     refusal = run_beside(open_run, OWNER, *command, "--new-invitation", "job.py", code=2)
     run_beside(open_run, OWNER, *shlex.split(re.search(r"`trainingkit (stop .*)`", refusal)[1]))
     hosts.finish(75, OWNER)
-    assert invite("job.py", "--new-invitation") == earlier
-    assert "put it before the script" in screen(open_run, OWNER)
+    assert invite("job.py") == earlier
     assert ("repeat it with --new-invitation" in screen(open_run, OWNER)) == (option == ("--invite",))
+    run_beside(open_run, OWNER, "stop")
+    hosts.finish(75, OWNER)
+
+    # Other arguments make another job, which keeps only an invitation that the user has named.
+    assert (invite("job.py", "--new-invitation") == earlier) == (option != ("--invite",))
+    assert "put it before the script" in screen(open_run, OWNER)
     run_beside(open_run, OWNER, "stop")
     hosts.finish(75, OWNER)
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -165,31 +164,19 @@ def _follow_file_sets(opener: FileOpener, undo: contextlib.ExitStack) -> None:
 
 
 def _follow_programs(opener: FileOpener, undo: contextlib.ExitStack) -> None:
-    on_exit: WeakKeyDictionary[object, Callable[[], None]] = WeakKeyDictionary()
-
     def system(original: Callable[..., int], command: Any) -> int:
-        claim_writes = opener.prepare_command(["sh", "-c", command], None)
-        status = original(command)
-        claim_writes()
-        return status
+        opener.prepare_command(["sh", "-c", command], None)
+        return original(command)
 
     def start(original: Callable[..., None], process: Any, args: Any, *arguments: Any, **keywords: Any) -> None:
         is_one_word = isinstance(args, str | bytes | os.PathLike)
         words = [args] if is_one_word else list(args)
         shell = ["sh", "-c"] if keywords.get("shell") else []
-        on_exit[process] = opener.prepare_command([*shell, *words], keywords.get("cwd"))
+        opener.prepare_command([*shell, *words], keywords.get("cwd"))
         original(process, args if is_one_word else words, *arguments, **keywords)
-
-    def wait(original: Callable[..., int | None], process: Any, *arguments: Any, **keywords: Any) -> int | None:
-        status = original(process, *arguments, **keywords)
-        if status is not None and (claim_writes := on_exit.pop(process, None)):
-            claim_writes()
-        return status
 
     undo.enter_context(wrapped(os, "system", system))
     undo.enter_context(wrapped(subprocess.Popen, "__init__", start))
-    undo.enter_context(wrapped(subprocess.Popen, "wait", wait))
-    undo.enter_context(wrapped(subprocess.Popen, "poll", wait))
     undo.enter_context(in_spawned_processes(CHILD_HOOK_KEY, fetch_when_opened))
 
 

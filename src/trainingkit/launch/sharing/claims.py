@@ -3,12 +3,11 @@
 A worker appends a line to one log before it changes a shared path. The line has the worker's clock, which counts its
 optimizer steps, or before the first one its collectives. Files with one clock belong to one checkpoint.
 
-    write             It writes a whole file, or moves a file or a folder to this path.
+    write             It writes a whole file, or moves a file or a folder to this path. Moved entries have own claims.
     append, update    It opens a file to add to its end, or to change it in place.
     native            It passes a path to native code, which may write there.
     map               It keeps a file open, in a memory map or as a database.
     mkdir, folder     It creates a folder, or makes sure that one exists.
-    command           A program for which it has waited may have written anything between two times.
     tick              Its clock has advanced.
 """
 
@@ -34,8 +33,7 @@ def read_claimed(run: RunFolder) -> dict[Path, str]:
     for kind, path, _ in read_lines(run.root / CLAIMS, _CLAIM):
         if kind in ("write", "append", "mkdir"):
             claimed[Path(path)] = kind
-    moved = [path for path, kind in claimed.items() if kind == "write" and not path.is_symlink()]
-    return {entry: "write" for folder in moved for entry in folder.rglob("*")} | claimed
+    return claimed
 
 
 class Claims:
@@ -45,20 +43,16 @@ class Claims:
         modes: How each file was last opened.
         rewritten: The paths that were replaced since their last version. The caller removes those that it has handled.
         mapped: The files that may change without an event.
-        created: The folders that the script has made.
     """
 
     def __init__(self, run: RunFolder) -> None:
         self.modes: dict[Path, str] = {}
         self.rewritten: set[Path] = set()
         self.mapped: set[Path] = set()
-        self.created: set[Path] = set()
         self._folders: set[Path] = set()
         self._clocks: dict[Path, int] = {}
         self._worker_clocks: dict[str, int] = {}
-        self._commands: list[tuple[range, int]] = []
         self._path = run.root / CLAIMS
-        self._taken_commands = 0
         self.clear()
 
     @property
@@ -71,15 +65,9 @@ class Claims:
         self._path.write_bytes(b"")
         self._position = 0
 
-    def take_commands(self) -> bool:
-        """Return whether a program has ended since the last call."""
-        has_new = len(self._commands) > self._taken_commands
-        self._taken_commands = len(self._commands)
-        return has_new
-
-    def add(self, kind: str, path: Path) -> None:
-        """Make a claim for the workers."""
-        append_line(self._path, [kind, str(path), self.clock])
+    def add(self, kind: str, path: Path, clock: int | None = None) -> None:
+        """Make a claim for the workers, by default at the clock that they have all reached."""
+        append_line(self._path, [kind, str(path), self.clock if clock is None else clock])
 
     def poll(self) -> set[Path]:
         """Read the new claims, and return the folders that they name."""
@@ -99,29 +87,17 @@ class Claims:
         self._folders |= folders
         return folders
 
-    def covers(self, path: Path) -> bool:
-        """Return whether a claim names a path or a folder above it."""
-        return any(place in self._clocks for place in (path, *path.parents))
-
     def find_clock(self, path: Path) -> int | None:
-        """Return when the job has last written a path, or None if nothing shows that it has."""
-        clocks = [self._clocks[place] for place in (path, *path.parents) if place in self._clocks]
-        with contextlib.suppress(OSError):
-            changed_ns = path.lstat().st_ctime_ns
-            clocks += [clock for times, clock in self._commands if changed_ns in times]
-        return max(clocks, default=self.clock if path in self._folders else None)
+        """Return when the job has last written a path, or None if it has not claimed it."""
+        return self._clocks.get(path, self.clock if path in self._folders else None)
 
     def _note(self, kind: str, subject: str, clock: int) -> None:
         path = Path(subject)
         if kind == "tick":
             self._worker_clocks[subject] = clock
-        elif kind == "command":
-            self._commands.append((range(*map(int, subject.split())), clock))
-        elif kind == "mkdir":
-            self.created.add(path)
         elif kind == "map":
             self.mapped.add(path)
-        elif kind != "folder":
+        elif kind not in ("mkdir", "folder"):
             self.modes[path] = kind
             self._clocks[path] = clock
             if kind == "write":

@@ -1,6 +1,7 @@
-"""Estimate from its words what a command that the script starts will do with files.
+"""Estimate from its words which files a command that the script starts will read or delete.
 
-A child process cannot ask for a placeholder's contents, so what it may read is fetched before it starts.
+A child process cannot ask for a placeholder's contents, so what it may read is fetched before it starts. A wrong
+estimate costs a download or an error. It never decides whether a file is shared.
 """
 
 from __future__ import annotations
@@ -17,12 +18,9 @@ MAX_SCRIPT_BYTES = 1 << 16
 _SHELLS = frozenset(("sh", "bash", "dash", "zsh"))
 _SHEBANG = re.compile(rb"#!.*\b(ba|da|z)?sh\b")
 _COPYING = frozenset(("cp", "mv", "rsync"))
-_QUERY = re.compile(r"ls|du|df|free|echo|printf|test|\[+|set|sleep|sync|date|uname|hostname|nvidia-smi|stat|tree")
-_READS_NO_FOLDER = re.compile(rf"{_QUERY.pattern}|mkdir|touch|ln|git|tensorboard|ffmpeg|ffprobe|gcc|g\+\+|nvcc|ptxas")
-_WRITES_NOTHING = re.compile(
-    rf"({_QUERY.pattern}|tensorboard|cat|head|tail|grep|wc|ps|lscpu|nproc|which|ffprobe|\w+sum"
-    r"|git (rev-parse|status|diff|log|show|describe|branch)|(python\S* -m )?pip3? (freeze|list|show))"
-    r"( (?!.*--output=)(?s:.*))?"
+_READS_NO_FOLDER = re.compile(
+    r"ls|du|df|free|echo|printf|test|\[+|set|sleep|sync|date|uname|hostname|nvidia-smi|stat|tree"
+    r"|mkdir|touch|ln|git|tensorboard|ffmpeg|ffprobe|gcc|g\+\+|nvcc|ptxas"
 )
 _KEYWORDS = frozenset(("if", "then", "else", "fi", "do", "done", "exec"))
 _TARGET_OPTION = re.compile(r"-[a-zA-Z]*t|--target-directory")
@@ -40,13 +38,11 @@ class CommandEffects:
     Attributes:
         read: The files and folders whose contents it may need.
         deleted: Those that it passes to `rm`.
-        may_write: Whether it may write files.
     """
 
     def __init__(self, words: Sequence[str], folder: Path) -> None:
         self.read: set[Path] = set()
         self.deleted: set[Path] = set()
-        self.may_write = False
         self._folder = folder
         self._scripts: set[Path] = set()
         self._add_command(words)
@@ -67,7 +63,6 @@ class CommandEffects:
         parts = {part for word in words for part in (word, *re.split(r"""[\s"'=<;|]+""", word))}
         files = list(filter(os.path.isfile, (self._folder / part for part in parts)))
         self.read.update(files)
-        self.may_write |= not _WRITES_NOTHING.fullmatch(" ".join([program, *words[1:]]))
         if program in _COPYING:
             sources = [word for word in words[1:-1] if not word.startswith("-")]
             if program != "rsync" and any(map(_TARGET_OPTION.match, words)):
@@ -99,9 +94,8 @@ class CommandEffects:
         for line in re.split(r"[;&|\n`()]", text):
             command, *outputs = re.split(r"(?:\s\d)?>+", line)
             self._add_command(_split_words(command))
-            for output in outputs:
-                if output.strip() != os.devnull:
-                    self._add_command(["touch", *_split_words(output)])
+            for output in outputs:  # A placeholder cannot be opened for writing either.
+                self._add_command(["touch", *_split_words(output)])
 
     def _expand(self, patterns: Sequence[str]) -> list[Path]:
         return [

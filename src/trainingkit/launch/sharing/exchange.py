@@ -178,13 +178,19 @@ class FileExchange(abc.ABC, Generic[Copy]):
             except (OSError, ValueError, LookupError, TypeError) as error:
                 connection.write(printable(f"{socket.gethostname()}: {error}")[:1000])
 
-    def _prepare(self, action: str, path: str, clock: int) -> None:
+    def _prepare(self, action: str, path: str, clock: int, target: str = "") -> None:
         self._fetch_moved()
-        if action == "read" and not self._copy.remote:
-            return
+        if action == "read":
+            with self._locked() as copy:
+                copy.identify_written()
+            if not copy.remote:
+                return
         names = self._copy.names_at(Path(path))
         if action in ("read", "move"):
             self._fetch(names)
+        if action == "move":
+            with self._locked() as copy:
+                copy.claim_moved(names, Path(path), Path(target), clock)
         if action != "read":
             self._prepare_change(action, names, clock)
 

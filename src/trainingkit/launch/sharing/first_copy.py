@@ -15,9 +15,10 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names
 from trainingkit.launch.sharing.claims import read_claimed
-from trainingkit.launch.sharing.local_copy import CHECKPOINTS, LOG, MAX_WARNINGS, NATIVELY_READ, LocalCopy, Moment
+from trainingkit.launch.sharing.local_copy import CHECKPOINTS, LOG, NATIVELY_READ, LocalCopy, Moment
+from trainingkit.launch.sharing.paths import SharedPaths
 from trainingkit.launch.sharing.rollback import FIRST_HOST, History, has_number
-from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Change, Stamp, Stored
+from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Change, Manifest, Stamp, Stored
 
 SOURCE_SUFFIXES = (".py", ".ipynb", ".sh", ".yaml", ".yml", ".toml", ".cfg", ".ini", ".c", ".cpp", ".cu", ".h", ".md")
 MAX_SENT_CHECKPOINT_BYTES = 32_000
@@ -31,8 +32,8 @@ class FirstCopy(LocalCopy):
     """The original of the shared paths.
 
     Args:
-        named: The paths that `--share` names besides the project. All of their new files are shared.
         tracked: The files that git tracks. Like other sources, no joining host may change them.
+        audience: A digest of the job and its invitation. After it has changed, only listed outputs are offered.
 
     Attributes:
         unsent: The changes that the other hosts have yet to learn of, by name.
@@ -45,20 +46,17 @@ class FirstCopy(LocalCopy):
         gate: Gate,
         shown: Mapping[str, Stamp],
         *,
-        named: Collection[Path] = (),
+        named: Collection[str] = (),
         tracked: Collection[Path] = (),
+        audience: str = "",
     ) -> None:
         self.unsent: dict[str, Change] = {}
-        self._shown = shown
-        self._named = named
         self._sources = set(tracked)
-        self._withheld: set[str] = set()
-        self._presumed: set[str] = set()
-        self._presumed_notes = 0
-        self._announced: set[str] = set()
         claimed = read_claimed(run)
-        super().__init__(run, roots, gate, shown)
-        self._began_ns = self.scratch.stat().st_mtime_ns
+        if not Manifest(run).is_for(audience):
+            claimed.clear()
+            _retire_outputs(run, roots, shown, named, audience)
+        super().__init__(run, roots, gate, shown, named)
         self.history = History(run, self.manifest)
         with self.lock:
             self._catch_up(claimed)
@@ -67,21 +65,10 @@ class FirstCopy(LocalCopy):
         """Give each changed file that may leave this host a new version."""
         self.poll()
         self.history.log.append()
-        if self.claims.take_commands():  # A program's claim comes only when it ends.
-            self._watcher.changed.update(map(self.paths.path, self._withheld))
         for name in self._take_due(moment):
             self._record(name)
-        if self._presumed and self._presumed_notes < MAX_WARNINGS:
-            self._presumed_notes += 1
-            listed = format_names(sorted(map(repr, self._presumed)), 5)
-            print_line(f"Note: Sharing {listed}, which the script's commands or native code seem to have written.")
-        self._presumed.clear()
-        if moment == "barrier" and len(self._announced) < MAX_WARNINGS and (names := self._withheld - self._announced):
-            self._announced |= names
-            print_line(
-                f"Note: The script does not seem to have written {format_names(sorted(map(repr, names)), 5)}, which "
-                "stays on this host. If other ranks need it, name it or its folder with --share."
-            )
+        if moment != "background":
+            self._announce_withheld()
 
     def recheck(self, names: Collection[str]) -> None:
         """Look at shown names that may have changed before they were watched."""
@@ -153,8 +140,10 @@ class FirstCopy(LocalCopy):
 
     def _inspect(self, entry: os.DirEntry[str]) -> None:
         super()._inspect(entry)
-        if entry.name.endswith(SOURCE_SUFFIXES) and self.paths.name(Path(entry)) not in self.manifest.outputs:
-            self._sources.add(Path(entry))
+        if entry.name.endswith(SOURCE_SUFFIXES):
+            name = self.paths.name(Path(entry))
+            if name not in self.manifest.outputs and name not in self.manifest.retired:
+                self._sources.add(Path(entry))
 
     def _catch_up(self, claimed: Mapping[Path, str]) -> None:
         """Record what has changed since the last start, and since the files were shown."""
@@ -164,7 +153,7 @@ class FirstCopy(LocalCopy):
         outputs = set(filter(self.paths.admits, self.manifest.outputs))
         for name in outputs:
             stored = self.manifest[name]
-            self._store(name, stored._replace(is_own=stored.is_own and stored.stamp.kind == "folder"), is_output=False)
+            self._store(name, stored._replace(is_own=False), is_output=False)
             if stored.stamp.kind == "file" and not self.paths.path(name).exists():
                 self.manifest.record_start("cleared")
         changed = {name for name in outputs if self._stamp(name) != self.manifest[name].stamp}
@@ -174,28 +163,21 @@ class FirstCopy(LocalCopy):
 
     def _record(self, name: str) -> None:
         path = self.paths.path(name)
-        self._withheld.discard(name)
-        if not self._has_changed(name):
+        if not self._has_changed(name) or self._withhold_if_private(name):
             return
         is_known = self.manifest[name].stamp.kind != "absent"
-        is_output = (is_known and name in self.manifest.outputs) or self._is_from_job(name)
-        if not (is_output or is_known or name in self._shown or self._is_named(path)):
-            if path.is_file() and not LOG.search(name):
-                self._withheld.add(name)
-            return
+        is_from_job = self._is_from_job(name)
+        is_output = is_from_job or (is_known and name in self.manifest.outputs)
         change = self._describe(name)
         self.claims.rewritten.discard(path)
         if not (self._is_checkpoint(change) or self._may_send(change)):  # A checkpoint is searched when it is fetched.
             if not is_known:
                 return
             change = Change(name, Stamp(), change.version)  # The other hosts must not keep an older version.
-        if not is_known and change.stamp.kind == "file" and not (self.claims.covers(path) or self._is_named(path)):
-            self._presumed.add(name)
         is_saved = change.stamp.kind in ("file", "link") and change.mode != "append" and change.offset is None
-        if is_saved and self._is_from_job(name) and not LOG.search(name):
+        if is_saved and is_from_job and not LOG.search(name):
             self.history.note(change.clock, name, path, FIRST_HOST)
-        stored = Stored(change.stamp, change.version, path in self.claims.created and path.is_dir(), change.digest)
-        self._store(name, stored, is_output=is_output)
+        self._store(name, Stored(change.stamp, change.version, digest=change.digest), is_output=is_output)
         self.unsent[name] = change
 
     def _is_checkpoint(self, change: Change) -> bool:
@@ -209,24 +191,12 @@ class FirstCopy(LocalCopy):
                 return change.mode == "write" and _PICKLE_START.match(file.read(4)) is not None
         return False
 
-    def _is_named(self, path: Path) -> bool:
-        """Return whether `--share` covers a path. It covers no hidden file but a distributed checkpoint's index."""
-        inner = [path.relative_to(root).parts for root in self._named if path.is_relative_to(root)]
-        return any(all(part == ".metadata" or not part.startswith(".") for part in parts) for parts in inner)
-
-    def _is_from_job(self, name: str) -> bool:
-        """Return whether the script has claimed a file. In a folder that it has made, native code needs no claim."""
-        path = self.paths.path(name)
-        if self.claims.find_clock(path) is not None:
-            is_only_opened = self.claims.modes.get(path) in ("native", "update") and path not in self.claims.rewritten
-            return not is_only_opened or Stamp.of(path).modified_ns > self._began_ns
-        if any(self.manifest[str(parent)].is_own for parent in Path(name).parents) and self.plain_path(name):
-            with contextlib.suppress(OSError), open(path, "rb") as file:
-                return name.endswith(NATIVELY_READ) or b"\0" in file.read(8192)  # An editor writes text.
-        return False
-
     def _is_private(self, name: str) -> bool:
         return self.manifest[name].stamp.kind == "absent" and self._stamp(name).kind in ("file", "link")
+
+    def _is_retired(self, name: str) -> bool:
+        """Return whether a file is an unchanged output of another job. This job may replace it."""
+        return self.manifest.retired.get(name) == self._stamp(name)
 
     def _is_current(self, change: Change) -> bool:
         """Return whether a change has started from this host's version."""
@@ -266,24 +236,21 @@ class FirstCopy(LocalCopy):
         if present == "folder":
             return change.stamp.kind == "folder" or not any(path.iterdir())
         if self._is_private(change.name):  # An earlier run without TrainingKit may have left this rank's shard.
-            return change.stamp.kind == "file" and has_number(change.name)
+            is_replaced = change.mode != "append" and self._is_retired(change.name)
+            return change.stamp.kind == "file" and (is_replaced or has_number(change.name))
         return present == "absent" or self._is_current(change)
 
     def _take(self, change: Change, contents: Path | None, sender: Address) -> None:
         name = change.name
         path = self.paths.path(name)
-        is_new_folder = change.stamp.kind == "folder" and not path.exists()
-        is_output = name in self.manifest.outputs and not self._is_private(name)
+        is_output = self._is_retired(name) if self._is_private(name) else name in self.manifest.outputs
         if self.plain_path(name) and (change.needs_backup or not is_output):
             self._keep(path, name, f"removed/{change.version}", winner=contents)
         if self._stamp(name).kind != "absent":
             self.history.keep(change.clock, name, path)
         if change.stamp.kind in ("file", "link") and change.mode != "append" and not LOG.search(name):
             self.history.note(change.clock, name, path, str(sender))
-        is_own = is_new_folder or (change.stamp.kind == "folder" and self.manifest[name].is_own)
         self._install(change, contents, sender)
-        if is_own:
-            self._store(name, self.manifest[name]._replace(is_own=True))
         self.unsent[name] = change._replace(stamp=self.manifest[name].stamp)
 
     def _refuse(self, change: Change, contents: Path | None, sender: Address) -> Change:
@@ -307,3 +274,22 @@ class FirstCopy(LocalCopy):
         if stored.stamp.kind == "absent" and (self._is_private(name) or not change.offset):
             return change._replace(answer="noted", offset=None)
         return self.current(name)._replace(answer="refused", needs_backup=contents is None)
+
+
+def _retire_outputs(
+    run: RunFolder, roots: Mapping[str, Path], shown: Collection[str], named: Collection[str], audience: str
+) -> None:
+    """Stop offering the outputs of earlier jobs that this one does not list, and say so."""
+
+    def is_listed(name: str) -> bool:
+        return name in shown or any(map(Path(name).is_relative_to, named))
+
+    retired = Manifest(run).retire(audience, is_listed)
+    paths = SharedPaths(roots, retired)
+    files = [name for name, stamp in retired.items() if stamp.kind == "file" and paths.admits(name)]
+    places = {name.partition("/")[0] for name in files if paths.path(name).exists()}
+    if places:
+        print_line(
+            f"Note: What earlier jobs have written to {format_names(sorted(map(repr, places)), 5)} is not sent. "
+            "If the script resumes from it, name it with --share."
+        )

@@ -18,6 +18,11 @@ from trainingkit.launch.sharing.local_copy import CHECKPOINTS, LOG, NATIVELY_REA
 from trainingkit.launch.sharing.placeholders import is_placeholder_link
 from trainingkit.launch.sharing.versions import APPENDED_INPUT, SMALL_BYTES, Change, Manifest, Stamp, Stored
 
+WITHHELD_WARNING = (
+    "A joining host keeps files that the script itself has not written. If they are the output of a command or of "
+    "native code, name their folder with --share."
+)
+
 
 def find_undelivered(run: RunFolder, received: Collection[str]) -> set[str]:
     """Return the names that the last start has written on a joining host, and that the first host may lack."""
@@ -32,12 +37,14 @@ def find_undelivered(run: RunFolder, received: Collection[str]) -> set[str]:
 
 
 class JoinedCopy(LocalCopy):
-    """A copy in RUN/work, where only the job writes."""
+    """A copy in RUN/work."""
 
-    def __init__(self, run: RunFolder, roots: Mapping[str, Path], gate: Gate, shown: Mapping[str, Stamp]) -> None:
+    def __init__(
+        self, run: RunFolder, roots: Mapping[str, Path], gate: Gate, shown: Mapping[str, Stamp], named: Collection[str]
+    ) -> None:
         claimed = read_claimed(run)
         undelivered = find_undelivered(run, shown)
-        super().__init__(run, roots, gate, shown)
+        super().__init__(run, roots, gate, shown, named)
         self._due: set[str] = set()
         self._unsettled = set(filter(self.paths.admits, undelivered))
         self._proposed: dict[str, Change] = {}
@@ -51,7 +58,10 @@ class JoinedCopy(LocalCopy):
     def collect(self, moment: Moment) -> bool:
         """Find the changes to propose, and return whether there are any."""
         self.poll()
-        self._due.update(filter(self._has_changed, self._take_due(moment)))
+        changed = filter(self._has_changed, self._take_due(moment))
+        self._due.update(name for name in changed if not self._withhold_if_private(name))
+        if moment != "background" and self._announce_withheld():  # The other hosts' users get no names.
+            self._warn(WITHHELD_WARNING)
         if moment == "background":  # A file that keeps growing would never arrive.
             growing = (name for name in self._due if self.manifest[name].is_own)
             self._unsettled.update(name for name in growing if self.holds(name, self.manifest[name]))
@@ -113,6 +123,7 @@ class JoinedCopy(LocalCopy):
         if change.answer and not self._take_answer(change, self._proposed.pop(name), contents):
             return
         is_pending = name in self._due or path in self._watcher.changed or path in self._logs
+        is_pending = is_pending and self._may_leave(name)
         if contents is None and self._has_already(change):
             self._unsettled.discard(name)
             self._store(name, Stored(change.stamp, change.version, digest=change.digest))

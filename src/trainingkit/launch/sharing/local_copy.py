@@ -1,6 +1,9 @@
 """One host's copy of the shared paths: find what has changed since the manifest, and put received versions in place.
 
 The first host's copy is the original (`first_copy`). The others propose changes to it (`joined_copy`).
+
+On every host, a new file is shared only if the script has claimed it (`claims`), or if it is in a path that `--share`
+names. Neither its time nor its folder tells it from a file that the user has saved meanwhile.
 """
 
 from __future__ import annotations
@@ -12,16 +15,18 @@ import re
 import shutil
 import threading
 import uuid
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Literal
 
 from trainingkit.cluster.network import Address
 from trainingkit.core.files import short_path
 from trainingkit.core.gate import Gate
+from trainingkit.core.logging import print_line
 from trainingkit.core.received_files import is_plain_file, make_folder, receiving
 from trainingkit.core.run_files import note_written
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_names
 from trainingkit.launch.sharing.claims import SCRATCH, Claims
 from trainingkit.launch.sharing.paths import SharedPaths
 from trainingkit.launch.sharing.placeholders import Placeholder, is_placeholder_link
@@ -48,6 +53,7 @@ class LocalCopy:
 
     Args:
         shown: The files that the hosts have started with, as they were then.
+        named: The names of the `--share` paths besides the project. All of their new files are shared.
 
     Attributes:
         scratch: A folder for arriving contents, and for the markers that workers read.
@@ -56,7 +62,9 @@ class LocalCopy:
         warnings: What the users of all hosts should know.
     """
 
-    def __init__(self, run: RunFolder, roots: Mapping[str, Path], gate: Gate, shown: Mapping[str, Stamp]) -> None:
+    def __init__(
+        self, run: RunFolder, roots: Mapping[str, Path], gate: Gate, shown: Mapping[str, Stamp], named: Collection[str]
+    ) -> None:
         self.lock = threading.RLock()
         self.warnings: list[str] = []
         self.remote: dict[str, Address] = {}
@@ -68,9 +76,15 @@ class LocalCopy:
         self.manifest = Manifest(run)
         self.manifest.begin(shown)
         self.claims = Claims(run)
-        self.paths = SharedPaths(roots, self.manifest)
+        self.paths = SharedPaths(roots, self.manifest.keys() | self.manifest.retired.keys())
         self._run = run
         self._aside = run.root / ASIDE
+        self._shown = shown
+        self._named = named
+        self._began_ns = self.scratch.stat().st_mtime_ns
+        self._shared_contents: set[tuple[Stamp, str]] = set()
+        self._withheld: set[str] = set()
+        self._announced: set[str] = set()
         self._logs: set[Path] = set()
         self._watcher = Watcher(self.paths, self.lock, self._inspect, self._warn)
 
@@ -119,6 +133,18 @@ class LocalCopy:
             return
         if self.remote.pop(name, None) and action == "overwrite":
             self.paths.path(name).unlink(missing_ok=True)
+
+    def claim_moved(self, names: list[str], source: Path, target: Path, clock: int) -> None:
+        """Claim the new paths of a folder's shared entries, which the script is about to move."""
+        self.poll()
+        for name in filter(self._may_leave, names):
+            self.claims.add("write", target / self.paths.path(name).relative_to(source), clock)
+
+    def identify_written(self) -> None:
+        """Note the contents of the script's latest files, so that they stay shared if a command moves them."""
+        self.poll()
+        names = map(self.paths.name, self.claims.rewritten & self.claims.modes.keys())
+        self._shared_contents.update(map(self._identify, filter(None, names)))
 
     def plain_path(self, name: str) -> Path | None:
         """Return the path of a shared regular file, or None."""
@@ -172,6 +198,50 @@ class LocalCopy:
         self._logs |= logs
         due = due | self._logs if moment == "end" else due - logs
         return sorted(name for name in map(self.paths.name, due) if name and name != ".")
+
+    def _may_leave(self, name: str) -> bool:
+        """Return whether the other hosts may learn of a name."""
+        is_known = self.manifest[name].stamp.kind != "absent"
+        return is_known or name in self._shown or self._is_named(name) or self._is_from_job(name)
+
+    def _is_named(self, name: str) -> bool:
+        """Return whether `--share` covers a name. It covers no hidden file but a distributed checkpoint's index."""
+        inner = [Path(name).relative_to(root).parts for root in self._named if Path(name).is_relative_to(root)]
+        return any(all(part == ".metadata" or not part.startswith(".") for part in parts) for parts in inner)
+
+    def _is_from_job(self, name: str) -> bool:
+        """Return whether the script has written a name, or a command has moved a shared file there."""
+        path = self.paths.path(name)
+        if self.claims.find_clock(path) is None:
+            return bool(self.plain_path(name)) and self._identify(name) in self._shared_contents
+        # The script may open a database or a memory map only to read it.
+        is_only_opened = self.claims.modes.get(path) in ("native", "update") and path not in self.claims.rewritten
+        return not is_only_opened or Stamp.of(path).modified_ns > self._began_ns
+
+    def _identify(self, name: str) -> tuple[Stamp, str]:
+        stamp = self._stamp(name)
+        return stamp, self._digest(name, stamp)
+
+    def _withhold_if_private(self, name: str) -> bool:
+        """Return whether a changed name must stay on this host, and note that for the user."""
+        self._withheld.discard(name)
+        if self._may_leave(name):
+            return False
+        if self._stamp(name).kind in ("file", "link") and not LOG.search(name):
+            self._withheld.add(name)
+        return True
+
+    def _announce_withheld(self) -> bool:
+        """Name the files that have stayed on this host since the last call, and return whether there are any."""
+        names = {name for name in self._withheld - self._announced if self._stamp(name).kind != "absent"}
+        if not names or len(self._announced) >= MAX_WARNINGS:
+            return False
+        self._announced |= names
+        print_line(
+            f"Note: The script itself has not written {format_names(sorted(map(repr, names)), 5)}, which stays on "
+            "this host. If it is the output of a command or of native code, name its folder with --share."
+        )
+        return True
 
     def _stamp(self, name: str) -> Stamp:
         """Describe a name. What lies behind a link has another name."""
@@ -287,6 +357,8 @@ class LocalCopy:
 
     def _store(self, name: str, stored: Stored, *, is_output: bool = True) -> None:
         self.remote.pop(name, None)
+        self._withheld.discard(name)
+        self._shared_contents.add((stored.stamp, stored.digest))
         self.manifest.put(name, stored, is_output=is_output)
         if stored.stamp.kind == "folder":
             sorted_marker(self.scratch, str(self.paths.path(name))).touch()

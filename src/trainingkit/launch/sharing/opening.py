@@ -8,7 +8,7 @@ import os
 import stat
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,7 +29,6 @@ EXCHANGE_VARIABLE = "TRAININGKIT_FILE_EXCHANGE"
 TICK_S = 1.0
 FIRST_STEP = 1 << 32
 """The clock at the first optimizer step. Lower values count collectives."""
-_FILE_TIMES_CLOCK = 5  # CLOCK_REALTIME_COARSE
 _MAX_LINKS = 40
 _PATH_ADVICE = "Use a relative path, or pass this one as an argument or with --env"
 _READS = ("os.utime", "os.chmod", "os.listxattr", "shutil.copyfile")
@@ -105,21 +104,13 @@ class FileOpener:
         if mode != "read":
             self._claim(mode, _absolute(file))
 
-    def prepare_command(self, words: list[Any], folder: Any) -> Callable[[], None]:
-        """Fetch what a program may read. Return the function to call once it has ended."""
+    def prepare_command(self, words: list[Any], folder: Any) -> None:
+        """Fetch what a program may read. What it writes cannot be told from the user's files, and is not claimed."""
         effects = CommandEffects(list(map(os.fsdecode, words)), Path(os.fsdecode(folder or "")))
         for path in effects.read:
             self._ask("read", _absolute(_follow_links(path)))
         for path in effects.deleted:
             self._ask("delete", _absolute(path))
-        clock = self._clock
-        began_ns = time.clock_gettime_ns(_FILE_TIMES_CLOCK)
-
-        def claim_writes() -> None:
-            if effects.may_write and clock == self._clock:  # A service may run for as long as the job.
-                append_line(self._log, ["command", f"{began_ns} {time.time_ns()}", self._clock])
-
-        return claim_writes
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         subject = arguments[0]
@@ -148,9 +139,16 @@ class FileOpener:
             if event == "os.link":
                 self.prepare(subject)
             elif event == "os.rename":
-                self._ask("move", _absolute(subject, arguments[2]))
-                self._ask("replace", target)
+                self._prepare_move(_absolute(subject, arguments[2]), target)
             self._claim("write", target)
+
+    def _prepare_move(self, source: str, target: str) -> None:
+        self._ask("move", source, target)
+        self._ask("replace", target)
+        # Inside the shared paths, only the launcher knows which of a folder's files are the user's.
+        if self._is_shared(target) and not self._is_shared(source) and not Path(source).is_symlink():
+            for path in Path(source).rglob("*"):
+                self._claim("write", str(target / path.relative_to(source)))
 
     def _check_absolute(self, path: str, mode: str) -> None:
         """On a joining host, report a shared file that the script names by its path on the first host."""
@@ -179,14 +177,14 @@ class FileOpener:
             self._tick_at = 0.0
             append_line(self._log, [kind, path, self._clock])
 
-    def _ask(self, action: str, path: str) -> None:
+    def _ask(self, action: str, path: str, target: str = "") -> None:
         holds_root = any(root.startswith(f"{path}/") for root in self._roots)
         if not ((holds_root or self._is_shared(path)) and os.path.lexists(path)):
             return
         # The script must still be able to save after its launcher has ended.
         harmless = ConnectionError if action in ("read", "move") else OSError
         with contextlib.suppress(harmless), contextlib.closing(Connection.to(self._address)) as launcher:
-            launcher.request("prepare", action, path, self._clock)
+            launcher.request("prepare", action, path, self._clock, target)
 
 
 def _describe_flags(flags: int) -> str:

@@ -84,7 +84,7 @@ class SentFiles:
         self._root = self._find_root()
         self._positions = same_program.read_positions(self._root) if record.received else {}
         self.shared = {self._name(path): path for path in paths if path.resolve() not in ancestors}
-        self._link_targets = {self._project or self._folder, *(path.resolve() for path in self.shared.values())}
+        self._link_targets = {path.resolve() for path in self.shared.values()}
 
         modules, self._packages = script_files.find_code(self._program)
         code = {self._name_code(file): file for file in modules}
@@ -152,10 +152,9 @@ class SentFiles:
             gate=self._gate,
         )
 
-    def open_exchange(self, run: RunFolder, ip: str) -> FirstExchange:
-        """Start exchanging what the script writes to the project and the other shared paths."""
+    def open_exchange(self, run: RunFolder, ip: str, audience: str = "") -> FirstExchange:
+        """Start exchanging what the script writes to the shared paths. `audience` is that of `FirstCopy`."""
         roots = {name: path.resolve() for name, path in self.shared.items()}
-        named = list(roots.values())
         if self._project is not None:
             roots[self._name(self._project)] = self._project
         shown = {self._name(path): Stamp("folder") for path in self._empty_folders}
@@ -163,7 +162,9 @@ class SentFiles:
         shown |= {self._name(path): Stamp() for path in self._links}
         tracked = project.list_tracked(self._project or self._folder)
         with run.written():
-            copy = FirstCopy(run, roots, self._gate, shown, named=named, tracked=tracked)
+            copy = FirstCopy(
+                run, roots, self._gate, shown, named=self.shared.keys(), tracked=tracked, audience=audience
+            )
         changed = [path for path, stamp in self._stamps.items() if Stamp.of(path) != stamp]
         copy.recheck([self._name(path) for path in (*changed, *self._links)])
         write_report(same_program.positions_file(run.work), self._list_positions())
@@ -318,7 +319,8 @@ class SentFiles:
         return admitted
 
     def _find_obstacle(self, path: Path, target: Path) -> str:
-        if target != path and self._link_targets.isdisjoint((target, *target.parents)):
+        is_link = target != path
+        if is_link and target not in self._listed and self._link_targets.isdisjoint((target, *target.parents)):
             return _LINKS_OUTSIDE
         return "" if os.access(path, os.R_OK) else "cannot be read"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -91,7 +91,7 @@ class Stored(NamedTuple):
     """The version of a name on which this host has agreed with the first one.
 
     Args:
-        is_own: On a joining host, whether the first one lacks the contents. There, whether a job has made the folder.
+        is_own: On a joining host, whether the first one lacks the contents.
         base: While the first host lacks the contents, the last version that it had.
     """
 
@@ -103,13 +103,15 @@ class Stored(NamedTuple):
 
 
 _LINE = TypeAdapter(tuple[str, Stored | tuple[Stamp, tuple[str, int], bool, Any]])
+_RETIRED = TypeAdapter(tuple[str, Stamp])
 
 
 class Manifest(dict[str, Stored]):
     """The stored versions by name. Those of the jobs' outputs are kept in the run folder, and survive a kill.
 
     Attributes:
-        outputs: The names that this job or an earlier one has written.
+        outputs: The names that this job has written, in any of its starts.
+        retired: The outputs of other jobs, as those have left them. They are not offered to other hosts.
     """
 
     def __init__(self, run: RunFolder) -> None:
@@ -124,6 +126,9 @@ class Manifest(dict[str, Stored]):
             if self[name].stamp.kind == "absent":
                 del self[name]
         self.outputs = set(self)
+        self._retired_log = Log(run.root / "retired.jsonl")
+        self._audience_path = run.root / "audience"
+        self.retired = dict(read_lines(self._retired_log.path, _RETIRED))
 
     def __missing__(self, name: str) -> Stored:
         return Stored()
@@ -136,6 +141,20 @@ class Manifest(dict[str, Stored]):
     def record_start(self, start: str) -> None:
         """Set `last_start`."""
         self._start_path.write_text(start, encoding="utf-8")
+
+    def is_for(self, audience: str) -> bool:
+        """Return whether the outputs were written by the job, and under the invitation, that this digest stands for."""
+        return audience == (self._audience_path.read_text(encoding="utf-8") if self._audience_path.exists() else "")
+
+    def retire(self, audience: str, is_listed: Callable[[str], bool]) -> dict[str, Stamp]:
+        """Keep only the listed outputs for a new audience, and return the others."""
+        unlisted = {name: self.pop(name).stamp for name in list(self) if not is_listed(name)}
+        self.outputs -= unlisted.keys()
+        self.retired |= unlisted
+        self._retired_log.replace(self.retired.items())
+        self.log.replace(self.items())
+        self._audience_path.write_text(audience, encoding="utf-8")  # It comes last, so that a kill repeats all this.
+        return unlisted
 
     def begin(self, shown: Mapping[str, Stamp]) -> None:
         """Drop the superseded lines of the stored manifest, and add the files that the hosts start with."""

@@ -262,7 +262,8 @@ def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | No
     received = read_report(dict[str, int], run.root / _RECEIVED) or {}
     folders = offer.script.layout.folders if offer.script else ()
     with run.written():
-        copy = JoinedCopy(run, roots, Gate(), {name: Stamp.of(run.work / name) for name in (*received, *folders)})
+        shown = {name: Stamp.of(run.work / name) for name in (*received, *folders)}
+        copy = JoinedCopy(run, roots, Gate(), shown, offer.shared.keys())
     return JoinedExchange(copy, ip, offer.exchange, max_bytes)
 
 
