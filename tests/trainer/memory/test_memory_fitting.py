@@ -75,7 +75,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], object]:
     data = write_rows(folder / "chats.jsonl", [{"messages": each} for each in chats])
     settings = [f"model.path={model}", f"data.path={data}", f"data.validation_path={held_out}", "data.seq_len=400"]
     settings += [f"run.steps={STEPS}", "batch.global=2", "lora.rank=2", "precision.compute=fp32", "sync.codec=none"]
-    settings += ["run.fused_kernels=on", "eval.answers=0", "optimizer.lr=3e-3"]
+    settings += ["data.truncate=true", "run.fused_kernels=on", "eval.answers=0", "optimizer.lr=3e-3"]
     on_cpu, observer = [*settings, "run.device=cpu", f"run.folder={folder / 'run'}"], Observer({})
     result = trainingkit.Trainer("finetune", on_cpu, callbacks=[observer]).fit()
     assert not observer.notices and not any(wrapped for _, wrapped in observer.passes)

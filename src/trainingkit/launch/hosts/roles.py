@@ -43,7 +43,7 @@ from trainingkit.core.output_paths import check_new_run_folder
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
 from trainingkit.launch import console
-from trainingkit.launch.checks import announce_checks, report_changes, show_warnings
+from trainingkit.launch.checks import announce_checks, has_snapshots, report_changes, show_warnings
 from trainingkit.launch.hosts.access import Access, InvitedAccess, first_host, introduce_host, joining_host
 from trainingkit.launch.hosts.continuation import joined_run, joining_folder
 from trainingkit.launch.hosts.group_start import gather_and_train, join_late, train_with_group
@@ -92,7 +92,9 @@ from trainingkit.launch.workers.worker_count import with_host_workers
 from trainingkit.launch.workload import RecipeWorkload, Workload
 from trainingkit.recovery.branches import read_lineage
 from trainingkit.sync.codec_setting import AUTO_CODEC, parse_setting
+from trainingkit.trainer.memory.sample_length import with_fitting_length
 from trainingkit.trainer.session.agreement import compare_fingerprints
+from trainingkit.trainer.setup.open_data import open_data_once
 
 ANSWER_WAIT_S = 20.0
 """How long the `resume` of a joined host looks for the others, which may be resuming at the same time."""
@@ -287,7 +289,10 @@ class _FirstHost(HostRole):
         access = stack.enter_context(first_host(options, earlier=earlier, timeout_s=self.timeout_s))
         announce_checks()
         may_split = options.count > 1 and not options.min_hosts
-        recipe, info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
+        with open_data_once():
+            if not has_snapshots(run):
+                recipe = with_fitting_length(recipe, hosts=max(2, options.count))
+            recipe, info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
         self.recipe = recipe
         show_warnings(info)
         offer = Offer(

@@ -185,7 +185,7 @@ class MemoryAccounting:
         most = memory.activations.max_tokens(room, memory.activations.blocks)
         if length := shorter_length(recipe, min(most, tokens // 2)):
             saved = min(room, memory.minimum(tokens) - memory.minimum(length))
-            yield Remedy((f"data.seq_len={length}",), saved, "longer samples are cut")
+            yield Remedy(length_settings(recipe, length), saved, "longer samples are cut")
 
     def explain_error(self, error: BaseException, *, tokens: int = 0) -> BaseException:
         """Convert an allocation failure to `OutOfMemory` with a breakdown and remedies.
@@ -296,6 +296,13 @@ def shorter_length(recipe: Recipe, most: int) -> int:
     return most - most % LENGTH_STEP if most >= MIN_LENGTH and hasattr(recipe.data_section(), "seq_len") else 0
 
 
+def length_settings(recipe: Recipe, length: int) -> tuple[str, ...]:
+    """Return the overrides that limit samples to `length` tokens. Rows of a transformers model's data are then cut."""
+    if recipe.model["kind"] == "hf" and recipe.data["kind"] in ("auto", "text", "hf"):
+        return f"data.seq_len={length}", "data.truncate=true"
+    return (f"data.seq_len={length}",)
+
+
 def _result_changing_remedies(
     parts: Mapping[str, int], recipe: Recipe, frozen: FrozenBytes, tokens: int, missing: int
 ) -> Iterator[Remedy]:
@@ -308,7 +315,8 @@ def _result_changing_remedies(
         yield Remedy(("lora.rank=8",), saved, "only LoRA adapters are trained")
     activations = max(1, parts.get(ACTIVATIONS, 0))
     if length := shorter_length(recipe, int(tokens * min(0.5, 1 - missing / activations))):
-        yield Remedy((f"data.seq_len={length}",), round(activations * (1 - length / tokens)), "longer samples are cut")
+        saved = round(activations * (1 - length / tokens))
+        yield Remedy(length_settings(recipe, length), saved, "longer samples are cut")
 
 
 def _model_parallel_remedies(

@@ -35,6 +35,7 @@ from trainingkit.trainer.memory.accounting import (
     FrozenBytes,
     find_remedies,
     format_remedies,
+    length_settings,
     shorter_length,
 )
 from trainingkit.trainer.memory.budget import STEP
@@ -257,7 +258,7 @@ class LaunchEstimator:
         if not length:
             return None
         harm = TRUNCATION_HARM * (2 - length / longest)
-        return _combine([*group, Change(harm, (f"data.seq_len={length}",), "longer samples are cut")])
+        return _combine([*group, Change(harm, length_settings(recipe, length), "longer samples are cut")])
 
     def _changes(self, recipe: Recipe) -> Iterator[Change]:
         batch, host, pretrained = recipe.batch, self._host, recipe.model_section().is_pretrained()
