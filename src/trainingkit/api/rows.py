@@ -11,15 +11,17 @@ import hashlib
 import json
 import math
 import os
+import shutil
 import sys
+import tempfile
 import uuid
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from trainingkit.config.local_settings import input_exists
 from trainingkit.core.errors import DataError
-from trainingkit.core.files import fsync_folder, user_path
+from trainingkit.core.files import open_atomic, user_path
 from trainingkit.core.runfolder import RunFolder
 
 MAX_DEPTH = 64
@@ -77,31 +79,28 @@ def _is_instance(value: Any, module: str, name: str) -> bool:
 
 
 def _store(data: Any, folder: Path, field: str, *, is_dataset: bool) -> Path:
-    temporary = folder / f".rows-{uuid.uuid4().hex}.tmp"
     with RunFolder(folder).written():
         folder.mkdir(parents=True, exist_ok=True)
-        try:
+        with tempfile.TemporaryFile(dir=folder) as content:  # The file is named after its content.
             if isinstance(data, str):
-                temporary.write_bytes(data.encode("utf-8", "replace"))
+                content.write(data.encode("utf-8", "replace"))
             elif is_dataset:
-                _write_parquet(data, temporary)
+                _write_parquet(data, content)
             else:
                 is_frame = _is_instance(data, "pandas", "DataFrame")
-                _write_json_lines(_frame_rows(data, field) if is_frame else data, temporary, field)
-            with open(temporary, "rb") as file:
-                digest = hashlib.file_digest(file, "sha256").hexdigest()
-                os.fsync(file.fileno())
+                _write_json_lines(_frame_rows(data, field) if is_frame else data, content, field)
+            content.seek(0)
+            digest = hashlib.file_digest(content, "sha256").hexdigest()
             suffix = "txt" if isinstance(data, str) else "parquet" if is_dataset else "jsonl"
             path = folder / f"rows-{digest[:16]}.{suffix}"
             if not path.exists():  # A new modification time would invalidate the cached tokens.
-                temporary.replace(path)
-                fsync_folder(folder)
-        finally:
-            temporary.unlink(missing_ok=True)
+                content.seek(0)
+                with open_atomic(path) as file:
+                    shutil.copyfileobj(content, file)
     return path
 
 
-def _write_parquet(dataset: Any, path: Path) -> None:
+def _write_parquet(dataset: Any, file: IO[bytes]) -> None:
     """Write a `datasets.Dataset` with its class names, and with the contents of the image files that it refers to."""
     from datasets.table import embed_table_storage
     from pyarrow import parquet
@@ -111,7 +110,7 @@ def _write_parquet(dataset: Any, path: Path) -> None:
             "The dataset has a transform that runs on access, which cannot be stored.",
             next_step="Apply it with dataset.map(...) instead of with_transform or set_transform.",
         )
-    with parquet.ParquetWriter(path, dataset.features.arrow_schema) as writer:
+    with parquet.ParquetWriter(file, dataset.features.arrow_schema) as writer:
         for table in dataset.with_format("arrow").iter(batch_size=1000):
             writer.write_table(embed_table_storage(table))
 
@@ -126,21 +125,20 @@ def _frame_rows(frame: Any, field: str) -> Iterable[dict[Any, Any]]:
     return (dict(zip(columns, values, strict=True)) for values in frame.itertuples(index=False, name=None))
 
 
-def _write_json_lines(rows: Iterable[Any], path: Path, field: str) -> None:
-    with open(path, "w", encoding="utf-8", errors="backslashreplace") as file:
-        for index, row in enumerate(rows):
-            plain = _to_json(row, f"{field}[{index}]", MAX_DEPTH)
-            if isinstance(plain, list) and plain and isinstance(plain[0], dict):
-                plain = {"messages": plain}
-            if not isinstance(plain, dict):
-                raise DataError(
-                    "This item is neither a row nor an existing path.",
-                    field=f"{field}[{index}]",
-                    found=repr(row),
-                    expected=EXPECTED,
-                    next_step='Check the path, or write each row as a dict, such as {"text": ...}.',
-                )
-            file.write(json.dumps(plain, ensure_ascii=False) + "\n")
+def _write_json_lines(rows: Iterable[Any], file: IO[bytes], field: str) -> None:
+    for index, row in enumerate(rows):
+        plain = _to_json(row, f"{field}[{index}]", MAX_DEPTH)
+        if isinstance(plain, list) and plain and isinstance(plain[0], dict):
+            plain = {"messages": plain}
+        if not isinstance(plain, dict):
+            raise DataError(
+                "This item is neither a row nor an existing path.",
+                field=f"{field}[{index}]",
+                found=repr(row),
+                expected=EXPECTED,
+                next_step='Check the path, or write each row as a dict, such as {"text": ...}.',
+            )
+        file.write((json.dumps(plain, ensure_ascii=False) + "\n").encode("utf-8", "backslashreplace"))
 
 
 def _to_json(value: Any, field: str, depth: int) -> Any:

@@ -7,11 +7,15 @@ import errno
 import functools
 import os
 import re
+import secrets
 import shutil
 import tempfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import BinaryIO
+
+from platformdirs.unix import Unix
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
@@ -81,7 +85,7 @@ def redirect_library_caches() -> None:
 
 
 def _cache_home() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    return Unix().user_cache_path.expanduser()  # `expanduser` raises RuntimeError for a user without a home.
 
 
 def _is_read_only(folder: Path) -> bool:
@@ -119,23 +123,38 @@ def fsync_folder(folder: Path) -> None:
         os.close(handle)
 
 
-def write_atomic(path: Path, content: str | bytes) -> None:
-    """Replace `path` atomically and durably through a temporary file. On OSError, the old file remains."""
+@contextlib.contextmanager
+def open_atomic(path: Path, *, durable: bool = True, private: bool = False) -> Iterator[BinaryIO]:
+    """Yield a temporary file that replaces `path` when the block ends. If anything fails, the old file remains.
+
+    Args:
+        durable: Wait until the new file would survive a power failure.
+        private: Let only this user read the file. Otherwise, it gets the permissions of any new file.
+    """
     if path.exists() and not path.is_file():
         raise FileExistsError(errno.EEXIST, "the path exists and is not a regular file", str(path))
-    data = content.encode() if isinstance(content, str) else content
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
+    # Process ids are not unique on a shared disk, and `tempfile` would make every file private.
+    temporary = path.with_name(f".{path.name}.{secrets.randbits(32)}.tmp")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o666)
     try:
-        with open(temporary, "wb") as handle:
-            handle.write(data)
-            handle.flush()
-            os.fsync(handle.fileno())
+        with open(descriptor, "wb") as file:
+            yield file
+            if durable:
+                file.flush()
+                os.fsync(descriptor)
         temporary.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):
             temporary.unlink()
         raise
-    fsync_folder(path.parent)
+    if durable:
+        fsync_folder(path.parent)
+
+
+def write_atomic(path: Path, content: str | bytes) -> None:
+    """Replace `path` atomically and durably. On OSError, the old file remains."""
+    with open_atomic(path) as file:
+        file.write(content.encode() if isinstance(content, str) else content)
 
 
 def end_last_line(path: Path) -> None:

@@ -42,11 +42,12 @@ def test_cached_speeds_match_workers_in_any_order() -> None:
 
 
 def test_speeds_are_not_cached_without_a_home_or_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> None:
-    def raise_no_home() -> Path:
-        raise RuntimeError("Could not determine home directory.")
+    def raise_no_user(uid: int) -> None:
+        raise KeyError(uid)
 
     monkeypatch.delenv("XDG_CACHE_HOME")
-    monkeypatch.setattr(Path, "home", raise_no_home)
+    monkeypatch.delenv("HOME", raising=False)
+    monkeypatch.setattr("pwd.getpwuid", raise_no_user)
     monkeypatch.setattr("tempfile.tempdir", "/dev/null")
     record = SpeedCache(WORKERS)
     record.store([FAST, SLOW])

@@ -14,7 +14,6 @@ import hashlib
 import ipaddress
 import os
 import shlex
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -27,7 +26,7 @@ from trainingkit.cluster.tunnel import router
 from trainingkit.cluster.tunnel.invitation import MAX_INVITATION_CHARS, Invitation
 from trainingkit.cluster.tunnel.tunnel import HubPort, Tunnel, TunnelEvent
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import cache_folder
+from trainingkit.core.files import cache_folder, open_atomic
 from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.version import __version__
 
@@ -119,15 +118,8 @@ def read_saved(path: Path) -> Invitation | None:
 
 def write_invitation(path: Path, invitation: Invitation) -> None:
     """Replace `path` atomically by a file that only this user can read."""
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".")
-    try:
-        with open(descriptor, "w", encoding="utf-8") as file:
-            file.write(invitation.reveal() + "\n")
-            file.flush()
-            os.fsync(descriptor)
-        Path(temporary).replace(path)
-    finally:
-        Path(temporary).unlink(missing_ok=True)
+    with open_atomic(path, private=True) as file:
+        file.write(f"{invitation.reveal()}\n".encode())
 
 
 def save_invitation(path: Path, invitation: Invitation) -> None:

@@ -23,6 +23,7 @@ from pydantic import TypeAdapter
 from trainingkit.cluster.channel import parse_body
 from trainingkit.cluster.speed import UNKNOWN
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.files import open_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.summary import MissingHost
 from trainingkit.core.units import format_bytes, format_rate, format_seconds
@@ -227,10 +228,8 @@ class JobStatus:
 
 def write_report(path: Path, report: Any) -> None:
     """Replace a file with a dataclass or a string. Training must neither wait for the disk nor fail with it."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    with contextlib.suppress(OSError):
-        temporary.write_text(json.dumps(report, default=asdict), encoding="utf-8")
-        temporary.replace(path)
+    with contextlib.suppress(OSError), open_atomic(path, durable=False) as file:
+        file.write(json.dumps(report, default=asdict).encode())
 
 
 def read_report(kind: type[T], path: Path) -> T | None:
