@@ -45,6 +45,7 @@ def test_resume_rules_cover_exactly_the_recipe_settings() -> None:
     assert len(rules) == len(set(rules))
     assert {rule for rule in rules if not any(name == rule or name.startswith(f"{rule}.") for name in names)} == {
         "data.extra_paths",
+        "data.truncate",
         "data.path",
         "data.validation_path",
         "data.validation_revision",
