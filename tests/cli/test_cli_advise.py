@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 from cli_inside import Command
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForCausalLM
 
 from ranks.cli import run_cli
+from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.advise.facts import StatedWorkload, estimate_inputs, stated_link
 from trainingkit.cli.advise import advise
 from trainingkit.config.recipe import load_recipe
@@ -174,6 +177,16 @@ def test_planner_predicts_the_step_of_a_model_that_is_too_large_for_this_machine
     assert 1 / found["none_s"] == pytest.approx(sum(1 / seconds for seconds in planned_s.values()))
 
 
+def test_recipe_with_a_pretrained_4_bit_base_is_forecast(command: Command, tmp_path: Path):
+    model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl", 40)
+    options = ["--model", str(model), "--data", str(data), "--set", "model.quantization=nf4", "--gpu", "rtx4090"]
+    done = command("advise", "finetune", *options, "--link", "20mbit", "--json", str(tmp_path / "a.json"))
+    assert done.code == 0, done.stderr
+    adapted = get_peft_model(AutoModelForCausalLM.from_pretrained(model), LoraConfig(r=8, target_modules="all-linear"))
+    trainable, _ = adapted.get_nb_trainable_parameters()
+    assert json.loads((tmp_path / "a.json").read_text())["notes"]["parameters"] == trainable
+
+
 @pytest.mark.long
 def test_codecs_of_a_recipe_are_timed_on_request(command: Command, tmp_path: Path):
     plain, *others = advise_on_recipe(command, tmp_path, "--step-alone", "2s", "--time-codecs")["rungs"]
@@ -203,6 +216,7 @@ JOB = {"step_alone": ["1s"], "link": "1gbit"}
         ({"step": "1s"}, "--ranks", "--step without it", "--ranks 8"),
         ({"params": 1e9, "step_alone": ["1s"]}, "--link", "no --link", "--link 25mbit"),
         (JOB | {"gpu": ["h100"]}, "--step-alone", "--gpu, too", "Remove --gpu"),
+        ({"gpu": ["rtx409"], "link": "1gbit"}, "--gpu", "rtx409", "--step-alone"),
         (JOB | {"lora": True}, "--params", "--lora without it", "lora.rank"),
         (JOB | {"set_": ["parallel.shard=2"]}, "parallel", "several ranks", "trainingkit plan"),
         ({"params": 1e9, "step_alone": ["1s"], "step": "1s"}, "--step-alone", "--step, too", "Remove --step"),

@@ -10,7 +10,7 @@ from torch import nn
 from trainingkit.advise.codec_time import CodecBenchmark, read_recipe_codec
 from trainingkit.advise.facts import ForecastInputs, StatedWorkload, combine_inputs
 from trainingkit.config.recipe import Recipe
-from trainingkit.core.errors import ModelError
+from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.pyref import load_ref
 from trainingkit.planner.cluster.catalog import gpu_named
 from trainingkit.sync.auto.levels import all_levels
@@ -45,8 +45,16 @@ def build_meta_model(recipe: Recipe) -> nn.Module:
 def plan_step_alone(recipe: Recipe, gpu: str, ranks: int) -> float:
     """Return the planner's seconds for one `gpu` to compute the global batch that `ranks` ranks would share."""
     global_batch = recipe.with_equal_batches(ranks).samples_per_step(ranks)
-    name = gpu_named(gpu, field="--gpu").name
-    return plan_recipe(recipe, {"gpu": name, "nodes": 1, "per_node": 1}, global_batch=global_batch).best.step_s
+    try:
+        cluster = {"gpu": gpu_named(gpu).name, "nodes": 1, "per_node": 1}
+        answer = plan_recipe(recipe, cluster, global_batch=global_batch)
+    except (ConfigError, ModelError) as error:
+        # The planner's own advice names options that only `trainingkit plan` has.
+        next_step = "Name another GPU, or replace --gpu by the measured time of a step, for example --step-alone 1.7s."
+        raise ConfigError(
+            error.problem, field="--gpu", found=error.found, expected=error.expected, next_step=next_step
+        ) from error
+    return answer.best.step_s
 
 
 def estimate_model_inputs(workload: StatedWorkload, model: nn.Module, sync: SyncSection) -> ForecastInputs:

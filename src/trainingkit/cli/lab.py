@@ -14,7 +14,7 @@ from cyclopts import App, Group, Parameter
 from trainingkit.cli.bench_gpu import bench_gpu
 from trainingkit.core.errors import ConfigError
 
-INSTALL = "To install the lab, run this in a clone of TrainingKit's repository: pip install ./lab"
+INSTALL = "Install the lab in a clone of the repository: pip install ./lab"
 NETLAB_HELP = "Run a command on each host of an emulated network. Needs the lab."
 SCORE_HELP = "Compare the planner's predictions with measured runs. Needs the lab."
 BENCH_HELP = """Check this machine's GPUs, or run a benchmark of the lab.
@@ -52,6 +52,6 @@ def add_lab_commands(app: App, panel: Group, *, loads_lab: bool) -> None:
 def _refuse(*words: Annotated[str, Parameter(allow_leading_hyphen=True, show=False)]) -> None:
     raise ConfigError(
         "This command needs the lab, which is not installed.",
-        expected="the package trainingkit-lab",
+        expected="the package trainingkit-lab; only `bench gpu` works without it",
         next_step=INSTALL,
     )

@@ -190,7 +190,7 @@ def parse_rate(text: str, *, field: str) -> float:
         text,
         _rate_unit,
         field,
-        "a rate, for example '100mbit', '2.5 gbit/s' or 'unshaped'",
+        "a rate, for example '100mbit' or '2.5 gbit/s'",
         "",
         problem="This is not a valid link rate.",
         next_step="Use the unit kbit, mbit or gbit. (`mbps` is ambiguous: tc reads it as megabytes.)",
