@@ -6,7 +6,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import trainingkit as tk
-from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.core.errors import ConfigError, DataError, StepError
 
 ROWS, GLOBAL, EPOCHS = 22, 7, 2  # The last batch of each epoch has one sample.
 
@@ -81,29 +81,27 @@ def test_global_batch_refuses_loops_that_cannot_follow_it(tmp_path, is_distribut
                 kit.step(loss_fn, batch)
 
 
-def collect_notices(context, rows=ROWS, data_seed=0, order_seed=0):
-    """Train for one pass, with these arguments on rank 1 only."""
-    texts = []
-
-    class Notices(tk.Callback):
-        def on_event(self, kit, event):
-            texts.append(event.text)
-
+def train_one_pass(context, rows=ROWS, data_seed=0, order_seed=0):
+    """Train with these arguments on rank 1 only. Return the number of steps, and what a `DataError` has found."""
     model, optimizer, _, data = make_job(rows, data_seed) if context.rank else make_job()
-    with tk.attach(model, optimizer, settings(context.tmp / "run", batch={}), callbacks=[Notices()]) as kit:
-        sampler = DistributedSampler(data, 2, kit.rank, seed=order_seed * kit.rank)
-        for batch in kit.batches(DataLoader(data, 4, sampler=sampler)):
-            kit.step(loss_fn, batch)
-    return [text for text in texts if "data differ" in text]
+    kit = tk.attach(model, optimizer, settings(context.tmp / "run", batch={}))
+    try:
+        with kit:
+            sampler = DistributedSampler(data, 2, kit.rank, seed=order_seed * kit.rank)
+            for batch in kit.batches(DataLoader(data, 4, sampler=sampler)):
+                kit.step(loss_fn, batch)
+    except DataError as error:
+        return kit.step_number, error.found
+    return kit.step_number, None
 
 
 @pytest.mark.parametrize(
-    ("change", "found"), [((16,), "16 samples"), ((ROWS, 1), "checksum"), ((ROWS, 0, 5), "seed 5")]
+    ("change", "expected"), [((16,), "16 samples"), ((ROWS, 1), "checksum"), ((ROWS, 0, 5), "seed 5")]
 )
-def test_different_datasets_are_reported_on_every_rank(pool, change, found):
-    for (text,) in pool.run(collect_notices, 2, *change):
-        assert found in text.partition("rank 1")[2]
+def test_different_datasets_are_refused_on_every_rank(pool, change, expected):
+    for steps, found in pool.run(train_one_pass, 2, *change):
+        assert steps == 0 and expected in found.partition("rank 1")[2]
 
 
-def test_equal_datasets_are_not_reported(pool):
-    assert pool.run(collect_notices, 2) == [[], []]
+def test_equal_datasets_are_accepted(pool):
+    assert pool.run(train_one_pass, 2) == [(3, None)] * 2

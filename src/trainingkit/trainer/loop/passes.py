@@ -11,7 +11,7 @@ from typing import Any
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import Recipe
-from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.core.errors import ConfigError, DataError, StepError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.data.script_loaders import count_batches, describe_divided_data
 from trainingkit.trainer.balance.torch_loader import GlobalBatchSampler, with_global_batches
@@ -82,7 +82,7 @@ def _update_streaming_hosts(loop: Loop) -> None:
 
 
 def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
-    """Warn if the ranks of a script divide datasets that differ. All ranks call it."""
+    """Raise DataError on all ranks if those of a script divide datasets that differ. All ranks call it."""
     own = describe_divided_data(loader, loop.session.world_size)
     with cpu_default_device():
         hosts = loop.runtime.collectives.gather((socket.gethostname(), own), doing="comparing the data")
@@ -91,11 +91,13 @@ def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
         if data:
             first_ranks.setdefault(data, f"rank {rank} ({host})")
     if len(first_ranks) > 1:
-        found = "; ".join(sorted(f"{rank} has {data}" for data, rank in first_ranks.items()))
-        loop.events.notify(
-            "data",
-            f"Warning: The ranks' data differ: {found}. Some samples are trained twice, and others never. Give every "
-            "host the same files and the same seed.",
+        raise DataError(
+            "The ranks' data differ, so their samplers would train on some samples twice and skip others.",
+            field="loader",
+            found="; ".join(sorted(f"{rank} has {data}" for data, rank in first_ranks.items())),
+            expected="the same dataset and shuffling seed on every rank",
+            next_step="Give every host the same files and the same seed. If each rank has data of its own, use a "
+            "DataLoader without a DistributedSampler.",
         )
 
 
