@@ -120,15 +120,12 @@ def test_a_tracking_server_may_have_a_url() -> None:
     check_output_paths(load_kit_config({"trackers": [{"kind": "mlflow", "uri": "http://localhost:1"}]}))
 
 
-def test_a_run_that_was_stored_under_a_url_still_opens(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_run_that_was_stored_under_a_url_opens_by_its_local_path(tmp_path: Path) -> None:
     run = store_run(URL, TENSORBOARD)
     assert run.root == tmp_path / "memory:" / "bucket" / "out"
-    tk.Trainer(TINY, [f"run.folder={URL}", TENSORBOARD])
-    assert f"files are in the local folder {run.root}" in caplog.text
+    recipe = load_run_recipe(run)
+    assert recipe.run.folder == run.root and Path(recipe.trackers[0]["log_dir"]).is_relative_to(tmp_path)
+    tk.Trainer(recipe, run=run)
     with pytest.raises(SystemExit) as ended:
-        main(["report", URL])
+        main(["report", str(run.root)])
     assert ended.value.code == 0 and run.report.is_file()
-    monkeypatch.chdir(run.root)
-    tk.Trainer(load_run_recipe(run), run=run)

@@ -144,10 +144,6 @@ def test_kernels_need_whole_vectors_of_fp32_and_all_threads(threads, monkeypatch
     assert layers.supports(x) == (threads == 1)
 
 
-def test_stored_version_4_uses_the_kernels_only_with_one_thread(threads):
-    assert [layers.are_enabled(version) for version in (3, 4, 5)] == [False, threads == 1, True]
-
-
 def test_kernels_with_scratch_memory_give_the_bits_of_one_thread():
     """The inputs are large enough for the threads to overlap."""
     lengths = np.array([200, 310, 90])

@@ -27,9 +27,9 @@ def lora_model(family="qwen2", *, quantized=False, device="cpu", **options):
     return model.to(device).train()
 
 
-def fused_copy(model, version=2):
+def fused_copy(model):
     model = copy.deepcopy(model)
-    for fusion in find_fusions(model, version):
+    for fusion in find_fusions(model):
         fusion.install(FUSED)
     return model
 
@@ -104,11 +104,6 @@ def test_fused_qlora_with_dropout_matches_peft_on_a_gpu():
         assert_same_gradients(model.eval(), reference.eval(), 0.1)
 
 
-@pytest.mark.parametrize(("options", "nodes"), [({}, 7), ({"lora_dropout": 0.3}, 0), ({"quantized": True}, 0)])
-def test_fused_version_1_fuses_only_individual_plain_lora_layers(options, nodes):
-    assert fused_nodes(fused_copy(lora_model(**options), 1)) == nodes
-
-
 @pytest.mark.parametrize("name", ["self_attn.k_proj", "self_attn.v_proj.base_layer", "mlp.up_proj.lora_A.default"])
 def test_hooks_on_merged_projections_still_run(name):
     reference = lora_model()
@@ -141,6 +136,4 @@ def test_fusion_dispatches_fewer_operators_than_peft():
         return counter.calls
 
     reference = lora_model()
-    assert (
-        count_operators(fused_copy(reference)) < count_operators(fused_copy(reference, 1)) < count_operators(reference)
-    )
+    assert count_operators(fused_copy(reference)) < count_operators(reference)

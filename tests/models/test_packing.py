@@ -348,17 +348,11 @@ def test_gpus_use_the_variable_length_kernel_where_it_is_exact(family, calls, mo
 
 @pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
 @pytest.mark.parametrize(
-    ("family", "version", "lengths"),
-    [
-        ("llama", 4, LENGTHS),
-        ("llama", 4, (40,)),
-        ("gemma3_text", 4, LENGTHS),
-        ("llama", 3, LENGTHS),
-        ("llama", 5, LENGTHS),
-    ],
+    ("family", "threads", "lengths"),
+    [("llama", 1, LENGTHS), ("llama", 1, (40,)), ("gemma3_text", 1, LENGTHS), ("llama", 2, LENGTHS)],
 )
-def test_numba_kernels_match_transformers_from_version_4_on(family, version, lengths, monkeypatch):
-    torch.set_num_threads(2 if version == 5 else 1)
+def test_numba_kernels_match_transformers(family, threads, lengths, monkeypatch):
+    torch.set_num_threads(threads)
     names = "gated_product", "gate_backward", "rms_norm", "rms_norm_backward", "low_rank_products"
     names += "rotate_halves", "softmax_in_place", "causal_attention_backward"
     spies = {name: mock.Mock(wraps=getattr(kernels, name)) for name in names}
@@ -368,19 +362,19 @@ def test_numba_kernels_match_transformers_from_version_4_on(family, version, len
     reference, batch = tiny_model(family, head_dim=32, vocab_size=208), chat_batch(lengths)
     inject_adapter_in_model(LoraConfig(r=8, target_modules=".*_proj", init_lora_weights=False), reference)
     model = copy.deepcopy(reference)
-    chunk_loss(model, "on", fused=True, fused_version=version)
+    chunk_loss(model, "on", fused=True)
     speed_up(model, batch)
-    for fusion in (*find_fusions(model, version), *tiled.find_tiled_attention(model, version)):
+    for fusion in (*find_fusions(model), *tiled.find_tiled_attention(model)):
         fusion.install(FUSED)
     assert_same_step(model, reference, batch)
-    assert {name: spy.called for name, spy in spies.items()} == dict.fromkeys(spies, version >= 4)
+    assert {name: spy.called for name, spy in spies.items()} == dict.fromkeys(spies, True)
 
 
 @pytest.mark.skipif(not kernels.has_avx2(), reason="needs AVX2")
 def test_numba_attention_needs_a_key_head_of_a_sample_for_each_thread():
     torch.set_num_threads(3)
     module = torch.nn.Module()
-    vars(module)[tiled._NUMBA_ATTRIBUTE] = True
+    vars(module)[tiled._ATTRIBUTE] = tiled._attend
     query = torch.empty(1, 8, 20, 64)
     key = query[:, :2]
     assert tiled.can_use_numba(module, query, key, key, np.array([10, 10]))

@@ -16,10 +16,10 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ModelError
 from trainingkit.models import streaming
 from trainingkit.models.deferred import DeferredTensor, StreamedTensor
+from trainingkit.models.fused import FUSED, find_fusions
 from trainingkit.models.streaming import retry_with_streaming, weight_stream
 from trainingkit.sync.alignment import align_model
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.setup.packing_and_fusion import fuse_unchecked
 from trainingkit.trainer.setup.prepare_model import build_initial_model, prepare_local_model
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)
@@ -38,7 +38,9 @@ class Replica:
                 parameter.data = 0.05 * torch.randn(parameter.shape)
         options = {"checkpointing": checkpointing, "tokens": None if resident else IDS.numel()}
         self.compute = prepare_local_model(self.model, recipe, device, **options)
-        fuse_unchecked(self.model.to(device), recipe)
+        self.model.to(device)
+        for fusion in find_fusions(self.model) if recipe.run.fused_kernels != "off" else ():
+            fusion.install(FUSED)
         self.stream = weight_stream(self.model)
 
     def gradients(self, ids=IDS):

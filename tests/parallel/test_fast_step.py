@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -132,18 +131,6 @@ def test_model_parallel_packing_and_fusion_match_single_process_losses(
     assert last_metrics(folder / name)["loss"] == pytest.approx(last_metrics(folder / "plain")["loss"], rel=1e-5)
     steps = [each for each in read_records(RunFolder(folder / name).metrics(0))[0] if isinstance(each, StepRecord)]
     assert name == "shard" or all(0 < each.computed_tokens <= 1.2 * each.real_tokens for each in steps)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(400)
-def test_older_pipeline_run_resumes_without_packing_or_fusion(folder: Path) -> None:
-    run = RunFolder(folder / "stored")
-    finetune(folder, "stored", PIPELINE | {"parallel.fast_step": "false", "run.steps": 1})
-    run.recipe.write_text(re.sub(r"(?m)^(# crc32|fast_step =).*\n", "", run.recipe.read_text()))
-    done = run_cli(["resume", str(run.root), "--set", "run.steps=2"], cwd=folder, deadline_s=200)
-    assert "the layers do not use run.fused_kernels: parallel.fast_step is false" in done.stdout, done.stderr
-    first, second = (each for each in read_records(run.metrics(0))[0] if isinstance(each, StepRecord))
-    assert first.computed_tokens == second.computed_tokens > second.real_tokens
 
 
 def final_loss(_context: Context | None, settings: dict[str, Any]) -> float:

@@ -87,7 +87,7 @@ def test_overlapping_attention_calls_restore_the_rotary_function():
     config = LlamaConfig(vocab_size=8, hidden_size=8, intermediate_size=8, num_hidden_layers=2, num_attention_heads=2)
     model = modeling_llama.LlamaModel(config)
     original = modeling_llama.apply_rotary_pos_emb
-    next(fusion for fusion in find_fusions(model, 1) if fusion.name == ROTARY).install(FUSED)
+    next(fusion for fusion in find_fusions(model) if fusion.name == ROTARY).install(FUSED)
     first, second = (layer.self_attn for layer in model.layers)
     hidden = torch.ones(1, 3, 8)
     inputs = hidden, model.rotary_emb(hidden, torch.arange(3)[None]), None

@@ -103,10 +103,10 @@ def test_every_family_runs_on_a_16_bit_base_in_every_compute_format(tmp_path, fa
 @pytest.mark.parametrize("compute", ["bf16", "fp16"])
 def test_an_fp16_base_stays_in_fp16_without_changing_training(tmp_path, compute):
     base, results = tiny_checkpoint(tmp_path / "base", "llama", dtype=torch.float16), []
-    for keep, dtype in (("true", "torch.float16"), ("false", "torch.float32")):
-        settings = run_settings(tmp_path / keep, base, f"precision.compute={compute}", f"precision.keep_fp16={keep}")
+    for frozen, dtype in (("auto", "torch.float16"), ("fp32", "torch.float32")):
+        settings = run_settings(tmp_path / frozen, base, f"precision.compute={compute}", f"precision.frozen={frozen}")
         assert dtypes_in_training(settings) == {dtype}
-        results.append(logits(load_trained(tmp_path / keep / "run", deferred=True).model))
+        results.append(logits(load_trained(tmp_path / frozen / "run", deferred=True).model))
     assert torch.equal(*results)
 
 
@@ -183,8 +183,7 @@ def step_without_bf16(tmp_path, base, *settings):
 
 def test_a_t4_runs_4_bit_layers_and_the_head_in_fp16(tmp_path, base):
     share, _ = step_without_bf16(tmp_path, base, "model.quantization=nf4")
-    older, _ = step_without_bf16(tmp_path, base, "model.quantization=nf4", "precision.fp16_base=false")
-    assert older < 0.2 and share > 0.9
+    assert share > 0.9
 
 
 def test_a_t4_saves_no_fp16_copies_of_a_bf16_base(tmp_path, base):

@@ -4,7 +4,6 @@ import copy
 import json
 import math
 import pickle
-import re
 from contextlib import contextmanager
 from unittest import mock
 
@@ -105,7 +104,7 @@ def test_adapters_added_in_the_int8_matmul_match_peft(monkeypatch, lacks_vnni, t
 
     expected = output_and_gradients([layer(x) for layer in model.values()])
     with mock.patch.multiple(Int8Matmul, forward=None, backward=None):
-        actual = output_and_gradients(fused_linear([operands_of(layer, 4) for layer in model.values()], x))
+        actual = output_and_gradients(fused_linear([operands_of(layer) for layer in model.values()], x))
     assert max(map(relative_error, actual, expected)) < 1e-5
 
 
@@ -320,16 +319,6 @@ def test_resume_on_another_cpu_keeps_the_int8_decision(tmp_path, base, capsys, f
     assert (USED in capsys.readouterr().out) == (first == 2)
     with patch_int8_speedup(later):
         assert torch.equal(train(tmp_path, base, "run.steps=2"), expected)
-
-
-@pytest.mark.long
-def test_resuming_an_earlier_release_does_not_enable_int8(tmp_path, base):
-    expected, recipe = train(tmp_path / "whole", base, "run.steps=2"), tmp_path / "run" / "recipe.toml"
-    train(tmp_path, base)
-    recipe.write_text(re.sub(r"\A.*\n|auto_int8 = true\n", "", recipe.read_text()))
-    with patch_int8_speedup(2):
-        Trainer("finetune", run_settings(tmp_path, base, "batch.global=2", AUTO, "run.steps=2")).fit()
-    assert torch.equal(logits(load_trained(tmp_path / "run", deferred=True).model), expected)
 
 
 def train_on_mixed_cpus(context, settings):

@@ -65,7 +65,6 @@ REPORTED = {
     "run.deterministic": "sums may be rounded differently",
     "run.compile": "sums may be rounded differently",
     "run.fused_kernels": "sums may be rounded differently",
-    "run.fused_version": "sums may be rounded differently",
     "batch.packing": "sums may be rounded differently",
     "model.attn_implementation": "sums may be rounded differently",
     "run.device": "sums may be rounded differently",

@@ -1,7 +1,4 @@
-"""Check the paths to which a run's settings make it write.
-
-This happens when a run starts, and not when its settings are parsed, because earlier releases have stored such URLs.
-"""
+"""Check the paths to which a run's settings make it write."""
 
 from __future__ import annotations
 
@@ -11,7 +8,6 @@ from pathlib import Path
 from trainingkit.config.local_settings import input_paths
 from trainingkit.config.saved import resolved_text
 from trainingkit.config.schema import KitConfig
-from trainingkit.core import toml
 from trainingkit.core.files import check_local_path
 from trainingkit.core.output_paths import check_new_run_folder, check_output_file
 from trainingkit.core.runfolder import RunFolder
@@ -20,7 +16,7 @@ from trainingkit.trackers import TRACKERS
 
 
 def check_output_paths(config: KitConfig, run: RunFolder | None = None) -> None:
-    """Raise `ConfigError` if the run folder or a tracker's folder is a URL, unless a stored run already uses it.
+    """Raise `ConfigError` if the run folder or a tracker's folder is a URL.
 
     A new run's folder must also hold none of the user's files under the names that a run writes.
 
@@ -34,8 +30,7 @@ def check_output_paths(config: KitConfig, run: RunFolder | None = None) -> None:
         check_new_run_folder(run, field="run.folder")
     for table in config.trackers:
         for key, path in choose(TRACKERS, table, field="trackers").output_paths().items():
-            if not _is_stored(run, key, path):
-                check_local_path(path, field=f"trackers.{key}")
+            check_local_path(path, field=f"trackers.{key}")
 
 
 def check_json_output(path: Path | None, recipe_name: str, recipe: KitConfig) -> None:
@@ -43,9 +38,3 @@ def check_json_output(path: Path | None, recipe_name: str, recipe: KitConfig) ->
     if path is not None:
         inputs = input_paths(tomllib.loads(resolved_text(recipe)))
         check_output_file(path, "--json", [recipe_name, *inputs.values()])
-
-
-def _is_stored(run: RunFolder | None, key: str, path: str) -> bool:
-    if run is None or not run.recipe.is_file():
-        return False
-    return any(table.get(key) == path for table in toml.read(run.recipe).get("trackers", ()))

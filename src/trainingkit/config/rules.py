@@ -3,7 +3,6 @@
 A combination that no rule matches is supported. This module imports no recipe, so that `compress` can use it, and
 `compatibility.py` applies it to recipes. After changing the table, regenerate the documentation with
 `python -m trainingkit_lab.compatibility_page > docs/reference/compatibility.md`.
-A combination that worked in a release may be degraded, but never refused.
 """
 
 from __future__ import annotations

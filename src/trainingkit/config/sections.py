@@ -66,13 +66,6 @@ class RunSection(Section):
         description="fused LoRA, RMSNorm, rotary embeddings, gated MLP and loss; 'auto' uses them with model.kind = "
         "'hf', unless they are unsupported, inexact or clearly slower; default in `attach`: 'off'",
     )
-    fused_version: int = Field(
-        default=5,
-        ge=1,
-        le=5,
-        description="the set of fused kernels, which a resumed run keeps; 1 and 2 round as releases 0.3 and 0.4 did, "
-        "3 omits the Numba kernels, and 4 uses them only with one thread",
-    )
     device: Literal["auto", "cpu", "cuda"] = Field(
         default="auto", description="'auto' uses CUDA if every worker has a usable GPU"
     )

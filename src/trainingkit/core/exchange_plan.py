@@ -193,7 +193,7 @@ class Traffic:
         every: The steps per exchange.
         overlaps: Whether the exchange runs during the next step.
         choose_owners: See `plan_exchange`.
-        level: The fields of the compression level. The records of earlier releases have only `every` and `overlaps`.
+        level: The fields of the compression level, or None for int4 with `every` and `overlaps`.
     """
 
     plan: ExchangePlan
@@ -239,8 +239,8 @@ class Traffic:
     @staticmethod
     def from_table(table: Mapping[str, Any]) -> Traffic:
         """Read the result of `to_table`."""
-        topology, algorithm, owners, *by_host = table["plan"]  # Earlier releases stored three values.
-        plan = ExchangePlan(Topology.from_table(topology), algorithm, tuple(owners), any(by_host))
+        topology, algorithm, owners, by_host = table["plan"]
+        plan = ExchangePlan(Topology.from_table(topology), algorithm, tuple(owners), by_host)
         return replace(Traffic(**table), plan=plan)
 
 

@@ -23,7 +23,6 @@ from trainingkit.core.logging import LOG
 CRC_BLOCK_BYTES = 1 << 20
 _URL = re.compile(r"((?:\w+::)*[A-Za-z][\w+.-]+):/+")
 """Matches the scheme of a URL, also after `Path` has merged its slashes. fsspec chains schemes with `::`."""
-_RUN_FILES = ("recipe.toml", "script.json", "hosts.json")
 
 
 def user_path(path: str | Path) -> Path:
@@ -177,14 +176,8 @@ def crc32_of(path: Path, after_block: Callable[[], object] = bool) -> int:
     return crc
 
 
-def check_local_path(path: str | os.PathLike[str], *, field: str, is_in_use: bool = False) -> None:
-    """Raise `ConfigError` if a path is a URL, which would silently become a local folder such as `s3:/bucket`.
-
-    Earlier releases have stored runs in such folders. Their URLs get only a warning.
-
-    Args:
-        is_in_use: Whether a stored run is known to write to this path.
-    """
+def check_local_path(path: str | os.PathLike[str], *, field: str) -> None:
+    """Raise `ConfigError` if a path is a URL, which would silently become a local folder such as `s3:/bucket`."""
     text = os.fspath(path)
     scheme = _URL.match(text)
     if scheme is None:
@@ -192,9 +185,6 @@ def check_local_path(path: str | os.PathLike[str], *, field: str, is_in_use: boo
     rest = text[scheme.end() :]
     is_file_url = scheme[1].lower() == "file"
     url = f"{scheme[1]}://{'/' if is_file_url else ''}{rest}"
-    if is_in_use or any(os.access(Path(text, name), os.F_OK) for name in _RUN_FILES):
-        _announce_local_folder(url, Path(text).absolute())
-        return
     advice = "Mount the storage and name its mount point, or write to a local disk and upload the result afterward."
     raise ConfigError(
         "URLs are not supported as paths.",
@@ -203,11 +193,6 @@ def check_local_path(path: str | os.PathLike[str], *, field: str, is_in_use: boo
         expected="a path on a local disk or a mounted file system, such as NFS or Lustre",
         next_step=f"Write the path itself: /{rest}" if is_file_url else advice,
     )
-
-
-@functools.cache
-def _announce_local_folder(url: str, folder: Path) -> None:
-    LOG.warning("%s is not used as a URL. This run's files are in the local folder %s.", url, folder)
 
 
 def check_json_path(path: Path | None) -> None:

@@ -171,7 +171,7 @@ class RunFolder:
 
     @property
     def timeline_folder(self) -> Path:
-        """Folder of the timelines; runs of earlier versions have none."""
+        """Folder of the timelines."""
         return self.root / "timeline"
 
     def timeline(self, rank: int) -> Path:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from types import NoneType, UnionType
-from typing import Any, ClassVar, TypeVar, Union, get_args, get_origin
+from typing import Any, TypeVar, Union, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
 
@@ -24,12 +24,6 @@ class Section(BaseModel):
     """Base class of recipe sections. It is immutable, rejects unknown keys and converts values with `coerce`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
-
-    OLDER_DEFAULTS: ClassVar[Mapping[str, Any]] = {}
-    """The value that a stored run implies for each key that its release did not have, so that it resumes unchanged.
-
-    The default of such a key must not be None, because TOML cannot store that.
-    """
 
     @model_validator(mode="before")
     @classmethod

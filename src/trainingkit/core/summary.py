@@ -69,11 +69,9 @@ def find_missing(events: Iterable[EventRecord]) -> list[MissingHost]:
         if event.event == "resume" and str(event.text).startswith(RESUMED):  # Snapshot copies have this category too.
             missing.clear()
         for name in _listed_names(detail.get("hosts")):
-            # Records of earlier releases tell only by the members' names whether the host has other workers.
-            is_partial = detail.get("is_partial", name in _listed_names(detail.get("members")))
             if event.event == "join":
                 missing.pop(name, None)
-            elif event.event == "leave" and not is_partial:
+            elif event.event == "leave" and not detail.get("is_partial"):
                 missing[name] = MissingHost(name, event.step, detail.get("reason") == "silent")
     return list(missing.values())
 

@@ -101,18 +101,6 @@ def extend(
     return overlay(load(base, field="extends", remedy=EXTENDS_REMEDY, named=named, _seen=_seen), own)
 
 
-def find_origin(
-    table: Mapping[str, Any], path: Path, section: str, key: str, *, named: Mapping[str, Path]
-) -> Path | None:
-    """Follow the `extends` chain from `table`, and return the first file that sets `section.key`, or None."""
-    while not (isinstance(values := table.get(section), Mapping) and key in values):
-        if table.get("extends") is None:
-            return None
-        path = _resolve_extends(path, table["extends"], named).resolve()
-        table = read(path)
-    return path
-
-
 def _resolve_extends(path: Path, name: str, named: Mapping[str, Path]) -> Path:
     """Resolve `extends` to a file next to `path` or to one of `named`."""
     beside = path.parent / user_path(name)

@@ -18,20 +18,11 @@ from trainingkit.cluster.contention import gnu_openmp
 from trainingkit.core.logging import LOG
 from trainingkit.kernels.tile_sizes import CHUNK_ELEMENTS, LANES, QUERY_TILE, RANK_LANES, chunk_rows
 
-FIRST_VERSION = 4
-"""The first `run.fused_version` that uses these kernels. It does so only with one thread."""
 MAX_RANK = 32
 MIN_WIDTH = 512
 """Layers with fewer features are too quick to repay compiling a kernel."""
 GATE_POLYNOMIALS = {"silu": (1.0, 0.0), "gelu": (math.sqrt(8 / math.pi), 0.044715 * math.sqrt(8 / math.pi))}
 """The linear and cubic coefficients of the polynomial p for which an activation is x * sigmoid(p(x))."""
-
-
-def are_enabled(version: int) -> bool:
-    """Return whether a value of `run.fused_version` uses the kernels in this process."""
-    if version == FIRST_VERSION and not torch.compiler.is_compiling():
-        return torch.get_num_threads() == 1
-    return version > FIRST_VERSION
 
 
 def can_read(tensor: Tensor) -> bool:

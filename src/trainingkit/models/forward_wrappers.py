@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Protocol, cast
 from torch import Tensor, nn
 
 from trainingkit.compat.hub_kernels import around_kernel_selection
+from trainingkit.upgrade.pickled_models import upgrade_wrapper
 
 Forward = Callable[..., Any]
 Wrapper = Callable[..., Any]
@@ -85,6 +86,10 @@ class _WrapperChain:
         self.was_patched = _has_instance_forward(module)  # for example by transformers' tensor parallelism
         self.original: Forward = module.forward
         self.__wrapped__ = self.original  # transformers reads the signature of `forward`
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self.wrappers = {slot: upgrade_wrapper(wrapper) for slot, wrapper in self.wrappers.items()}
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         forward = self.original

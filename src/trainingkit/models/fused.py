@@ -50,9 +50,6 @@ __all__ = ["COMPILED", "FUSED", "Fusion", "REFERENCE", "find_fusions"]
 REFERENCE, FUSED, COMPILED = "reference", "fused", "compiled"
 """The implementations of a layer: its own code, the fused form, and the fused form with compiled elementwise parts."""
 
-VERSION = 5
-"""The newest `run.fused_version`. A wrapper's default is 1, for models that an earlier release pickled."""
-
 OVERRIDDEN = "a layer has its own number format, a hook or an unsupported weight"
 UNSUPPORTED_INPUT = "a layer gets inputs that the fused form does not support"
 """Why a fused layer runs its own code after all."""
@@ -141,8 +138,8 @@ class Fusion:
             wrap_forward(module, self.slot, functools.partial(self.wrapper, module, implementation == COMPILED))
 
 
-def find_fusions(model: nn.Module, version: int = VERSION, *, in_fp16: bool = False) -> list[Fusion]:
-    """Return the groups of layers that this `version` of the fused kernels supports, inner layers first.
+def find_fusions(model: nn.Module, *, in_fp16: bool = False) -> list[Fusion]:
+    """Return the groups of layers that the fused kernels support, inner layers first.
 
     Args:
         in_fp16: Whether the model runs under fp16 autocast.
@@ -150,8 +147,8 @@ def find_fusions(model: nn.Module, version: int = VERSION, *, in_fp16: bool = Fa
     cast_layers = partial(_find_cast_layers, dtype=torch.bfloat16 if in_fp16 else torch.float16)
     finders = (cast_layers, _find_lora_layers, _find_projections, _find_gated_mlps)
     modules = list(filter(_runs_own_code, model.modules()))
-    linear = [fusion for find in finders for fusion in find(modules, version)]
-    return [*linear, *_find_rms_norms(modules, version), *_find_rotary_embeddings(modules, version)]
+    linear = [fusion for find in finders for fusion in find(modules)]
+    return [*linear, *_find_rms_norms(modules), *_find_rotary_embeddings(modules)]
 
 
 def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> Tensor:
@@ -188,39 +185,35 @@ def _forward_code(module: nn.Module) -> Any:
     return getattr(inspect.unwrap(type(module).forward), "__code__", (lambda: None).__code__)
 
 
-def _find_cast_layers(modules: Sequence[Any], version: int, dtype: torch.dtype) -> list[Fusion]:
+def _find_cast_layers(modules: Sequence[Any], dtype: torch.dtype) -> list[Fusion]:
     """Return the frozen linear layers in `dtype`. Unfused, autocast to another dtype saves a copy of their weights."""
-    layers: list[Any] = [each for each in modules if type(each) is nn.Linear and operands_of(each, version)]
+    layers: list[Any] = [each for each in modules if type(each) is nn.Linear and operands_of(each)]
     layers = [each for each in layers if each.weight.dtype == dtype and not each.weight.requires_grad]
     return [Fusion(FP16_LINEAR, layers, _lora_forward, layers[0].in_features, can_compile=False)] if layers else []
 
 
-def _find_lora_layers(modules: Sequence[Any], version: int) -> list[Fusion]:
+def _find_lora_layers(modules: Sequence[Any]) -> list[Fusion]:
     """Return the LoRA layers, with those on a 4-bit base in a group of their own. DoRA keeps peft's code."""
-    layers = [module for module in modules if hasattr(module, "lora_A") and operands_of(module, version)]
-    wrapper = partial(_lora_forward, fused_version=version)
+    layers = [module for module in modules if hasattr(module, "lora_A") and operands_of(module)]
     return [
-        Fusion(LORA, group, wrapper, group[0].in_features, can_compile=False, covers_dropout=version > 1)
+        Fusion(LORA, group, _lora_forward, group[0].in_features, can_compile=False, covers_dropout=True)
         for group in _group_modules(layers, lambda layer: (type(layer), type(layer.base_layer) is QuantizedLinear))
     ]
 
 
-def _find_gated_mlps(modules: Sequence[Any], version: int) -> list[Fusion]:
+def _find_gated_mlps(modules: Sequence[Any]) -> list[Fusion]:
     """Return the MLPs whose forward uses nothing but three projections and a known activation."""
     mlps: list[Any] = [module for module in modules if set(_forward_code(module).co_names) == MLP_NAMES]
-    mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and operands_of(mlp.down_proj, version)]
+    mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and operands_of(mlp.down_proj)]
     mlps = [mlp for mlp in mlps if all(map(_runs_own_code, mlp.children()))]
-    wrapper = partial(_mlp_forward, fused_version=version)
     return [
-        Fusion(GATED_MLP, group, wrapper, group[0].gate_proj.in_features, covers_dropout=version > 1)
+        Fusion(GATED_MLP, group, _mlp_forward, group[0].gate_proj.in_features, covers_dropout=True)
         for group in _group_modules(mlps, lambda mlp: (type(mlp), type(mlp.act_fn)))
     ]
 
 
-def _lora_forward(
-    layer: Any, _compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
-) -> Any:
-    operands = operands_of(layer, fused_version) if len(args) == 1 and not kwargs else None
+def _lora_forward(layer: Any, _compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+    operands = operands_of(layer) if len(args) == 1 and not kwargs else None
     if operands is None:
         TALLY.miss(LORA if "lora_A" in child_table(layer) else FP16_LINEAR, OVERRIDDEN)
         return forward(*args, **kwargs)
@@ -229,27 +222,25 @@ def _lora_forward(
     return fused_linear([operands], *args)[0]
 
 
-def _mlp_forward(
-    mlp: Any, compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
-) -> Any:
+def _mlp_forward(mlp: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
     down, activation = mlp.down_proj, mlp.act_fn
     is_covered = len(args) == 1 and not kwargs and not is_patched(mlp) and can_bypass(down) and can_bypass(activation)
-    operands = operands_of(down, fused_version) if is_covered else None
+    operands = operands_of(down) if is_covered else None
     if operands is None:
         TALLY.miss(GATED_MLP, OVERRIDDEN)
         return forward(*args, **kwargs)
     if TALLY.is_counting:
         TALLY.hit(GATED_MLP)
-    merged = _mergeable_operands(mlp, MLP_INPUTS, fused_version) if fused_version > 1 else None
+    merged = _mergeable_operands(mlp, MLP_INPUTS)
     gate, up = fused_linear(merged, *args) if merged else (mlp.gate_proj(*args), mlp.up_proj(*args))
     return fused_linear([operands], gate, up, ACTIVATIONS[type(activation).__name__], compiled)[0]
 
 
-def _mergeable_operands(module: nn.Module, names: Sequence[str], version: int) -> list[Operands] | None:
+def _mergeable_operands(module: nn.Module, names: Sequence[str]) -> list[Operands] | None:
     """Return the named layers' operands if they can be fused: all must be frozen, and at least one must use LoRA."""
     merged = []
     for layer in map(child_table(module).get, names):
-        operands = operands_of(layer, version) if layer is not None and can_bypass(layer) else None
+        operands = operands_of(layer) if layer is not None and can_bypass(layer) else None
         if operands is None or operands.weight.requires_grad:  # Large gradients should not exist all at once.
             return None
         merged.append(operands)
@@ -274,14 +265,13 @@ class _Projections(nn.ModuleDict):
         return torch.cat([getattr(self, name)(hidden_states) for name in self], -1)
 
 
-def _find_projections(modules: Sequence[Any], version: int) -> list[Fusion]:
+def _find_projections(modules: Sequence[Any]) -> list[Fusion]:
     """Return the self-attention modules with three frozen input projections."""
-    modules = [each for each in modules if version > 1 and _mergeable_operands(each, ATTENTION_INPUTS, version)]
+    modules = [each for each in modules if _mergeable_operands(each, ATTENTION_INPUTS)]
     modules = [each for each in modules if all(_runs_own_code(getattr(each, name)) for name in ATTENTION_INPUTS)]
     options = {"can_compile": False, "covers_dropout": True}
-    wrapper = partial(_projections_forward, fused_version=version)
     return [
-        _ProjectionFusion(MERGED, group, wrapper, group[0].q_proj.in_features, **options)
+        _ProjectionFusion(MERGED, group, _projections_forward, group[0].q_proj.in_features, **options)
         for group in _group_modules(modules)
         if _always_projects_input(group[0])
     ]
@@ -299,12 +289,10 @@ def _always_projects_input(attention: nn.Module) -> bool:
     return keeps_input and set(ATTENTION_INPUTS) <= set(calls)
 
 
-def _projections_forward(
-    attention: nn.Module, _compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 2, **kwargs: Any
-) -> Any:
+def _projections_forward(attention: nn.Module, _compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
     """Compute the query, key and value projections in one fused call, then run attention with those outputs."""
     x: Any = args[0] if args else kwargs.get("hidden_states")
-    merged = _mergeable_operands(attention, ATTENTION_INPUTS, fused_version) if is_plain(x) else None
+    merged = _mergeable_operands(attention, ATTENTION_INPUTS) if is_plain(x) else None
     if merged is None:
         TALLY.miss(MERGED, OVERRIDDEN)
         return forward(*args, **kwargs)
@@ -335,12 +323,12 @@ class _Precomputed:
         return getattr(self._layer, name)
 
 
-def _find_rms_norms(modules: Sequence[Any], version: int) -> list[Fusion]:
+def _find_rms_norms(modules: Sequence[Any]) -> list[Fusion]:
     """Return the RMSNorm layers that transformers implements with elementwise operations, grouped by width."""
     groups = _group_modules(filter(_is_rms_norm, modules), lambda norm: (type(norm), len(norm.weight)))
-    wrapper = partial(_norm_forward, fused_version=version)
     return [
-        Fusion(RMS_NORM, group, partial(wrapper, _weight_offset(group[0])), len(group[0].weight)) for group in groups
+        Fusion(RMS_NORM, group, partial(_norm_forward, _weight_offset(group[0])), len(group[0].weight))
+        for group in groups
     ]
 
 
@@ -359,9 +347,7 @@ def _weight_offset(module: nn.Module) -> float:
     return float(any(isinstance(value, float) and value == 1.0 for value in _forward_code(module).co_consts))
 
 
-def _norm_forward(
-    offset: float, norm: Any, compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
-) -> Any:
+def _norm_forward(offset: float, norm: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
     if is_patched(norm):  # A Hub kernel may serve only training or only evaluation.
         return forward(*args, **kwargs)
     weight = norm.weight
@@ -372,7 +358,7 @@ def _norm_forward(
         TALLY.hit(RMS_NORM)
     weight = weight.float() + offset if offset else weight.float()
     is_wide = weight.shape[0] >= kernels.MIN_WIDTH
-    uses_numba = kernels.are_enabled(fused_version) and is_wide and kernels.supports(args[0], weight)
+    uses_numba = is_wide and kernels.supports(args[0], weight)
     return _FusedNorm.apply(args[0], weight, _norm_epsilon(norm), compiled, uses_numba)
 
 
@@ -424,13 +410,11 @@ class _FusedNorm(torch.autograd.Function):
 class _RotaryFusion(Fusion):
     """Fuses the `apply_rotary_pos_emb` call of a group of attention modules. `width` is the head size."""
 
-    fused_version: int = 1
-
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
         """Return a test case that runs only the rotary embedding function, without the attention module."""
         apply = _original_rotary_function(self.modules[0])
         if implementation != REFERENCE:
-            apply = partial(_apply_rotary, apply, implementation == COMPILED, self.fused_version)
+            apply = partial(_apply_rotary, apply, implementation == COMPILED)
         inputs = [random_tensor((1, tokens, heads, self.width), device).requires_grad_() for heads in TRIAL_HEADS]
         rotated = self.width // 4 * 2 if _is_partial_rotary(_original_rotary_function(self.modules[0])) else self.width
         angles = random_tensor((1, tokens, rotated), device, seed=1)
@@ -438,11 +422,10 @@ class _RotaryFusion(Fusion):
         return Trial(lambda: apply(*(each.transpose(1, 2) for each in inputs), cos, sin), inputs)
 
 
-def _find_rotary_embeddings(modules: Sequence[Any], version: int) -> list[Fusion]:
+def _find_rotary_embeddings(modules: Sequence[Any]) -> list[Fusion]:
     """Return the attention modules that rotate the halves of each head, as Llama does."""
     groups = _group_modules(filter(_rotates_halves, modules))
-    wrapper = partial(_attention_forward, fused_version=version)
-    return [_RotaryFusion(ROTARY, group, wrapper, group[0].head_dim, fused_version=version) for group in groups]
+    return [_RotaryFusion(ROTARY, group, _attention_forward, group[0].head_dim) for group in groups]
 
 
 _ROTARY_LOCK = threading.Lock()
@@ -471,9 +454,7 @@ def _has_rotary_kernel(attention: nn.Module) -> bool:
     return any(map(is_patched, [_original_rotary_function(attention), *function_layers(attention)]))
 
 
-def _attention_forward(
-    attention: nn.Module, compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
-) -> Any:
+def _attention_forward(attention: nn.Module, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
     """Run attention with `apply_rotary_pos_emb` patched for this call only, so other models are unaffected."""
     if _has_rotary_kernel(attention):
         return forward(*args, **kwargs)
@@ -482,7 +463,7 @@ def _attention_forward(
     with _ROTARY_LOCK:
         if not _ROTARY_CALLS[namespace]:
             original = _original_rotary_function(attention)
-            setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled, fused_version))
+            setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled))
         _ROTARY_CALLS[namespace] += 1
     try:
         return forward(*args, **kwargs)
@@ -493,15 +474,15 @@ def _attention_forward(
                 setattr(namespace, ROTARY_FUNCTION, getattr(namespace, ROTARY_FUNCTION).args[0])
 
 
-def _apply_rotary(original: Forward, compiled: bool, version: int, /, *args: Any, **kwargs: Any) -> Any:
+def _apply_rotary(original: Forward, compiled: bool, /, *args: Any, **kwargs: Any) -> Any:
     if len(args) == 4 and not kwargs and all(map(is_plain, args)):
         query, key, cos, sin = args
         if query.dim() == 4 and query.shape[2:] == key.shape[2:] and cos.dim() == 3 and not cos.requires_grad:
             if cos.shape[1:] == query.shape[2:]:
-                return _fused_rotary(query, key, cos, sin, compiled, version)
+                return _fused_rotary(query, key, cos, sin, compiled)
             if cos.shape[1] == query.shape[2] and _is_partial_rotary(original):
                 leading, rest = zip(*(x.tensor_split([cos.shape[-1]], -1) for x in (query, key)), strict=True)
-                rotated = _fused_rotary(*leading, cos, sin, compiled, version)
+                rotated = _fused_rotary(*leading, cos, sin, compiled)
                 return tuple(torch.cat(each, -1) for each in zip(rotated, rest, strict=True))
     TALLY.miss(ROTARY, UNSUPPORTED_INPUT)
     return original(*args, **kwargs)
@@ -535,17 +516,14 @@ class _FusedRotary(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(
-        ctx: Any, query: Tensor, key: Tensor, cos: Tensor, sin: Tensor, compiled: bool, version: int
-    ) -> tuple[Tensor, ...]:
+    def forward(ctx: Any, query: Tensor, key: Tensor, cos: Tensor, sin: Tensor, compiled: bool) -> tuple[Tensor, ...]:
         """Return the rotated inputs."""
         cos, sin = cos.unsqueeze(1), sin.unsqueeze(1)
         ctx.save_for_backward(cos, sin)
         first, second = sin.chunk(2, -1)
         is_wide = query.shape[1] * query.shape[3] >= kernels.MIN_WIDTH
         is_per_sample = cos.shape == sin.shape and cos.shape[0] == query.shape[0] == key.shape[0]
-        is_wanted = kernels.are_enabled(version) and is_wide and is_per_sample
-        uses_numba = is_wanted and kernels.supports(query, key, cos, first)
+        uses_numba = is_wide and is_per_sample and kernels.supports(query, key, cos, first)
         ctx.rotate = kernels.rotate_halves if uses_numba else maybe_compiled(_rotate, compiled)
         return tuple(ctx.rotate(x, cos, first, second, 1) for x in (query, key))
 
@@ -555,4 +533,4 @@ class _FusedRotary(torch.autograd.Function):
         """Rotate the gradients back."""
         cos, sin = ctx.saved_tensors
         first, second = sin.chunk(2, -1)
-        return *(ctx.rotate(each, cos, second, first, -1) for each in gradients), None, None, None, None
+        return *(ctx.rotate(each, cos, second, first, -1) for each in gradients), None, None, None

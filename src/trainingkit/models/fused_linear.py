@@ -45,16 +45,12 @@ class LayerOptions(NamedTuple):
     Args:
         matmul: Multiplies by the weight, if that is quantized.
         observers: For the matmuls with the weight, A and B, in that order.
-        scales_in_matmul: Whether a GPU passes `scale` to its matmuls, which saves kernels and rounds differently.
-        may_use_numba: Whether a CPU may use the Numba kernels (`kernels.layers`), which round differently.
     """
 
     matmul: FrozenMatmul | None
     observers: tuple[Observer | None, ...]
     scale: float = 0.0
     dropout: float = 0.0
-    scales_in_matmul: bool = True
-    may_use_numba: bool = False
 
 
 class Operands(NamedTuple):
@@ -77,13 +73,9 @@ def fused_linear(
     return cast(Any, _FusedLinear.apply((options, activation, compiled), x, up, *weights, *biases, *a, *b))
 
 
-def operands_of(layer: Any, version: int) -> Operands | None:
-    """Return the weights of a linear or LoRA layer, or None if `fused_linear` does not support the layer as it is.
-
-    Args:
-        version: The value of `run.fused_version`. Version 1 covers neither dropout nor 4-bit weights.
-    """
-    return _lora_operands(layer, version) if "lora_A" in child_table(layer) else _base_operands(layer, version)
+def operands_of(layer: Any) -> Operands | None:
+    """Return the weights of a linear or LoRA layer, or None if `fused_linear` does not support the layer as it is."""
+    return _lora_operands(layer) if "lora_A" in child_table(layer) else _base_operands(layer)
 
 
 def can_bypass(module: nn.Module) -> bool:
@@ -135,7 +127,7 @@ def _compile(function: Any) -> Any:
     return torch.compile(function, dynamic=True)
 
 
-def _lora_operands(layer: Any, version: int) -> Operands | None:
+def _lora_operands(layer: Any) -> Operands | None:
     children: dict[str, Any] = child_table(layer)
     if type(layer).__name__ != "Linear" or layer.disable_adapters or layer.merged or layer.lora_variant:
         return None
@@ -145,33 +137,32 @@ def _lora_operands(layer: Any, version: int) -> Operands | None:
     ((name, a),) = adapters.items()
     b: Any = child_table(children["lora_B"])[name]
     dropout, rate = child_table(children["lora_dropout"])[name], 0.0
-    if version > 1 and type(dropout) is nn.Dropout and dropout.p < 1 and can_bypass(dropout):
+    if type(dropout) is nn.Dropout and dropout.p < 1 and can_bypass(dropout):
         rate = dropout.p if dropout.training else 0.0
     elif type(dropout) is not nn.Identity:
         return None
     if not (can_bypass(children["base_layer"]) and can_bypass(a) and can_bypass(b)):
         return None
-    base, a_weight = _base_operands(children["base_layer"], version), _parameter(a, "weight")
+    base, a_weight = _base_operands(children["base_layer"]), _parameter(a, "weight")
     if base is None or _parameter(b, "bias") is not None or not is_plain(a_weight):
         return None
     observers = (*base.options.observers, _observer(a), _observer(b))
-    may_use_numba = kernels.are_enabled(version)
-    options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate, version > 1, may_use_numba)
+    options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate)
     return Operands(base.weight, base.bias, a_weight, _parameter(b, "weight"), options)
 
 
-def _base_operands(layer: Any, version: int) -> Operands | None:
+def _base_operands(layer: Any) -> Operands | None:
     kind: Any = type(layer)
     if kind is nn.Linear or kind.__name__ == "Conv1D":
         weight, matmul = _parameter(layer, "weight"), frozen_matmul(layer)
         if not is_plain(weight):
             return None
         weight = weight if kind is nn.Linear else weight.t()
-    elif version > 1 and hasattr(kind, "packed_matmul"):
+    elif hasattr(kind, "packed_matmul"):
         weight, matmul = _parameter(layer, "weight"), layer.packed_matmul()
     else:
         return None
-    options = LayerOptions(matmul, (_observer(layer),), may_use_numba=kernels.are_enabled(version))
+    options = LayerOptions(matmul, (_observer(layer),))
     return Operands(weight, _parameter(layer, "bias"), None, None, options)
 
 
@@ -200,7 +191,7 @@ class _FusedLinear(torch.autograd.Function):
         x, up = _cast(x.flatten(0, -2), dtype), None if up is None else _cast(up.flatten(0, -2), dtype)
         groups = ctx.groups = _adapter_groups(options, a)
         saved: list[Tensor | None] = []
-        uses_numba = ctx.uses_numba = options[0].may_use_numba and _numba_supports(x, (up, *a, *b))
+        uses_numba = ctx.uses_numba = _numba_supports(x, (up, *a, *b))
         with without_autocast(device):
             gated_product = kernels.gated_product if uses_numba else maybe_compiled(_gated_product, compiled)
             inputs = x if up is None else gated_product(x, up, activation)
@@ -336,7 +327,7 @@ def _b_backward(
     if uses_numba and kernels.supports_rank(b.shape[1]) and kernels.supports(gradient):
         grad_low_rank, grad_b = kernels.low_rank_products(gradient, b, low_rank)
         return grad_low_rank.mul_(factor), grad_b.mul_(scale).t().contiguous()
-    if gradient.device.type in SLOW_TRANSPOSE_DEVICES or not options.scales_in_matmul:
+    if gradient.device.type in SLOW_TRANSPOSE_DEVICES:
         return torch.mm(gradient, b).mul_(factor), torch.mm(low_rank.t(), gradient).mul_(scale).t().contiguous()
     return (  # With a beta of 0, the first argument gives only the shape.
         torch.addmm(low_rank, gradient, b, beta=0, alpha=factor),

@@ -40,7 +40,7 @@ class QuantizedLinear(nn.Module):
         deferred: Quantize only when `weight` and `scales` are materialized or streamed.
     """
 
-    _transposed = False  # for a model that an earlier release pickled
+    _transposed = False  # A pickled model may lack it.
 
     def __init__(self, layer: Any, kind: str, device: torch.device, *, deferred: bool = False) -> None:
         super().__init__()

@@ -112,9 +112,6 @@ class ParallelSection(Section):
         default=True,
         description="where possible, keep a trained tied embedding on the last stage and send only the rows in use",
     )
-    fast_step: bool = Field(
-        default=True, description="use packing and fused kernels in pipelines and sharded models, and int8 in pipelines"
-    )
     recompute: Literal["none", "selective", "full"] = Field(
         default="none",
         description="activation checkpointing: 'full' recomputes whole blocks, 'selective' keeps matmul outputs",
@@ -151,7 +148,7 @@ class ParallelSection(Section):
         """The reason why this layout supports neither packing nor fused layers, if any."""
         if max(self.tensor, self.expert) > 1:
             return "it does not support tensor or expert parallelism"
-        return "parallel.fast_step is false" if self.spreads and not self.fast_step else None
+        return None
 
     def degrees(self, ranks: int) -> Degrees:
         """Return the mesh for this number of ranks.

@@ -72,7 +72,7 @@ def build_compute(
     formats = [option.format for option in options]
     layers: dict[str, nn.Module] = dict(hidden_linear_layers(model))
     heads: dict[str, nn.Module] = {}
-    if formats == WITHOUT_BF16 and default == "fp32" and section.fp16_base:
+    if formats == WITHOUT_BF16 and default == "fp32":
         layers |= {name: each for name, each in model.named_modules() if isinstance(each, QuantizedLinear)}
         heads = _frozen_heads(model)
     offers = offers or _distinct(gather([formats, list(layers)]))
@@ -96,7 +96,6 @@ def build_compute(
         least_db=section.least_db,
         names=names,
         initial=initial,
-        fused_sampling=section.fused_sampling,
     )
     fixed = {name: FormatOverride(layer, device) for name, layer in heads.items()}
     for each in fixed.values():

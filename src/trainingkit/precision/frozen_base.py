@@ -31,7 +31,7 @@ def kept_dtypes(section: PrecisionSection) -> tuple[torch.dtype, ...]:
     """Return the dtypes of a checkpoint that `cast_frozen_base` keeps in 16 bits."""
     if section.frozen == "fp32" or section.weights is not None:
         return ()
-    return HALF_DTYPES if section.keep_fp16 else (torch.bfloat16,)
+    return HALF_DTYPES
 
 
 def half_precision_base(

@@ -40,7 +40,7 @@ class FormatOverride:
         fused_watcher: Takes the place of `watcher` if a fused kernel computes the layer.
     """
 
-    always_fp16 = False  # for a model that an earlier release pickled
+    always_fp16 = False  # A pickled model may lack it.
     fused_watcher: Observer | None = None
 
     def __init__(self, module: nn.Module, device: torch.device) -> None:

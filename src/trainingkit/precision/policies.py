@@ -190,7 +190,6 @@ class MeasuredPolicy:
         initial: Initial formats by layer name.
         is_measured: Returns whether a given step is measured.
         make_sampler: Creates the operand sampler for a measured step.
-        fused_sampling: Whether fused kernels stay in use during a measurement. Otherwise the layers run their own code.
     """
 
     kind: ClassVar[str] = "auto"
@@ -207,14 +206,12 @@ class MeasuredPolicy:
         initial: Mapping[str, str] | None = None,
         is_measured: Callable[[int], bool] = is_measured_step,
         make_sampler: Callable[[], OperandSamples] = OperandSamples,
-        fused_sampling: bool = True,
     ) -> None:
         self._layers = layers
         self._options = {option.format: option for option in options}
         self._default_format = default_format
         self._is_measured = is_measured
         self._make_sampler = make_sampler
-        self._fused_sampling = fused_sampling
         self._max_reduce = max_reduce
         self._least_db = least_db
         self._names = list(names) or list(layers)
@@ -314,7 +311,7 @@ class MeasuredPolicy:
         self._samples = samples
         for layer in self._layers.values():
             layer.watcher = samples.watch if samples is not None else None
-            layer.fused_watcher = partial(samples.observe, layer.module) if samples and self._fused_sampling else None
+            layer.fused_watcher = partial(samples.observe, layer.module) if samples else None
 
 
 def nearest_format(name: str, available: Sequence[str]) -> str:

@@ -29,22 +29,10 @@ class PrecisionSection(Section):
         "runs that compute in fp32 or are elastic; 'int8' multiplies in int8 where the error is small; 'auto' may "
         "choose 'int8' for a large decoder on a CPU, and is otherwise 'exact'; `weights` overrides the dtype",
     )
-    auto_int8: bool = Field(
-        default=True, description="let `frozen = 'auto'` choose int8; false in runs that began before it could"
-    )
     auto_fp16: bool = Field(
         default=True,
         description="with 'auto' on GPUs without bf16: start the whole model in fp16; false starts it in fp32 and "
         "moves single linear layers to fp16",
-    )
-    keep_fp16: bool = Field(
-        default=True, description="apply `frozen` to fp16 checkpoints too; false holds them in fp32"
-    )
-    fused_sampling: bool = Field(
-        default=True, description="with 'auto': keep layers fused while they are measured, which needs less memory"
-    )
-    fp16_base: bool = Field(
-        default=True, description="where 'auto' starts a GPU in fp32: also run 4-bit layers and a frozen head in fp16"
     )
     least_db: float = Field(
         default=27.0, gt=0, description="with 'auto': minimum signal-to-noise ratio of a layer's format, in dB"

@@ -28,6 +28,7 @@ from trainingkit.core.files import crc32_of
 from trainingkit.core.run_files import SNAPSHOT_FILE, TEMPORARY_FILE
 from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.recovery.read_errors import ABSENT, retrying
+from trainingkit.upgrade.snapshots import upgrade_index
 
 MANIFEST = "manifest.json"
 FORMAT = 1
@@ -255,11 +256,10 @@ class Index:
 
     @staticmethod
     def parse(text: str | bytes) -> Index:
-        """Parse the text of `index.json`. Earlier releases wrote no `groups`, but a list of ranks for each file."""
-        table = json.loads(text)
-        if "groups" in table:
-            groups = dict(enumerate(table.pop("groups")))
-            table["holders"] = {name: groups[number] for name, number in table["holders"].items()}
+        """Parse the text of `index.json`."""
+        table = upgrade_index(json.loads(text))
+        groups = dict(enumerate(table.pop("groups")))
+        table["holders"] = {name: groups[number] for name, number in table["holders"].items()}
         return Index(**table)
 
 

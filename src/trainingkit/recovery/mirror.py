@@ -140,7 +140,7 @@ def _folder_state(run: RunFolder) -> _FolderState:
 
 
 def _same_run(first: _FolderState, second: _FolderState) -> bool:
-    """Compare run IDs. Folders from earlier releases have none, and must have a snapshot in common instead."""
+    """Compare run IDs. Folders that have none must have a snapshot in common instead."""
     if first.history.run and second.history.run:
         return first.history.run == second.history.run
     return not set(first.snapshot_times).isdisjoint(second.snapshot_times)

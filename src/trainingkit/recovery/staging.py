@@ -130,8 +130,6 @@ class FrozenTensors:
         """Return each tensor as a stream of chunks, without copying it."""
         return {name: TensorStream.from_tensor(tensor) for name, tensor in self.tensors.items()}
 
-    streams = chunked_tensors  # The released name.
-
     def write(self, path: Path, names: Iterable[str]) -> FileRecord:
         """Write the tensors with the given names to one file.
 

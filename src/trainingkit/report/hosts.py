@@ -17,6 +17,7 @@ from trainingkit.report.diagnosis import Diagnosis, RankWork, diagnose
 from trainingkit.report.rundata import RunData
 from trainingkit.report.slow_machine import RECENT_STEPS
 from trainingkit.trainer.balance.batch_split import split_own_time
+from trainingkit.upgrade.records import upgrade_traffic
 
 COLUMNS = ("host", "role", "samples", "up", "down")
 MISSING_ROLE = "missing"
@@ -102,7 +103,7 @@ def own_contribution(run: RunData, writer: str) -> Contribution | None:
         for record in rank.steps:
             steps[record.attempt, record.step].append(((record.attempt, rank.rank) in own_ranks, record))
     own_steps = {key: rows for key, rows in steps.items() if any(is_own for is_own, _ in rows)}
-    if run.sample is not None or not any(start.writer for start in run.starts):  # Earlier releases wrote none.
+    if run.sample is not None or not any(start.writer for start in run.starts):
         return None
     # The other hosts' records arrive with each snapshot, so some steps may be incomplete.
     complete = [row for (attempt, _), rows in own_steps.items() if len(rows) == world_sizes[attempt] for row in rows]
@@ -116,7 +117,7 @@ def own_departure(run: RunData, writer: str) -> EventRecord | None:
 
     Only their own records count, because a spare also receives those of the hosts that continue.
     """
-    # Earlier releases recorded no writer.
+    # A record that names no writer may be this host's.
     own_ranks = {(start.attempt, start.rank) for start in run.starts if start.writer in (writer, "")}
     own_records = [
         record
@@ -136,7 +137,7 @@ def explain_hosts(hosts: Sequence[HostShare], diagnosis: Diagnosis | None) -> li
 
 
 def _describe_members(run: RunData, detail: dict[str, Any]) -> tuple[list[HostShare], Diagnosis | None]:
-    traffic = _with_distinct_names(Traffic.from_table(detail["traffic"]))
+    traffic = _with_distinct_names(Traffic.from_table(upgrade_traffic(detail["traffic"])))
     is_balanced = bool(detail.get("is_balanced", detail["work"]))
     topology = traffic.plan.topology
     work = [RankWork(*each) for each in detail["work"]] or _recorded_work(run, topology.ranks)

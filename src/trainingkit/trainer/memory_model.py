@@ -338,8 +338,8 @@ def _estimate_activations(
     if is_composite:
         # Such a GELU is several operators, which save four tensors in fp32.
         block += 4 * FP32_BYTES * widest
-    if not is_fused or (sizes.quantized and config.run.fused_version == 1):
-        block += width * widest + (0 if is_fused else 8 * hidden)
+    if not is_fused:
+        block += width * widest + 8 * hidden
     elif sizes.quantized and compute != "fp16" and any(hasattr(each, "gate_proj") for _, each in layers):
         block -= width * (widest + 3 * hidden)  # The gated product is not saved, and a shared input only once.
 

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import copy
+import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
+from trainingkit.core.coerce import coerce
 from trainingkit.core.toml import Table
 
 RETIRED_KEYS: tuple[str, ...] = (
     "data.preparation",
     "data.legacy_tables",
+    "parallel.fast_step",
+    "precision.auto_int8",
+    "precision.fp16_base",
+    "precision.fused_sampling",
+    "precision.keep_fp16",
+    "run.fused_version",
 )
 """Keys, as `table.key`, that are accepted and ignored."""
 
@@ -30,11 +40,13 @@ _IMPLIED_VALUES: dict[tuple[str, str | None], Table] = {
 Only keys that define the model's tensors, its objective or its input belong here, those whose default is lossy, and
 those without which a journal does not replay. For all others, a stored run gets today's default.
 """
+_FIRST_LIMITS = {"max_ratio": 10.0, "min_density": 0.05}
+_URL = re.compile(r"[A-Za-z][\w+.:-]+:/")
 
 
 def drop_retired_keys(recipe: Mapping[str, Any]) -> tuple[Table, list[str]]:
     """Return a recipe without its retired keys, and the names of those that it had."""
-    kept = dict(recipe)
+    kept = _with_exact_base(recipe)
     dropped = []
     for dotted in RETIRED_KEYS:
         name, _, key = dotted.partition(".")
@@ -50,9 +62,16 @@ def upgrade_recipe(stored: Mapping[str, Any]) -> Table:
 
     A stored recipe lists all defaults, so a missing key is one that its release did not have.
     """
-    recipe = dict(stored)
+    recipe = _with_local_paths(stored)
+    if (sync := recipe.get("sync", {})).items() >= _FIRST_LIMITS.items() and "owners" not in sync:
+        # Version 0.1 stored its default limits, and its journals of "auto" have the embeddings in bf16.
+        embeddings = {"embeddings": False} if sync.get("codec") == "auto" else {}
+        recipe["sync"] = embeddings | {key: value for key, value in sync.items() if key not in _FIRST_LIMITS}
     if "model" not in recipe:  # A script builds its own model and data.
         return drop_retired_keys(recipe)[0]
+    if (precision := recipe.get("precision")) and "auto_fp16" not in precision:
+        # Up to 0.3.0, `frozen = "auto"` never chose int8. Today's recipes lack `auto_int8` too, but have `auto_fp16`.
+        recipe["precision"] = {"auto_int8": False, "auto_fp16": True, **precision}
     for name, implied in _implied_values(recipe).items():
         recipe[name] = implied | recipe[name]
     return drop_retired_keys(recipe)[0]
@@ -64,6 +83,30 @@ def defining_settings(recipe: Mapping[str, Any]) -> dict[str, Table]:
     The command does not name them, and today's defaults would give it another model or another input.
     """
     return {name: {key: recipe[name][key] for key in keys} for name, keys in _implied_values(recipe).items()}
+
+
+def _with_exact_base(recipe: Mapping[str, Any]) -> Table:
+    """Turn `precision.auto_int8 = false` into `frozen = "exact"`, because ignoring it would allow a lossy format."""
+    precision = recipe.get("precision")
+    if (
+        not isinstance(precision, Mapping)
+        or coerce(precision.get("auto_int8", True), bool, name="auto_int8") is not False
+    ):
+        return dict(recipe)
+    precision = {key: value for key, value in precision.items() if key != "auto_int8"}
+    if precision.get("frozen", "auto") == "auto":
+        precision["frozen"] = "exact"
+    return {**recipe, "precision": precision}
+
+
+def _with_local_paths(stored: Mapping[str, Any]) -> Table:
+    """Spell out output paths that look like URLs. Up to 0.7.0, `s3://bucket` named the local folder `s3:/bucket`."""
+    recipe = copy.deepcopy(dict(stored))
+    outputs = [(recipe.get("run", {}), "folder"), *((tracker, "log_dir") for tracker in recipe.get("trackers", ()))]
+    for table, key in outputs:
+        if _URL.match(table.get(key, "")):
+            table[key] = str(Path(table[key]).absolute())
+    return recipe
 
 
 def _implied_values(recipe: Mapping[str, Any]) -> dict[str, Table]:

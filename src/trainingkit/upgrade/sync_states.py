@@ -9,6 +9,9 @@ from typing import Any
 POLICY_VERSION = 3
 """The version of the state of the codec "auto". Versions 1 (which has no number) and 2 hold no link or compute time."""
 
+FLAT_CHECKPOINT = "old_checkpoint"
+"""Marks a state from a distributed checkpoint without rank entries. Its value says whether ranks had own names."""
+
 _LEVEL_NAME = re.compile(
     r"(?:every\((?P<every>\d+)(?:, tau=(?P<tau>\d+))?\)\|)?(?P<codec>.+?)(?P<normalised>, normalised)?"
 )
@@ -40,3 +43,35 @@ def _parse_level_name(name: str) -> list[Any]:
 def _complete_row(row: list[Any]) -> list[Any]:
     """Add `every`, `tau` and `hidden` to a row of step, codec and normalization that lacks them."""
     return [*row, *[1, 0, False][len(row) - 3 :]]
+
+
+def upgrade_flat_state(stored: Mapping[str, Any], *, is_alone: bool) -> tuple[dict[str, Any], bool]:
+    """Return a synchronizer's state that has no entries per rank, and whether it is the state of another rank.
+
+    Before those entries, a distributed checkpoint kept only one rank's state, unless the script gave each its own name.
+
+    Args:
+        is_alone: Whether the loading process is the only rank.
+    """
+    state = dict(stored)
+    if FLAT_CHECKPOINT not in state:
+        return state, False
+    is_own = bool(state.pop(FLAT_CHECKPOINT)) or is_alone
+    _add_empty_dicts(state)
+    if is_own or not state:
+        return state, False
+    if "agreed" in state:  # Local steps continue from the shared weights.
+        state["local"] = state["agreed"]["parameters"]
+        state["launched"] = {name: state["local"][name] for name in state["launched"]}
+    return state, True
+
+
+def _add_empty_dicts(state: dict[str, Any]) -> None:
+    """Add the entries that a distributed checkpoint has omitted because they were empty."""
+    if "agreed" in state:
+        state["update"] = {"own": {}, "answer": {}} | state.get("update", {})
+        state["agreed"] = {"momentum": {}, "mean": {}} | state["agreed"]
+        state.setdefault("launched", {})
+        _add_empty_dicts(state.get("gradients", {}))
+    elif "own" in state:
+        state.setdefault("answer", {})

@@ -87,7 +87,7 @@ def test_micro_batches_keep_their_limits(lengths: list[int], tokens: int, sample
         ("data.per_host=true", 15),
         ("parallel.shard=3", 15),
         ("parallel.pipeline=2 parallel.micro_batches=3", 15),
-        ("parallel.pipeline=2 parallel.micro_batches=3 parallel.fast_step=false", 18),
+        ("parallel.pipeline=2 parallel.micro_batches=3 batch.packing=off", 18),
     ],
 )
 def test_finetune_on_three_ranks_has_the_expected_samples_per_step(settings: str, samples: int, tmp_path: Path) -> None:

@@ -189,7 +189,7 @@ def test_older_journal_is_not_mistaken_for_an_optimizer_change(pool: Pool, tmp_p
     run(pool, folder, {}, ranks=2, older=True)
     keep_oldest_snapshot(folder)
     assert run(pool, folder, {}, ranks=2, only=True)[0][1]["step"] == OLDER
-    text = "an earlier version wrote it without the optimizer's hyperparameters"
+    text = "it lacks the optimizer's hyperparameters"
     assert (OLDER, "journal", f"{SNAPSHOT_EVERY} steps of the journal were not replayed: {text}.") in events(folder)
 
 

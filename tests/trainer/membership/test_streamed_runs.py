@@ -138,6 +138,6 @@ def test_damaged_rank_files_give_other_weights_and_a_note(hosts, monkeypatch):
 
     for damage in (remove_tensors, lambda: state.write_text("{"), state.unlink):
         damage()
-        assert find_newest_weights(snapshot) == "model/" and "The shared model is used" in notes.pop()
+        assert find_newest_weights(snapshot) == "model/"
         # Damage that precedes the verification rules out the whole snapshot.
         assert load_trained(run.root).step == 8 and "step 12 is damaged" in notes.pop()

@@ -78,7 +78,6 @@ def test_default_packing_and_fusion_match_padded_batches_and_are_reported(train)
 
 def test_adapters_that_cannot_be_fused_are_reported(train):
     assert "LoRA is not fused" in train("run", "lora.dora=true").events["fused_kernels"]
-    assert "LoRA is not fused" in train("older", "lora.dropout=0.1", "run.fused_version=1").events["fused_kernels"]
 
 
 @pytest.mark.long

@@ -173,18 +173,21 @@ def test_a_scheduler_that_takes_metrics_gets_the_loss() -> None:
     assert script.optimizer.param_groups[0]["lr"] < 0.1
 
 
-def test_schedules_from_earlier_releases_advance_by_steps_instead_of_samples() -> None:
+def test_a_state_without_sample_progress_continues_at_its_rate() -> None:
     optimizer, cosine = make_optimizer(), CosineSection(warmup_steps=0)
     rate = RecipeSchedule(optimizer, cosine, 30, batch=8, epochs=2.0)
     rate.load_state_dict({"update": 20, "peaks": [0.1]})
-    rate.load_state_dict(rate.state_dict())
-    rate.set_total(40, batch=4)
     rate.step()
-    assert optimizer.param_groups[0]["lr"] == 0.1 * cosine.factor(21, 40)
+    assert optimizer.param_groups[0]["lr"] == 0.1 * cosine.factor(21, 30)
+
+
+@pytest.mark.parametrize("is_bare", [False, True])
+def test_a_scripts_state_without_pacing_continues_at_its_rate(is_bare: bool) -> None:
     script = Script(ENDING["cosine"], STEPS, 2)
     script.train(2, 4)
-    script.rate.load_state_dict({key: script.rate.state_dict()[key] for key in ("scheduler", "begun", "done")})
-    assert script.train(2, 2) + script.train(1, 6) == plain_rates(ENDING["cosine"], STEPS, 12)[4:]
+    state = {key: script.rate.state_dict()[key] for key in ("scheduler", "begun", "done")}
+    script.rate.load_state_dict(state["scheduler"] if is_bare else state)
+    assert script.train(2, 8) == plain_rates(ENDING["cosine"], STEPS, 12)[4:]
 
 
 class Rates(tk.Callback):

@@ -65,13 +65,6 @@ def test_small_bf16_speedup_keeps_fp32_and_timing_does_not_change_losses(tmp_pat
         assert train(tmp_path / "new")["value"] == "bf16"
 
 
-def test_a_run_of_an_earlier_release_keeps_bf16(tmp_path: Path) -> None:
-    with cpu_with_bf16(0.8, tmp_path / "cache") as timing:
-        with mock.patch.object(prepare_model, "choose_compute_dtype", lambda _model, _config, own, _corpus: own):
-            train(tmp_path / "run")
-        assert train(tmp_path / "run", "run.steps=3")["value"] == "bf16" and not timing.called
-
-
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [(["model.hidden=64"], "fp32"), (["run.tune=false"], "fp32"), (["run.tune=false", "model.hidden=512"], "bf16")],

@@ -43,7 +43,7 @@ from trainingkit.integrations.unchanged.savings_padding import (
 from trainingkit.integrations.unchanged.script_pass import ScriptPass
 from trainingkit.integrations.unchanged.user_code import find_user_callables, is_library_code
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward, wrap_forward
-from trainingkit.models.fused import FUSED, REFERENCE, VERSION, find_fusions
+from trainingkit.models.fused import FUSED, REFERENCE, find_fusions
 from trainingkit.models.packing import Form, packing_obstacle
 from trainingkit.models.packing.tiled import find_numba_attention
 from trainingkit.models.streaming import WeightCache
@@ -78,7 +78,6 @@ class Savings:
     Args:
         script_pass: Knows the user code in the Trainer's passes.
         chooser: Verifies and times each fused layer, as for a recipe. Without it, only `verify` decides.
-        fused_version: The value of `run.fused_version`.
     """
 
     def __init__(
@@ -87,7 +86,6 @@ class Savings:
         settings: ScriptSection,
         script_pass: ScriptPass | None = None,
         chooser: KernelChooser | None = None,
-        fused_version: int = VERSION,
     ) -> None:
         script_pass = script_pass or ScriptPass(trainer, trainer.model, trainer.model)
         self.script_pass = script_pass
@@ -97,7 +95,6 @@ class Savings:
         self._user_state = script_pass.state
         self._checked_code = self._code.places
         self._chooser = chooser
-        self._fused_version = fused_version
         self._checked_in_16_bits = False
         self._wanted = [name for name in (UNPAD, KEEP, FUSE, INT8) if getattr(settings, name)]
         if settings.skip_slow_bf16 and _emulates_bf16(trainer):
@@ -359,10 +356,10 @@ class Savings:
 
     def _fuse(self, undo: ExitStack) -> str:
         in_fp16 = self._trainer.args.fp16
-        fusions = [each for model in self._models for each in find_fusions(model, self._fused_version, in_fp16=in_fp16)]
+        fusions = [each for model in self._models for each in find_fusions(model, in_fp16=in_fp16)]
         in_bf16 = self._trainer.args.bf16 and FP32 not in self._used
         if not (in_fp16 or in_bf16):
-            fusions += [each for model in self._models for each in find_numba_attention(model, self._fused_version)]
+            fusions += [each for model in self._models for each in find_numba_attention(model)]
         names = []
         for fusion in fusions:
             implementation = FUSED if self._chooser is None else self._chooser.choose(fusion)
@@ -399,7 +396,7 @@ def install_savings(script_pass: ScriptPass, samples: Samples, config: KitConfig
     """Check the savings on a few of a micro-batch's samples, and install those that pass."""
     trainer = script_pass.trainer
     chooser = _make_kernel_chooser(trainer, config, session)
-    savings = Savings(trainer, config.script, script_pass, chooser, config.run.fused_version)
+    savings = Savings(trainer, config.script, script_pass, chooser)
     savings.verify(lambda count: script_pass.probe(samples.select_short(count)))
     script_pass.clear_gradients()
     return savings

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -21,7 +20,6 @@ from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE
 from trainingkit.core import outcome, toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_local_path
-from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names
 from trainingkit.integrations.unchanged.batches import describe_dataset
 from trainingkit.integrations.unchanged.libraries import check_libraries, check_private_names
@@ -72,7 +70,7 @@ def check_arguments(args: Any) -> None:
     """Raise ConfigError if `TrainingArguments` ask for something that cannot work."""
     check_libraries()
     if args.output_dir:
-        check_local_path(args.output_dir, field="output_dir", is_in_use=_is_resumed_with(args.output_dir))
+        check_local_path(args.output_dir, field="output_dir")
     for name, feature in REFUSED_ARGUMENTS.items():
         if getattr(args, name, None):
             advice = f"Remove `{name}` from the script's arguments."
@@ -82,12 +80,6 @@ def check_arguments(args: Any) -> None:
     optimizer = str(getattr(args.optim, "value", args.optim))
     if any(name in optimizer for name in REFUSED_OPTIMIZERS):
         raise refusal(f"The optimizer {optimizer!r}", "Set `optim` to another one, such as 'adamw_torch'.")
-
-
-def _is_resumed_with(output_dir: str) -> bool:
-    """Return whether the run has a snapshot, and has already written to this folder."""
-    folder = launcher_settings().get("run", {}).get("folder")
-    return bool(folder) and Path(output_dir).is_dir() and any(RunFolder(Path(folder)).snapshots.glob("step-*"))
 
 
 def check_trainer(trainer: Any, *, is_shared: bool) -> None:

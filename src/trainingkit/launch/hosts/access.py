@@ -163,10 +163,7 @@ class Access:
 
     def preview(self) -> Preview:
         """Fetch the run's description and pace, without becoming one of its hosts."""
-        try:
-            return _receive_preview(self.connect(is_preview=True))
-        except LobbyClosed:  # Version 0.7 and earlier answer only a hello, with which they report their version.
-            return _receive_preview(self.connect())
+        return _receive_preview(self.connect(is_preview=True))
 
     def fetch_offer(self) -> Any:
         """Fetch the run's current description (its `Offer`), or return None if no host answers promptly."""

@@ -51,7 +51,7 @@ def describe_origin(recipe: Recipe) -> dict[str, str]:
         section = getattr(recipe, f"{name}_section")()
         table[name] = {"kind": getattr(recipe, name)["kind"], **section.model_dump(mode="json", exclude_defaults=True)}
     settings = flatten(table)
-    if recipe.sync.islands == HOST_ISLANDS:  # Earlier releases had "off" in the built-in recipes.
+    if recipe.sync.islands == HOST_ISLANDS:  # The saved digests do not tell these two values apart.
         settings["sync.islands"] = NO_ISLANDS
     values = {key: [value] for key, value in settings.items() if key not in _NOT_IN_ORIGIN}
     for key, path in input_paths(shared_table(recipe)).items():

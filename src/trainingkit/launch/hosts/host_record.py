@@ -23,7 +23,7 @@ OPEN_RUN_HOSTS = 64
 GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 """The environment variables with which a user chooses the GPUs to lend."""
 HostPart = Literal["first", "joined", ""]
-"""Whether a host has started the run or has joined it. It is empty in the records of version 0.7 and earlier."""
+"""Whether a host has started the run or has joined it. It is empty if the launch has not recorded that."""
 
 
 @dataclass(frozen=True)

@@ -23,8 +23,8 @@ RENEWAL_NOTICE = "The earlier invitation no longer works. Send the new one to th
 def reconnects_by_default(run: RunFolder) -> bool:
     """Return whether `resume` without options connects the run again, instead of continuing on this host alone.
 
-    Version 0.7 and earlier always continued alone, so their runs still do. A run with `--hosts` does too, because a
-    script that resumes it must not wait for other hosts. A finished run no longer has its invitation.
+    A run with `--hosts` continues alone, because a script that resumes it must not wait for other hosts. A finished run
+    no longer has its invitation.
     """
     record = HostRecord.read(run)
     is_unfinished = saved_path(run.root.resolve()).is_file()

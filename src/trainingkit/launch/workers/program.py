@@ -159,8 +159,7 @@ def _find_module(name: str, arguments: Sequence[str], folder: Path, import_roots
 
 def _find_command(name: str, arguments: Sequence[str]) -> Program | None:
     _refuse_launcher(name)
-    # Releases have run this script directly. Following `trl sft` instead would apply each host's own default
-    # configuration of Accelerate, and a repeated command would not find its stored run.
+    # Following `trl sft` itself would apply each host's own default configuration of Accelerate.
     if name == "trl" and arguments:
         path = _locate_module(f"trl.scripts.{arguments[0]}", sys.path)
         if path is not None:

@@ -51,15 +51,12 @@ LARGE_VOCABULARY, LARGE_LOGITS = 1 << 14, 1 << 24
 _ATTRIBUTE = "_trainingkit_chunked_head"
 
 
-def chunk_loss(
-    model: Any, mode: str, *, tensor_parallel: bool = False, fused: bool = False, fused_version: int = 1
-) -> str | None:
+def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: bool = False) -> str | None:
     """Apply `memory.chunked_loss` to a model in place, and return a notice if that is not possible.
 
     Args:
         mode: "auto", "on" or "off".
         fused: Compute logits only for labeled tokens, together with their gradient.
-        fused_version: The value of `run.fused_version`.
     """
     head = model.get_output_embeddings() if mode != "off" and hasattr(model, "get_output_embeddings") else None
     if mode == "off" or (mode == "auto" and getattr(_linear(head), "out_features", 0) < LARGE_VOCABULARY):
@@ -72,7 +69,7 @@ def chunk_loss(
         return _full_logits_notice("it does not support parallel.tensor")
     if not hasattr(head, _ATTRIBUTE):
         min_logits = LARGE_LOGITS if mode == "auto" and not fused else 0  # The fused loss has no extra matmul.
-        setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused, fused_version=fused_version))
+        setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused))
     return None
 
 
@@ -84,16 +81,14 @@ def chunked_heads(model: nn.Module) -> list[ChunkedHead]:
 class ChunkedHead:
     """Wraps a linear head. It has an effect only while the model runs with `labels`, so generation is unchanged."""
 
-    # These defaults serve a model that an earlier release pickled.
+    # A pickled model may lack these.
     _fused = False
     _may_use_numba = False
 
-    def __init__(
-        self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False, fused_version: int = 1
-    ) -> None:
+    def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False) -> None:
         self._head = head
         self._fused = fused
-        self._may_use_numba = kernels.are_enabled(fused_version) and _linear(head).in_features >= kernels.MIN_WIDTH
+        self._may_use_numba = _linear(head).in_features >= kernels.MIN_WIDTH
         self._min_logits = min_logits
         self._calls: list[HeadCall] | None = None
         self._needed_by: str | None = None

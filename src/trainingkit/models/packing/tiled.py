@@ -28,7 +28,7 @@ from trainingkit.compat.tensors import softmax_backward
 from trainingkit.compat.transformers import attention_implementation
 from trainingkit.kernels import layers as kernels
 from trainingkit.models.forward_wrappers import Forward
-from trainingkit.models.fused import REFERENCE, VERSION, Fusion, Trial, random_tensor
+from trainingkit.models.fused import REFERENCE, Fusion, Trial, random_tensor
 from trainingkit.models.fused_linear import without_autocast
 from trainingkit.models.speedups import TALLY, TILED_ATTENTION
 
@@ -42,23 +42,21 @@ NARROW_HEAD = 64
 `MAX_NUMBA_LENGTH` tokens, and up to `MAX_LENGTH` for heads of at most this size."""
 
 _ATTRIBUTE = "_trainingkit_attention"
-_NUMBA_ATTRIBUTE = "_trainingkit_numba_attention"
 
 
-def find_tiled_attention(model: nn.Module, version: int = VERSION) -> list[Fusion]:
+def find_tiled_attention(model: nn.Module) -> list[Fusion]:
     """Return one `Fusion` for all causal attention modules that use packed SDPA, or [] if there are none."""
     modules: list[Any] = [each for each in model.modules() if {"is_causal", "head_dim", "config"} <= vars(each).keys()]
     modules = [m for m in modules if m.is_causal and str(attention_implementation(m.config)).endswith("packed_sdpa")]
     if not modules:
         return []
     width = modules[0].head_dim
-    may_use_numba = kernels.are_enabled(version)
-    return [_TiledFusion(TILED_ATTENTION, modules, _attend, width, can_compile=False, may_use_numba=may_use_numba)]
+    return [_TiledFusion(TILED_ATTENTION, modules, _attend, width, can_compile=False)]
 
 
-def find_numba_attention(model: Any, version: int) -> list[Fusion]:
+def find_numba_attention(model: Any) -> list[Fusion]:
     """Return `find_tiled_attention` if an fp32 model would run it in Numba, which gains without being timed."""
-    fusions = find_tiled_attention(model, version) if kernels.are_enabled(version) else []
+    fusions = find_tiled_attention(model)
     if not fusions or not all(map(kernels.can_read, fusions[0].modules[0].parameters())):
         return []
     heads = getattr(fusions[0].modules[0].config, "num_attention_heads", 1)
@@ -83,7 +81,7 @@ def can_use_numba(module: nn.Module, query: Tensor, key: Tensor, value: Tensor, 
     Args:
         lengths: The number of keys of each sample.
     """
-    if not vars(module).get(_NUMBA_ATTRIBUTE, False):
+    if vars(module).get(_ATTRIBUTE) is None:
         return False
     max_length = MAX_LENGTH if query.shape[3] <= NARROW_HEAD else MAX_NUMBA_LENGTH
     is_short = int(lengths.max(initial=0)) <= max_length
@@ -104,7 +102,6 @@ class _TiledFusion(Fusion):
     """Installs tiled attention. `wrapper` wraps each module's attention function, and `width` is the head size."""
 
     saves_memory: ClassVar = False
-    may_use_numba: bool = False
 
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
         """Return a test case that runs only the attention function, on one sample of a typical length."""
@@ -117,7 +114,7 @@ class _TiledFusion(Fusion):
 
         def forward() -> list[Any]:
             query, key, value = (each.transpose(1, 2) for each in inputs)
-            if implementation != REFERENCE and self.may_use_numba and _numba_supports(query, key, value):
+            if implementation != REFERENCE and _numba_supports(query, key, value):
                 return [_attend_batch_in_numba(query, key, value, None)]
             if implementation != REFERENCE:
                 return [_TiledAttention.apply(query, key, value, self.width**-0.5)]
@@ -127,7 +124,6 @@ class _TiledFusion(Fusion):
 
     def _install_on(self, module: nn.Module, implementation: str) -> None:
         vars(module)[_ATTRIBUTE] = None if implementation == REFERENCE else self.wrapper
-        vars(module)[_NUMBA_ATTRIBUTE] = implementation != REFERENCE and self.may_use_numba
 
 
 def _attend(attend: Forward, module: nn.Module, *args: Any, **options: Any) -> Any:

@@ -44,7 +44,7 @@ class RollbackPoint:
 
 @dataclass(frozen=True)
 class History:
-    """A run's random ID and its rollbacks, oldest first. Runs from earlier releases have an empty ID."""
+    """A run's random ID and its rollbacks, oldest first. The ID is empty until it has been written."""
 
     run: str = ""
     rollbacks: tuple[RollbackPoint, ...] = ()

@@ -148,7 +148,7 @@ class Origin:
         attempt: The attempt that wrote it, starting at 1.
         base_step: The step before its first record.
         base_attempt: The attempt that produced the state of `base_step`.
-        replica_ranks: The ranks of one replica. Earlier releases wrote journals only with 1.
+        replica_ranks: The ranks of one replica.
     """
 
     run: str

@@ -101,7 +101,7 @@ def forecast_step_s(traffic: Traffic, compute_s: float, *, is_uniform: bool = Fa
 
 
 def read_level(traffic: Traffic) -> Level:
-    """Return the level of a running job. The records of earlier releases describe only its period and overlap."""
+    """Return the compression level that causes this traffic."""
     if traffic.level is not None:
         return Level(**traffic.level)
     if traffic.overlaps:

@@ -17,7 +17,7 @@ On separate disks every replica stores both, so that any one is enough to resume
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,7 +26,7 @@ from torch import Tensor, nn
 
 from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE
 from trainingkit.core.errors import TrainingKitError
-from trainingkit.core.logging import LOG, Detail
+from trainingkit.core.logging import Detail
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.sharded_state import ShardedState
@@ -39,7 +39,6 @@ from trainingkit.recovery.reading import SameShards, materialize, read_state, un
 from trainingkit.recovery.store import TensorSpec
 from trainingkit.recovery.training_state import model_tensors, parameter_group_names
 from trainingkit.sync.contract import is_local_steps
-from trainingkit.sync.every import Stream, parse_every
 from trainingkit.sync.gradients.residuals import (
     extract_residuals,
     moments,
@@ -50,7 +49,8 @@ from trainingkit.sync.protocols import LoopHooks
 from trainingkit.sync.state import AGREED, SyncState
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.rng import seed_all
-from trainingkit.trainer.state.train_state import OBSTACLES_KEY, TENSORS
+from trainingkit.trainer.state.train_state import TENSORS
+from trainingkit.upgrade.snapshots import locate_model
 
 OPTIMIZER = ("optim/", "group/")
 
@@ -145,33 +145,20 @@ def with_global_model(training: Mapping[str, Tensor], sync_state: Mapping[str, A
 
 
 def find_newest_weights(snapshot: SnapshotStatus) -> str:
-    """Return the prefix of the weights that the snapshot's run has evaluated.
-
-    These are the shared weights. If they lagged far behind, version 0.7 evaluated each rank's own instead.
-    """
+    """Return the prefix of the weights that the snapshot's run has evaluated."""
     try:
         state = read_state(snapshot.path, 0)
-        if OBSTACLES_KEY in state or state.get(MESH) or not is_local_steps(state.get("sync") or {}):
-            return "model/"
-        every = parse_every(state["sync"]["spec"]).every
-    except (OSError, KeyError, TrainingKitError):
-        return _fall_back_to_shared_weights(snapshot)
-    if not (isinstance(every, Stream) and every.lag > 1):
+    except (OSError, TrainingKitError):  # With separate disks, this host may lack the state of rank 0.
         return "model/"
+    return locate_model(state, _intact_ranks(snapshot))
+
+
+def _intact_ranks(snapshot: SnapshotStatus) -> Iterator[int]:
     index = read_index(snapshot.path)
     for rank in range(snapshot.world_size or 0):
         files = index.files(PER_RANK, rank=rank) if index else ()
         if files and all((snapshot.path / name).exists() for name in files):
-            return f"rank-{rank}/sync/local/"
-    return _fall_back_to_shared_weights(snapshot)
-
-
-def _fall_back_to_shared_weights(snapshot: SnapshotStatus) -> str:
-    LOG.warning(
-        "A worker's own state of step %d is missing or damaged. The shared model is used, which may be slightly older.",
-        snapshot.step,
-    )
-    return "model/"
+            yield rank
 
 
 def prefix_optimizer_state(tensors: Mapping[str, Tensor], rank: int) -> Tensors:

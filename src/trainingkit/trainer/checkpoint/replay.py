@@ -485,7 +485,7 @@ def _why_incompatible(session: Session, target: ReplayTarget, coverage: Coverage
 def _why_other_optimizer(optimizer: torch.optim.Optimizer, steps: Sequence[Step]) -> str | None:
     groups = len(optimizer.param_groups)
     if any("groups" not in step.shared for step in steps):
-        return "an earlier version wrote it without the optimizer's hyperparameters"
+        return "it lacks the optimizer's hyperparameters"
     if any(len(step.numbers["lrs"]) != groups for step in steps):
         return f"it was not written for an optimizer with {groups} group{'s' if groups > 1 else ''}"
     return None

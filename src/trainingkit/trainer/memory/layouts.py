@@ -310,7 +310,7 @@ class LayoutComparison:
     def _int8_bytes(self) -> float:
         """Return the bytes of the frozen weights if a CPU is likely to keep them in int8, and otherwise infinity."""
         recipe, section = self._recipe, self._recipe.precision
-        is_default = section.frozen == section.compute == "auto" and section.auto_int8 and section.weights is None
+        is_default = section.frozen == section.compute == "auto" and section.weights is None
         if self._on_gpu or not is_default or recipe.memory.budget or recipe.run.deterministic:
             return math.inf
         count = sum(each.numel() for each in {layer.weight for layer in int8_layers(self._model, recipe, on_gpu=False)})

@@ -133,7 +133,7 @@ class Int8Base:
     def _is_automatic(self) -> bool:
         """Return whether "auto" considers int8. Its quality was measured only on text decoders."""
         section, model = self._recipe.precision, self._model
-        is_default = section.frozen == section.compute == "auto" and section.auto_int8 and section.weights is None
+        is_default = section.frozen == section.compute == "auto" and section.weights is None
         weights = self._stages * sum(map(_size, self._passes)) // 2
         if not is_default or is_gpu(self._session.device) or weights < MIN_WEIGHTS:
             return False
@@ -156,8 +156,8 @@ class Int8Base:
         return wanted or self._store(wanted), reason
 
     def _obstacle(self) -> str | None:
-        if self._pipeline is not None and (len(self._pipeline.stages) > 1 or not self._recipe.parallel.fast_step):
-            return "a pipeline needs parallel.fast_step and the schedule '1f1b'"
+        if self._pipeline is not None and len(self._pipeline.stages) > 1:
+            return "a pipeline needs the schedule '1f1b'"
         if self._pipeline is not None and any(layer.weight.is_meta for layer in self._layers):
             return "this stage borrows its embedding (parallel.tied_rows), so it cannot calibrate alone"
         if not self._passes:
@@ -262,7 +262,7 @@ def _choose_matmuls(block: FirstBlock, *, is_timed: bool) -> Winner:
     @functools.cache
     def prepare() -> dict[nn.Module, Int8Matmul]:
         module = block.trial_module.train()
-        for fusion in find_fusions(module, block.recipe.run.fused_version):
+        for fusion in find_fusions(module):
             fusion.install(FUSED)
         layers: list[Any] = [each for each in module.modules() if type(each).__name__ in ("Linear", "Conv1D")]
         frozen = [each for each in layers if not (hasattr(each, "base_layer") or each.weight.requires_grad)]

@@ -213,19 +213,19 @@ def apply_fused_kernels(
         session.unused[FUSED_KERNELS] = obstacle
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
     chooser = KernelChooser(model, config, session, corpus)
-    fusions = find_fusions(model, config.run.fused_version, in_fp16=session.compute == "fp16")
+    fusions = find_fusions(model, in_fp16=session.compute == "fp16")
     has_layer_formats = bool(format_features(config, session)) and config.precision.compute == "auto"
     has_layer_formats |= Feature.FP8 in features_of(config, 1)
     if has_layer_formats:  # Those layers replace the matmuls.
         linear = [fusion.name for fusion in fusions if fusion.name in (LORA, MERGED, GATED_MLP, FP16_LINEAR)]
         fusions = [fusion for fusion in fusions if fusion.name not in linear]
         session.unused.update(dict.fromkeys(linear, "each linear layer has its own number format"))
-    tiles_fp32 = chooser.is_timed and config.run.fused_version > 1 and session.compute == "fp32"
+    tiles_fp32 = chooser.is_timed and session.compute == "fp32"
     tiles_bf16 = session.compute == "bf16" and corpus is not None and uses_tiled_bf16_attention(config, session)
     if tiles_bf16 and not _is_compiled(model):  # Our attention function would split the compiled graph.
         use_packed_sdpa(model)
     if tiles_bf16 or (tiles_fp32 and not is_gpu(session.device)):
-        fusions += find_tiled_attention(model, config.run.fused_version)
+        fusions += find_tiled_attention(model)
     chooser.time_together(fusions)
     used: dict[str, list[str]] = {}
     for fusion in fusions:
@@ -243,19 +243,11 @@ def apply_fused_kernels(
     if has_layer_formats and lines:
         lines.append("Linear layers are not fused, because each has its own number format.")
     elif any(hasattr(each, "lora_A") for each in model.modules()) and all(each.name != LORA for each in fusions):
-        limits = ", and with run.fused_version = 1 without dropout or quantization" * (config.run.fused_version == 1)
-        lines.append(f"LoRA is not fused, which needs linear layers without DoRA{limits}.")
-        session.unused[LORA] = f"it needs linear layers without DoRA{limits}"
+        lines.append("LoRA is not fused, which needs linear layers without DoRA.")
+        session.unused[LORA] = "it needs linear layers without DoRA"
     if not lines and config.run.fused_kernels == "on":
         return "Note: run.fused_kernels finds no layer in this model that has a fused form."
     return " ".join(lines) or None
-
-
-def fuse_unchecked(model: nn.Module, config: KitConfig) -> None:
-    """Install all fused layers, for memory prediction, whose tensors have no values to verify."""
-    if wants_fused_kernels(config) and config.run.compile != "on" and not _fusion_obstacle(model, config):
-        for fusion in find_fusions(model, config.run.fused_version):
-            fusion.install(FUSED)
 
 
 def _is_compiled(model: nn.Module) -> bool:
@@ -309,7 +301,6 @@ class KernelChooser:
         self.is_timed = is_large and config.run.fused_kernels == "auto"
         self._tuner = session.tuner or Tuner(users_cache())
         self._run_choices = ChoiceCache(session.run.choices)
-        self._resumed: dict[tuple[str, type], Winner] = {}
         self._gain_together = False
         self._block: LoadedBlock | None = None
         may_run_block = self.is_timed and not (is_gpu(session.device) or config.memory.budget or _is_compiled(model))
@@ -335,12 +326,10 @@ class KernelChooser:
             return self._run_trials(fusion, ()).taken
         device = self._session.device
         sizes = (GPU_TIMED_TOKENS, MIN_GPU_TIMED_TOKENS) if is_gpu(device) else (CPU_TIMED_TOKENS,)
-        choice, kind = self._make_tuning_choice(fusion, sizes[0]), (fusion.name, type(fusion.modules[0]))
+        choice = self._make_tuning_choice(fusion, sizes[0])
         key = {"choice": choice.name, "case": choice.case, "device": describe_environment(device, ())["device"]}
-        winner = self._run_choices.find(key) or self._resumed.get(kind)
+        winner = self._run_choices.find(key)
         if winner is not None and winner.taken in choice.candidates:
-            if self._session.attempt > 1:  # Earlier releases stored one choice for the norms of all widths.
-                self._resumed[kind] = winner
             return winner.taken
         winner = self._time_in_block(fusion, self._block) if self._block else self._run_trials(fusion, sizes)
         if self._session.place.local_rank == 0:

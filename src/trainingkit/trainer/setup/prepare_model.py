@@ -164,7 +164,6 @@ def prepare_model(
         config.memory.chunked_loss,
         tensor_parallel=tensor_parallel,
         fused=fuses_loss(config),
-        fused_version=config.run.fused_version,
     )
     session = _with_note(session, "memory", notice)
     if corpus is not None and corpus.info.task == "language" and (reason := _unchunked_reason(model, config, notice)):

@@ -2,7 +2,7 @@
 
 If the data determine the length of a run, its number of steps depends on the number of workers. Progress is then
 measured in samples, so that a change of members neither moves the rate nor the end of the schedule. With `run.steps`,
-and in runs that earlier releases saved, it is measured in steps.
+it is measured in steps.
 
 A scheduler's state includes its settings, so loading it would override those in the script: a cosine that was saved
 with 10 steps would rise again in a run extended to 20. If the settings have changed, the script's scheduler is
@@ -15,7 +15,7 @@ import copy
 import inspect
 import math
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
@@ -32,6 +32,7 @@ from trainingkit.trainer.state.scheduler_shape import (
     describe_functions,
     find_end,
 )
+from trainingkit.upgrade.schedules import upgrade_plateau_schedule, upgrade_recipe_schedule, upgrade_script_schedule
 
 SET_BY_SCHEDULERS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "base_momentum", "max_momentum")
 """The keys that PyTorch schedulers write into an optimizer's parameter groups."""
@@ -98,14 +99,13 @@ class RecipeSchedule:
         self._total, self._batch, self._epochs = total, batch, epochs
         self._peaks = [float(group["lr"]) for group in optimizer.param_groups]
         self._update = 0
-        self._progress: _SampleProgress | None = _SampleProgress(0, batch, total, epochs)
+        self._progress = _SampleProgress(0, batch, total, epochs)
         self._set_learning_rates()
 
     def step(self) -> None:
         """Advance by one update."""
         self._update += 1
-        if self._progress is not None:
-            self._progress.samples += self._batch
+        self._progress.samples += self._batch
         self._set_learning_rates()
 
     def set_batch(self, batch: int) -> None:
@@ -119,20 +119,21 @@ class RecipeSchedule:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the progress and the peak rates."""
-        return {"update": self._update, "peaks": self._peaks, "progress": self._progress and asdict(self._progress)}
+        return {"update": self._update, "peaks": self._peaks, "progress": asdict(self._progress)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the progress. The peak rates and the length come from the recipe, so a resume can change them."""
-        self._update, saved = state_dict["update"], state_dict.get("progress")
-        progress = self._progress = _SampleProgress(**saved) if saved else None
-        if progress is not None and progress.epochs != self._epochs:
+        state_dict = upgrade_recipe_schedule(state_dict, self._batch, self._total, self._epochs)
+        self._update = state_dict["update"]
+        progress = self._progress = _SampleProgress(**state_dict["progress"])
+        if progress.epochs != self._epochs:
             samples = progress.samples + (self._total - self._update) * self._batch
             progress.planned, progress.epochs = math.ceil(samples / progress.unit), self._epochs
         self._set_learning_rates()
 
     def _set_learning_rates(self) -> None:
         progress = self._progress
-        if progress is None or self._epochs is None:
+        if self._epochs is None:
             factor = self._schedule.factor(self._update, self._total)
         else:
             update, rest = divmod(progress.samples, progress.unit)
@@ -152,7 +153,6 @@ class _Pacing:
         pace: The scheduler steps that one update is worth.
         ranks, accumulate, batches: The latest pass over the data: its ranks, its batches per update, and the length of
             this rank's loader. 0 means unknown.
-        counts_samples: False for a run that an earlier release has started.
         is_resized: Whether the number of ranks has ever changed.
         is_rebuilt: Whether a resumed script has sized its scheduler anew, so that `progress` must be converted.
     """
@@ -162,7 +162,6 @@ class _Pacing:
     ranks: int = 0
     accumulate: int = 1
     batches: int = 0
-    counts_samples: bool = True
     is_resized: bool = False
     is_rebuilt: bool = False
 
@@ -222,7 +221,7 @@ class ScriptSchedule:
             growth = pacing.batches / batches if pacing.batches and batches else ranks / pacing.ranks
             growth = self._mean(growth * accumulate / pacing.accumulate)
             pacing.is_resized = True
-            if pacing.counts_samples and not math.isclose(growth, 1.0):
+            if not math.isclose(growth, 1.0):
                 pacing.pace *= growth
                 if not pacing.is_rebuilt:
                     self._notify(
@@ -252,19 +251,13 @@ class ScriptSchedule:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the scheduler exactly, or fast-forward it if the script has changed its settings."""
-        is_old_format = "begun" not in state_dict  # an earlier version kept the scheduler's own state alone
-        saved = decode_arrays(state_dict if is_old_format else state_dict["scheduler"])
-        done = saved.get("last_epoch", 0) if is_old_format else state_dict["done"]
-        pacing = self._pacing = _Pacing(**state_dict.get("pacing", {"progress": done, "counts_samples": False}))
+        state_dict = upgrade_script_schedule(state_dict, self._initial_state, self._functions)
+        pacing = self._pacing = _Pacing(**state_dict["pacing"])
         if self._initial_ranks is None:
             pacing.pace, pacing.is_rebuilt = 1.0, False
-        before, now = (
-            (_without_progress_keys(saved), _without_progress_keys(self._initial_state))
-            if is_old_format
-            else (state_dict["begun"], self._initial_state)
-        )
+        before, now = state_dict["begun"], self._initial_state
         changed = encode_arrays(before) != encode_arrays(now)
-        changed = changed or state_dict.get("functions", self._functions) != self._functions
+        changed = changed or state_dict["functions"] != self._functions
         if changed or any(isinstance(each, (LambdaLR, MultiplicativeLR)) for each in all_schedulers(self._scheduler)):
             restored = self._group_settings()
             rates = [float(group["lr"]) for group in restored]
@@ -283,10 +276,9 @@ class ScriptSchedule:
                 )
                 return
             self._set_group_settings(restored)
-        if not is_old_format:
-            self._initial_state = state_dict["begun"]
-        self._done = done
-        self._scheduler.load_state_dict(saved)
+        self._initial_state = state_dict["begun"]
+        self._done = state_dict["done"]
+        self._scheduler.load_state_dict(decode_arrays(state_dict["scheduler"]))
 
     def adopt(self, state_dict: dict[str, Any]) -> None:
         """Take over another worker's schedule, including its settings, because replicas need the same rates.
@@ -363,12 +355,6 @@ class ScriptSchedule:
             group.update(copy.deepcopy(values))
 
 
-def _without_progress_keys(state: Any) -> Any:
-    if isinstance(state, Mapping):
-        return {name: _without_progress_keys(value) for name, value in state.items() if name not in PROGRESS_KEYS}
-    return [_without_progress_keys(value) for value in state] if isinstance(state, (list, tuple)) else state
-
-
 def _describe_changed_settings(before: Any, now: Any) -> str:
     """List the changed scalar settings in parentheses, or return an empty string."""
     names = [name for name in now if name not in PROGRESS_KEYS and before.get(name) != now[name]]
@@ -397,9 +383,10 @@ class PlateauSchedule(ScriptSchedule):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the result of `state_dict`."""
-        self._evaluated, losses = state_dict.get("evaluated", False), state_dict.get("losses", [])  # earlier releases
-        self._loss_sum, self._loss_count = state_dict.get("pending", (sum(losses), len(losses)))
-        self._scheduler.load_state_dict(decode_arrays(state_dict.get("scheduler", state_dict)))
+        state_dict = upgrade_plateau_schedule(state_dict)
+        self._evaluated = state_dict["evaluated"]
+        self._loss_sum, self._loss_count = state_dict["pending"]
+        self._scheduler.load_state_dict(decode_arrays(state_dict["scheduler"]))
 
     def adopt(self, state_dict: dict[str, Any]) -> None:
         """Take over another worker's state."""

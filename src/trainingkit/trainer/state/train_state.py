@@ -44,7 +44,7 @@ SKIPS_KEY, FINISH_KEY = "skips_in_a_row", "finish_request"
 PLAIN, TENSORS = "kept", "kept_tensors"
 """The keys of the states in `ExtraState` without and with tensors."""
 OBSTACLES_KEY = "obstacles"
-"""The key of `TrainState.obstacles`. Snapshots of version 0.7 and earlier lack it."""
+"""The key of `TrainState.obstacles`."""
 RECENT_NORMS = 16
 
 

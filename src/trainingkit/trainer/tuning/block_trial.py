@@ -57,7 +57,7 @@ def choose_by_block(
     session, recipe = block.session, block.recipe
     tuner = session.tuner or Tuner(users_cache())
     trained = sum(each.numel() for each in block.model.parameters() if each.requires_grad)
-    settings = session.threads, trained, recipe.run.fused_version, recipe.parallel.recompute, recipe.precision.frozen
+    settings = session.threads, trained, recipe.parallel.recompute, recipe.precision.frozen
     options, sources = dict.fromkeys((default, alternative), block.step), (*SOURCES, "trainingkit.precision")
     choice = Choice(name, options, default, case=f"{block.case}, {settings}, {case}", sources=sources)
     with session.tuning_budget.spending(), tuner.measurement_lock():

@@ -96,7 +96,7 @@ class CompiledForward:
         fusions: The fused layers inside the module, each with its implementation.
     """
 
-    in_trial = _is_fused = False  # for a model that an earlier release pickled
+    in_trial = _is_fused = False  # A pickled model may lack these.
     fusions: tuple[tuple[Fusion, str], ...] = ()
 
     def __init__(self, module: nn.Module, compiler: Callable[..., Any] = torch.compile) -> None:

@@ -70,8 +70,6 @@ def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, 
     if not any(each for each, _ in ranks):
         return session
     dtype, reason = next((stored for _, stored in ranks if stored), None), "chosen when the run started"
-    if dtype is None and session.attempt > 1 and session.joins is None:
-        dtype = "bf16"  # Earlier releases stored no choice, and always used bf16.
     if dtype is None:
         votes = [vote for vote in gather(_vote(model, config, session, corpus) if has_choice else None) if vote]
         dtype, reason = next((vote for vote in votes if vote[0] == "fp32"), votes[0])
@@ -142,7 +140,7 @@ def uses_tiled_bf16_attention(config: KitConfig, session: Session) -> bool:
     """Return whether attention would run in tiles if this rank computed in bf16."""
     if not isinstance(config, Recipe) or config.model.get("kind") != "hf":
         return False
-    is_wanted = config.run.fused_kernels != "off" and config.run.fused_version > 2 and config.memory.budget is None
+    is_wanted = config.run.fused_kernels != "off" and config.memory.budget is None
     return is_wanted and session.mesh is None and not is_gpu(session.device) and tiles_speed_up_bf16()
 
 

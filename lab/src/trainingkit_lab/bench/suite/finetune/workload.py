@@ -197,7 +197,7 @@ class Machine:
         """The recipe settings that keep our precision equal to the rivals'. On a CPU, "auto" may use fp32 or int8."""
         if self.on_gpu:
             return {}
-        return {"precision.compute": self.compute} if self.compute == "bf16" else {"precision.auto_int8": False}
+        return {"precision.compute": self.compute} if self.compute == "bf16" else {"precision.frozen": "exact"}
 
 
 def measure_machine(recipe: Recipe, wanted_threads: int | None, *, on_gpu: bool) -> Machine:
