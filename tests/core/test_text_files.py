@@ -1,40 +1,38 @@
-"""Text files are read in common encodings, or refused with a conversion command."""
+"""A file of settings is UTF-8 or has a byte-order mark. No other encoding is guessed."""
 
 from __future__ import annotations
+
+import codecs
 
 import pytest
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.textfile import detect_encoding, read_text
+from trainingkit.core.textfile import read_text
 
-GERMAN = "Die Größe der Bücher ist schön, sagte der Händler über 5 €. "
-FRENCH = "Le café est très bon et l'élève a déjà mangé à la maison. "
-CERTAIN = [(GERMAN, "cp1252"), (FRENCH, "cp1252"), ("name = 'plain'", "ascii")]
-CERTAIN += [(GERMAN, code) for code in ("utf-8", "utf-8-sig", "utf-16", "utf-32", "utf-16-le", "utf-16-be")]
-OPEN = [
-    ("Привет, это обычный русский текст о книгах и людях. ", "cp1251"),
-    ("Привет, это обычный русский текст о книгах и людях. ", "koi8-r"),
-    ("Książka jest bardzo ciekawa, a dzieci poszły do szkoły przez most. ", "cp1250"),
-    ("これは日本語の文章です。本を読む。", "shift_jis"),
-]
+TEXT = "name = 'plain'\n# Die Größe der Bücher\n"
 
 
-@pytest.mark.parametrize(("text", "encoding"), CERTAIN)
-def test_unambiguous_encodings_are_read(tmp_path, text, encoding):
+@pytest.mark.parametrize(
+    ("mark", "encoding"),
+    [
+        (b"", "utf-8"),
+        (codecs.BOM_UTF8, "utf-8"),
+        (codecs.BOM_UTF16_LE, "utf-16-le"),
+        (codecs.BOM_UTF16_BE, "utf-16-be"),
+        (codecs.BOM_UTF32_LE, "utf-32-le"),
+        (codecs.BOM_UTF32_BE, "utf-32-be"),
+    ],
+)
+def test_a_byte_order_mark_selects_the_encoding(tmp_path, mark, encoding):
     path = tmp_path / "file.txt"
-    path.write_bytes((text * 20).encode(encoding))
-    assert read_text(path, field="file") == text * 20
+    path.write_bytes(mark + TEXT.encode(encoding))
+    assert read_text(path, field="file") == TEXT
 
 
-@pytest.mark.parametrize(("text", "encoding"), OPEN)
-def test_other_encodings_are_refused_with_a_conversion_command(tmp_path, text, encoding):
+@pytest.mark.parametrize("encoding", ["cp1252", "cp1250", "mac-roman"])
+def test_other_encodings_are_refused_with_the_line(tmp_path, encoding):
     path = tmp_path / "file.txt"
-    path.write_bytes((text * 20).encode(encoding))
-    with pytest.raises(ConfigError, match="not UTF-8 text") as caught:
+    path.write_bytes(TEXT.encode(encoding))
+    with pytest.raises(ConfigError) as caught:
         read_text(path, field="file")
-    assert "iconv -f" in str(caught.value.next_step)
-
-
-def test_encoding_detection_tolerates_a_truncated_character():
-    data = (GERMAN * 3).encode()
-    assert {detect_encoding(data[:end]) for end in range(20, len(data))} == {"utf-8"}
+    assert (caught.value.field, caught.value.found) == ("file", f"{path}, line 2")

@@ -162,7 +162,7 @@ def test_tilde_expands_to_the_home_folder(tmp_path, monkeypatch):
     assert load_recipe(str(resolved)).data_section() == recipe.data_section()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_recipe_loads_in_common_editor_encodings(tmp_path, encoding):
     file = tmp_path / "recipe.toml"
     file.write_bytes('extends = "default"\r\nname = "größe"\r\n'.encode(encoding))

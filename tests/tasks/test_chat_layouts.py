@@ -14,7 +14,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.data import chat_rows, message_trees
 from trainingkit.data.files import find_files
 from trainingkit.data.rows import Row
-from trainingkit.data.text.conversion import convert_files
+from trainingkit.data.text.conversion import TextOptions, convert_files
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.kinds.sft import ConvertingEncoder
 
@@ -180,7 +180,7 @@ def test_question_answer_formats_give_the_same_tokens_and_text(read, tmp_path) -
     assert not corpus.info.warnings
     path = str(tmp_path / "rows.jsonl")
     sources, _ = find_files(path, field="INPUT")
-    (file,), _, _ = convert_files(sources, path, None, field="INPUT", column_field="--text-column")
+    (file,), _, _ = convert_files(sources, path, TextOptions(), field="INPUT")
     assert file.path.read_text().split("\0") == [f"user: {ASK}\nassistant: {REPLY}"] * len(PAIRS)
 
 

@@ -26,7 +26,7 @@ def chats_as_jsonl(count: int) -> bytes:
 
 def test_a_recipe_keeps_the_commit_of_its_dataset(server, models) -> None:
     commit = server.publish(
-        {"README.md": b"card", "data/train.jsonl": chats_as_jsonl(5), "data/test.jsonl": chats_as_jsonl(2)}
+        {"README.md": b"card", "data/train.jsonl": chats_as_jsonl(5), "data/valid.jsonl": chats_as_jsonl(2)}
     )
     recipe = load_recipe("finetune", [f"model.path={models['decoder']}", f"data.path={NAME}"])
     server.publish({"train.jsonl": chats_as_jsonl(9)})

@@ -98,7 +98,7 @@ def test_parquet_shards_keep_class_names_and_splits(family, column, prepare, tmp
     table = datasets.Dataset.from_dict({column: cells, "label": [0, 1, 1, 0]})
     table = table.cast_column("label", datasets.ClassLabel(names=["zebra", "ant"]))
     table.to_parquet(tmp_path / "set/data/train-00000-of-00001.parquet")
-    table.select([1]).to_parquet(tmp_path / "set/data/test-00000-of-00001.parquet")
+    table.select([1]).to_parquet(tmp_path / "set/data/validation-00000-of-00001.parquet")
     corpus = prepare(tmp_path / "set", family)
     assert corpus.info.label_names == ("zebra", "ant")
     assert [each["labels"] for each in samples(corpus.train) + samples(corpus.validation)] == [0, 1, 1, 0, 1]

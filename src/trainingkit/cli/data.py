@@ -22,6 +22,8 @@ def data_build(
     validation_share: float = 0.05,
     separator: str | None = None,
     text_column: str | None = None,
+    encoding: str = "utf-8",
+    skip_unusable: bool = False,
 ) -> None:
     """Tokenize text files into a folder that [data] kind = "tokens" reads.
 
@@ -49,13 +51,19 @@ def data_build(
         The token put after each document; by default the tokenizer's end-of-text token.
     text_column
         The column of tables that holds the text; by default "text", a chat format, or the only text column.
+    encoding
+        The encoding of the files that have no byte-order mark, such as cp1252 or gbk.
+    skip_unusable
+        Skip the files that cannot be read as text, instead of stopping.
     """
     from rich.console import Console
 
     from trainingkit.data.text.build import BuildOptions, build_tokens
 
     n_bytes = parse_bytes(shard_bytes, field="--shard-bytes")
-    options = BuildOptions(tokenizer, train_bpe, n_bytes, validation_share, separator, text_column)
+    options = BuildOptions(
+        tokenizer, train_bpe, n_bytes, validation_share, separator, text_column, encoding, skip_unusable
+    )
     with display_progress() as show:
 
         def show_progress(stage: str, done: int, total: int) -> None:

@@ -6,6 +6,9 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any
 
+UNUSED_TEST_SPLIT = "The test split is not used"
+"""The start of the note about a dataset's test split."""
+
 
 @dataclass(frozen=True)
 class DataLoss:

@@ -14,15 +14,27 @@ from typing import Any, Literal
 
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
-from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
+from trainingkit.core.units import format_names
+from trainingkit.data.files import DataFile, find_files, total_bytes, unused_files_error, without_files
 from trainingkit.data.images.folders import IMAGE_SUFFIXES
 from trainingkit.data.images.idx import find_idx_folder
 from trainingkit.data.rows import Row, is_table, open_arrow, read_rows, table_format
-from trainingkit.data.splits import TRAIN_NAMES, find_splits
+from trainingkit.data.splits import (
+    TRAIN_NAMES,
+    find_splits,
+    is_held_out_split,
+    is_split_name,
+    is_test_split,
+    unused_test_notes,
+)
 from trainingkit.data.text.token_folder import MANIFEST_NAME
 
 HEAD_ROWS = 200
 """The number of rows from which the format and the columns are inferred."""
+_DATA_SUFFIXES = {
+    *(".bin", ".npy", ".npz", ".pt", ".pkl", ".h5", ".hdf5", ".tfrecord", ".avro", ".orc", ".db", ".sqlite"),
+    *(".zip", ".tar", ".tgz", ".7z", ".rar", ".gz", ".bz2", ".xz", ".zst"),
+}
 _METADATA = re.compile(r"(dataset_infos?|dataset_dict|state)\.json|cache-\w+\.arrow|(readme|licen[sc]e)(\.\w+)?", re.I)
 
 
@@ -63,7 +75,7 @@ class DatasetFiles:
     def rows(self, tables: Sequence[DataFile], warn: Callable[[str], None] = lambda _: None) -> Iterator[Row]:
         """Yield the rows of several tables in order."""
         for file in tables:
-            rows = read_rows(file.path, warn=warn, max_chars=self.max_row_chars)
+            rows = read_rows(file.path, encoding=self.encoding, warn=warn, max_chars=self.max_row_chars)
             yield from map(self.select, rows) if self.select else rows
 
     def join(self, other: DatasetFiles) -> DatasetFiles:
@@ -139,34 +151,51 @@ def cell(row: Row, column: str) -> Any:
     return nested.get(key) if isinstance(nested, dict) else None
 
 
-def find_dataset_files(path: str, validation_path: str | None = None) -> DatasetFiles:
+def find_dataset_files(
+    path: str, validation_path: str | None = None, *, encoding: str = "utf-8", skip_unusable: bool = False
+) -> DatasetFiles:
     """Find the files of a dataset (a file, folder or glob), and classify it by its predominant file type.
 
     If no split is named like "train", the validation split is held out and the other tables are trained on.
 
+    Args:
+        encoding, skip_unusable: The data settings of these names.
+
     Raises:
-        DataError: If a path is missing or empty, or holds several datasets.
+        DataError: If a path is missing or empty, holds several datasets, or has data files that would not be read.
     """
     root = Path(path).expanduser()
     if is_token_folder(path):
         return DatasetFiles(path, "tokens")
     if root.is_dir() and find_idx_folder(root) is not None:
         return DatasetFiles(path, "images")
-    files = _data_files(path, "data.path")
+    files = _data_files(path, "data.path", skip_unusable)
     if 2 * sum(file.path.suffix.lower() in IMAGE_SUFFIXES for file in files) > len(files):
         return DatasetFiles(path, "images")
     tables = [file for file in files if is_table(file.path)]
     if 2 * total_bytes(tables) <= total_bytes(files):
         return DatasetFiles(path, "text")
-    train, validation = _group_by_split(tables, infer_train=True)
+    splits = _group_by_split(tables, infer_train=True)
+    train, validation = splits.train, splits.validation
     if validation_path is not None:
-        validation = _validation_tables(validation_path)
+        validation = _validation_tables(validation_path, skip_unusable)
         train = without_files(train, validation)
     used = {file.path.resolve() for file in (*train, *validation)}
-    unread = [file.name for file in files if file.path.resolve() not in used]
-    names = ", ".join(map(repr, unread[:5])) + ", ..." * (len(unread) > 5)
-    warning = f"{len(unread)} files are not tables of the training or validation split and were skipped: {names}"
-    return DatasetFiles(path, "tables", train, validation, (warning,) if unread else ())
+    unread = [file for file in files if file.path.resolve() not in used]
+    lost = [file.name for file in unread if file in splits.others or _is_other_data_format(file)]
+    if lost and not skip_unusable:
+        advice = "To train on such tables, give each one its own --data. Convert other formats to JSONL or Parquet."
+        raise unused_files_error("Some data files are not tables of the training split.", lost, "data.path", advice)
+    warnings = unused_test_notes(file.name for file in unread if file in splits.test)
+    if skipped := [repr(file.name) for file in unread if file not in splits.test]:
+        kind = "are not tables of the training or validation split"
+        warnings += (f"{len(skipped)} files {kind} and were skipped: {format_names(skipped, 5)}",)
+    return DatasetFiles(path, "tables", train, validation, warnings, encoding=encoding)
+
+
+def _is_other_data_format(file: DataFile) -> bool:
+    """Tell more data beside a dataset's tables from the documents, pictures and scripts that accompany them."""
+    return not is_table(file.path) and file.path.suffix.lower() in _DATA_SUFFIXES
 
 
 def is_token_folder(path: str) -> bool:
@@ -175,17 +204,22 @@ def is_token_folder(path: str) -> bool:
     return (root / MANIFEST_NAME).is_file() and (root / "tokenizer").is_dir()
 
 
+def is_metadata(file: DataFile) -> bool:
+    """Return whether a file describes a dataset: a README, a license or the metadata of `datasets`."""
+    return bool(_METADATA.fullmatch(file.path.name))
+
+
 def without_metadata(files: Sequence[DataFile]) -> list[DataFile]:
-    """Remove READMEs, licenses and the metadata of `datasets`, unless there is nothing else."""
-    return [file for file in files if not _METADATA.fullmatch(file.path.name)] or list(files)
+    """Remove the files that describe a dataset, unless there is nothing else."""
+    return [file for file in files if not is_metadata(file)] or list(files)
 
 
-def _data_files(path: str, field: str) -> list[DataFile]:
-    return without_metadata(find_files(path, field=field)[0])
+def _data_files(path: str, field: str, skip_unusable: bool) -> list[DataFile]:
+    return without_metadata(find_files(path, field=field, refuse_broken_links=not skip_unusable)[0])
 
 
-def _validation_tables(path: str) -> list[DataFile]:
-    tables = [file for file in _data_files(path, "data.validation_path") if is_table(file.path)]
+def _validation_tables(path: str, skip_unusable: bool) -> list[DataFile]:
+    tables = [file for file in _data_files(path, "data.validation_path", skip_unusable) if is_table(file.path)]
     if not tables:
         raise DataError(
             "The validation data are not in the format of the training data.",
@@ -194,12 +228,22 @@ def _validation_tables(path: str) -> list[DataFile]:
             expected="JSONL, JSON, CSV, TSV, Parquet or Arrow files",
             next_step="Use a file with the same columns as data.path.",
         )
-    train, validation = _group_by_split(tables)
-    return validation or train
+    splits = _group_by_split(tables)
+    return splits.validation or splits.test or splits.train
 
 
-def _group_by_split(tables: list[DataFile], *, infer_train: bool = False) -> tuple[list[DataFile], list[DataFile]]:
-    """Return the training and validation tables. By default, all are training data if none is named like "train".
+@dataclass(frozen=True)
+class _SplitTables:
+    """The tables of a dataset by split. `others` are named neither for the training split nor as held-out data."""
+
+    train: list[DataFile]
+    validation: list[DataFile]
+    test: list[DataFile]
+    others: Sequence[DataFile] = ()
+
+
+def _group_by_split(tables: list[DataFile], *, infer_train: bool = False) -> _SplitTables:
+    """Assign tables to splits by their names. By default, all are training data if none is named like "train".
 
     Args:
         infer_train: Hold out a split named by one word, such as "validation", even without a training split.
@@ -209,17 +253,20 @@ def _group_by_split(tables: list[DataFile], *, infer_train: bool = False) -> tup
     for file in tables:
         *folders, name = file.name.split("/")
         parts = [*folders, re.sub(r"-\d+-of-\d+.*|[-_]?\d+$", "", name.partition(".")[0])]
-        depth = next((depth for depth, part in enumerate(parts) if any(find_splits([part]))), len(folders))
+        depth = next((depth for depth, part in enumerate(parts) if is_split_name(part)), len(folders))
         splits.setdefault(parts[depth], []).append(file)
         subsets.setdefault(parts[depth], set()).add("/".join(parts[:depth]) or ".")
     train, validation = find_splits(splits)
-    if infer_train and train is None:
-        names = [name for name in splits if name.isalpha() and find_splits([name])[1]]
+    if train is None:
+        names = [name for name in splits if infer_train and name.isalpha() and is_held_out_split(name)]
         held_out = {file for name in names for file in splits[name]}
-        if (chosen := find_splits(names)[1]) and (rest := [file for file in tables if file not in held_out]):
-            return rest, splits[chosen]
-    if train is None or (validation is None and train.lower() not in TRAIN_NAMES):
-        return tables, []
+        if not (rest := [file for file in tables if file not in held_out]):
+            return _SplitTables(tables, [], [])
+        test = [file for name in filter(is_test_split, names) for file in splits[name]]
+        return _SplitTables(rest, splits.get(find_splits(names)[1] or "", []), test)
+    test = [file for name in filter(is_test_split, splits) for file in splits[name]]
+    if validation is None and train.lower() not in TRAIN_NAMES:
+        return _SplitTables([file for file in tables if file not in test], [], test)
     if len(subsets[train]) > 1:
         raise DataError(
             "The dataset has several subsets, each with its own training split.",
@@ -227,4 +274,5 @@ def _group_by_split(tables: list[DataFile], *, infer_train: bool = False) -> tup
             found=", ".join(sorted(subsets[train])[:20]),
             next_step="Choose one with data.subset, or point data.path at its folder.",
         )
-    return splits[train], splits[validation] if validation else []
+    others = [file for name in splits if name != train and not is_held_out_split(name) for file in splits[name]]
+    return _SplitTables(splits[train], splits[validation] if validation else [], test, others)

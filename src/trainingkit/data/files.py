@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from trainingkit.core.errors import DataError
+from trainingkit.core.units import format_names
 
 MAX_FULL_DIGEST_BYTES = 256 * 10**6
 BLOCK_BYTES = 1 << 16
@@ -27,6 +28,7 @@ COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"
 """Magic bytes of the supported compression formats."""
 READ_ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, ImportError, ValueError)
 """The exceptions that reading a damaged file can raise."""
+SKIP_ADVICE = "To train without such files, use --set data.skip_unusable=true (`data build`: --skip-unusable)."
 
 
 @dataclass(frozen=True)
@@ -46,11 +48,16 @@ class DataFile:
     rows: bool = False
 
 
-def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], tuple[str, ...]]:
+def find_files(
+    path: str, *, field: str = "data.path", refuse_broken_links: bool = False
+) -> tuple[list[DataFile], tuple[str, ...]]:
     """Return the non-empty files at `path`, sorted by name, and notes on the files that were skipped.
 
     Folders are searched recursively, without hidden files. A path that does not exist and contains `*`, `?` or `[` is a
     glob, in which `**` matches any depth.
+
+    Args:
+        refuse_broken_links: Whether a link to a missing file is an error, because data may be missing with it.
 
     Raises:
         DataError: If there are no non-empty regular files, or a file is unreadable.
@@ -60,6 +67,9 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
     if len(candidates) == 1 and not readable:
         reason = "not a regular file" if candidates[0].exists() else "a broken symbolic link"
         raise _unreadable_error(candidates[0], field, reason)
+    if refuse_broken_links and (broken := [each for each in candidates if not each.exists()]):
+        names = [each.relative_to(root).as_posix() for each in broken]
+        raise unused_files_error("Some data files are broken symbolic links.", names, field, "Restore their targets.")
     files = [_stat_data_file(each, root, field) for each in readable]
     nonempty = sorted((file for file in files if file.n_bytes), key=lambda file: file.name)
     if not nonempty:
@@ -85,6 +95,17 @@ def missing_path_error(path: str, field: str, expected: str) -> DataError:
         found=f"{path} (looked at {Path(path).expanduser().absolute()})",
         expected=expected,
         next_step="Check the spelling; a relative path starts at the folder where the command runs.",
+    )
+
+
+def unused_files_error(problem: str, names: Sequence[str], field: str, next_step: str) -> DataError:
+    """Build the error for files that the user has named, but that training would not read."""
+    return DataError(
+        problem,
+        field=field,
+        found=format_names(sorted(map(repr, names)), 5),
+        expected="only files that training can use",
+        next_step=f"{next_step} {SKIP_ADVICE}",
     )
 
 

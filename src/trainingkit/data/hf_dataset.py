@@ -21,9 +21,18 @@ from trainingkit.core.choices import nearest
 from trainingkit.core.datainfo import DataLoss
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
-from trainingkit.data.files import DataFile, missing_path_error
+from trainingkit.core.textfile import codec_for
+from trainingkit.data.files import DataFile, missing_path_error, unused_files_error
 from trainingkit.data.images import pixels
-from trainingkit.data.splits import find_splits, split_rows
+from trainingkit.data.rows.row import ENCODING_ADVICE
+from trainingkit.data.splits import (
+    find_splits,
+    is_held_out_split,
+    is_split_name,
+    is_test_split,
+    split_rows,
+    unused_test_notes,
+)
 from trainingkit.data.text.streams import JoinedRows, TokenStream
 
 BUILDERS = {
@@ -47,33 +56,58 @@ class DatasetSplit:
 
 
 def open_splits(
-    path: str, share: float, validation_path: str | None = None, *, excluded: Sequence[DataFile] = ()
+    path: str,
+    share: float,
+    validation_path: str | None = None,
+    *,
+    excluded: Sequence[DataFile] = (),
+    encoding: str = "utf-8",
+    skip_unusable: bool = False,
 ) -> tuple[DatasetSplit, DatasetSplit, tuple[str, ...]]:
     """Return (train, validation, notes). Without validation data, a fixed random fraction is held out.
 
     Args:
         excluded: Table files below `path` to skip, unless their split has no others.
+        encoding, skip_unusable: The data settings of these names.
 
     Raises:
-        DataError: If `datasets` is not installed, or the path is missing, is not a dataset or has no training split.
+        DataError: If `datasets` is not installed, or the path is missing, is not a dataset, has no training split, or
+            has other data that would not be read.
     """
-    if validation_path is not None:
-        if not Path(validation_path).expanduser().exists():
-            raise missing_path_error(validation_path, "data.validation_path", EXPECTED_FOLDER)
-        train = open_splits(path, share, excluded=excluded)[0].table
-        return _all_rows(train), _all_rows(open_splits(validation_path, share)[1].table), ()
-    loaded = _load_dataset(path, {file.path.resolve() for file in excluded})
-    if not isinstance(loaded, dict):
-        return *_hold_out_validation(loaded, share), ("Validation is a fixed random share of the rows.",)
-    train_name, validation_name = find_splits(loaded)
+    if validation_path is not None and not Path(validation_path).expanduser().exists():
+        raise missing_path_error(validation_path, "data.validation_path", EXPECTED_FOLDER)
+    splits = _load_splits(path, {file.path.resolve() for file in excluded}, encoding)
+    train_name, validation_name = find_splits(splits)
     if train_name is None:
-        raise _cannot_open_error(f"splits {', '.join(loaded)} in {path}", "a split called 'train'")
-    train = loaded[train_name]
-    unread = sorted(set(loaded) - {train_name, validation_name})
-    notes = (f"Splits that were not read: {', '.join(unread)}.",) if unread else ()
+        raise _cannot_open_error(f"splits {', '.join(splits)} in {path}", "a split called 'train'")
+    unread = sorted(set(splits) - {train_name, validation_name})
+    if not skip_unusable and (lost := [name for name in unread if not is_held_out_split(name)]):
+        advice = "To train on them, add their rows to the training split."
+        raise unused_files_error("Training would not read some splits of the dataset.", lost, "data.path", advice)
+    train = splits[train_name]
+    if validation_path is not None:
+        return _all_rows(train), _all_rows(_open_validation(validation_path, encoding)), ()
+    notes = unused_test_notes(filter(is_test_split, unread))
+    if others := [name for name in unread if not is_test_split(name)]:
+        notes += (f"Splits that were not read: {', '.join(others)}.",)
     if validation_name:
-        return _all_rows(train), _all_rows(loaded[validation_name]), notes
-    return *_hold_out_validation(train, share), (*notes, "Validation is a fixed random share of the rows of train.")
+        return _all_rows(train), _all_rows(splits[validation_name]), notes
+    return *_hold_out_validation(train, share), (*notes, "Validation is a fixed random share of the rows.")
+
+
+def _open_validation(path: str, encoding: str) -> Any:
+    """Return the table that the user has named for validation: a dataset's held-out split, or else its only one."""
+    splits = _load_splits(path, set(), encoding)
+    train_name, validation_name = find_splits(splits)
+    name = validation_name or next(filter(is_test_split, splits), train_name)
+    if name is None:
+        raise _cannot_open_error(f"splits {', '.join(splits)} in {path}", "a split called 'validation'")
+    return splits[name]
+
+
+def _load_splits(path: str, excluded: set[Path], encoding: str) -> dict[str, Any]:
+    loaded = _load_dataset(path, excluded, encoding)
+    return loaded if isinstance(loaded, dict) else {"train": loaded}
 
 
 def _all_rows(table: Any) -> DatasetSplit:
@@ -126,7 +160,7 @@ def require_column(split: DatasetSplit, name: str, field: str) -> None:
         )
 
 
-def _load_dataset(path: str, excluded: set[Path]) -> Any:
+def _load_dataset(path: str, excluded: set[Path], encoding: str) -> Any:
     folder = Path(path).expanduser()
     if not folder.exists():
         raise missing_path_error(path, "data.path", EXPECTED_FOLDER)
@@ -150,9 +184,17 @@ def _load_dataset(path: str, excluded: set[Path]) -> Any:
             splits.setdefault(_split_of(shard, folder), []).append(str(shard))
         for name, files in splits.items():
             splits[name] = [file for file in files if Path(file).resolve() not in excluded] or files
-        loaded = load_dataset(BUILDERS[shards[0].suffix], data_files=splits, cache_dir=str(cache_folder("datasets")))
+        builder = BUILDERS[shards[0].suffix]
+        options: dict[str, Any] = {}
+        if builder in ("csv", "json"):
+            with open(shards[0], "rb") as file:
+                options["encoding"] = codec_for(file.read(4), encoding)
+        loaded = load_dataset(builder, data_files=splits, cache_dir=str(cache_folder("datasets")), **options)
         return loaded if len(splits) > 1 else next(iter(loaded.values()))  # pyright: ignore
     except Exception as error:
+        if isinstance(error.__cause__ or error, UnicodeError) or "invalid UTF8" in str(error.__cause__):
+            problem = f"A file in {path} is not valid {encoding.upper()}: {error.__cause__ or error}."
+            raise DataError(problem, field="data.encoding", found=encoding, next_step=ENCODING_ADVICE) from error
         raise _cannot_open_error(f"{path}: {type(error).__name__}: {error}", EXPECTED_FOLDER) from error
 
 
@@ -160,7 +202,7 @@ def _table_files(root: Path) -> list[Path]:
     """Return `root` if it is a file, or else the files below it in the table format with the most bytes."""
     paths = [root] if root.is_file() else sorted(each for each in root.rglob("*") if each.is_file())
     by_kind = {kind: [each for each in paths if each.suffix == kind] for kind in BUILDERS}
-    feather = by_kind.pop(".feather")  # Stored runs read the other format in a folder that has both.
+    feather = by_kind.pop(".feather")  # Beside another format, these are usually a copy.
     return max(by_kind.values(), key=lambda files: sum(file.stat().st_size for file in files)) or feather
 
 
@@ -168,7 +210,7 @@ def _split_of(shard: Path, root: Path) -> str:
     """Return a shard's split name: `train` for train-00000-of-00001.parquet or train/0.parquet."""
     stem = re.sub(r"\W", "_", re.sub(r"-\d+-of-\d+.*", "", shard.stem))
     parent_name = re.sub(r"\W", "_", shard.parent.name)
-    return parent_name if shard.parent != root and any(find_splits([parent_name])) else stem
+    return parent_name if shard.parent != root and is_split_name(parent_name) else stem
 
 
 def _cannot_open_error(found: str, expected: str) -> DataError:

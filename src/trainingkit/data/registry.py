@@ -9,21 +9,27 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section
+from trainingkit.core.textfile import codec_name
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.rows import is_table
 
 PLAIN_WINDOW_LEN = 256
 """The default length of a window of running text, for every kind of data but "auto" with a tokenizer."""
+Encoding = Annotated[
+    str,
+    AfterValidator(codec_name),
+    Field(description="encoding of files without a byte-order mark, such as 'gbk'"),
+]
 
 
 class DataSection(Section):
@@ -75,8 +81,7 @@ class FileSection(DataSection):
     def digest(self, *groups: Sequence[DataFile]) -> str:
         """Return the digest of the training files and any validation files.
 
-        A single file may have a different name on each host, so its name is excluded. Plain preprocessing includes
-        it, because snapshots of earlier releases store that digest.
+        A single file may have a different name on each host, so its name is excluded. Plain preprocessing includes it.
         """
         unnamed = self.preprocessing != "plain"
         return digest_files(
@@ -93,6 +98,7 @@ class HubDatasetSection(FileSection):
     revision: str | None = Field(default=None, description="branch, tag or commit of a Hub dataset; a run records it")
     validation_revision: str | None = Field(default=None, description="like `revision`, for `validation_path`")
     subset: str | None = Field(default=None, description="read only this subfolder, such as one configuration")
+    encoding: Encoding = "utf-8"
 
     def pinned(self) -> Self:
         """Return these settings with the revision of a Hub dataset resolved to a commit."""

@@ -1,7 +1,8 @@
 """Divide a dataset into a training and a validation split.
 
-Existing splits are recognized by names such as training_set, dev or test_sft. Without them, a validation split is
-chosen deterministically, by the hash of a file's name or by row number.
+Existing splits are recognized by names such as training_set, dev or test_sft. Without a validation split, one is chosen
+deterministically, by the hash of a file's name or by row number. A test split never serves for validation, because
+choosing a snapshot or stopping early by it would spoil it as a test.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from typing import TypeVar
 
 import numpy as np
 
+from trainingkit.core.datainfo import UNUSED_TEST_SPLIT
+from trainingkit.core.units import format_names
 from trainingkit.data.order import SampleOrder
 
 T = TypeVar("T")
@@ -25,9 +28,9 @@ VALIDATION_NAMES = (
     ("validation", "valid", "val"),
     ("dev", "devel", "development"),
     ("eval", "evaluation"),
-    ("test", "testing"),
 )
-"""Names of validation splits in order of preference. `test` is the last resort."""
+"""Names of validation splits in order of preference."""
+TEST_NAMES = ("test", "testing")
 _NAME_SUFFIXES = re.compile(r"(sets?|data|images?|imgs?|splits?)$")
 
 
@@ -71,7 +74,7 @@ def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:
     """Return the names of the training and validation splits, with None for a split that is absent.
 
     If several names match a split, an exact name (`train` rather than `train_sft`) is preferred, and then the first.
-    Splits with the same suffix are paired: `train_sft` selects `test_sft` rather than `test_gen`.
+    Splits with the same suffix are paired: `train_sft` selects `dev_sft` rather than `dev_gen`.
     """
     ordered = list(names)
     train_candidates = [
@@ -83,14 +86,32 @@ def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:
     validation_candidates = [
         (rank, _words(name)[1:] != _words(train or "")[1:], name.lower() not in VALIDATION_NAMES[rank], index)
         for index, name in enumerate(ordered)
-        if name != train and (rank := _group_index(name, VALIDATION_NAMES)) is not None
+        if name != train and not is_test_split(name) and (rank := _group_index(name, VALIDATION_NAMES)) is not None
     ]
     return train, ordered[min(validation_candidates)[-1]] if validation_candidates else None
 
 
-def is_held_out(name: str) -> bool:
-    """Return whether `name` is that of a validation or test split."""
-    return _group_index(name, VALIDATION_NAMES) is not None
+def is_test_split(name: str) -> bool:
+    """Return whether a name, such as `test` or `test_sft`, denotes a test split."""
+    return _group_index(name, (TEST_NAMES, TRAIN_NAMES, *VALIDATION_NAMES)) == 0
+
+
+def is_held_out_split(name: str) -> bool:
+    """Return whether a name denotes a validation or a test split."""
+    return is_test_split(name) or find_splits([name])[1] is not None
+
+
+def is_split_name(name: str) -> bool:
+    """Return whether a name denotes a training, validation or test split."""
+    return is_test_split(name) or any(find_splits([name]))
+
+
+def unused_test_notes(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the note about the files or folders of a test split, if there are any."""
+    quoted = sorted(map(repr, names))
+    if not quoted:
+        return ()
+    return (f"{UNUSED_TEST_SPLIT}: {format_names(quoted, 5)}. To validate on it, name it in data.validation_path.",)
 
 
 def _words(name: str) -> list[str]:

@@ -270,7 +270,12 @@ def _labeled_rows(
 ) -> Corpus:
     """Keep one sample per row, because packing the rows would lose their labels and masks."""
     assert section.input_ids_column is not None
-    files = find_dataset_files(section.local_path(), section.local_validation_path())
+    files = find_dataset_files(
+        section.local_path(),
+        section.local_validation_path(),
+        encoding=section.encoding,
+        skip_unusable=section.skip_unusable,
+    )
     seq_len = section.seq_len or (model.default_seq_len if model else MAX_SEQ_LEN)
     encode = TokenRows(token_columns(files.head[0], section.input_ids_column), labels, seq_len)
     splits = encode_tables(files, section.validation_share, encode, repr(encode))

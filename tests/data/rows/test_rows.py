@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from trainingkit.data.files import find_files
-from trainingkit.data.rows import TableError, read_rows
+from trainingkit.data.rows import TableError, json_rows, read_rows
 from trainingkit.data.rows import row as decoding
-from trainingkit.data.text.conversion import convert_files
+from trainingkit.data.text.conversion import TextOptions, convert_files
 
 TEXTS = [f"Parcel {i} came late, but the chair is solid." for i in range(12)]
 RECORDS = [{"id": f"doc_{i}", "text": text} for i, text in enumerate(TEXTS)]
@@ -32,7 +32,9 @@ def write(path: Path, content: str | bytes) -> Path:
 def read(path: Path, column: str | None = None) -> tuple[list[str], str]:
     """Return the documents of a corpus, and its notes and warnings as one string."""
     sources, search_notes = find_files(str(path), field="INPUT")
-    files, notes, warnings = convert_files(sources, str(path), column, field="INPUT", column_field="--text-column")
+    files, notes, warnings = convert_files(
+        sources, str(path), TextOptions(column, column_field="--text-column"), field="INPUT"
+    )
     notes = (*notes, *search_notes)
     return [text for file in files for text in file.path.read_bytes().decode().split("\0")], "\n".join(notes + warnings)
 
@@ -42,7 +44,8 @@ def test_random_rows_round_trip_at_any_block_size(tmp_path: Path, monkeypatch, n
     pieces = ['"', ",", ";", "\t", "\n", "\r\n", " ", "\\", "word", "é", "😀", "\u2028", "#", "]", "}"]
     for seed in range(100):
         rng = random.Random(seed)
-        monkeypatch.setattr(decoding, "SAMPLE_BYTES", rng.randint(4, 90))
+        monkeypatch.setattr(decoding, "BLOCK_BYTES", rng.randint(4, 90))
+        monkeypatch.setattr(json_rows, "MAX_LOADED_CHARS", rng.choice([20, 10**6]))
         rows = [{"id": str(i), "text": "".join(rng.choices(pieces, k=rng.randint(0, 12)))} for i in range(8)]
         with open(tmp_path / name, "w", newline="", encoding="utf-8") as out:
             if "json" in name:
@@ -53,7 +56,7 @@ def test_random_rows_round_trip_at_any_block_size(tmp_path: Path, monkeypatch, n
                 writer.writerows(rows)
         found = list(read_rows(tmp_path / name))
         assert [row.values for row in found] == rows, seed
-        assert name != "a.json" or [row.line for row in found] == list(range(2, 34, 4))
+        assert name != "a.json" or [row.line for row in found] == list(range(1, 9))
 
 
 @pytest.mark.parametrize("orient", ["columns", "index", "records", "split", "table", "values"])
@@ -65,6 +68,9 @@ def test_pandas_layouts_are_read(tmp_path: Path, orient: str) -> None:
 READABLE = {
     "array.jsonl": json.dumps(RECORDS, indent=2),
     "wrapped.json": json.dumps({"version": "one", "data": RECORDS}),
+    "indented.jsonl": "\n".join(json.dumps(row, indent=2) for row in RECORDS),
+    "joined.jsonl": jsonl(RECORDS[:6]).rstrip() + "\ufeff" + jsonl(RECORDS[6:]) + "\x1a",
+    "nan.json": json.dumps([row | {"stars": float("nan")} for row in RECORDS]),
     "strings.json": json.dumps(TEXTS),
     "columns.json": json.dumps({"text": TEXTS, "label": [0] * 12}),
     "two-keys.jsonl": jsonl({"text" if i < 3 else "content": text} for i, text in enumerate(TEXTS)),
@@ -92,7 +98,7 @@ def test_all_file_formats_give_the_same_documents(tmp_path: Path, name: str) -> 
 
 
 REFUSED = {
-    "cut.jsonl": (jsonl(RECORDS)[:-9], "line 12: the file is cut off"),
+    "cut.jsonl": (jsonl(RECORDS)[:-9], "line 12: the JSON is cut off"),
     "comma.jsonl": (jsonl(RECORDS)[:-1] + ",\n", "line 12: .* trailing comma"),
     "comment.jsonl": (jsonl(RECORDS) + "// end\n", "line 13: .* comments"),
     "python.jsonl": (str(RECORDS[0]), "line 1: .* double quotes"),
@@ -118,7 +124,9 @@ def test_malformed_table_names_the_file_and_cause(tmp_path: Path, name: str) -> 
     assert name in caught.value.problem and "Name the column" not in str(caught.value)
 
 
-def test_json_array_truncated_at_any_position_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("loaded_chars", [0, 10**6], ids=["streamed", "loaded"])
+def test_json_array_truncated_at_any_position_is_refused(tmp_path: Path, monkeypatch, loaded_chars: int) -> None:
+    monkeypatch.setattr(json_rows, "MAX_LOADED_CHARS", loaded_chars)
     whole = json.dumps(RECORDS[:2], indent=1)
     for length in range(1, len(whole)):
         with pytest.raises(TableError, match="cut off"):
@@ -145,11 +153,6 @@ def test_quotes_in_an_unquoted_tsv_are_text(tmp_path: Path) -> None:
     assert read(write(tmp_path / "a.tsv", "id\ttext\n" + "".join(f"1\t{text}\n" for text in texts)))[0] == texts
 
 
-def test_late_non_ascii_character_determines_the_encoding(tmp_path: Path) -> None:
-    content = "text\n" + "plain words\n" * 20_000 + "Grüße aus Köln\n"
-    assert read(write(tmp_path / "a.csv", content.encode("cp1252")))[0][-1] == "Grüße aus Köln"
-
-
 def test_late_columns_are_read_and_the_dropped_row_report_is_cached(tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", jsonl([*RECORDS * 10, {"content": "last"}, {"text": None}]))
     documents, said = read(path)
@@ -169,7 +172,8 @@ def test_dataset_descriptions_are_skipped_but_source_files_are_kept(tmp_path: Pa
     assert read(tmp_path / "src")[0] == list(sources.values())
 
 
-def test_a_json_array_is_streamed(tmp_path: Path) -> None:
+def test_a_large_json_array_is_streamed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(json_rows, "MAX_LOADED_CHARS", 10**5)
     path = write(tmp_path / "a.json", json.dumps([{"text": "word " * 2000}] * 1000))
     tracemalloc.start()
     try:

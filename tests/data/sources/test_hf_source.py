@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
+from trainingkit.core.datainfo import UNUSED_TEST_SPLIT
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.section import choose
 from trainingkit.data import SOURCES, Corpus, Source
@@ -30,7 +31,7 @@ def saved(tmp_path_factory) -> Path:
     ids = [[7 * i % 90 + j for j in range(i % 5)] for i in range(len(TEXTS))]
     table = datasets.Dataset.from_dict({"text": TEXTS, "ids": ids, "label": [i % 3 for i in range(len(TEXTS))]})
     table.save_to_disk(root / "one")
-    both = datasets.DatasetDict({"train": table, "test": table.select(range(10, 20)), "more": table.select([1])})
+    both = datasets.DatasetDict({"train": table, "valid": table.select(range(10, 20)), "test": table.select([1])})
     both.save_to_disk(root / "both")
     return root
 
@@ -42,7 +43,7 @@ def test_text_rows_become_bytes(saved: Path) -> None:
     held = b"".join(text.encode() + b"\0" for text in TEXTS[10:20] if text)
     assert bytes(read_tokens(corpus.validation)) == held[: len(held) // 8 * 8]
     assert corpus.info.vocab_size == 256 and corpus.info.bytes_per_token == 1.0
-    assert "2 rows are empty." in corpus.info.notes and "Splits that were not read: more." in corpus.info.notes
+    assert "2 rows are empty." in corpus.info.notes and UNUSED_TEST_SPLIT in " ".join(corpus.info.notes)
 
 
 def test_without_a_validation_split_rows_are_held_out(saved: Path) -> None:
@@ -133,6 +134,26 @@ def test_hub_folder_layout_is_read(tmp_path: Path) -> None:
     assert bytes(read_tokens(corpus.train)).startswith(b"Train 0\0") and bytes(
         read_tokens(corpus.validation)
     ).startswith(b"dev 0")
+
+
+def test_a_further_split_stops_the_run_and_a_test_split_is_not_validated_on(tmp_path: Path) -> None:
+    for name in ("train", "test", "more"):
+        datasets.Dataset.from_dict({"text": [name] * 40}).to_parquet(tmp_path / f"{name}.parquet")
+    with pytest.raises(DataError, match="'more'"):
+        open_data(tmp_path, text_column="text", seq_len=2)
+    corpus = open_data(tmp_path, text_column="text", seq_len=2, skip_unusable=True)
+    assert set(bytes(read_tokens(corpus.validation)).split(b"\0")) == {b"train", b""}
+
+
+@pytest.mark.parametrize(("written", "named"), [("cp1254", "cp1254"), ("utf-16", "utf-8")])
+def test_text_tables_are_read_in_their_encoding(tmp_path: Path, written: str, named: str) -> None:
+    (tmp_path / "a.csv").write_bytes(("text\n" + "dağıtım\n" * 40).encode(written))
+    if named != "utf-8":
+        with pytest.raises(DataError) as caught:
+            open_data(tmp_path, text_column="text", seq_len=2)
+        assert caught.value.field == "data.encoding"
+    corpus = open_data(tmp_path, text_column="text", seq_len=2, encoding=named)
+    assert bytes(read_tokens(corpus.train)).startswith("dağıtım\0".encode())
 
 
 def test_unlabeled_rows_are_refused(tmp_path: Path) -> None:

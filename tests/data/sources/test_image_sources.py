@@ -38,14 +38,14 @@ def write_idx(folder: Path, part: str, n: int, seed: int, packed: bool = False) 
 def test_idx_files_give_normalised_images(tmp_path: Path, packed: bool) -> None:
     images, labels = write_idx(tmp_path, "train", 20, 1, packed)
     held, _ = write_idx(tmp_path, "t10k", 6, 2, packed)
-    corpus = open_data(path=str(tmp_path), mean=[0.25], std=[0.125])
+    corpus = open_data(path=str(tmp_path), validation_path=str(tmp_path), mean=[0.25], std=[0.125])
     assert corpus.info.image_shape == (1, 7, 5) and corpus.info.classes == 4 and corpus.info.task == "images"
     assert (corpus.info.train_samples, corpus.info.validation_samples) == (20, 6)
     sample = corpus.train.sample(3)
     assert sample["pixel_values"].dtype == np.float32 and sample["labels"].dtype == np.int64
     assert sample["labels"].shape == () and sample["labels"] == labels[3]
     np.testing.assert_allclose(sample["pixel_values"][0], (images[3] / 255 - 0.25) / 0.125, rtol=1e-5, atol=1e-6)
-    plain = open_data(path=str(tmp_path)).validation.sample(5)["pixel_values"]
+    plain = open_data(path=str(tmp_path), validation_path=str(tmp_path)).validation.sample(5)["pixel_values"]
     np.testing.assert_allclose(plain[0], held[5] / 127.5 - 1, rtol=1e-5, atol=1e-6)
 
 
@@ -155,7 +155,12 @@ def test_split_folders_are_recognized_under_common_names(tmp_path: Path, train: 
     write_class_folders(tmp_path / train)
     write_class_folders(tmp_path / held)
     (tmp_path / held / "cat" / "0.png").unlink()
-    info = open_data(path=str(tmp_path)).info
+    if "test" in held.lower():
+        info = open_data(path=str(tmp_path)).info
+        assert (info.train_samples + info.validation_samples, info.classes) == (36, 3)
+        info = open_data(path=str(tmp_path), validation_path=str(tmp_path / held)).info
+    else:
+        info = open_data(path=str(tmp_path)).info
     assert (info.train_samples, info.validation_samples, info.classes) == (36, 35, 3)
 
 
@@ -281,5 +286,7 @@ def test_idx_files_are_found_under_other_names_and_in_subfolders(tmp_path: Path,
         write_idx(place, part, count, 1)
     for path in list(place.iterdir()):
         path.rename(place / rename(path.name))
-    info = choose(SOURCES, {"kind": "images", "path": str(tmp_path)}, field="data").open().info
+    info = open_data(path=str(tmp_path)).info
+    assert (info.train_samples, info.validation_samples) == (19, 1)
+    info = open_data(path=str(tmp_path), validation_path=str(tmp_path)).info
     assert (info.train_samples, info.validation_samples) == (20, 6)

@@ -1,4 +1,4 @@
-"""Text is read from compressed files, tables and other encodings, and non-text files are skipped."""
+"""Text is read from compressed files, tables and other encodings, and other files are refused."""
 
 import bz2
 import gzip
@@ -41,7 +41,6 @@ def parquet(path: Path, columns: dict) -> None:
         ("a.txt", lambda text: text.encode("utf-8-sig")),
         ("a.txt", lambda text: text.encode("utf-16")),
         ("a.txt", lambda text: text.encode("utf-32")),
-        ("a.txt", lambda text: text.encode("cp1252")),
         ("a.txt.gz", lambda text: gzip.compress(text.encode())),
         ("a.bz2", lambda text: bz2.compress(text.encode())),
         ("a.txt.xz", lambda text: lzma.compress(text.encode())),
@@ -74,7 +73,7 @@ def test_tables_give_one_document_per_row(tmp_path: Path, name: str, write) -> N
     assert made.train.documents + made.validation.documents == 120 and made.validation.documents >= 4
 
 
-def test_non_text_files_are_skipped_and_named(tmp_path: Path) -> None:
+def test_non_text_files_are_skipped_on_request_and_named(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text(TEXT)
     plain = open_text(tmp_path).info
     for name, data in (
@@ -84,7 +83,7 @@ def test_non_text_files_are_skipped_and_named(tmp_path: Path) -> None:
         ("d", bytes(range(256))),
     ):
         (tmp_path / name).write_bytes(data)
-    info = open_text(tmp_path).info
+    info = open_text(tmp_path, skip_unusable=True).info
     assert info.sha256 == plain.sha256 and info.train_samples == plain.train_samples and not plain.warnings
     assert all(name in " ".join(info.warnings) for name in ("Thumbs.db", "b.jpg", "c.zip"))
     assert open_text(tmp_path, raw=True).info.sha256 != plain.sha256
@@ -94,7 +93,7 @@ def test_non_text_files_are_skipped_and_named(tmp_path: Path) -> None:
     ("name", "data", "said"),
     [
         ("a.csv", "title,review\n" + "one,this is fine\n" * 50, "data.text_column"),
-        ("a.txt", ("Привет, медведь. " * 50).encode("cp1251"), "probably text in"),
+        ("a.txt", ("Привет, медведь. " * 50).encode("cp1251"), "data.encoding"),
         ("a.txt", b"version https://git-lfs.github.com/spec/v1\noid sha256:1\nsize 1\n", "git lfs pull"),
         ("a.png", b"\x89PNG\r\n\x1a\n\0\0", "no text"),
         ("a.txt.gz", gzip.compress(b"text " * 9999, mtime=0)[:40], "damaged"),
@@ -123,10 +122,13 @@ def test_high_unknown_token_rate_is_reported(tmp_path: Path) -> None:
 
 
 def test_vocab_and_merges_files_match_tokenizer_json(tmp_path: Path) -> None:
-    from trainingkit.data.text.tokenizer import load_tokenizer, train_bpe
+    from tokenizers import ByteLevelBPETokenizer
 
-    whole = train_bpe(iter([TEXT]), 300)
-    whole.model.save(str(tmp_path))
+    from trainingkit.data.text.tokenizer import load_tokenizer
+
+    whole = ByteLevelBPETokenizer()
+    whole.train_from_iterator([TEXT], vocab_size=300, show_progress=False)
+    whole.save_model(str(tmp_path))
     assert load_tokenizer(tmp_path).encode(TEXT).ids == whole.encode(TEXT).ids
     (tmp_path / "tokenizer.json").write_text(whole.to_str(), encoding="utf-8-sig")
     assert load_tokenizer(tmp_path / "tokenizer.json").encode(TEXT).ids == whole.encode(TEXT).ids

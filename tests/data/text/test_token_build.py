@@ -122,11 +122,8 @@ def test_pieces_reassemble_the_document_at_any_block_size(
         patch.setattr(documents, "BLOCK_BYTES", block)
         patch.setattr(documents, "MAX_PIECE_CHARS", cut)
         got = list(read_pieces([documents.Span(files[0], 0, files[0].n_bytes)]))
-    whole = (b"x" + content).decode(errors="surrogateescape")
-    strays = sum("\udc80" <= char <= "\udcff" for char in whole)
-    assert "".join(piece.text for piece in got) == documents._INVALID_BYTE.sub("\ufffd", whole)
+    assert "".join(piece.text for piece in got) == (b"x" + content).decode(errors="replace")
     assert sum(piece.n_bytes for piece in got) == len(content) + 1
-    assert sum(piece.replaced for piece in got) == strays
     assert [piece.last for piece in got] == [False] * (len(got) - 1) + [True]
 
 
@@ -140,7 +137,6 @@ def test_files_are_split_at_character_boundaries_without_loss(tmp_path_factory, 
     train, held = split_documents(files, share)
     got = [piece for span in (*train, *held) for piece in read_pieces([span])]
     assert "".join(piece.text for piece in got) == "".join(texts)
-    assert not sum(piece.replaced for piece in got)
 
 
 @settings(deadline=None, max_examples=30)
@@ -154,12 +150,6 @@ def test_token_shards_round_trip(tmp_path_factory, parts, shard_bytes: int) -> N
     content = b"".join((folder / each.file).read_bytes() for each in sums)
     assert np.frombuffer(content, "<u2").tolist() == [token for part in parts for token in part]
     assert all(0 < each.n_bytes <= shard_bytes for each in sums)
-
-
-def test_invalid_utf8_bytes_are_counted(tmp_path: Path) -> None:
-    (tmp_path / "a.txt").write_bytes("göod line\n".encode() * 50 + b"\xff\xfe bad\n" + b"good line\n" * 50)
-    made = build_tokens(str(tmp_path / "a.txt"), tmp_path / "out", BuildOptions(train_bpe=260), ignore_progress)
-    assert made.notes == ("2 bytes of invalid UTF-8 became U+FFFD.",)
 
 
 def flip_one_bit(path: Path) -> None:

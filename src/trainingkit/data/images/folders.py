@@ -30,7 +30,7 @@ from trainingkit.data.files import (
     without_files,
 )
 from trainingkit.data.images import pixels
-from trainingkit.data.splits import find_splits, is_held_out, split_by_name
+from trainingkit.data.splits import find_splits, is_held_out_split, is_test_split, split_by_name, unused_test_notes
 
 IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
 OTHER_IMAGE_SUFFIXES = {".heic", ".heif", ".avif", ".jxl", ".jp2", ".pbm", ".tga", ".svg", ".psd", ".exr", ".dcm"}
@@ -93,7 +93,7 @@ def open_folders(
     share: float,
     held_out: Path | None = None,
 ) -> Corpus:
-    """Open `folder`/CLASS/*, or `folder`/train/CLASS/* with a validation, dev or test folder beside it.
+    """Open `folder`/CLASS/*, or `folder`/train/CLASS/* with a validation or test folder beside it.
 
     All images are checked first. Unusable ones are skipped, listed in a warning, and counted in `info.loss`.
 
@@ -151,9 +151,12 @@ def _split_images(
         DataError: If it is not clear which level of folders names the classes.
     """
     images = _strip_common_folders([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
-    train, validation_name = find_splits(dict.fromkeys(image.label for image in images))
-    if train and validation_name:
-        return _split_by_folder(images, train, validation_name)
+    train, held_out = _find_split_folders(images)
+    if train and held_out and is_test_split(held_out):
+        training, _, _ = _split_by_folder(images, train, held_out)
+        return *split_by_name(training, [image.file.name for image in training], share), unused_test_notes([held_out])
+    if train and held_out:
+        return _split_by_folder(images, train, held_out)
     _refuse_unclear_classes(images)
     return *split_by_name(images, [image.file.name for image in images], share), _nested_folder_notes(images)
 
@@ -161,12 +164,19 @@ def _split_images(
 def _images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[LabeledImage]:
     """Return the labeled images of one split, or all images if no folder is named after a split."""
     images = _strip_common_folders([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
-    train, validation_name = find_splits(dict.fromkeys(image.label for image in images))
+    train, validation_name = _find_split_folders(images)
     if train and validation_name:
         training, held_out, _ = _split_by_folder(images, train, validation_name)
         return held_out if validation else training
     _refuse_unclear_classes(images)
     return images
+
+
+def _find_split_folders(images: Sequence[LabeledImage]) -> tuple[str | None, str | None]:
+    """Return the training folder, and the validation folder or else the test folder."""
+    folders = dict.fromkeys(image.label for image in images)
+    train, validation = find_splits(folders)
+    return train, validation or next(filter(is_test_split, folders), None)
 
 
 def _split_by_folder(
@@ -251,7 +261,7 @@ def _unread_images(files: Sequence[DataFile], read: Sequence[LabeledImage]) -> l
     suffixes = IMAGE_SUFFIXES | OTHER_IMAGE_SUFFIXES
     pairs = zip(files, resolve_all(file.path for file in files), strict=True)
     unread = (file for file, path in pairs if file.path.suffix.lower() in suffixes and path not in paths)
-    return [file.name for file in unread if not any(map(is_held_out, file.name.split("/")[:-1]))]
+    return [file.name for file in unread if not any(map(is_held_out_split, file.name.split("/")[:-1]))]
 
 
 def _with_unread(loss: DataLoss, unread: Sequence[str]) -> DataLoss:

@@ -1,6 +1,6 @@
 """Read IDX files, the format of MNIST, and open a folder of four of them as a corpus.
 
-Plain files are memory-mapped, and .gz files are decompressed into memory. The t10k images and labels are the validation
+Plain files are memory-mapped, and .gz files are decompressed into memory. The t10k images and labels are the test
 split.
 
 A file has a big-endian header (0, 0, type, number of dimensions, then each size in 32 bits) followed by the values in C
@@ -22,7 +22,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files, sampled_digest_notes
 from trainingkit.data.images.pixels import Normalizer
-from trainingkit.data.splits import split_rows
+from trainingkit.data.splits import split_rows, unused_test_notes
 
 UNSIGNED_BYTES = 8
 
@@ -113,7 +113,7 @@ class ImageArray:
 def open_idx(
     folder: Path, mean: Sequence[float], std: Sequence[float], share: float, held_out: Path | None = None
 ) -> Corpus:
-    """Open IDX files as a corpus. Validation uses `held_out`, else `t10k-*`, else a random `share` of `train-*`.
+    """Open IDX files as a corpus. Validation uses `held_out`, or else a random `share` of `train-*`.
 
     Raises:
         DataError: If a file is missing or damaged, the numbers of images and labels differ, or a split is empty.
@@ -125,14 +125,12 @@ def open_idx(
         prefix = "t10k" if find_idx(held_out, "t10k-images-idx3-ubyte") else "train"
         validation, validation_files = _load_split(held_out, prefix, normalizer)
         files += validation_files
-    elif find_idx(folder, "t10k-images-idx3-ubyte"):
-        validation, validation_files = _load_split(folder, "t10k", normalizer)
-        files += validation_files
     else:
         train_rows, validation_rows = split_rows(len(train), share)
         validation = ImageArray(train.images, train.labels, validation_rows, normalizer)
         train = ImageArray(train.images, train.labels, train_rows, normalizer)
-        notes = ("There is no t10k pair: validation is a fixed random share of train.",)
+        test = find_idx(folder, "t10k-images-idx3-ubyte")
+        notes = ("Validation is a fixed random share of train.", *unused_test_notes([test.name] if test else []))
     _check_splits(folder, train, validation)
     classes = int(max(train.labels.max(), validation.labels.max())) + 1
     height, width = train.images.shape[1:]

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from trainingkit.core.textfile import LFS_REMEDY, SAMPLE_BYTES, is_lfs_pointer
+from trainingkit.core.textfile import LFS_PREFIX, LFS_REMEDY, is_lfs_pointer
 from trainingkit.data.files import READ_ERRORS, open_decompressed
 from trainingkit.data.rows.csv_rows import read_csv
 from trainingkit.data.rows.json_rows import read_json
@@ -50,6 +50,7 @@ def is_table(path: Path) -> bool:
 def read_rows(
     path: Path,
     *,
+    encoding: str = "utf-8",
     columns: Collection[str] | None = None,
     warn: Callable[[str], None] = lambda message: None,
     max_chars: int | None = None,
@@ -57,6 +58,7 @@ def read_rows(
     """Yield the rows of a table file in order. Text formats may be compressed.
 
     Args:
+        encoding: The encoding of a text format, unless the file has a byte-order mark.
         columns: The columns that the caller needs. Parquet and Arrow skip the others; text formats return all.
         warn: Called with one sentence for each irregularity that is tolerated, such as a title above a CSV header.
         max_chars: Refuse a row that holds more text than this.
@@ -69,12 +71,12 @@ def read_rows(
         raise _unreadable_error(path, "its extension is not that of a table", f"Use one of {', '.join(FORMATS)}.")
     try:
         with open_decompressed(path) as stream:
-            if is_lfs_pointer(stream.read(SAMPLE_BYTES)):
+            if is_lfs_pointer(stream.read(len(LFS_PREFIX))):
                 raise _unreadable_error(path, "it is a git-lfs pointer, not the data", LFS_REMEDY)
         if kind in ("JSON", "JSONL"):
-            rows = read_json(path, json_lines=kind == "JSONL", max_chars=max_chars)
+            rows = read_json(path, encoding, json_lines=kind == "JSONL", max_chars=max_chars)
         elif kind in ("CSV", "TSV"):
-            rows = read_csv(path, warn)
+            rows = read_csv(path, encoding, warn)
         else:
             rows = (_read_parquet if kind == "Parquet" else _read_arrow)(path, columns)
         for row in rows:

@@ -33,16 +33,16 @@ HEADER_LINES = 100
 _HOW_TO_QUOTE = 'Put the whole cell in double quotes, and write a quote inside it as "".'
 
 
-def read_csv(path: Path, warn: Callable[[str], None]) -> Iterator[Row]:
+def read_csv(path: Path, encoding: str, warn: Callable[[str], None]) -> Iterator[Row]:
     """Yield the rows below the header. Rows may omit trailing cells, but may not have more cells than the header."""
     csv.field_size_limit(MAX_ROW_CHARS)
-    head = list(islice(read_lines(path), HEADER_LINES))
+    head = list(islice(read_lines(path, encoding), HEADER_LINES))
     header = _find_header(head)
     if header is None:
         return
     if any(line.strip() for line in head[: header.index]):
         warn(f"{path.name}: the header is on line {header.index + 1}; the lines above it were skipped.")
-    records = _records(path, header, _detect_dialect(path, header, head))
+    records = _records(path, encoding, header, _detect_dialect(path, encoding, header, head))
     _, titles = next(records)
     names = _column_names(titles)
     short_rows, first_short = 0, 0
@@ -134,9 +134,9 @@ def _column_names(titles: list[str]) -> list[str]:
     return [name if name and last[name] == index else f"column {index + 1}" for index, name in enumerate(names)]
 
 
-def _detect_dialect(path: Path, header: Header, head: list[str]) -> dict[str, Any]:
+def _detect_dialect(path: Path, encoding: str, header: Header, head: list[str]) -> dict[str, Any]:
     padded = all(cell.startswith(" ") for cell in header.cells[1:])
-    literal = header.delimiter == "\t" and len(header.cells) > 1 and _quotes_are_literal(path, header)
+    literal = header.delimiter == "\t" and len(header.cells) > 1 and _quotes_are_literal(path, encoding, header)
     return {
         "delimiter": header.delimiter,
         "skipinitialspace": padded and any(f'{header.delimiter} "' in line for line in head),
@@ -144,10 +144,10 @@ def _detect_dialect(path: Path, header: Header, head: list[str]) -> dict[str, An
     }
 
 
-def _quotes_are_literal(path: Path, header: Header) -> bool:
+def _quotes_are_literal(path: Path, encoding: str, header: Header) -> bool:
     """Return whether a TSV file was written without quoting: every line is a full row, and some quote is unpaired."""
     unpaired = False
-    for line in islice(read_lines(path), header.index + 1, None):
+    for line in islice(read_lines(path, encoding), header.index + 1, None):
         cells = line.split("\t")
         if line.strip() and len(cells) != len(header.cells):
             return False
@@ -161,12 +161,12 @@ def _quotes_are_literal(path: Path, header: Header) -> bool:
     return unpaired
 
 
-def _records(path: Path, header: Header, dialect: dict[str, Any]) -> Iterator[tuple[int, list[str]]]:
+def _records(path: Path, encoding: str, header: Header, dialect: dict[str, Any]) -> Iterator[tuple[int, list[str]]]:
     """Yield the starting line number and the cells of each CSV record, beginning with the header."""
     raw: list[str] = []
 
     def lines() -> Iterator[str]:
-        for text in islice(read_lines(path), header.index, None):
+        for text in islice(read_lines(path, encoding), header.index, None):
             raw.append(text)
             yield text
 

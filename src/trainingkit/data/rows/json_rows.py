@@ -1,14 +1,16 @@
 """Read rows from JSON and JSONL. The content decides the layout, because the two extensions are often mixed up.
 
-Arrays and sequences of objects are streamed. A single object that holds the whole table, as pandas writes it, is
+Lines and large arrays are streamed. Any other document, such as an object that holds the whole table, is
 loaded at once.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import re
 from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -20,49 +22,162 @@ from trainingkit.data.rows.row import (
     excerpt,
     malformed_row_error,
     read_blocks,
+    read_lines,
     row_too_large,
 )
 
-_SPACE = re.compile(r"[\s\ufeff\x1a]*")  # concatenated Windows files have byte order marks and Ctrl-Z between rows
+_DECODER = json.JSONDecoder()
+_TOKEN = re.compile(r"[^\s\ufeff\x1a]")  # Joined Windows files have byte-order marks and Ctrl-Z between rows.
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
-_ESCAPE_CHARS = len(r"\u0000")
-_LOOKAHEAD = 16
-"""A number, literal or escape this close to the end of the buffer may continue in the next block."""
+_EXPECTED = "one JSON object per line, or a JSON array of objects"
+MAX_LOADED_CHARS = 1 << 24
+"""A longer array is streamed with ijson, whose errors name no line."""
+
+Located = tuple[int, Any]
+"""A JSON value at the top level of a file, after the number of its first line."""
 
 
-def read_json(path: Path, *, json_lines: bool, max_chars: int | None = None) -> Iterator[Row]:
+def read_json(path: Path, encoding: str, *, json_lines: bool, max_chars: int | None = None) -> Iterator[Row]:
     """Yield the rows of a JSON or JSONL file.
 
     Args:
         json_lines: Whether the extension says JSONL. If so, a lone object with a string field is a row, not a wrapper.
         max_chars: The caller's limit on a row's text. A row of JSONL that must exceed it is not read to its end.
     """
-    scanner = _Scanner(path, max_chars if json_lines else None)
-    first = True
-    while start := scanner.peek():
-        line = scanner.line
-        if start == "[":
-            yield from _array_rows(scanner, may_be_chat=json_lines)
+    if _is_large_array(path, encoding):
+        yield from _numbered_rows(path, _stream_array(path, encoding))
+        return
+    values = _read_values(path, encoding, max_chars if json_lines else None)
+    first = list(islice(values, 2))
+    if len(first) == 1 and isinstance(document := first[0][1], dict):
+        is_row = json_lines and any(isinstance(cell, str) for cell in document.values())
+        if not is_row and (table := _unwrap(document)) is not None:
+            yield from _numbered_rows(path, table)
+            return
+    for line, value in chain(first, values):
+        if not isinstance(value, list) or (json_lines and value and _is_message(value[0])):
+            yield Row(_to_row_values(value), path, line)
+        elif len(first) == 1:
+            yield from _numbered_rows(path, value)
         else:
-            value, table = scanner.value(), None
-            if first and isinstance(value, dict) and not scanner.peek():
-                is_row = json_lines and any(isinstance(cell, str) for cell in value.values())
-                table = None if is_row else _unwrap(value)
-            if table is None:
-                yield Row(_to_row_values(value), path, line)
-            else:
-                yield from (Row(_to_row_values(item), path, number, "row") for number, item in enumerate(table, 1))
-        first = False
+            yield from (Row(_to_row_values(item), path, line) for item in value)
 
 
-def _array_rows(scanner: _Scanner, *, may_be_chat: bool) -> Iterator[Row]:
-    """Yield one row per element of a top-level array, or a single row if the array is one conversation."""
-    elements = scanner.elements()
-    for number, (line, value) in enumerate(elements):
-        if may_be_chat and number == 0 and _is_message(value):
-            yield Row({"messages": [value, *(turn for _, turn in elements)]}, scanner.path, line)
-        else:
-            yield Row(_to_row_values(value), scanner.path, line)
+def _numbered_rows(path: Path, items: Iterable[Any]) -> Iterator[Row]:
+    return (Row(_to_row_values(item), path, number, "row") for number, item in enumerate(items, 1))
+
+
+def _is_large_array(path: Path, encoding: str) -> bool:
+    """Return whether a file is one array of more than `MAX_LOADED_CHARS`, as opposed to one array per line."""
+    blocks: list[str] = []
+    size = 0
+    for block in read_blocks(path, encoding):
+        blocks.append(block)
+        size += len(block)
+        if not blocks[0].lstrip().startswith("["):
+            return False
+        if size > MAX_LOADED_CHARS:
+            first_line, _, rest = "".join(blocks).strip().partition("\n")
+            return not (rest.startswith("[") and first_line.rstrip().endswith("]"))
+    return False
+
+
+def _stream_array(path: Path, encoding: str) -> Iterator[Any]:
+    import ijson
+
+    source = ijson.from_iter(block.encode() for block in read_blocks(path, encoding) if block)
+    count = 0
+    try:
+        for item in ijson.items(source, "item", use_float=True, multiple_values=True):
+            count += 1
+            yield item
+    except (ijson.JSONError, UnicodeDecodeError) as error:
+        cause, _, context = str(error).partition("\n")
+        raise TableError(
+            f"{path.name}, after row {count}: the JSON is invalid or cut off ({cause.rstrip('.')}).",
+            found=excerpt(context.strip().partition("\n")[0]),
+            expected=f"{_EXPECTED}; in a large array, null instead of NaN, and integers of up to 64 bits",
+            next_step="Correct that place, or save the rows as JSONL, with one object per line.",
+        ) from None
+
+
+def _read_values(path: Path, encoding: str, max_chars: int | None) -> Iterator[Located]:
+    """Parse each line by itself. If the first line is only the start of a value, parse the whole file at once."""
+    lines = read_lines(path, encoding, max_chars)
+    is_first = True
+    for number, line in enumerate(lines, 1):
+        if is_first and _is_unfinished(line):
+            yield from _parse(path, _join_document(path, chain([line], lines)), number)
+            return
+        is_first = is_first and not line.strip()
+        yield from _parse(path, line, number)
+
+
+def _is_unfinished(line: str) -> bool:
+    try:
+        json.loads(line)
+    except json.JSONDecodeError as error:
+        return bool(line.strip()) and error.pos == len(line)
+    except (ValueError, RecursionError):  # `_parse` explains these.
+        pass
+    return False
+
+
+def _join_document(path: Path, lines: Iterable[str]) -> str:
+    document = io.StringIO(newline="")
+    for line in lines:
+        document.write(line)
+        if document.tell() > MAX_ROW_CHARS:
+            raise row_too_large(path, 1)
+    return document.getvalue()
+
+
+def _parse(path: Path, text: str, line: int) -> Iterator[Located]:
+    """Yield the values in `text`, which starts on `line`. Files that were joined may have several on a line."""
+    start = end = 0
+    while token := _TOKEN.search(text, end):
+        line += text.count("\n", start, token.start())
+        start = token.start()
+        try:
+            value, end = _DECODER.raw_decode(text, start)
+            if _SURROGATE.search(text, start, end):
+                # Half an emoji cannot be encoded or tokenized, so it becomes "?".
+                value = json.loads(json.dumps(value, ensure_ascii=False).encode("utf-8", "replace"))
+        except (ValueError, RecursionError) as error:
+            position = min(getattr(error, "pos", start), len(text.rstrip()))
+            cause, next_step = _explain(error, text)
+            context = text[max(text.rfind("\n", 0, position) + 1, position - 50) : position + 50].partition("\n")[0]
+            line += text.count("\n", start, position)
+            raise malformed_row_error(
+                path, line, cause, found=excerpt(context), expected=_EXPECTED, next_step=next_step
+            ) from None
+        yield line, value
+
+
+def _explain(error: ValueError | RecursionError, text: str) -> tuple[str, str]:
+    """Return the cause of a parser's error, and its remedy."""
+    if isinstance(error, json.JSONDecodeError):
+        return _explain_syntax(error, text)
+    if isinstance(error, RecursionError):
+        return "the JSON is nested too deeply", "Flatten that row."
+    return "a number has too many digits", "Write it as a string."
+
+
+def _explain_syntax(error: json.JSONDecodeError, text: str) -> tuple[str, str]:
+    rest = text[error.pos :].lstrip()
+    if not rest or error.msg.startswith("Unterminated"):
+        return "the JSON is cut off", "Download or export the file again, or remove the incomplete row."
+    if error.msg.startswith("Invalid control"):
+        advice = r"Complete the row. Inside a string, write line breaks as \n and tabs as \t."
+        return "a string is cut off, or contains a raw line break or tab", advice
+    if rest.startswith(("#", "//", "/*", "```")):
+        return "JSON does not allow comments or code fences", "Remove it."
+    if rest.startswith(",") or (rest.startswith(("]", "}")) and text[: error.pos].rstrip().endswith(",")):
+        return "JSON does not allow a trailing comma", "Remove the comma."
+    if rest.startswith(("'", "\u201c", "True", "False", "None")):
+        advice = "In Python, write rows with json.dumps(), not with str() or print()."
+        return "JSON needs straight double quotes and lowercase true, false and null", advice
+    return f"the JSON is invalid ({error.msg})", "Correct or remove that row."
 
 
 def _is_message(value: Any) -> bool:
@@ -101,109 +216,3 @@ def _unwrap_nested(document: dict[str, dict[str, Any]]) -> Iterable[Any] | None:
     if by_column and all(column.keys() == inner.keys() for column in document.values()):
         return ({name: column[index] for name, column in document.items()} for index in inner)
     return document.values() if all(map(str.isdigit, document)) or not COMMON_NAMES.isdisjoint(inner) else None
-
-
-class _Scanner:
-    """Feeds a file to the standard JSON decoder one value at a time, and tracks the line number."""
-
-    def __init__(self, path: Path, max_chars: int | None = None) -> None:
-        self.path = path
-        self._max_chars = max_chars
-        self.line = 1
-        self._blocks = read_blocks(path)
-        self._decode = json.JSONDecoder().raw_decode
-        self._text = ""
-        self._position = 0
-
-    def peek(self) -> str:
-        """Skip whitespace and return the next character, or "" at the end of the file."""
-        while True:
-            space = _SPACE.match(self._text, self._position)
-            assert space is not None
-            self._advance(space.end())
-            if self._position < len(self._text) or not self._refill():
-                return self._text[self._position : self._position + 1]
-
-    def value(self) -> Any:
-        """Parse and return the value at the current position."""
-        while True:
-            try:
-                value, end = self._decode(self._text, self._position)
-                if _SURROGATE.search(self._text, self._position, end):
-                    # Half an emoji cannot be encoded or tokenized, so it becomes "?".
-                    value = json.loads(json.dumps(value, ensure_ascii=False).encode("utf-8", "replace"))
-            except json.JSONDecodeError as error:
-                position = len(self._text) if error.msg.startswith("Unterminated") else error.pos
-                if position + _LOOKAHEAD < len(self._text) or not self._refill():
-                    raise self._syntax_error(position, error.msg) from None
-            except RecursionError:
-                raise self._row_error(self._position, "the JSON is nested too deeply", "Flatten that row.") from None
-            except ValueError:
-                raise self._row_error(self._position, "a number has too many digits", "Write it as a string.") from None
-            else:
-                if not isinstance(value, int | float) or end + _LOOKAHEAD < len(self._text) or not self._refill():
-                    self._advance(end)
-                    return value
-
-    def elements(self) -> Iterator[tuple[int, Any]]:
-        """Yield the line and value of each element of the array at the current position."""
-        self._position += 1
-        more = self.peek() != "]"
-        while more:
-            yield self.line, self.value()
-            if self.peek() not in (",", "]"):
-                raise self._syntax_error(self._position, "Expecting ',' or ']'")
-            if more := self.peek() == ",":
-                self._position += 1
-                self.peek()
-        self._position += 1
-
-    def _advance(self, position: int) -> None:
-        self.line += self._text.count("\n", self._position, position)
-        self._position = position
-
-    def _refill(self) -> bool:
-        """Read enough to double the unparsed buffer, so that parsing takes linear time. Return False at EOF."""
-        unread = len(self._text) - self._position
-        limit = self._max_chars * _ESCAPE_CHARS if self._max_chars else MAX_ROW_CHARS
-        if unread > limit:
-            raise row_too_large(self.path, self.line, self._max_chars)
-        parts, added = [], 0
-        for block in self._blocks:
-            parts.append(block)
-            added += len(block)
-            if added > min(unread, limit - unread):
-                break
-        if added:
-            self._text, self._position = "".join([self._text[self._position :], *parts]), 0
-        return added > 0
-
-    def _syntax_error(self, position: int, message: str) -> TableError:
-        rest = self._text[position : position + 2 * _LOOKAHEAD]
-        before = self._text[max(0, position - 200) : position].rstrip()
-        if not rest.strip() and len(rest) < _LOOKAHEAD:
-            cause = "the file is cut off in the middle of the JSON"
-            fix = "Download or export the file again, or remove the incomplete row."
-            position = max(0, position - 200) + len(before)
-        elif message.startswith("Invalid control"):
-            cause = "a string is cut off, or contains a raw line break or tab"
-            fix = r"Complete the row. Inside a string, write line breaks as \n and tabs as \t."
-        elif rest.startswith(("#", "//", "/*", "```")):
-            cause, fix = "JSON does not allow comments or code fences", "Remove it."
-        elif rest.startswith(",") or (rest.startswith(("]", "}")) and before.endswith(",")):
-            cause, fix = "JSON does not allow a trailing comma", "Remove the comma."
-        elif rest.startswith(("'", "\u201c", "True", "False", "None")):
-            cause = "JSON needs straight double quotes and lowercase true, false and null"
-            fix = "In Python, write rows with json.dumps(), not with str() or print()."
-        else:
-            cause, fix = f"the JSON is invalid ({message})", "Correct or remove that row."
-        return self._row_error(position, cause, fix)
-
-    def _row_error(self, position: int, cause: str, next_step: str) -> TableError:
-        line = self.line + self._text.count("\n", self._position, position)
-        start = max(self._text.rfind("\n", 0, position) + 1, position - 50)
-        context = excerpt(self._text[start : start + 100].partition("\n")[0])
-        if line != self.line:
-            context += f", in the row that starts on line {self.line}"
-        expected = "one JSON object per line, or a JSON array of objects"
-        return malformed_row_error(self.path, line, cause, found=context, expected=expected, next_step=next_step)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import io
+import itertools
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -11,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.core.errors import DataError
-from trainingkit.core.textfile import SAMPLE_BYTES, detect_encoding, is_mostly_utf8, likely_encoding
-from trainingkit.data.files import open_decompressed
+from trainingkit.core.textfile import codec_for
+from trainingkit.data.files import BLOCK_BYTES, open_decompressed
 
 MAX_ROW_CHARS = 1 << 30
 """Size limit of one row, and of a JSON object that wraps a whole table."""
@@ -22,6 +23,12 @@ COMMON_NAMES = frozenset(
     (*TEXT_NAMES, "id", "label", "messages", "conversations", "prompt", "completion", "response")
 ) | {"instruction", "input", "output", "question", "answer", "review", "summary"}
 """Column names by which a header is told apart from a title or an index."""
+ENCODING_ADVICE = (
+    "Save the file as UTF-8, or name its encoding, as in --set data.encoding=cp1252 (`data build`: --encoding cp1252). "
+    "Windows uses cp1252 for Western European languages, cp1250 for Central European ones, cp1251 for Cyrillic, cp1254 "
+    "for Turkish, gbk for Chinese and cp932 for Japanese."
+)
+_WORKBOOK_MAGIC = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 
 
 @dataclass(frozen=True)
@@ -76,7 +83,7 @@ class RowError(ValueError):
 
 
 class TableError(DataError):
-    """A table file is malformed or cannot be read."""
+    """A table or a text file is malformed or cannot be read."""
 
 
 def malformed_row_error(path: Path, line: int, cause: str, *, found: str, expected: str, next_step: str) -> TableError:
@@ -113,43 +120,51 @@ def excerpt(text: str, length: int = 80) -> str:
     return repr(text[:length]) + ("..." if len(text) > length else "")
 
 
-def read_blocks(path: Path) -> Iterator[str]:
-    """Yield the text of a file in blocks that never end between CR and LF.
+def read_blocks(path: Path, encoding: str) -> Iterator[str]:
+    """Yield the text of a file, which may be compressed, in blocks that never end between CR and LF.
 
-    The encoding is detected at the first block that is not ASCII, however late in the file that is.
+    Args:
+        encoding: The encoding of a file without a byte-order mark.
 
     Raises:
-        TableError: If a byte is invalid in the detected encoding.
+        TableError: If a byte is invalid in that encoding, or the first block has a NUL, as binary data do.
     """
-    decoder: codecs.IncrementalDecoder | None = None
-    line, carry, previous = 1, "", b""
     with open_decompressed(path) as stream:
-        while True:
-            block = stream.read(SAMPLE_BYTES)
-            if decoder is None and (not block.isascii() or b"\0" in block):
-                block += stream.read(SAMPLE_BYTES)
-                decoder = codecs.getincrementaldecoder(_choose_encoding(previous + block))()
+        block = stream.read(BLOCK_BYTES)
+        codec = codec_for(block, encoding)
+        decoder = codecs.getincrementaldecoder(codec)()
+        line = 1
+        carry = ""
+        for number in itertools.count():
             try:
-                text = carry + (decoder.decode(block, final=not block) if decoder else block.decode("ascii"))
+                text = carry + decoder.decode(block, final=not block)
             except UnicodeDecodeError as error:
-                raise _decoding_error(path, line, error) from None
+                raise _decoding_error(path, line, codec, error) from None
+            if number == 0 and "\0" in text:
+                raise _binary_error(path, 1 + text.count("\n", 0, text.index("\0")))
             carry = "\r" if block and text.endswith("\r") else ""
             yield text.removesuffix(carry)
             if not block:
                 return
-            line, previous = line + text.count("\n"), block
+            line += text.count("\n")
+            block = stream.read(BLOCK_BYTES)
 
 
-def read_lines(path: Path) -> Iterator[str]:
-    """Yield the lines of a file with their original line endings."""
+def read_lines(path: Path, encoding: str, max_chars: int | None = None) -> Iterator[str]:
+    """Yield the lines of a file with their original line endings.
+
+    Args:
+        max_chars: A limit on a row's text. A line that must exceed it, even if it is all escapes, raises TableError.
+    """
+    limit = max_chars * len(r"\u0000") if max_chars else MAX_ROW_CHARS
     parts: list[str] = []
     number, size = 1, 0
-    for block in read_blocks(path):
+    for block in read_blocks(path, encoding):
         for part in io.StringIO(block, newline=""):
             parts.append(part)
             size += len(part)
-            if size > MAX_ROW_CHARS:
-                raise row_too_large(path, number)
+            if size > limit:
+                raise row_too_large(path, number, max_chars)
             if part[-1] in "\r\n":
                 yield "".join(parts)
                 parts, number, size = [], number + 1, 0
@@ -157,22 +172,29 @@ def read_lines(path: Path) -> Iterator[str]:
         yield "".join(parts)
 
 
-def _choose_encoding(sample: bytes) -> str:
-    encoding = detect_encoding(sample)
-    return "utf-8" if encoding is None or (encoding == "cp1252" and is_mostly_utf8(sample)) else encoding
-
-
-def _decoding_error(path: Path, first_line: int, error: UnicodeDecodeError) -> TableError:
+def _decoding_error(path: Path, first_line: int, codec: str, error: UnicodeDecodeError) -> TableError:
     data = bytes(error.object)
-    cause, next_step = "the text is not valid UTF-8", "Correct that line, or save the file as UTF-8."
-    if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
-        cause, next_step = "this is a workbook or a zip archive, not text", "Unpack it, or export it as CSV in UTF-8."
-    elif error.reason in ("unexpected end of data", "truncated data"):
-        cause, next_step = "the file is cut off in the middle of a character", "Download or export the file again."
-    elif not is_mostly_utf8(data) and (likely := likely_encoding(data[max(0, error.start - 200) :])):
-        cause, next_step = f"{cause} (it may be {likely})", "Save the file as UTF-8."
     line = first_line + data.count(b"\n", 0, error.start)
-    byte = f"byte 0x{data[error.start]:02x}"
-    return malformed_row_error(
-        path, line, cause, found=byte, expected="UTF-8, UTF-16 or Windows-1252", next_step=next_step
+    if data.startswith(_WORKBOOK_MAGIC) or (b"\0" in data and codec == "utf-8"):
+        return _binary_error(path, line)
+    name = codec.removesuffix("-sig").upper()
+    advice = ENCODING_ADVICE
+    if error.reason in ("unexpected end of data", "truncated data"):
+        advice = f"If the file is cut off, download or export it again. Otherwise: {advice}"
+    return TableError(
+        f"{path.name}, line {line}: the text is not valid {name}.",
+        field="data.encoding",
+        found=f"byte 0x{data[error.start]:02x} in {path}",
+        expected=f"text in {name}",
+        next_step=advice,
+    )
+
+
+def _binary_error(path: Path, line: int) -> TableError:
+    return TableError(
+        f"{path.name}, line {line}: the file holds binary data, not text.",
+        found=str(path),
+        expected="text without NUL bytes",
+        next_step="Export a workbook as CSV, and unpack an archive. For UTF-16 without a byte-order mark, use --set "
+        "data.encoding=utf-16-le. From damaged text, `tr -d '\\000'` removes the NUL bytes.",
     )

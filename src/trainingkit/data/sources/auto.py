@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -128,8 +128,8 @@ class AutoData(HubDatasetSection):
         """Find the files, downloading a Hub dataset if necessary."""
         validation = self.local_validation_path()
         paths = [self.local_path(), *(self.extra_paths or ())]
-        parts = (find_dataset_files(path, validation) for path in paths)
-        files = reduce(DatasetFiles.join, parts)
+        find = partial(find_dataset_files, encoding=self.encoding, skip_unusable=self.skip_unusable)
+        files = reduce(DatasetFiles.join, (find(path, validation) for path in paths))
         train = without_files(list(files.train), files.validation)  # One of the paths may be the validation file.
         return replace(files, train=train, joined=[file for file in files.joined if file in train[1:]])
 

@@ -15,15 +15,16 @@ from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.units import format_bytes, format_count, format_plural
 from trainingkit.data.contract import Corpus
-from trainingkit.data.dataset_files import is_token_folder
+from trainingkit.data.dataset_files import is_token_folder, without_metadata
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.registry import SOURCES, HubDatasetSection
 from trainingkit.data.sources.tokens import TokensData
+from trainingkit.data.splits import unused_test_notes
 from trainingkit.data.text.build import tokenization_notes
-from trainingkit.data.text.conversion import convert_files
+from trainingkit.data.text.conversion import TextOptions, convert_files
 from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, split_tail, whole_files
 from trainingkit.data.text.holdout import hold_out, without_copies
-from trainingkit.data.text.named_splits import group_by_split, is_validation_path
+from trainingkit.data.text.named_splits import TEST, VALIDATION, NamedSplits, group_by_split, held_out_split
 from trainingkit.data.text.streams import language_corpus, language_info
 from trainingkit.data.text.tables import without_excerpts
 from trainingkit.data.text.token_cache import cached_tokens, stored_tokenizer, trained_tokenizer, vocabulary_digest
@@ -101,7 +102,7 @@ class CorpusData(HubDatasetSection):
         _, separator_id = find_separator(tokenizer, path, None)
         train, trained = cached_tokens(text.train, tokenizer, separator_id)
         validation, held_out = cached_tokens(text.validation, tokenizer, separator_id)
-        lossy = tokenization_notes(trained.text_bytes, trained.replaced, trained.tokens, trained.unknown)
+        lossy = tokenization_notes(trained.tokens, trained.unknown)
         warnings = (*text.warnings, *(note.replace("or --train-bpe", "or omit --tokenizer") for note in lossy))
         files = format_plural(len({span.file.path for span in (*text.train, *text.validation)}), "file")
         overview = (
@@ -147,29 +148,26 @@ class CorpusData(HubDatasetSection):
         """Find the files, convert them to UTF-8 text if necessary, and split them."""
         notes: list[str] = []
         warnings: list[str] = []
+        options = TextOptions(self.text_column, self.encoding, self.skip_unusable)
 
         def convert(files: list[DataFile], path: str, field: str) -> list[DataFile]:
             if not files:
                 return []
-            converted, read, skipped = convert_files(
-                files, path, self.text_column, field=field, column_field="data.text_column"
-            )
+            converted, read, skipped = convert_files(files, path, options, field=field)
             notes.extend(read)
             warnings.extend(skipped)
             return converted
 
         train, validation, field = [], [], "data.path"
         for number, path in enumerate((self.local_path(), *(self.extra_paths or ()))):
-            train_files, validation_files, skipped = group_by_split(find_files(path, field=field)[0])
-            if number and not self.validation_path and is_validation_path(path):
-                train_files, validation_files, skipped = [], [*train_files, *validation_files], []
-            warnings += skipped
-            train.append((path, train_files))
-            validation.append((path, validation_files))
+            splits = self._find_training_files(path, is_first=number == 0)
+            warnings += splits.warnings
+            train.append((path, splits.train))
+            validation.append((path, splits.validation))
         if path := self.local_validation_path():
             field = "data.validation_path"
-            train_files, validation_files, _ = group_by_split(find_files(path, field=field)[0], infer_train=False)
-            validation = [(path, validation_files or train_files)]
+            splits = group_by_split(self._find_files(path, field), skip_unusable=True, infer_train=False)
+            validation = [(path, splits.validation or splits.test or splits.train)]
         # Compare the original files, because a file and a link to it are converted separately.
         kept = set(without_files([f for _, each in train for f in each], (f for _, each in validation for f in each)))
         sources = [convert([f for f in each if f in kept], path, "data.path") for path, each in train]
@@ -185,6 +183,19 @@ class CorpusData(HubDatasetSection):
             spans, held_out = spans + trained, held_out + drawn
         spans = _remove_copies(spans, held_out, warnings, may_remove=bool(divided))
         return CorpusText(spans, held_out, tuple(notes), tuple(dict.fromkeys(warnings)))
+
+    def _find_files(self, path: str, field: str) -> list[DataFile]:
+        return find_files(path, field=field, refuse_broken_links=not self.skip_unusable)[0]
+
+    def _find_training_files(self, path: str, *, is_first: bool) -> NamedSplits:
+        """Return the splits of one training path. A further path may as a whole be named for held-out text."""
+        files = self._find_files(path, "data.path")
+        split = None if is_first or self.validation_path else held_out_split(path)
+        if split == VALIDATION:
+            return NamedSplits([], without_metadata(files))
+        if split == TEST:
+            return NamedSplits([], test=files, warnings=unused_test_notes([Path(path).name]))
+        return group_by_split(files, skip_unusable=self.skip_unusable)
 
     def _split(self, sources: list[list[DataFile]]) -> tuple[list[Span], list[Span]]:
         files = [file for each in sources for file in each]

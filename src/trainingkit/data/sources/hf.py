@@ -80,7 +80,12 @@ class HfData(HubDatasetSection):
             )
         files, held_out = self._data_files()
         train, validation, notes = open_splits(
-            self.local_path(), self.validation_share, self.local_validation_path(), excluded=held_out
+            self.local_path(),
+            self.validation_share,
+            self.local_validation_path(),
+            excluded=held_out,
+            encoding=self.encoding,
+            skip_unusable=self.skip_unusable,
         )
         name = f"data set {Path(self.path).name}"
         read = readers[columns_set[0]]
@@ -89,7 +94,9 @@ class HfData(HubDatasetSection):
     def has_loss_masks(self) -> bool:
         """Return whether the token rows have labels or padding, which packing them end to end would lose."""
         assert self.input_ids_column is not None
-        train, _, _ = open_splits(self.local_path(), self.validation_share)
+        train, _, _ = open_splits(
+            self.local_path(), self.validation_share, encoding=self.encoding, skip_unusable=self.skip_unusable
+        )
         typed_column(train, self.input_ids_column, "data.input_ids_column", _is_id_list, "lists of integers")
         table = train.table.data
         lists = {name: table.column(name) for name in table.column_names if _is_id_list(table.column(name).type)}

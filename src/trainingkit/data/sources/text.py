@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +12,9 @@ from pydantic import Field
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, find_files, sampled_digest_notes, without_files
-from trainingkit.data.registry import SOURCES, FileSection
+from trainingkit.data.registry import SOURCES, Encoding, FileSection
 from trainingkit.data.splits import MIN_FILES_TO_SPLIT, split_by_name
-from trainingkit.data.text.conversion import convert_files
+from trainingkit.data.text.conversion import TextOptions, convert_files
 from trainingkit.data.text.documents import Span, split_documents, whole_files
 from trainingkit.data.text.named_splits import group_by_split
 from trainingkit.data.text.streams import (
@@ -44,6 +45,7 @@ class TextData(FileSection):
     )
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out for validation")
     text_column: str | None = Field(default=None, description="column to read from tables; default: detected")
+    encoding: Encoding = "utf-8"
     raw: bool = Field(default=False, description="use the bytes of every file as tokens, without any conversion")
 
     def open(self) -> Corpus:
@@ -68,6 +70,7 @@ class TextData(FileSection):
 
     def _find_files(self) -> tuple[list[DataFile], list[DataFile], DataInfo]:
         paths = [(self.path, "data.path"), *((path, "data.extra_paths") for path in self.extra_paths or ())]
+        find = partial(find_files, refuse_broken_links=not self.skip_unusable)
         excluded: set[DataFile] = set()
         if self.validation_path is not None:
             # Compare the original files, because a file and a link to it are converted separately.
@@ -76,18 +79,20 @@ class TextData(FileSection):
             excluded = set(originals) - set(without_files(originals, validation))
         files, held_out, notes, warnings = [], [], (), ()
         for path, field in paths:
-            found, file_notes = find_files(path, field=field)
+            found, file_notes = find(path, field=field)
             train, named = [file for file in found if file not in excluded], []
             if not self.raw and train:
-                grouped, named, skipped = group_by_split(train)
-                train, warnings = grouped if named else train, (*warnings, *skipped)
+                splits = group_by_split(train, skip_unusable=self.skip_unusable)
+                train = splits.train if splits.holds_out_files else train
+                named = splits.validation
+                warnings += tuple(splits.warnings)
             for split, originals in ((files, train), (held_out, [] if self.validation_path else named)):
                 more, more_notes, more_warnings = self._convert(originals, path, field)
                 split.extend(more)
                 notes, warnings = notes + more_notes, warnings + more_warnings
             notes += file_notes
         if self.validation_path is not None:
-            found, file_notes = find_files(self.validation_path, field="data.validation_path")
+            found, file_notes = find(self.validation_path, field="data.validation_path")
             held_out, more_notes, more_warnings = self._convert(found, self.validation_path, "data.validation_path")
             notes, warnings = notes + more_notes + file_notes, warnings + more_warnings
             files = without_files(files, held_out)
@@ -103,7 +108,7 @@ class TextData(FileSection):
     ) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
         if self.raw or not files:
             return files, (), ()
-        return convert_files(files, path, self.text_column, field=field, column_field="data.text_column")
+        return convert_files(files, path, TextOptions(self.text_column, self.encoding, self.skip_unusable), field=field)
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:

@@ -12,9 +12,10 @@ import numpy as np
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import crc32_of, fsync_folder, write_atomic
+from trainingkit.core.textfile import codec_name
 from trainingkit.core.units import format_bytes
 from trainingkit.data.files import DataFile, digest_files, find_files, sampled_digest_notes
-from trainingkit.data.text.conversion import convert_files
+from trainingkit.data.text.conversion import TextOptions, convert_files
 from trainingkit.data.text.documents import Span, read_pieces, span_bytes, split_documents, tokenize_spans, whole_files
 from trainingkit.data.text.named_splits import group_by_split
 from trainingkit.data.text.token_folder import DTYPES, MANIFEST_NAME, FileChecksum, ShardWriter, Split, TokenManifest
@@ -30,7 +31,7 @@ from trainingkit.data.text.tokenizer import (
 
 UINT16_IDS = 1 << 16
 WARNING_FRACTION = 0.01
-"""Fraction of invalid bytes or unknown tokens above which the likely cause is reported."""
+"""Fraction of unknown tokens above which the likely cause is reported."""
 
 Progress = Callable[[str, int, int], None]
 """Called with the stage name, the bytes of text processed, and the total bytes of text."""
@@ -47,6 +48,8 @@ class BuildOptions:
         validation_share: The fraction held out. It applies to files if there are at least 20, and otherwise to bytes.
         separator: The token that follows each document. Defaults to the tokenizer's end-of-text token.
         text_column: The text column of tables. Defaults to `text`, or else the only column that holds text.
+        encoding: The encoding of the files that have no byte-order mark.
+        skip_unusable: Whether to skip files that cannot be read as text, or that belong to no split.
 
     Raises:
         ConfigError: Unless exactly one of `tokenizer` and `train_bpe` is set and all numbers are in range.
@@ -58,6 +61,8 @@ class BuildOptions:
     validation_share: float = 0.05
     separator: str | None = None
     text_column: str | None = None
+    encoding: str = "utf-8"
+    skip_unusable: bool = False
 
     def __post_init__(self) -> None:
         if (self.tokenizer is None) == (self.train_bpe is None):
@@ -72,6 +77,16 @@ class BuildOptions:
             raise _out_of_range_error("--validation-share", self.validation_share, "a number between 0 and 1")
         if self.shard_bytes < 4:
             raise _out_of_range_error("--shard-bytes", self.shard_bytes, "at least 4 bytes")
+        try:
+            codec_name(self.encoding)
+        except ValueError as error:
+            raise ConfigError(
+                "This encoding is unknown.",
+                field="--encoding",
+                found=self.encoding,
+                expected=str(error),
+                next_step="Check its spelling.",
+            ) from None
 
 
 def build_tokens(source: str, output: Path, options: BuildOptions, progress: Progress) -> TokenManifest:
@@ -85,16 +100,16 @@ def build_tokens(source: str, output: Path, options: BuildOptions, progress: Pro
         DataError: If the text or tokenizer is missing or unreadable, there is too little text for two splits, or the
             output cannot be written.
     """
-    found, notes = find_files(source, field="INPUT")
-    grouped, named, skipped = group_by_split(found)
+    found, notes = find_files(source, field="INPUT", refuse_broken_links=not options.skip_unusable)
+    by_name = group_by_split(found, skip_unusable=options.skip_unusable)
+    named = by_name.validation
+    reading = TextOptions(options.text_column, codec_name(options.encoding), options.skip_unusable, "--text-column")
     splits = []
-    for originals in (grouped, named) if named else (found,):
-        files, details, warnings = convert_files(
-            originals, source, options.text_column, field="INPUT", column_field="--text-column"
-        )
+    for originals in filter(None, (by_name.train if by_name.holds_out_files else found, named)):
+        files, details, warnings = convert_files(originals, source, reading, field="INPUT")
         splits.append(files)
         notes = (*warnings, *details, *notes)
-    files, notes = [file for split in splits for file in split], (*skipped, *notes)
+    files, notes = [file for split in splits for file in split], (*by_name.warnings, *notes)
     if named:
         notes = (*notes, "The input has a validation split, so --validation-share has no effect.")
     train, validation = map(whole_files, splits) if named else split_documents(files, options.validation_share)
@@ -167,7 +182,7 @@ def _write_token_folder(
 
 
 class _SplitWriter:
-    """Tokenizes the splits into shards, and counts the invalid bytes and unknown tokens of all of them."""
+    """Tokenizes the splits into shards, and counts the unknown tokens of all of them."""
 
     def __init__(self, tokenizer: Any, separator_id: int, progress: Progress, total_bytes: int) -> None:
         self._tokenizer = tokenizer
@@ -175,7 +190,7 @@ class _SplitWriter:
         self._progress = progress
         self._total_bytes = total_bytes
         self._unknown_id = unknown_token_id(tokenizer)
-        self._done_bytes = self._replaced = self._tokens = self._unknown = 0
+        self._done_bytes = self._tokens = self._unknown = 0
 
     def write(self, spans: Sequence[Span], shards: ShardWriter) -> Split:
         """Write the tokens of one split, with the separator after each document."""
@@ -184,7 +199,6 @@ class _SplitWriter:
             for batch in tokenize_spans(spans, self._tokenize, [self._separator_id]):
                 for piece, _ in batch:
                     self._done_bytes += piece.n_bytes
-                    self._replaced += piece.replaced
                     documents += piece.last
                 self._progress("tokenize", self._done_bytes, self._total_bytes)
                 ids = np.concatenate([np.array(piece_ids, dtype=np.int64) for _, piece_ids in batch])
@@ -198,24 +212,18 @@ class _SplitWriter:
         return (encoding.ids for encoding in self._tokenizer.encode_batch_fast(texts, add_special_tokens=False))
 
     def notes(self) -> tuple[str, ...]:
-        """Describe any invalid bytes and unknown tokens."""
-        return tokenization_notes(self._done_bytes, self._replaced, self._tokens, self._unknown)
+        """Describe any unknown tokens."""
+        return tokenization_notes(self._tokens, self._unknown)
 
 
-def tokenization_notes(text_bytes: int, replaced: int, tokens: int, unknown: int) -> tuple[str, ...]:
-    """Describe the `replaced` bytes of invalid UTF-8 and the `unknown` tokens, with their likely cause."""
-    notes: list[str] = []
-    if replaced:
-        is_notable = replaced > WARNING_FRACTION * text_bytes
-        cause = f" ({replaced / text_bytes:.0%} of all: save the files as UTF-8)" if is_notable else ""
-        notes.append(f"{replaced} bytes of invalid UTF-8 became U+FFFD{cause}.")
-    if unknown > WARNING_FRACTION * tokens:
-        share = unknown / tokens
-        notes.append(
-            f"{share:.0%} of the tokens are unknown to this tokenizer: it was made for other text. "
-            "Use another one, or --train-bpe."
-        )
-    return tuple(notes)
+def tokenization_notes(tokens: int, unknown: int) -> tuple[str, ...]:
+    """Describe the `unknown` tokens with their likely cause, if there are many."""
+    if unknown <= WARNING_FRACTION * tokens:
+        return ()
+    return (
+        f"{unknown / tokens:.0%} of the tokens are unknown to this tokenizer: it was made for other text. "
+        "Use another one, or --train-bpe.",
+    )
 
 
 def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Progress) -> tuple[Any, tuple[str, ...]]:

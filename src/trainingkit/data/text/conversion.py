@@ -1,16 +1,19 @@
 """Prepare the files of a text corpus as UTF-8 files that can be memory-mapped.
 
 Plain UTF-8 files are used in place. Compressed files, other encodings and tables are converted once into the user's
-cache folder, with a NUL between the rows of a table. Files that hold no text are skipped with a warning.
+cache folder, with a NUL between the rows of a table. A file that cannot be read as text is an error, unless the
+user has asked to skip such files.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import hashlib
-import io
 import json
+import os
 import re
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,34 +22,34 @@ from uuid import uuid4
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.status import with_progress
-from trainingkit.core.textfile import (
-    LFS_REMEDY,
-    SAMPLE_BYTES,
-    detect_encoding,
-    is_lfs_pointer,
-    is_mostly_utf8,
-    likely_encoding,
-)
+from trainingkit.core.textfile import LFS_REMEDY, codec_for, is_lfs_pointer
 from trainingkit.core.units import format_bytes
+from trainingkit.data.dataset_files import is_metadata
 from trainingkit.data.files import (
+    BLOCK_BYTES,
     READ_ERRORS,
+    SKIP_ADVICE,
     DataFile,
     compression_format,
     files_cache_key,
     open_decompressed,
+    total_bytes,
 )
-from trainingkit.data.rows import TableError, is_table, table_format
+from trainingkit.data.rows import TableError, is_table, read_rows, table_format
+from trainingkit.data.rows.row import read_blocks
 from trainingkit.data.text.tables import NoTextColumn, TableSummary, describe_tables, table_texts
 
 SYSTEM_FILES = {"thumbs.db", "ehthumbs.db", "desktop.ini", "icon\r"}
 MAGIC = (b"%PDF", b"PK\x03\x04", b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"SQLite", b"7z\xbc\xaf", b"Rar!", b"{\\rtf")
 """The first bytes of common file formats that are not plain text."""
 ARCHIVE_SUFFIXES = {".zip", ".tar", ".tgz", ".7z", ".rar"}
-BLOCK_CHARS = 1 << 20
+TOKEN_SUFFIXES = {".bin", ".npy", ".idx"}
+MIN_RECORDED_BYTES = 1 << 24
+"""The cache records that this much text or more is valid UTF-8, so that it is read only once for that."""
 CACHE_VERSION = 4
 """Part of every cache key. Increase it whenever a file would be converted differently."""
 WRITE_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM}
-"""Errors that are attributed to the cache folder. Any other error skips the source file."""
+"""Errors that are attributed to the cache folder. Any other error is the source file's."""
 _JSON_ROWS = re.compile(r"\s*\[\s*\{|\s*\{.*\}\s*\{")
 _JSON_LINES = re.compile(rb'(?:\xef\xbb\xbf)?\{"[^\n]*\}\r?\n\{"')
 
@@ -56,41 +59,56 @@ class SkippedFile:
     """A file that is not part of the corpus.
 
     Attributes:
-        may_hold_text: Whether skipping it may lose text. It is an error if such files make up most of the corpus.
-        error: The table reader's own explanation, if the file is a table.
+        may_hold_text: Whether skipping it may lose data.
+        error: The reader's own explanation, if it has one.
     """
 
     file: DataFile
     reason: str
-    may_hold_text: bool = False
+    may_hold_text: bool = True
     error: TableError | None = None
 
 
+@dataclass(frozen=True)
+class TextOptions:
+    """How files are read as text.
+
+    Attributes:
+        column: The text column of tables, or None to detect it.
+        encoding: The encoding of the files that have no byte-order mark.
+        skip_unusable: Whether to skip the files that cannot be read as text.
+        column_field: The setting that gave `column`, for messages.
+    """
+
+    column: str | None = None
+    encoding: str = "utf-8"
+    skip_unusable: bool = False
+    column_field: str = "data.text_column"
+
+
 def convert_files(
-    files: Sequence[DataFile],
-    path: str,
-    column: str | None,
-    *,
-    field: str,
-    column_field: str,
+    files: Sequence[DataFile], path: str, options: TextOptions, *, field: str
 ) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
     """Convert files of the corpus at `path`, and return the UTF-8 files, notes on what was read, and warnings.
 
     Args:
-        column: The text column of tables, or None to detect it.
-        field, column_field: The settings that gave `path` and `column`, for messages.
+        field: The setting that gave `path`, for messages.
 
     Raises:
-        DataError: If most of them cannot be read as text.
+        DataError: If a file cannot be read as text and may not be skipped, or if no text remains.
     """
-    converter = _Converter(column, column_field, source_tree=_is_mostly_plain(files))
+    record = _cache_path(files, f"valid {options.encoding}").with_suffix(".valid")
+    converter = _Converter(options, source_tree=_is_mostly_plain(files), is_validated=os.access(record, os.F_OK))
     shown = with_progress(files, lambda done: f"{done:,} of {len(files):,} files", label="Reading")
     results = [converter.convert(file) for file in shown]
     converted = [each for each in results if isinstance(each, DataFile) and each.n_bytes]
     skipped = [each for each in results if isinstance(each, SkippedFile)]
     unread = [each for each in skipped if each.may_hold_text]
-    if not converted or sum(each.file.n_bytes for each in unread) > sum(file.n_bytes for file in converted):
-        raise _no_text_error(path, unread or skipped, field)
+    if not converted or (unread and not options.skip_unusable):
+        raise _unreadable_error(path, unread or skipped, field, can_skip=bool(converted))
+    if not unread and total_bytes(files) >= MIN_RECORDED_BYTES:
+        with contextlib.suppress(DataError):  # Plain files need no writable cache.
+            _write_cache(record, [])
     table_notes, warnings = describe_tables(converter.summaries)
     if converter.plain_json:
         warnings.append(f"JSON files that hold no rows were read as plain text: {_list_names(converter.plain_json)}")
@@ -101,12 +119,17 @@ def convert_files(
 
 
 class _Converter:
-    """Converts files to UTF-8 text and records how the tables among them were read."""
+    """Converts files to UTF-8 text and records how the tables among them were read.
 
-    def __init__(self, column: str | None, column_field: str, *, source_tree: bool) -> None:
-        self._column = column
-        self._column_field = column_field
+    Args:
+        source_tree: Whether most files are plain text, among which a .json file need not be a table.
+        is_validated: Whether the plain files are known to be valid UTF-8.
+    """
+
+    def __init__(self, options: TextOptions, *, source_tree: bool, is_validated: bool) -> None:
+        self._options = options
         self._source_tree = source_tree
+        self._is_validated = is_validated
         self.summaries: list[TableSummary] = []
         self.plain_json: list[str] = []
         self.misnamed_tables: list[str] = []
@@ -114,35 +137,65 @@ class _Converter:
     def convert(self, file: DataFile) -> DataFile | SkippedFile:
         """Return the file itself, its cached text, or the reason for skipping it."""
         if file.path.name.lower() in SYSTEM_FILES:
-            return SkippedFile(file, "operating system files")
+            return SkippedFile(file, "operating system files", may_hold_text=False)
         try:
-            with open_decompressed(file.path) as stream:
-                head = stream.read(SAMPLE_BYTES)
-            if is_lfs_pointer(head):
-                return SkippedFile(file, f"git-lfs pointers; {LFS_REMEDY}", may_hold_text=True)
-            table = None
-            if self._source_tree and _is_json_source(file.path, head):
-                self.plain_json.append(file.name)
-            elif is_table(file.path):
-                table = self._convert_table(file)
-            elif file.path.suffix.lower() == ".txt" and _JSON_LINES.match(head):
-                self.misnamed_tables.append(file.name)
-            return table or _convert_text(file, head)
+            return self._convert(file)
+        except NoTextColumn as error:
+            has_rows = next(read_rows(file.path, encoding=self._options.encoding), None) is not None
+            return SkippedFile(file, "tables without text", has_rows and not is_metadata(file), error)
         except TableError as error:
-            return SkippedFile(file, "not readable as a table of text", not isinstance(error, NoTextColumn), error)
+            return SkippedFile(file, "not readable as text", error=error)
         except READ_ERRORS as error:
-            return SkippedFile(file, f"damaged or unreadable; {type(error).__name__}: {error}", may_hold_text=True)
+            return SkippedFile(file, f"damaged or unreadable; {type(error).__name__}: {error}")
+
+    def _convert(self, file: DataFile) -> DataFile | SkippedFile:
+        with open_decompressed(file.path) as stream:
+            head = stream.read(BLOCK_BYTES)
+        if is_lfs_pointer(head):
+            return SkippedFile(file, f"git-lfs pointers; {LFS_REMEDY}")
+        if self._source_tree and _is_json_source(file.path, head, self._options.encoding):
+            self.plain_json.append(file.name)
+        elif is_table(file.path):
+            return self._convert_table(file)
+        elif file.path.suffix.lower() == ".txt" and _JSON_LINES.match(head):
+            self.misnamed_tables.append(file.name)
+        return self._convert_text(file, head)
 
     def _convert_table(self, file: DataFile) -> DataFile:
-        target = _cache_path(file, f"{self._column_field} {self._column!r}")
+        options = self._options
+        target = _cache_path([file], f"{options.column_field} {options.column!r} {options.encoding}")
         summary = _cached_summary(target)
         if summary is None:
             summary = TableSummary()
-            texts = table_texts(file.path, self._column, summary, column_field=self._column_field)
+            texts = table_texts(
+                file.path, options.column, summary, column_field=options.column_field, encoding=options.encoding
+            )
             _write_cache(target, _join_with_nul(texts))
             _write_cache(target.with_suffix(".json"), [json.dumps(asdict(summary))])
         self.summaries.append(summary)
         return DataFile(file.name, target, target.stat().st_size, rows=True)
+
+    def _convert_text(self, file: DataFile, head: bytes) -> DataFile | SkippedFile:
+        codec = codec_for(head, self._options.encoding)
+        suffixes = {suffix.lower() for suffix in file.path.suffixes}
+        is_binary = head.startswith(MAGIC) or "\0" in head.decode(codec, "ignore")
+        if is_binary and suffixes & ARCHIVE_SUFFIXES:
+            return SkippedFile(file, "archives; unpack them first")
+        if is_binary and suffixes & TOKEN_SUFFIXES:
+            return SkippedFile(file, "probably token shards; only those of `trainingkit data build` are read")
+        if is_binary and ".txt" not in suffixes:  # For a .txt file, the decoder's error has better advice.
+            return SkippedFile(file, "no text")
+        blocks = read_blocks(file.path, codec)
+        with open(file.path, "rb") as handle:
+            is_compressed = compression_format(handle.read(8)) is not None
+        if codec == "utf-8" and not is_compressed:
+            if not self._is_validated:
+                deque(blocks, maxlen=0)
+            return file
+        target = _cache_path([file], codec)
+        if not target.is_file():
+            _write_cache(target, blocks)
+        return DataFile(file.name, target, target.stat().st_size)
 
 
 def _join_with_nul(texts: Iterable[str]) -> Iterator[str]:
@@ -157,15 +210,14 @@ def _is_mostly_plain(files: Sequence[DataFile]) -> bool:
     return len(plain) > len(tables) or sum(plain) > sum(tables)
 
 
-def _is_json_source(path: Path, head: bytes) -> bool:
+def _is_json_source(path: Path, head: bytes, encoding: str) -> bool:
     """Return whether to read a .json file in a source tree as plain text, such as a commented `tsconfig.json`."""
     if table_format(path) != "JSON":
         return False
-    encoding = detect_encoding(head) or "utf-8"
-    if _JSON_ROWS.match(head.decode(encoding, "replace")):
+    if _JSON_ROWS.match(head.decode(codec_for(head, encoding), "replace")):
         return False
     try:
-        document = json.loads("".join(_decode_blocks(path, encoding)))
+        document = json.loads("".join(read_blocks(path, encoding)))
     except (RecursionError, ValueError) as error:
         return isinstance(error, ValueError)
     if isinstance(document, dict):
@@ -174,46 +226,8 @@ def _is_json_source(path: Path, head: bytes) -> bool:
     return not isinstance(document, list) or not all(isinstance(item, dict) for item in document[:100])
 
 
-def _convert_text(file: DataFile, head: bytes) -> DataFile | SkippedFile:
-    encoding = None if head.startswith(MAGIC) else _text_encoding(head)
-    if encoding is None:
-        likely = None if b"\0" in head or head.startswith(MAGIC) else likely_encoding(head)
-        reason = f"probably text in {likely}; save it as UTF-8" if likely else "no text"
-        if not ARCHIVE_SUFFIXES.isdisjoint(suffix.lower() for suffix in file.path.suffixes):
-            reason = "archives; unpack them first"
-        elif b"\0" in head and file.path.suffix.lower() == ".txt":
-            reason = "no text, or text with NUL bytes, which `tr -d '\\000'` removes"
-        return SkippedFile(file, reason, may_hold_text=likely is not None)
-    with open(file.path, "rb") as handle:
-        if encoding == "utf-8" and compression_format(handle.read(8)) is None:
-            return file
-    target = _cache_path(file, encoding)
-    if not target.is_file():
-        _write_cache(target, _decode_blocks(file.path, encoding))
-    return DataFile(file.name, target, target.stat().st_size)
-
-
-def _text_encoding(head: bytes) -> str | None:
-    """Detect the encoding of plain text. UTF-8 with a few damaged bytes still counts as UTF-8."""
-    encoding = detect_encoding(head)
-    if b"\0" in head:
-        return encoding if encoding and _is_printable(head.decode(encoding, "ignore")) else None
-    return "utf-8" if encoding in ("cp1252", None) and is_mostly_utf8(head) else encoding
-
-
-def _is_printable(text: str) -> bool:
-    """Tell UTF-16 text from an array of 16-bit numbers, which has the same pattern of zero bytes."""
-    return sum(char.isprintable() or char.isspace() for char in text) > 0.95 * len(text)
-
-
-def _decode_blocks(path: Path, encoding: str) -> Iterator[str]:
-    with io.TextIOWrapper(open_decompressed(path), encoding=encoding, errors="replace", newline="") as text:
-        while block := text.read(BLOCK_CHARS):
-            yield block
-
-
-def _cache_path(file: DataFile, conversion: str) -> Path:
-    key = f"{CACHE_VERSION}\n{conversion}\n{files_cache_key([file])}".encode("utf-8", "surrogateescape")
+def _cache_path(files: Sequence[DataFile], conversion: str) -> Path:
+    key = f"{CACHE_VERSION}\n{conversion}\n{files_cache_key(files)}".encode("utf-8", "surrogateescape")
     return cache_folder("text") / f"{hashlib.sha256(key).hexdigest()[:32]}.txt"
 
 
@@ -258,15 +272,19 @@ def _list_names(names: Sequence[str]) -> str:
     return "; ".join(names[:5]) + "; ..." * (len(names) > 5)
 
 
-def _no_text_error(path: str, skipped: Sequence[SkippedFile], field: str) -> DataError:
+def _unreadable_error(path: str, skipped: Sequence[SkippedFile], field: str, *, can_skip: bool) -> DataError:
+    """Build the error for files that cannot be read. The largest one explains the cause, if its reader has one."""
+    advice = f" {SKIP_ADVICE}" if can_skip else ""
     error = max(skipped, key=lambda each: each.file.n_bytes).error if skipped else None
     if error is not None:
-        details = {"found": error.found, "expected": error.expected, "next_step": error.next_step}
-        return type(error)(error.problem, field=error.field or field, **details)
+        problem = error.problem + (f" In all, {len(skipped)} files cannot be read." if len(skipped) > 1 else "")
+        details = {"found": error.found, "expected": error.expected, "next_step": f"{error.next_step}{advice}"}
+        return type(error)(problem, field=error.field or field, **details)
+    found = "; ".join(each.removeprefix("Skipped ") for each in _describe_skipped(skipped)) or "files without text"
     return DataError(
-        "Most of the data cannot be read as text.",
+        "Some of the data cannot be read as text." if can_skip else "The data cannot be read as text.",
         field=field,
-        found=f"{path}: " + ("; ".join(_describe_skipped(skipped)) or "files without text"),
-        expected="UTF-8 text, either plain or in .gz, .jsonl, .csv or .parquet files",
-        next_step="Convert these files, or choose others.",
+        found=f"{path}: {found}",
+        expected="text, either plain or in .gz, .jsonl, .csv or .parquet files",
+        next_step=f"Convert these files, or choose others.{advice}",
     )

@@ -8,7 +8,6 @@ one per 256 KiB) can differ from those of tokenizing the whole file.
 from __future__ import annotations
 
 import codecs
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -24,7 +23,6 @@ PIECES_PER_BATCH = 8
 
 Tokenize = Callable[[list[str]], Iterable[list[int]]]
 """Returns the token ids of each text, without special tokens."""
-_INVALID_BYTE = re.compile("[\udc80-\udcff]")
 
 
 @dataclass(frozen=True)
@@ -43,13 +41,11 @@ class Piece:
     Args:
         text: The decoded text.
         n_bytes: Its size in the file. This can be off by a character that straddles two blocks.
-        replaced: The number of invalid UTF-8 bytes that were replaced by U+FFFD.
         last: Whether this piece ends a document.
     """
 
     text: str
     n_bytes: int
-    replaced: int
     last: bool
 
 
@@ -110,27 +106,31 @@ def read_pieces(spans: Iterable[Span]) -> Iterator[Piece]:
 def _split_rows(piece: Piece) -> Iterator[Piece]:
     """Split a piece at the NUL separators between table rows."""
     *ended, rest = piece.text.split("\0")
-    n_bytes, replaced = piece.n_bytes, piece.replaced
+    n_bytes = piece.n_bytes
     for text in ended:
-        yield Piece(text, n_bytes, replaced, last=True)
-        n_bytes, replaced = 0, 0
-    yield Piece(rest, n_bytes, replaced, last=piece.last)
+        yield Piece(text, n_bytes, last=True)
+        n_bytes = 0
+    yield Piece(rest, n_bytes, last=piece.last)
 
 
 def _span_pieces(span: Span) -> Iterator[Piece]:
-    carry, bytes_read, replaced = "", 0, 0
-    for decoded, n_bytes, invalid_bytes in _decode_blocks(span):
-        carry, bytes_read, replaced = carry + decoded, bytes_read + n_bytes, replaced + invalid_bytes
+    carry = ""
+    bytes_read = 0
+    for decoded, n_bytes in _decode_blocks(span):
+        carry += decoded
+        bytes_read += n_bytes
         cut = carry.rfind("\n") + 1 or (len(carry) if len(carry) >= MAX_PIECE_CHARS else 0)
         if cut:
-            yield Piece(carry[:cut], bytes_read, replaced, last=False)
-            carry, bytes_read, replaced = carry[cut:], 0, 0
-    yield Piece(carry, bytes_read, replaced, last=True)
+            yield Piece(carry[:cut], bytes_read, last=False)
+            carry = carry[cut:]
+            bytes_read = 0
+    yield Piece(carry, bytes_read, last=True)
 
 
-def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
-    """Yield each block's text, byte count and number of invalid bytes, which become U+FFFD."""
-    decoder = codecs.getincrementaldecoder("utf-8")(errors="surrogateescape")
+def _decode_blocks(span: Span) -> Iterator[tuple[str, int]]:
+    """Yield each block's text and byte count."""
+    # The files are valid UTF-8, but a span that is sampled for a tokenizer may start or end within a character.
+    decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
     remaining = span.stop - span.start
     try:
         with open(span.file.path, "rb") as handle:
@@ -140,8 +140,7 @@ def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
                 if not block:
                     raise OSError(0, f"it ends {remaining} bytes early")
                 remaining -= len(block)
-                text, invalid_bytes = _INVALID_BYTE.subn("\ufffd", decoder.decode(block, final=not remaining))
-                yield text, len(block), invalid_bytes
+                yield decoder.decode(block, final=not remaining), len(block)
     except OSError as error:
         raise DataError(
             f"A text file cannot be read: {error.strerror}.",

@@ -10,19 +10,20 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 
 from trainingkit.core.units import format_names
 from trainingkit.data.dataset_files import without_metadata
-from trainingkit.data.files import DataFile, total_bytes
+from trainingkit.data.files import DataFile, total_bytes, unused_files_error
 from trainingkit.data.rows import is_table
-from trainingkit.data.splits import TRAIN_NAMES, VALIDATION_NAMES
+from trainingkit.data.splits import TEST_NAMES, TRAIN_NAMES, VALIDATION_NAMES, unused_test_notes
 
 TRAIN, VALIDATION, TEST = "train", "validation", "test"
 _SPLIT_OF_WORD = {
     **dict.fromkeys(TRAIN_NAMES, TRAIN),
-    **{word: VALIDATION for words in (*VALIDATION_NAMES[:-1], ("heldout", "holdout")) for word in words},
-    **dict.fromkeys(VALIDATION_NAMES[-1], TEST),
+    **{word: VALIDATION for words in (*VALIDATION_NAMES, ("heldout", "holdout")) for word in words},
+    **dict.fromkeys(TEST_NAMES, TEST),
 }
 _TEXT_SUFFIXES = {"txt", "text", "raw", "tokens"}
 _NEUTRAL_WORDS = {
@@ -32,38 +33,56 @@ _NEUTRAL_WORDS = {
 }
 
 
-def group_by_split(
-    files: Sequence[DataFile], *, infer_train: bool = True
-) -> tuple[list[DataFile], list[DataFile], list[str]]:
-    """Return the training files, the validation files if there are any, and warnings.
+@dataclass(frozen=True)
+class NamedSplits:
+    """The files of a corpus by split, and warnings about those that are not trained on as their names suggest."""
 
-    Test files serve for validation if their folder has no validation files. Otherwise they are skipped.
+    train: list[DataFile]
+    validation: list[DataFile] = field(default_factory=list)
+    test: list[DataFile] = field(default_factory=list)
+    warnings: Sequence[str] = ()
+
+    @property
+    def holds_out_files(self) -> bool:
+        """Whether the names define a validation or a test split."""
+        return bool(self.validation or self.test)
+
+
+def group_by_split(files: Sequence[DataFile], *, skip_unusable: bool, infer_train: bool = True) -> NamedSplits:
+    """Assign files to splits by their names.
 
     Args:
+        skip_unusable: Skip the files that belong to no split, although others are named for training.
         infer_train: Hold out files even if most of the other text is not named for training.
+
+    Raises:
+        DataError: If there are such files, and they may not be skipped.
     """
     content = without_metadata(files)
     shared = len(PurePosixPath(os.path.commonpath([PurePosixPath(file.name).parent for file in content])).parts)
-    found = {file: _locate_split(file.name.split("/")[shared:]) for file in content}
-    held_out = [file for file in content if found[file][0] in (VALIDATION, TEST)]
-    train = [file for file in content if found[file][0] == TRAIN]
+    split_of = {file: _split_of_path(file.name.split("/")[shared:]) for file in content}
+    held_out = [file for file in content if split_of[file] in (VALIDATION, TEST)]
+    train = [file for file in content if split_of[file] == TRAIN]
     is_dataset = 2 * total_bytes(filter(_is_data_file, content)) > total_bytes(content)
     if not held_out:
         has_tables = 2 * total_bytes(file for file in content if is_table(file.path)) > total_bytes(content)
-        return content if has_tables else list(files), [], []
+        return NamedSplits(content if has_tables else list(files))
     if 2 * total_bytes(train) <= total_bytes(content) - total_bytes(held_out) or not train:
         if not (is_dataset and infer_train):
-            return list(files), [], []
-        sources = {_source_words(file.name) for file in content if found[file][0] is None}
+            return NamedSplits(list(files))
+        sources = {_source_words(file.name) for file in content if split_of[file] is None}
         certain = {f for f in held_out if _source_words(f.name) in sources or any(map(_is_split, f.name.split("/")))}
         certain = certain if 2 * total_bytes(certain) <= total_bytes(content) else set()
         train, held_out = [f for f in content if f not in certain], [f for f in held_out if f in certain]
 
-    validated = {found[file][1] for file in held_out if found[file][0] == VALIDATION}
-    validation = [file for file in held_out if found[file][0] == VALIDATION or found[file][1] not in validated]
-    warnings = []
-    if unread := sorted(repr(file.name) for file in set(content) - {*train, *validation}):
-        names = format_names(unread, 5)
+    validation = [file for file in held_out if split_of[file] == VALIDATION]
+    test = [file for file in held_out if split_of[file] == TEST]
+    warnings = list(unused_test_notes(file.name for file in test))
+    if unread := sorted(file.name for file in set(content) - {*train, *held_out}):
+        if not skip_unusable:
+            advice = "To train on them, add 'train' to their names, or give each one its own --data."
+            raise unused_files_error("Some files belong to no split of the corpus.", unread, "data.path", advice)
+        names = format_names(list(map(repr, unread)), 5)
         warnings.append(f"Skipped {len(unread)} file(s) outside the training and validation splits: {names}")
     doubtful = [repr(file.name) for file in train if _split_of(file.path.name) in (VALIDATION, TEST)]
     if doubtful and is_dataset and len(content) > 1:
@@ -71,20 +90,20 @@ def group_by_split(
             f"These files are trained on, although their names suggest held-out text: {format_names(doubtful, 5)}. "
             "To hold them out, move them to a subfolder named validation."
         )
-    return train, validation, warnings
+    return NamedSplits(train, validation, test, warnings)
 
 
-def is_validation_path(path: str) -> bool:
-    """Return whether a file or folder is named for held-out text and nothing else, as `valid.txt` is."""
+def held_out_split(path: str) -> str | None:
+    """Return VALIDATION or TEST if a file or folder is named for that split and nothing else, as `valid.txt` is."""
     name = PurePosixPath(path).name
-    return _is_split(name) and _split_of(name) != TRAIN
+    return _split_of(name) if _is_split(name) and _split_of(name) != TRAIN else None
 
 
-def _locate_split(parts: list[str]) -> tuple[str | None, tuple[str, ...]]:
-    """Return the split that the parts of a path name, and the folder that holds that split."""
+def _split_of_path(parts: list[str]) -> str | None:
+    """Return the split that the parts of a path name."""
     depths = [depth for depth, part in enumerate(parts) if _is_split(part)]
     depths += [depth for depth in reversed(range(len(parts))) if _split_of(parts[depth])]
-    return (_split_of(parts[depths[0]]), tuple(parts[: depths[0]])) if depths else (None, ())
+    return _split_of(parts[depths[0]]) if depths else None
 
 
 def _split_of(name: str) -> str | None:

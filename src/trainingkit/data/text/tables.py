@@ -180,24 +180,27 @@ class TableSummary:
     warnings: list[str] = field(default_factory=list)
 
 
-def table_texts(path: Path, column: str | None, summary: TableSummary, *, column_field: str) -> Iterator[str]:
+def table_texts(
+    path: Path, column: str | None, summary: TableSummary, *, column_field: str, encoding: str
+) -> Iterator[str]:
     """Yield the text of each row that has any, and fill in `summary`. Chats become "role: content" lines.
 
     Args:
         column: The column that the user named. None selects `text`, then a chat format, then the only text column.
         column_field: The setting that names the column, for messages.
+        encoding: The encoding of a text format without a byte-order mark.
 
     Raises:
         TableError: If the file is malformed or has no clear text column.
     """
-    sample = list(islice(read_rows(path), SAMPLE_ROWS))
+    sample = list(islice(read_rows(path, encoding=encoding), SAMPLE_ROWS))
     if not sample:
         raise NoTextColumn(
             f"{path.name} has no rows.", found=str(path), expected="at least one row", next_step="Export it again."
         )
     used: dict[str, None] = {}
     source: str | ChatFormat = "text"
-    for row, source, text in _read_documents(sample, column, column_field, summary.warnings.append):
+    for row, source, text in _read_documents(sample, encoding, column, column_field, summary.warnings.append):
         summary.rows += 1
         if isinstance(text, str) and text:
             used[_describe_source(source)] = None
@@ -220,13 +223,13 @@ def table_texts(path: Path, column: str | None, summary: TableSummary, *, column
 
 
 def _read_documents(
-    sample: list[Row], column: str | None, column_field: str, warn: Callable[[str], None]
+    sample: list[Row], encoding: str, column: str | None, column_field: str, warn: Callable[[str], None]
 ) -> Iterator[tuple[Row, str | ChatFormat, Any]]:
     """Yield (row, text column or chat format, text) for each row of a file, given its first rows as `sample`."""
     path, names = sample[0].path, {name.strip().lower() for row in sample for name in row.values}
     selectors = [column] if column and column.strip().lower() not in names and re.search(r"[{.\[]", column) else []
     for selector in selectors:
-        fields.check_selector(selector, read_rows(path), column_field)
+        fields.check_selector(selector, read_rows(path, encoding=encoding), column_field)
     sample = [fields.with_selected(selectors, row) for row in sample]
     layouts = [] if column else detect_layouts(sample)
     layouts = [each for each in layouts if each.name == MESSAGE_ROWS or not _has_text_column(sample)]
@@ -237,7 +240,7 @@ def _read_documents(
     wanted = None if selectors else {name for name, _ in cells} - numeric
 
     def read(warn: Callable[[str], None]) -> Iterator[Row]:
-        rows = read_rows(path, columns=wanted, warn=warn)
+        rows = read_rows(path, encoding=encoding, columns=wanted, warn=warn)
         return map(partial(fields.with_selected, selectors), rows) if selectors else rows
 
     stats: dict[str, fields.FieldStats] = {}

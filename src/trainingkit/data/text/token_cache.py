@@ -49,7 +49,7 @@ from trainingkit.data.text.tokenizer import (
     vocabulary_size,
 )
 
-CACHE_VERSION = 6
+CACHE_VERSION = 7
 """Part of every KEY. Increase it whenever the same text would give another tokenizer or other tokens."""
 CHUNK_BYTES = 1 << 16
 SAMPLE_BLOCK_BYTES = 1 << 12
@@ -63,12 +63,11 @@ Chunk = list[tuple[Span, Span]]
 
 @dataclass
 class TokenCounts:
-    """A split's tokenization progress. `replaced` counts invalid UTF-8 bytes, and `unknown` counts unknown tokens."""
+    """A split's tokenization progress. `unknown` counts unknown tokens."""
 
     chunks: int = 0
     text_bytes: int = 0
     tokens: int = 0
-    replaced: int = 0
     unknown: int = 0
     crc32: int = 0
 
@@ -158,7 +157,7 @@ def _saved_counts(path: Path, dtype: np.dtype) -> TokenCounts:
 
 
 def _append_tokens(
-    path: Path, encoded: Iterable[tuple[np.ndarray, int, int]], counts: TokenCounts, total: int, unknown_id: int | None
+    path: Path, encoded: Iterable[tuple[np.ndarray, int]], counts: TokenCounts, total: int, unknown_id: int | None
 ) -> None:
     def describe(_: int = 0) -> str:
         return f"{format_bytes(counts.text_bytes)} of {format_bytes(total)} ({counts.text_bytes / total:.0%})"
@@ -166,12 +165,11 @@ def _append_tokens(
     if counts.chunks:
         sys.stderr.write(f"Resuming tokenization at {describe()}.\n")
     with open(path, "ab") as file:
-        for ids, text_bytes, replaced in with_progress(encoded, describe):
+        for ids, text_bytes in with_progress(encoded, describe):
             file.write(ids.data)
             counts.chunks += 1
             counts.text_bytes += text_bytes
             counts.tokens += len(ids)
-            counts.replaced += replaced
             counts.unknown += 0 if unknown_id is None else int((ids == unknown_id).sum())
             counts.crc32 = zlib.crc32(ids.data, counts.crc32)
             if counts.chunks % CHUNKS_PER_SAVE == 0 or counts.text_bytes == total:
@@ -199,11 +197,11 @@ def _chunks(spans: Iterable[Span]) -> Iterator[Chunk]:
 
 def _encode_chunks(
     chunks: Iterable[Chunk], tokenizer: Any, separator_id: int, dtype: np.dtype
-) -> Generator[tuple[np.ndarray, int, int]]:
-    """Yield each chunk's tokens, size and number of invalid bytes in order. The tokenizer releases the GIL."""
+) -> Generator[tuple[np.ndarray, int]]:
+    """Yield each chunk's tokens and size in order. The tokenizer releases the GIL."""
     prefix = prompt_prefix(tokenizer)
 
-    def encode(chunk: Chunk) -> tuple[np.ndarray, int, int]:
+    def encode(chunk: Chunk) -> tuple[np.ndarray, int]:
         pieces, starts, ends = [], [], []
         for part, span in chunk:
             *inner, final = read_pieces([part])
@@ -217,10 +215,10 @@ def _encode_chunks(
             ids += prefix * (starts_document and text_ids[: len(prefix)] != prefix) + text_ids
             is_separated = text_ids[-1:] == [separator_id]
             ids += [separator_id] * (ends_document and not is_separated)
-        return np.array(ids, dtype), span_bytes(part for part, _ in chunk), sum(piece.replaced for piece in pieces)
+        return np.array(ids, dtype), span_bytes(part for part, _ in chunk)
 
     threads = usable_cores() + 1
-    pending: deque[Future[tuple[np.ndarray, int, int]]] = deque()
+    pending: deque[Future[tuple[np.ndarray, int]]] = deque()
     with ThreadPoolExecutor(threads) as pool:
         for chunk in chunks:
             pending.append(pool.submit(encode, chunk))
