@@ -36,15 +36,11 @@ class Epochs(Numbers):
         return {"value": np.array(epoch)}
 
 
-def test_stored_run_keeps_the_samples_of_its_first_epoch_over_several_resumes():
+def test_samples_change_with_the_epoch_also_after_a_resume():
     def create_loader():
         return HostLoader(Epochs(range(2)), local_rank=0, local_world_size=1, batch_size=2, seed=5, threads=0)
 
     assert take_batches(create_loader(), 2) == [[0, 0], [1, 1]]
-    # Version 0.7.0 has saved this state after one epoch.
-    state = {"samples": 2, "seed": 5, "length": 2, "shuffle": True, "world_size": 1, "batch_size": 2}
-    for _ in range(2):
-        loader = create_loader()
-        loader.load_state_dict(state)
-        assert take_batches(loader, 1) == [[0, 0]]
-        state = loader.state_dict()
+    loader = create_loader()
+    loader.load_state_dict({"samples": 2, "seed": 5, "length": 2, "shuffle": True, "world_size": 1, "batch_size": 2})
+    assert take_batches(loader, 1) == [[1, 1]]

@@ -21,7 +21,7 @@ from trainingkit.core.logging import LOG, print_line
 from trainingkit.core.records import last_start
 from trainingkit.core.registry import has_user_entries
 from trainingkit.core.runfolder import RunFolder, new_run_path
-from trainingkit.launch.extension import restore_tokenizer, rewind_if_extended
+from trainingkit.launch.extension import rewind_if_extended
 from trainingkit.launch.workers.worker_count import file_sets_workers, workers_given
 from trainingkit.report import read_run, write
 from trainingkit.report.history import FOR_STATUS
@@ -92,7 +92,6 @@ class Trainer(trainer.Trainer):
         run = self._run or (RunFolder(folder.absolute()) if folder else None)
         if run and self.recipe.snapshot.keep_stable and run.recipe.is_file() and any(run.snapshots.glob("step-*")):
             script_setting_changes(run, self.recipe)  # A refused change must leave the snapshots in place.
-            restore_tokenizer(run, self.recipe)
             rewind_if_extended(run, self.recipe, has_peers=dist.is_initialized() and dist.get_world_size() > 1)
 
     def _reason_for_one_worker(self, run: RunFolder) -> str:

@@ -36,6 +36,7 @@ NEUTRAL = (
     "batch.threads",
     "batch.depth",
     "data.truncate",
+    "data.skip_unusable",
     "eval.prompt",
     "eval.answers",
     "snapshot",
@@ -99,6 +100,7 @@ REPORTED = {
     "sync.replay": "the automatic choice of compression may differ from here on",
     "sync.bucket_mb": "sums may be rounded differently",
     "data.path": "the number of samples must be the same; other content gives a warning",
+    "data.encoding": "the number of samples must be the same; other content gives a warning",
     "data.extra_paths": "the number of samples must be the same; other content gives a warning",
 }
 LOCKED = {

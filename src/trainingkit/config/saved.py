@@ -17,6 +17,7 @@ from trainingkit.core.files import user_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, choose
 from trainingkit.core.units import report_reading
+from trainingkit.upgrade.data_position import keep_earlier_data, upgrade_skipping
 from trainingkit.upgrade.inputs import upgrade_inputs
 from trainingkit.upgrade.recipes import defining_settings, upgrade_recipe
 
@@ -42,6 +43,7 @@ def resolved_text(config: KitConfig) -> str:
 def save_recipe(run: RunFolder, config: KitConfig) -> None:
     """Write the resolved recipe to the run folder, with a checksum line that detects corruption and edits."""
     text = resolved_text(config)
+    keep_earlier_data(run)
     write_atomic(run.recipe, f"# crc32 {zlib.crc32(text.encode()):08x} of what follows; {_ADVICE}\n{text}")
 
 
@@ -83,7 +85,8 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
 
 def read_stored_recipe(run: RunFolder) -> toml.Table:
     """Return a run's recipe in today's format, with the present paths of inputs that have moved with its folder."""
-    table = upgrade_recipe(upgrade_inputs(toml.load(run.recipe), run))
+    stored = upgrade_skipping(toml.load(run.recipe), run)
+    table = upgrade_recipe(upgrade_inputs(stored, run))
     moved = moved_inputs(table, run.root)
     for key, path in moved.items():
         report_reading(f"{key} (moved with the run folder)", path)

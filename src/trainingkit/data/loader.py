@@ -200,22 +200,15 @@ class HostLoader(Loader):
         self._local_rank = local_rank
         self._local_world_size = local_world_size
         self._resized = False
-        self._counts_epochs = True
 
     @property
     def epoch(self) -> float:
         """The number of passes over this host's dataset so far."""
         return self._host_samples_consumed() / self.order.n
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of `Loader`, and whether a sample's mask or augmentation changes with the epoch."""
-        return super().state_dict() | {"counts_epochs": self._counts_epochs}
-
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore a position, which may have been saved by a host whose dataset has another length."""
         super().load_state_dict({**state_dict, "length": self.order.n})
-        # Runs of version 0.7.0 and earlier repeat the masks of their first epoch, and must resume exactly.
-        self._counts_epochs = state_dict.get("counts_epochs", False)
         if self._resized:  # each host continues where it was in its own data
             self._samples = self._samples // state_dict["world_size"] * self.world_size
 
@@ -229,11 +222,10 @@ class HostLoader(Loader):
     def _start_prefetcher(self) -> Prefetcher[Batch]:
         source, order, size = self.source, self.order, self.batch_size
         first, stride = self._host_samples_consumed() + self._local_rank * size, self._local_world_size * size
-        counts_epochs = self._counts_epochs
 
         def fetch(number: int) -> Batch:
             position = first + number * stride
-            return gather(source, order.indices(position, size), position if counts_epochs else 0)
+            return gather(source, order.indices(position, size), position)
 
         return Prefetcher(fetch, threads=self.threads, depth=self.depth)
 

@@ -85,8 +85,8 @@ class EpochSetter:
         self._expected: dict[int, int] = {}
         self._set_by_script: dict[int, int] = {}
 
-    def set_epoch(self, loader: Any, epoch: int, *, datasets: bool, script_may_set: bool) -> bool:
-        """Call `set_epoch` on the samplers and, if `datasets` is True, on the loader and its datasets.
+    def set_epoch(self, loader: Any, epoch: int, *, script_may_set: bool) -> bool:
+        """Call `set_epoch` on the loader, its samplers and its datasets.
 
         Args:
             script_may_set: Whether the script runs between passes. If it has changed a dataset's `epoch`, that stays.
@@ -95,7 +95,7 @@ class EpochSetter:
             Whether the loader or a dataset has an epoch. Persistent workers then restart, because they hold a copy.
         """
         samplers = {id(each): each for each in iter_samplers(loader)}
-        others = {id(each): each for each in (loader, *_walk(loader, ("dataset", "datasets"))) if datasets}
+        others = {id(each): each for each in (loader, *_walk(loader, ("dataset", "datasets")))}
         restarts = False
         for key, part in (others | samplers).items():
             if not callable(getattr(part, "set_epoch", None)):

@@ -35,6 +35,8 @@ from trainingkit.recovery.layout import newest_complete_step, published_paths
 from trainingkit.trainer.memory.check import check_memory
 from trainingkit.trainer.resume_advice import describe_how_to_resume, require_same_length
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.setup.run_data import open_run_data
+from trainingkit.upgrade.data_position import has_upgraded_samples
 
 
 def check_start(
@@ -70,14 +72,16 @@ def check_resume(recipe: Recipe) -> None:
 
 def check_resumed_data(recipe: Recipe, run: RunFolder) -> None:
     """Raise DataError if the data cannot be read, or if the newest snapshot's data position does not fit it."""
-    info = open_data(recipe).info
+    info = open_run_data(recipe, run).info
     snapshots = published_paths(run.snapshots)
     if not snapshots:
         return
     files = list(max(snapshots).glob("rank-*.json"))
     if files and not recipe.data_section().per_host:
         with contextlib.suppress(OSError, ValueError, AttributeError):  # The workers deal with a damaged snapshot.
-            require_same_length(json.loads(min(files).read_bytes()), info)
+            state = json.loads(min(files).read_bytes())
+            if not has_upgraded_samples(run, state, info):
+                require_same_length(state, info)
 
 
 def download_weights(recipe: Recipe, *, hosts: int) -> None:

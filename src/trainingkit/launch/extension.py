@@ -6,7 +6,6 @@ al., "Scaling Laws and Compute-Optimal Training Beyond Fixed Training Durations"
 
 from __future__ import annotations
 
-import contextlib
 import shlex
 from collections.abc import Sequence
 
@@ -16,7 +15,7 @@ from trainingkit.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.config.pretrain import PretrainSection
 from trainingkit.config.recipe import Recipe, load_run_recipe
 from trainingkit.core import toml
-from trainingkit.core.errors import ConfigError, DataError
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import short_path
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
@@ -24,13 +23,11 @@ from trainingkit.core.records import last_start
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.units import format_count
-from trainingkit.data.text.token_cache import store_tokenizer, stored_tokenizer
-from trainingkit.data.text.tokenizer import load_tokenizer, without_added_mask
 from trainingkit.launch.checks import check_resumed_data
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.recovery.journal.rollback import roll_back
 from trainingkit.recovery.layout import find, published_paths, step_of
-from trainingkit.trainer.setup.open_data import PREPROCESSING_FOLDER, saved_data_info
+from trainingkit.trainer.setup.open_data import saved_data_info
 
 
 def token_overrides(run: RunFolder, tokens: object) -> list[str]:
@@ -80,14 +77,6 @@ def extension_command(run: RunFolder) -> str | None:
         return None
     options = ["--tokens", format_count(2 * tokens).replace(" ", ""), *HostRecord.read(run).resume_options]
     return shlex.join(["trainingkit", "resume", short_path(run.root), *options])
-
-
-def restore_tokenizer(run: RunFolder, recipe: Recipe) -> None:
-    """Put a run's trained tokenizer back into the cache, so that it does not depend on being trained again."""
-    digest = recipe.data.get("vocab_digest")
-    if digest and not recipe.data.get("tokenizer") and not stored_tokenizer(digest).is_dir():
-        with contextlib.suppress(DataError):
-            store_tokenizer(without_added_mask(load_tokenizer(run.root / PREPROCESSING_FOLDER)))
 
 
 def rewind_if_extended(run: RunFolder, recipe: Recipe, *, has_peers: bool = False) -> None:

@@ -51,7 +51,7 @@ from trainingkit.launch.checks import (
     report_changes,
     show_warnings,
 )
-from trainingkit.launch.extension import repeated_overrides, restore_tokenizer, rewind_if_extended
+from trainingkit.launch.extension import repeated_overrides, rewind_if_extended
 from trainingkit.launch.hosts.continuation import RUNS, describe_origin, started_run
 from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import HostOptions, HostRecord
@@ -72,6 +72,7 @@ from trainingkit.launch.workload import RecipeWorkload
 from trainingkit.trainer.memory.sample_length import with_fitting_length
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data_once
+from trainingkit.trainer.setup.run_data import restore_tokenizer
 
 
 def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None) -> Recipe:

@@ -301,6 +301,7 @@ def prune(
     distrusted: Collection[Path] = (),
     best: Sequence[int] = (),
     stable: int = 0,
+    pinned: Collection[int] = (),
     warn: Callable[[str], None] = LOG.warning,
 ) -> dict[Path, str]:
     """Delete the snapshots that are no longer needed, and return the reason for each deleted folder.
@@ -315,6 +316,7 @@ def prune(
         distrusted: The folders that have failed a full verification.
         best: Steps ordered by validation loss. Their snapshots are protected, up to the first intact one.
         stable: The newest snapshots up to this step are protected in the same way.
+        pinned: Further steps whose snapshots are kept.
         warn: Tells the user about a snapshot that is unreadable, or protected but damaged.
 
     Raises:
@@ -326,7 +328,7 @@ def prune(
     intact_steps = sorted({entry.step for entry in entries if statuses[entry].problem is None}, reverse=True)
     before_decay = [entry.step for entry in entries if 0 < entry.step <= stable]
     protected = {*_up_to_first_intact(best, intact_steps), *_up_to_first_intact(before_decay, intact_steps)}
-    kept_steps = {*intact_steps[:keep], just_written, *protected}
+    kept_steps = {*intact_steps[:keep], just_written, *protected, *pinned}
 
     removed: dict[Path, str] = {}
     seen: set[int] = set()

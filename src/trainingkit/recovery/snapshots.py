@@ -117,6 +117,7 @@ class Snapshots:
         frozen: Collection[str] = (),
         best_steps: Sequence[int] = (),
         stable_step: int = 0,
+        pinned_steps: Sequence[int] = (),
         dtypes: Mapping[str, torch.dtype] | None = None,
         staging_bytes: float = math.inf,
         before_pruning: Callable[[], None] | None = None,
@@ -135,6 +136,7 @@ class Snapshots:
                 a copy, so the first save that includes them waits for the disk.
             best_steps: Steps ordered by validation loss, best first. Retention keeps the first one that is on disk.
             stable_step: Retention also keeps the newest snapshot up to this step.
+            pinned_steps: Retention also keeps the snapshots of these steps.
             dtypes: The dtype to store a tensor in, if not its own.
             staging_bytes: Limit of the host memory for copies. Files that exceed it are written before this returns.
             before_pruning: Runs in the writer thread while the older snapshots still exist, and may use `group`.
@@ -160,7 +162,14 @@ class Snapshots:
             changing = {name: tensor for name, tensor in tensors.items() if name not in unchanged.tensors}
             streams = {name: TensorStream.from_tensor(t, (dtypes or {}).get(name)) for name, t in changing.items()}
             content = SnapshotContent(
-                step, streams, texts, unchanged, best_steps, stable_step=stable_step, before_pruning=before_pruning
+                step,
+                streams,
+                texts,
+                unchanged,
+                best_steps,
+                stable_step=stable_step,
+                pinned_steps=pinned_steps,
+                before_pruning=before_pruning,
             )
         except Exception as problem:  # The other ranks wait for an answer, so it is raised on all of them.
             content = SnapshotContent(step, problem=problem)

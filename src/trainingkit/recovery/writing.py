@@ -90,6 +90,7 @@ class SnapshotContent:
         problem: Why this rank cannot contribute. The save then fails on all ranks before anything is written.
         live: The files that are written directly from the training tensors, so training must wait for them.
         stable_step: Retention also keeps the newest snapshot up to this step.
+        pinned_steps: Retention also keeps the snapshots of these steps.
         before_pruning: Runs on all ranks once every disk has published its part.
     """
 
@@ -101,6 +102,7 @@ class SnapshotContent:
     problem: Exception | None = None
     live: LiveFiles = field(default_factory=LiveFiles)
     stable_step: int = 0
+    pinned_steps: Sequence[int] = ()
     before_pruning: Callable[[], None] | None = None
 
 
@@ -468,6 +470,7 @@ def _prune(target: SnapshotTarget, content: SnapshotContent) -> None:
             distrusted=target.distrusted,
             best=content.best_steps,
             stable=content.stable_step,
+            pinned=content.pinned_steps,
             warn=target.warn,
         )
         for path, reason in removed.items():

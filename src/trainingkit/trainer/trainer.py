@@ -56,8 +56,9 @@ from trainingkit.trainer.session.session import Session, make_tuner, open_sessio
 from trainingkit.trainer.setup.choices import describe_choices
 from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.setup.global_batch import ModelCosts, describe_global_batch, make_global_loader
-from trainingkit.trainer.setup.open_data import open_data, save_preprocessing, with_saved_tokens
+from trainingkit.trainer.setup.open_data import open_data, save_preprocessing
 from trainingkit.trainer.setup.prepare_model import build_initial_model, ineffective_settings, prepare_model
+from trainingkit.trainer.setup.run_data import open_training_data
 from trainingkit.trainer.setup.stage_weights import building_stage
 from trainingkit.trainer.state.control import StopRequest
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
@@ -216,7 +217,7 @@ class Trainer:
 
     def _build(self, session: Session, stop: StopRequest | None, callbacks: list[Callback]) -> tuple[Kit, Corpus]:
         recipe = _recipe_for_members(self.recipe, session)
-        corpus = with_saved_tokens(open_data(recipe), session.run)
+        corpus = open_training_data(recipe, session)
         if session.world_size > 1:
             check_ranks_agree(inputs_fingerprint(recipe, corpus.info), session.control_group)
         recipe = with_total_steps(recipe, corpus.info, session)

@@ -25,9 +25,11 @@ RETIRED_KEYS: tuple[str, ...] = (
 
 _IMPLIED_VALUES: dict[tuple[str, str | None], Table] = {
     ("data", None): {"preprocessing": "plain"},
-    ("data", "text"): {"raw": True, "truncate": True},
-    ("data", "auto"): {"truncate": True},
-    ("data", "hf"): {"truncate": True},
+    ("data", "text"): {"raw": True, "truncate": True, "skip_unusable": True},
+    ("data", "auto"): {"truncate": True, "skip_unusable": True},
+    ("data", "hf"): {"truncate": True, "skip_unusable": True},
+    ("data", "corpus"): {"skip_unusable": True},
+    ("data", "images"): {"skip_unusable": True},
     ("model", "hf"): {"whole_checkpoint": False, "balance_experts": False, "init": "eager"},
     ("model", "llama"): {"init": "eager"},
     ("lora", None): {"skip_fused": False, "train_tokens": False},

@@ -77,15 +77,6 @@ def test_a_shuffling_loader_with_persistent_workers_resumes_within_a_later_epoch
     assert take(second, 5) == expected
 
 
-def test_epoch_from_an_earlier_release_finishes_in_its_original_order() -> None:
-    first, second = (ResumableLoader(STREAMS["plain"](), passes=None) for _ in range(2))
-    take(first, 1)
-    second.load_state_dict(
-        {key: value for key, value in first.state_dict().items() if key != "reshuffles"} | {"pass": 1}
-    )
-    assert take(second, 5) == shuffle_rows(0)[BATCH:] + shuffle_rows(2)
-
-
 @pytest.mark.long
 def test_hf_iterable_dataset_order_matches_a_manual_set_epoch_loop() -> None:
     datasets = pytest.importorskip("datasets")

@@ -236,6 +236,7 @@ class Checkpointer:
             frozen=list(self._select_frozen()),
             best_steps=[best for best, _ in self._improvements],
             stable_step=self._stable_step,
+            pinned_steps=[best for best, loss in self._improvements if loss == math.inf],
             dtypes=dtypes,
             staging_bytes=0 if wait else self._staging_bytes,
             before_pruning=self._collector and partial(self._collector.share_adapters, step, shows_progress=wait),
@@ -442,8 +443,9 @@ class Checkpointer:
         self._improvements = shared.get(IMPROVEMENTS, []) if self._config.snapshot.keep_best else []
         validation = on_all_ranks(self._session.snapshot_group, lambda: self._validation, doing="resuming")[0]
         if self._improvements and shared.get(VALIDATION) != validation:
-            # The previous best stays protected until the next evaluation replaces it.
-            self._improvements = [(self._improvements[0][0], math.inf)]
+            # Later losses cannot show that a snapshot is as good as the previous best, so retention keeps that one.
+            best, *others = self._improvements
+            self._improvements = [(best[0], math.inf), *(each for each in others if each[1] == math.inf)]
             self._notify("resume", "The data or eval.samples has changed, so the best validation loss is reset.")
         if self._has_earlier_best(snapshot.step):
             if not self._session.disks.shared:

@@ -20,6 +20,7 @@ from typing import Any
 from trainingkit.config.changed_settings import SettingChange, record_setting_changes, script_setting_changes
 from trainingkit.config.recipe import KitConfig, save_recipe
 from trainingkit.core import decisions
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.recovery import SnapshotStatus
@@ -35,6 +36,7 @@ from trainingkit.trainer.state.data_position import changed_data_warning
 from trainingkit.trainer.state.skipped_batches import read_skips, spans_after_rollback, write_skips
 from trainingkit.trainer.state.spikes import MAX_CONSECUTIVE_SPIKES
 from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.upgrade.data_position import UPGRADED_SAMPLES, has_upgraded_samples, upgrade_loop_state
 
 Notify = Callable[[str, str], None]
 SPIKE_EVENT = "spike"
@@ -79,6 +81,10 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
                 save_recipe(session.run, config)
         return StartPoint()
     step, state = restored
+    upgraded_data = _find_upgraded_data(session, state, data)
+    if upgraded_data is not None:
+        state = upgrade_loop_state(state, upgraded_data)
+        notify("data", UPGRADED_SAMPLES)
     if data is not None and not session.data_per_host:
         require_same_length(state, data)
     _report_changes(session, config, step, notify)
@@ -91,11 +97,19 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
     if replayed is not None:
         notify("replay", replayed.text)
         step = replayed.step
-        state = replayed.state
+        state = replayed.state if upgraded_data is None else upgrade_loop_state(replayed.state, upgraded_data)
     if checkpointer.without_sync_state is not None:
         # The next steps do not continue the snapshot's exchange, so their journal needs a snapshot of its own.
         state = {key: value for key, value in state.items() if key != MARK}
     return StartPoint(step, state, replayed)
+
+
+def _find_upgraded_data(session: Session, state: dict[str, Any], data: DataInfo | None) -> DataInfo | None:
+    """Return `data` if the snapshot's data position must be converted to its samples. Any host's folder may know."""
+    if data is None:
+        return None
+    check = partial(has_upgraded_samples, session.run, state, data)
+    return data if any(on_all_ranks(session.snapshot_group, check, doing="comparing the data")) else None
 
 
 def _report_changes(session: Session, config: KitConfig, step: int, notify: Notify) -> None:

@@ -26,6 +26,7 @@ _CORPUS_CACHE: ContextVar[dict[str, Corpus] | None] = ContextVar("opened_data", 
 PREPROCESSING_FOLDER = "preprocessing"
 DATA_INFO = "data_info.json"
 """Written last, so its presence means that the folder is complete."""
+DATA_INFO_FORMAT = 2
 
 
 @contextlib.contextmanager
@@ -71,7 +72,8 @@ def save_preprocessing(run: RunFolder, corpus: Corpus) -> None:
         (folder / DATA_INFO).unlink(missing_ok=True)
         if corpus.preprocessor is not None:
             corpus.preprocessor.save_pretrained(folder)
-        write_atomic(folder / DATA_INFO, json.dumps(corpus.info.summary(for_export=True), indent=1) + "\n")
+        fields = {"format": DATA_INFO_FORMAT} | corpus.info.summary(for_export=True)
+        write_atomic(folder / DATA_INFO, json.dumps(fields, indent=1) + "\n")
     except Exception as error:  # `tokenizers` reports I/O errors as a bare Exception.
         LOG.warning("Could not write %s, so export will need the training data: %s", folder, error)
 
@@ -85,14 +87,6 @@ def saved_data_info(run: RunFolder) -> DataInfo | None:
         return DataInfo(**{key: values[key] for key in known & values.keys()})
     except (OSError, ValueError, TypeError, AttributeError):
         return None
-
-
-def with_saved_tokens(corpus: Corpus, run: RunFolder) -> Corpus:
-    """Keep the control tokens of a run that resumes on changed data, since they determine its trained parameters."""
-    saved = saved_data_info(run)
-    if saved is None or not any(run.snapshots.glob("step-*")):
-        return corpus
-    return corpus.with_info(input_token_ids=saved.input_token_ids, target_token_ids=saved.target_token_ids)
 
 
 def load_preprocessor(run: RunFolder) -> Any:

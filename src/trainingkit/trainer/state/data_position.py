@@ -235,7 +235,6 @@ class ResumableLoader:
         self._generators = own or LoaderGenerators({})
         self._notify = notify
         self._epoch_setter = epoch_setter or EpochSetter()
-        self._reshuffles_datasets = True
         self._pass = first
         self._batches = 0
         # A loader with a state is never replayed, and its batches may refer to the whole dataset.
@@ -257,7 +256,7 @@ class ResumableLoader:
                     next_step="Check the data, the batch size and drop_last.",
                 )
             self._pass += 1
-            self._batches, self._reshuffles_datasets = 0, True
+            self._batches = 0
 
     def count_remaining(self) -> int:
         """Return the number of batches that certainly follow in this pass, which is 0 if its length is unknown."""
@@ -266,7 +265,7 @@ class ResumableLoader:
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the latest batch."""
         state: dict[str, Any] = {"first": self.first, "pass": self._pass, "batches": self._batches}
-        state["ranks"], state["reshuffles"] = self._ranks, self._reshuffles_datasets
+        state["ranks"] = self._ranks
         if isinstance(self._loader, Stateful):
             state["loader"] = encode_arrays(self._loader.state_dict())
         else:
@@ -289,8 +288,6 @@ class ResumableLoader:
         self.first = state_dict.get("first", 0)
         self._pass = state_dict["pass"]
         self._batches = state_dict["batches"]
-        # Earlier releases did not set a dataset's epoch, and a pass that they began must end in the same order.
-        self._reshuffles_datasets = state_dict.get("reshuffles", not self._batches)
         self._resume = state_dict
 
     def _iterate_pass(self) -> Iterator[Any]:
@@ -306,7 +303,7 @@ class ResumableLoader:
     def _open(self) -> Iterator[Any]:
         resume, self._resume = self._resume, None
         restarts_workers = self._epoch_setter.set_epoch(
-            self._loader, self._pass, datasets=self._reshuffles_datasets, script_may_set=self._passes is not None
+            self._loader, self._pass, script_may_set=self._passes is not None
         )
         if self._pass and not restarts_workers and has_unstarted_workers(self._loader):
             self._start_workers()

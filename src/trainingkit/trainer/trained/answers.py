@@ -23,7 +23,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import select_indices
 from trainingkit.data.contract import IGNORED, Sample
 from trainingkit.tasks.replies import Reply
-from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.setup.run_data import open_run_data
 from trainingkit.trainer.trained.generate import TextModel, base_of, check_memory, from_run, shares_base
 from trainingkit.trainer.trained.load import TrainedModel, check_base_is_cached, check_shards_are_local, load_trained
 
@@ -98,7 +98,7 @@ def _answer_prompts(run: RunFolder, parameters: int, left_s: float, announce: Ca
 
 def _choose_prompts(trained: TrainedModel, model: TextModel) -> list[Prompt]:
     """Return `eval.prompt`, if it is set, and distinct prompts from the validation data."""
-    settings, source = trained.recipe.eval, open_data(trained.recipe).validation
+    settings, source = trained.recipe.eval, open_run_data(trained.recipe, trained.run).validation
     samples = (source.sample(int(index)) for index in select_indices(len(source), CANDIDATES))
     prompts = [_sample_prompt(sample, model, has_answer=trained.info.objective == "sft") for sample in samples]
     prompts.sort(key=lambda prompt: len(prompt.ids) > SHORT_PROMPT_TOKENS)

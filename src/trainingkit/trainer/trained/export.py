@@ -37,6 +37,7 @@ from trainingkit.models.quiet_loading import without_progress_bars
 from trainingkit.tasks.chat_template import TEMPLATE_DATE
 from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.setup.open_data import load_preprocessor, open_data, saved_data_info
+from trainingkit.trainer.setup.run_data import open_run_data
 from trainingkit.trainer.trained.load import TrainedModel
 from trainingkit.trainer.trained.publish import write_model_card
 
@@ -381,7 +382,7 @@ def _lost_update_fraction(targets: dict[nn.Parameter, torch.dtype], sources: dic
 
 def _timed_batches(trained: TrainedModel, seen: list[Batch]) -> Iterator[Batch]:
     """Yield validation samples until `ROUNDING_CHECK_S` has passed, and append them to `seen`."""
-    validation = open_data(trained.recipe).validation
+    validation = open_run_data(trained.recipe, trained.run).validation
     deadline = time.monotonic() + ROUNDING_CHECK_S
     for batch in eval_batches(validation, 1, limit=eval_limit(trained.recipe, trained.info, trained.model)):
         seen.append(batch)

@@ -36,6 +36,7 @@ from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
 from trainingkit.trainer.setup.packing_and_fusion import apply_packing
 from trainingkit.trainer.setup.prepare_model import build_initial_model, prepare_local_model
+from trainingkit.trainer.setup.run_data import open_run_data
 from trainingkit.trainer.tuning.compute_dtype import stored_compute_dtype
 
 
@@ -152,7 +153,7 @@ def evaluate_run(
 
 
 def _evaluate_trained(trained: TrainedModel, samples: int | None, show: ShowStatus) -> dict[str, Any]:
-    corpus, batch_size = open_data(trained.recipe), trained.recipe.batch.micro_size
+    corpus, batch_size = open_run_data(trained.recipe, trained.run), trained.recipe.batch.micro_size
     apply_packing(trained.model, trained.recipe, corpus, trained.device)
     total, report = min(samples or math.inf, len(corpus.validation)), ProgressEstimator(show)
 
