@@ -26,7 +26,6 @@ from trainingkit.trainer.memory.accounting import (
     find_remedies,
 )
 from trainingkit.trainer.memory.budget import before_large_gradients
-from trainingkit.trainer.memory.check import host_memory
 from trainingkit.trainer.memory.worker_peak import WorkerPeak, estimate_peak
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import prepare_local_model
@@ -291,7 +290,7 @@ def test_out_of_memory_error_lists_memory_by_category(tmp_path: Path) -> None:
 def test_a_gpu_prediction_separates_host_memory(words: Path) -> None:
     def predict_on_gpu(*settings: str) -> WorkerPeak:
         recipe = load_small_recipe(words, *settings)
-        return estimate_peak(recipe, open_data(recipe).info, host_memory(recipe)._replace(workers=2))
+        return estimate_peak(recipe, open_data(recipe).info, HostMemory(1 << 40, (1 << 34,) * 2, workers=2))
 
     plain, compressed = predict_on_gpu("sync.codec=none"), predict_on_gpu("sync.codec=all|int4(block=64)")
     weights = plain.parts[PARAMETERS]
