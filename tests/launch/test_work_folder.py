@@ -273,14 +273,6 @@ def test_numbers_of_ranks_and_folds_do_not_make_a_checkpoint_old(tmp_path):
     assert OldCheckpoints(2, 2).find(tmp_path, names, []) == {tmp_path / "epoch=0-loss=0.9.ckpt"}
 
 
-def test_files_of_an_interrupted_download_of_version_0_5_return(pair):
-    write(pair.first, {"a.py": "", "out/1/model": "one"})
-    pair.start("out/")
-    write(pair.run.root / "held", {"out/1/rng": "own"})
-    pair.start("out/")
-    assert read(pair.work / "out/1") == {"model": "one", "rng": "own"}
-
-
 def test_value_from_a_local_dotenv_file_stays_behind(pair):
     key = "0123456789abcdef0123"
     write(pair.first, {"a.py": "", ".env.local": f"WANDB_KEY={key}", "out/a.yaml": f"key: {key}", "out/rows": ""})

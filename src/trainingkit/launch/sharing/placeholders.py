@@ -10,6 +10,8 @@ import contextlib
 import os
 from typing import Any, NamedTuple
 
+from trainingkit.upgrade.jobs import is_process_placeholder
+
 ADVICE = "call open(path).close() in the script first"
 _PREFIX = f"/dev/null/still on another host, so {ADVICE}/"
 
@@ -38,8 +40,8 @@ class Placeholder(NamedTuple):
 
 
 def is_placeholder_link(path: Any) -> bool:
-    """Return whether a path is a placeholder, including the links into /proc that earlier releases have made."""
+    """Return whether a path is a placeholder."""
     with contextlib.suppress(OSError):
         target = os.readlink(path)  # noqa: PTH115
-        return target.startswith(_PREFIX) or (target.startswith("/proc/") and "/placeholder-" in target)
+        return target.startswith(_PREFIX) or is_process_placeholder(target)
     return False

@@ -7,13 +7,14 @@ import os
 import stat
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import xxhash
-from pydantic import Field, TypeAdapter
+from pydantic import BeforeValidator, Field, TypeAdapter
 
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.sharing.file_stream import Log, read_lines
+from trainingkit.upgrade.jobs import upgrade_file_version
 
 SMALL_BYTES = 4 << 20
 """A file of up to this size is sent at once, and its digest covers all of it."""
@@ -102,7 +103,7 @@ class Stored(NamedTuple):
     base: str = ""
 
 
-_LINE = TypeAdapter(tuple[str, Stored | tuple[Stamp, tuple[str, int], bool, Any]])
+_LINE = TypeAdapter(tuple[str, Annotated[Stored, BeforeValidator(upgrade_file_version)]])
 _RETIRED = TypeAdapter(tuple[str, Stamp])
 
 
@@ -118,13 +119,8 @@ class Manifest(dict[str, Stored]):
         self.log = Log(run.root / "outputs.jsonl")
         self._start_path = run.root / "last-start"
         for name, stored in dict(read_lines(self.log.path, _LINE)).items():
-            if not isinstance(stored, Stored):  # Earlier releases have numbered the versions of one author.
-                stamp, (author, _), is_own, _ = stored
-                self[name] = Stored(stamp, author, is_own)
-            else:
+            if stored.stamp.kind != "absent":
                 self[name] = stored
-            if self[name].stamp.kind == "absent":
-                del self[name]
         self.outputs = set(self)
         self._retired_log = Log(run.root / "retired.jsonl")
         self._audience_path = run.root / "audience"

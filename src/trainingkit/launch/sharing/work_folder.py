@@ -76,7 +76,6 @@ class WorkFolder:
         folders = {layout.subfolder, *layout.folders, *layout.import_roots.values()} - {"."}
         require_inside([*self._script.digests, *self._offer.shared, *folders])
         with self._run.written():
-            self._recover_held_files()
             self._withdraw_undelivered()
             remote = [part for part in self._script.digests if not self._find_locally(part) or self._needs_order(part)]
         if layout.project_files:
@@ -93,14 +92,6 @@ class WorkFolder:
         if self._aside.exists():
             print_line(f"Note: This host's own files in the shared paths were moved to {short_path(self._aside)}.")
         return self._project_files
-
-    def _recover_held_files(self) -> None:
-        """Move back this host's own files, which version 0.5.0 left in another folder if its download failed."""
-        for file in list_files(self._run.root / "held"):
-            if not os.path.lexists(self._root / file.name):
-                with receiving(self._root, file.name, aside=self._aside) as partial:
-                    shutil.copy2(file.path, partial)
-                file.path.unlink()
 
     def _withdraw_undelivered(self) -> None:
         """Set aside the last start's undelivered files, if the first host has continued without them."""
