@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import sysconfig
 import zipfile
 from pathlib import Path
 
@@ -64,7 +63,7 @@ def test_wheel_contains_the_license(wheel: Path) -> None:
 
 def _python(site: Path, cwd: Path, *arguments: str) -> str:
     """Run Python on the installed wheel. `-S` skips the `.pth` file that makes the source tree importable."""
-    path = os.pathsep.join([str(site), sysconfig.get_path("purelib")])
+    path = os.pathsep.join([str(site), str(Path(pytest.__file__).parents[1])])
     return _run([sys.executable, "-S", *arguments], cwd, PYTHONPATH=path)
 
 
