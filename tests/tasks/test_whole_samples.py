@@ -6,7 +6,7 @@ from PIL import Image
 
 from support.pretrained import tiny_chat_model, tiny_encoder, write_rows
 from trainingkit.config.recipe import load_recipe
-from trainingkit.core.errors import ConfigError, DataError
+from trainingkit.core.errors import ConfigError, DataError, ModelError
 from trainingkit.trainer.memory.sample_length import with_fitting_length
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
@@ -112,6 +112,16 @@ def test_a_template_that_discards_the_system_prompt_needs_consent(tmp_path):
     with pytest.raises(DataError) as caught:
         open_data(finetune(model, data))
     assert "discards the system prompt" in caught.value.found
+
+
+def test_a_pretrained_model_without_its_tokenizer_reads_bytes_only_on_request(tmp_path):
+    model = tiny_chat_model(tmp_path / "base", vocab_size=1000)
+    for path in model.glob("tokenizer*"):
+        path.unlink()
+    (data := tmp_path / "book.txt").write_text(LONG * 10)
+    with pytest.raises(ModelError, match="no tokenizer"):
+        open_data(finetune(model, data, "data.kind=text"))
+    assert open_data(finetune(model, data, "data.kind=text", "data.preprocessing=plain")).info.bytes_per_token == 1
 
 
 @pytest.mark.parametrize("name", ["cat/cut.png", "cat/photo.heic", "loose.png"])

@@ -30,6 +30,14 @@ def test_a_stored_run_keeps_its_length_and_may_cut_rows(tmp_path, notes, seq_len
     assert upgrade_inputs(recipe, run) == recipe
 
 
+def test_a_stored_run_on_bytes_keeps_them(tmp_path):
+    run = RunFolder(tmp_path / "run")
+    notes = ["base has no tokenizer, so bytes are used as token ids."]
+    write_json(run.root / "preprocessing/data_info.json", {"notes": notes})
+    recipe = stored_recipe(tmp_path) | {"data": {"kind": "text", "preprocessing": "model"}}
+    assert upgrade_inputs(recipe, run)["data"]["preprocessing"] == "plain"
+
+
 @pytest.mark.parametrize(("omitted", "from_scratch"), [({}, True), ({"lm_head.weight": "digest"}, False)])
 def test_a_base_without_weights_is_random_only_if_the_snapshot_holds_it(tmp_path, omitted, from_scratch):
     run = RunFolder(tmp_path / "run")

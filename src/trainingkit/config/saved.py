@@ -120,7 +120,7 @@ def _resumable_table(run: RunFolder | None) -> toml.Table:
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
         return {}
     try:
-        return upgrade_recipe(toml.load(run.recipe))
+        return upgrade_recipe(upgrade_inputs(toml.load(run.recipe), run))
     except ConfigError:  # Resuming reports a damaged recipe.
         return {}
 

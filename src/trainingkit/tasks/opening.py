@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.core import hub
-from trainingkit.core.errors import ConfigError
+from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.data.contract import Corpus, Padding, Sample, Source
 from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
 from trainingkit.data.registry import PLAIN_WINDOW_LEN, DataSection
@@ -82,7 +82,7 @@ def _open_for_model(section: DataSection, model: Pretrained, *, from_scratch: bo
     corpus = _open_without_preprocessor(section)
     if isinstance(section, ImagesData) and from_scratch and not model.has_preprocessor:
         corpus = with_plain_processor(corpus, section)
-    return corpus.with_warnings(*_model_mismatch_warnings(corpus, model, from_scratch))
+    return _check_plain_text(corpus, model, from_scratch=from_scratch)
 
 
 def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, pretrained: bool) -> Corpus:
@@ -138,20 +138,23 @@ def _open_without_preprocessor(section: DataSection) -> Corpus:
     return corpus
 
 
-def _model_mismatch_warnings(corpus: Corpus, model: Pretrained, from_scratch: bool) -> list[str]:
-    warnings: list[str] = []
+def _check_plain_text(corpus: Corpus, model: Pretrained, *, from_scratch: bool) -> Corpus:
+    """Refuse bytes for weights that were pretrained on other tokens, and warn if the objective suits no such model."""
     if corpus.info.task != "language" or model.family == "vision":
-        return warnings
+        return corpus
+    if not from_scratch and corpus.info.bytes_per_token == 1.0 and model.vocab_size > BYTE_MODEL_VOCAB:
+        raise ModelError(
+            "The pretrained model has no tokenizer.",
+            field="model.path",
+            found=str(model.folder),
+            expected="the tokenizer that its weights were trained with",
+            next_step="Copy its files into that folder. To use bytes as token ids, set data.preprocessing = 'plain'.",
+        )
     if model.family == "encoder-decoder":
-        warnings.append(
+        return corpus.with_warnings(
             "An encoder-decoder model only learns to copy running text. See seq2seq in docs/reference/data.md."
         )
-    if not from_scratch and corpus.info.bytes_per_token == 1.0 and model.vocab_size > BYTE_MODEL_VOCAB:
-        warnings.append(
-            f"{model.folder} has no tokenizer, so bytes are used as token ids. Pretrained weights need their own "
-            "tokenizer: copy its files into that folder."
-        )
-    return warnings
+    return corpus
 
 
 def _task_input(section: DataSection, model: Pretrained, fixed_length: bool) -> TaskInput:

@@ -16,7 +16,7 @@ _SIZES = (("memory", "budget"), ("snapshot", "staging"))
 
 
 def upgrade_inputs(stored: Mapping[str, Any], run: RunFolder) -> Table:
-    """Return a run's recipe with its length, its random base and its sizes spelled as today's release needs them.
+    """Return a run's recipe with its length, its tokens, its random base and its sizes spelled as today's release needs them.
 
     Call this before `upgrade_recipe`, which adds the key by which a recipe of today is recognized.
     """
@@ -27,8 +27,11 @@ def upgrade_inputs(stored: Mapping[str, Any], run: RunFolder) -> Table:
     data = recipe.get("data", {})
     if "model" not in recipe or "truncate" in data:
         return recipe
+    notes = " ".join(_read_json(run.root / "preprocessing" / "data_info.json").get("notes", ()))
+    if "bytes are used as token ids" in notes:
+        recipe["data"] = data | {"preprocessing": "plain"}
     # Hosts with their own rows would find different answers, and their recipes must agree.
-    if data.get("kind") == "auto" and not data.get("per_host") and _has_cut_rows(run):
+    if data.get("kind") == "auto" and not data.get("per_host") and f" {_FORMER_SEQ_LEN} tokens" in notes:
         recipe["data"] = {"seq_len": _FORMER_SEQ_LEN, **data}
     if _has_random_base(recipe, run):
         recipe["model"] = recipe["model"] | {"from_scratch": True, "balance_experts": False}
@@ -39,11 +42,6 @@ def _plain_size(size: str) -> str:
     """Rewrite sizes such as '1,5 gigabytes' and '64,000 kB'."""
     size = re.sub(r"(?<=[1-9])[,' ](?=[0-9]{3}\b)|(?<=[0-9]{2})[,' ](?=[0-9]{3}\b)", "", size).replace(",", ".")
     return re.sub(r"(?i)([kmgt])(?:ilo|ega|iga|era)? ?bytes?$", r"\1B", size)
-
-
-def _has_cut_rows(run: RunFolder) -> bool:
-    notes = _read_json(run.root / "preprocessing" / "data_info.json").get("notes", ())
-    return any(f" {_FORMER_SEQ_LEN} tokens" in note for note in notes)
 
 
 def _has_random_base(recipe: Mapping[str, Any], run: RunFolder) -> bool:

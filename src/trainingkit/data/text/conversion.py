@@ -17,10 +17,9 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from uuid import uuid4
 
 from trainingkit.core.errors import DataError
-from trainingkit.core.files import cache_folder
+from trainingkit.core.files import cache_folder, open_atomic
 from trainingkit.core.status import with_progress
 from trainingkit.core.textfile import LFS_REMEDY, codec_for, is_lfs_pointer
 from trainingkit.core.units import format_bytes
@@ -239,12 +238,11 @@ def _cached_summary(text: Path) -> TableSummary | None:
 
 
 def _write_cache(target: Path, parts: Iterable[str]) -> None:
-    temporary = target.with_name(f".{target.name}.{uuid4().hex}.tmp")  # process ids are not unique on a shared disk
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        with open(temporary, "w", encoding="utf-8", errors="replace", newline="") as out:
-            out.writelines(with_progress(parts, lambda _: format_bytes(out.tell()), label="Extracting text"))
-        temporary.replace(target)
+        with open_atomic(target, durable=False) as out:
+            encoded = (part.encode("utf-8", "replace") for part in parts)
+            out.writelines(with_progress(encoded, lambda _: format_bytes(out.tell()), label="Extracting text"))
     except OSError as error:
         if error.errno in WRITE_ERRORS:
             raise DataError(
@@ -255,8 +253,6 @@ def _write_cache(target: Path, parts: Iterable[str]) -> None:
                 next_step="Free some space there, or set XDG_CACHE_HOME to another folder.",
             ) from error
         raise
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 def _describe_skipped(skipped: Sequence[SkippedFile]) -> list[str]:
