@@ -83,10 +83,14 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
     return anchored
 
 
+def _upgraded_table(run: RunFolder) -> toml.Table:
+    stored = upgrade_skipping(toml.load(run.recipe), run)
+    return upgrade_recipe(upgrade_inputs(stored, run))
+
+
 def read_stored_recipe(run: RunFolder) -> toml.Table:
     """Return a run's recipe in today's format, with the present paths of inputs that have moved with its folder."""
-    stored = upgrade_skipping(toml.load(run.recipe), run)
-    table = upgrade_recipe(upgrade_inputs(stored, run))
+    table = _upgraded_table(run)
     moved = moved_inputs(table, run.root)
     for key, path in moved.items():
         report_reading(f"{key} (moved with the run folder)", path)
@@ -120,7 +124,7 @@ def _resumable_table(run: RunFolder | None) -> toml.Table:
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
         return {}
     try:
-        return upgrade_recipe(upgrade_inputs(toml.load(run.recipe), run))
+        return _upgraded_table(run)
     except ConfigError:  # Resuming reports a damaged recipe.
         return {}
 

@@ -16,7 +16,7 @@ _SIZES = (("memory", "budget"), ("snapshot", "staging"))
 
 
 def upgrade_inputs(stored: Mapping[str, Any], run: RunFolder) -> Table:
-    """Return a run's recipe with its length, its tokens, its random base and its sizes spelled as today's release needs them.
+    """Return a run's recipe with the settings that keep its length, its tokens, its random base and its sizes.
 
     Call this before `upgrade_recipe`, which adds the key by which a recipe of today is recognized.
     """
