@@ -9,16 +9,13 @@ with that release. `test_stored_runs.py` calls `observe` with today's code.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
-import os
 import re
 import shutil
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -187,29 +184,24 @@ RELEASES = {
 CASES = {name: case for cases in RELEASES.values() for name, case in cases.items()}
 
 
-def arithmetic() -> str:
-    """Identify the CPU and the libraries that determine how results are rounded."""
-    fields = ("vendor_id", "cpu family", "model", "flags", "cache size")
-    cpu = sorted({line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith(fields)})
-    limits = [os.environ.get(name) for name in ("ATEN_CPU_CAPABILITY", "ONEDNN_MAX_CPU_ISA", "MKL_ENABLE_INSTRUCTIONS")]
-    libraries = [version(name) for name in ("torch", "transformers", "peft", "numba")]
-    return hashlib.sha256(repr((cpu, limits, libraries, os.confstr("CS_GNU_LIBC_VERSION"))).encode()).hexdigest()[:16]
-
-
 def observe(root: Path, name: str, verb: str = "resume") -> dict[str, Any]:
     """Evaluate, export and resume a run in `root`, which is modified. The verb "train" repeats its first command."""
     case, folder = CASES[name], _folders(root, name)[0]
     evaluation = json.loads(_succeed(folder, ["eval", name, "--json"]))
     _succeed(folder, ["export", name, "exported", "--merge", "--dtype", "fp32"])
-    saved = _steps(folder / name)[-1]["step"]
+    last = read_steps(folder / name)[-1]
+    saved = last["step"]
     length = "run.epochs=1.6" if case.model else f"run.steps={saved + case.resumed_steps}"
     workers = ["--workers", "2"] if case.loses_worker else []
     command = ["resume", name] if verb == "resume" else [*_train_command(root, name), "--resume"]
     _launch(root, name, [*command, "--set", length, *workers])
     # With several hosts, the last rank's records show that its own disk was resumed too.
     (run,) = _folders(root, name)[-1].glob(f"**/{name}/metrics")
-    resumed = [step for step in _steps(run.parent, case.hosts - 1) if step["step"] > saved]
+    records = read_steps(run.parent, case.hosts - 1)
+    resumed = [step for step in records if step["step"] > saved]
+    first = min(step["step"] for step in records if step["attempt"] > last["attempt"])
     return {
+        "repeated steps": saved + 1 - first,
         "validation loss": evaluation["metrics"]["loss"],
         "exported logits": _logits(folder / "exported"),
         "learning rates": [step["lr"] for step in resumed],
@@ -234,7 +226,7 @@ def _launch(root: Path, name: str, words: Sequence[str]) -> None:
     """Run `train` or `resume` on the first host, and `join` on the others."""
     first, *others = _folders(root, name)
     if CASES[name].signal_step:
-        _run_customized(first, words, SLOW_LINK, exit_code=0)
+        run_customized(first, words, SLOW_LINK, exit_code=0)
         return
     if not others:
         _succeed(first, words)
@@ -258,7 +250,7 @@ def _launch(root: Path, name: str, words: Sequence[str]) -> None:
             assert ended.code == 0, ended.stdout + ended.stderr
 
 
-def _run_customized(folder: Path, words: Sequence[str], code: str, *, exit_code: int) -> None:
+def run_customized(folder: Path, words: Sequence[str], code: str, *, exit_code: int) -> None:
     """Run a command whose processes all execute `code` when they start."""
     (folder / "sitecustomize.py").write_text(code)
     ended = run_cli(words, cwd=folder, deadline_s=DEADLINE_S, fresh=True)
@@ -275,7 +267,7 @@ def expect(command: CliRun, pattern: str) -> re.Match[str]:
     return match
 
 
-def _steps(run: Path, rank: int = 0) -> list[dict[str, Any]]:
+def read_steps(run: Path, rank: int = 0) -> list[dict[str, Any]]:
     records = map(json.loads, (run / f"metrics/rank-{rank}.jsonl").read_text().splitlines())
     return [record for record in records if record["kind"] == "step"]
 
@@ -343,7 +335,7 @@ def _train(root: Path, name: str) -> None:
         return
     if case.signal_step:
         code = SLOW_LINK + CHOOSE_AND_STOP.format(level=case.level, step=case.signal_step)
-        _run_customized(root, words, code, exit_code=75)
+        run_customized(root, words, code, exit_code=75)
         return
     if not case.loses_worker:
         _launch(root, name, words)
@@ -353,7 +345,7 @@ def _train(root: Path, name: str) -> None:
         expect(command, "step 1/")
         workers = [process for process in orphans(command.marker) if process.environ().get("LOCAL_RANK") == "2"]
         workers[0].kill()
-        until(lambda: _steps(root / name)[-1]["attempt"] > 1, deadline_s=DEADLINE_S, what="a step after the change")
+        until(lambda: read_steps(root / name)[-1]["attempt"] > 1, deadline_s=DEADLINE_S, what="a step after the change")
         (root / name / "stop").touch()
         assert command.wait(DEADLINE_S).code == 75
     finally:
@@ -376,7 +368,7 @@ def _train_open_run(root: Path, name: str, words: Sequence[str]) -> None:
         (first / name / "stop").touch()
         assert [command.wait(DEADLINE_S).code for command in commands] == [75] * len(commands)
     # The first host takes hundreds of steps while the others start. Only the records of the last ones are kept.
-    last = _steps(first / name)[-1]["step"]
+    last = read_steps(first / name)[-1]["step"]
     for path in root.glob(f"host-*/**/{name}/metrics/*.jsonl"):
         lines = [(line, json.loads(line)) for line in path.read_text().splitlines(keepends=True)]
         path.write_text("".join(line for line, each in lines if each["kind"] != "step" or each["step"] > last - 3))
@@ -401,7 +393,7 @@ def record(target: Path) -> None:
     for name in cases:
         with tempfile.TemporaryDirectory() as temporary:
             expected[name] = observe(shutil.copytree(target, Path(temporary, "copy")), name)
-    (target / "expected.json").write_text(json.dumps({"arithmetic": arithmetic(), "runs": expected}, indent=1) + "\n")
+    (target / "expected.json").write_text(json.dumps({"runs": expected}, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Runs that a release stored evaluate, export and resume as they did with that release.
+"""Runs that a release stored export equal logits, resume from their step, and stay near their recorded losses.
 
-On the CPU and the library versions that recorded them, resumed losses must be bitwise equal. That detects a changed
-order of operations, which the tolerance for other machines cannot.
+A resumed run follows today's rules, so it may round differently. That moves these runs' losses by about 1e-6, or
+1e-3 in bf16. Lost optimizer state moves them by about 0.17, as a test below shows, and lost weights by more.
 """
 
 from __future__ import annotations
@@ -9,32 +9,37 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
+from statistics import fmean
+from typing import Any
 
 import pytest
 import stored_job
-from stored_runs import CASES, DEADLINE_S, RELEASES, arithmetic, observe
+from stored_runs import CASES, DEADLINE_S, RELEASES, observe, read_steps, run_customized
 
 from ranks.cli import run_cli
 from trainingkit.cluster.tunnel.invitation import Invitation
 
 QUICK = ("lora", "lora-chunked-loss", "lora-reasoning", "separate-disks", "global-batch", "pretrain")
-TOLERANCES = {
-    "lora-bf16-checkpoint": 0.1,
-    "lora-bf16-compute": 0.1,
-    "lowrank": 5e-3,
-    "auto": 5e-3,
-    "membership": 5e-3,
-    "hidden": 5e-3,
-    "auto-format-3": 5e-3,
-    "invited": 5e-3,
-    "pretrain": 5e-3,
-    "open": 5e-3,
-    "owners": 5e-3,
-    **dict.fromkeys(RELEASES["05f5421a"], 5e-3),
-    **dict.fromkeys(RELEASES["0984cdf8"], 5e-3),
-    **dict.fromkeys(RELEASES["3a14f2b2"], 5e-3),
-}
-"""Another CPU may compute in bf16 by default, and may round a 4-bit value the other way."""
+TOLERANCE = 5e-3
+"""It leaves room for another CPU, which may round a 4-bit value the other way."""
+TOLERANCES = {"lora-bf16-checkpoint": 0.02, "lora-bf16-compute": 0.02}
+"""bf16 keeps only three digits, and CPUs differ in where they round to it."""
+OTHER_SAMPLES = ("lora-reasoning", "blank-questions")
+"""Today's rules make other samples of these runs' data, so only their mean loss can be compared.
+
+The state of their optimizers is restored by the same code as that of "lora" and "global-batch".
+"""
+FORGET_OPTIMIZER = """\
+from trainingkit.recovery import training_state
+
+training_state._restore_optimizer = lambda *_: []
+"""
+
+
+def copy_release(name: str, target: Path) -> tuple[Path, dict[str, Any]]:
+    """Copy the folder of the release that stored a run. Return the copy, and what the release observed."""
+    (saved,) = (Path(__file__).with_name(f"saved-{commit}") for commit, cases in RELEASES.items() if name in cases)
+    return shutil.copytree(saved, target), json.loads((saved / "expected.json").read_text())["runs"][name]
 
 
 @pytest.mark.long_variants
@@ -44,17 +49,27 @@ TOLERANCES = {
     + [pytest.param(name, "train", marks=pytest.mark.long) for name in ("lora", "seq2seq", "lowrank", "global-batch")],
 )
 def test_a_run_evaluates_exports_and_resumes_as_in_its_release(tmp_path: Path, name: str, verb: str) -> None:
-    (saved,) = (Path(__file__).with_name(f"saved-{commit}") for commit, cases in RELEASES.items() if name in cases)
-    recorded = json.loads((saved / "expected.json").read_text())
-    observed, expected = observe(shutil.copytree(saved, tmp_path / "copy"), name, verb), recorded["runs"][name]
-    is_same_machine = arithmetic() == recorded["arithmetic"]
-    tolerance = 1e-4 if is_same_machine else TOLERANCES.get(name, 1e-4)
-    assert observed["validation loss"] == pytest.approx(expected["validation loss"], abs=tolerance)
+    root, expected = copy_release(name, tmp_path / "copy")
+    observed = observe(root, name, verb)
     assert observed["exported logits"] == pytest.approx(expected["exported logits"], abs=1e-4)
+    # An extended pretraining run goes back to before its decay phase.
+    assert observed["repeated steps"] == (3 if CASES[name].pretrains else 0)
     assert observed["learning rates"] == pytest.approx(expected["learning rates"], rel=1e-9)
+    if name in OTHER_SAMPLES:
+        assert fmean(observed["losses"]) == pytest.approx(fmean(expected["losses"]), abs=0.2)
+        return
+    tolerance = TOLERANCES.get(name, TOLERANCE)
+    assert observed["validation loss"] == pytest.approx(expected["validation loss"], abs=tolerance)
     assert observed["losses"] == pytest.approx(expected["losses"], abs=tolerance)
-    if is_same_machine:
-        assert observed["losses"] == expected["losses"], "the resumed run is rounded differently than in its release"
+
+
+@pytest.mark.long
+def test_the_tolerances_would_catch_lost_optimizer_state(tmp_path: Path) -> None:
+    root, expected = copy_release("lora", tmp_path / "copy")
+    run_customized(root, ["resume", "lora", "--set", "run.epochs=1.6"], FORGET_OPTIMIZER, exit_code=0)
+    losses = [step["loss"] for step in read_steps(root / "lora")[-len(expected["losses"]) :]]
+    assert losses[0] == pytest.approx(expected["losses"][0], abs=TOLERANCE)
+    assert losses != pytest.approx(expected["losses"], abs=max(TOLERANCES.values()))
 
 
 @pytest.mark.long

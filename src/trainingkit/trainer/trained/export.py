@@ -153,7 +153,7 @@ def _record_pretraining_lr(trained: TrainedModel, config: Path) -> None:
 
 
 def run_preprocessor(trained: TrainedModel) -> Any:
-    """Return the tokenizer or image processor that training used, or None. Older runs need their data for this."""
+    """Return the tokenizer or image processor that training used, or None. A run without a saved one needs its data."""
     if saved_data_info(trained.run) is None:
         return open_data(trained.recipe).preprocessor
     return load_preprocessor(trained.run)
