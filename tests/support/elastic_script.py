@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import trainingkit as tk
 
 EPOCHS, SAMPLES = int(sys.argv[1]), 48
-data = torch.randint(256, (SAMPLES, 8), generator=torch.Generator().manual_seed(1))
+data = torch.randint(256, (SAMPLES, 8), generator=torch.Generator().manual_seed(int(os.environ.get("DATA_SEED", "1"))))
 torch.manual_seed(os.getpid())  # the replicas start with different weights
 model = counting(pause_s=float(sys.argv[2]))
 average = torch.optim.swa_utils.AveragedModel(model)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from support.elastic_models import SLOTS, slot_of
-from support.elastic_runs import check_replicas
+from support.elastic_runs import DEADLINE_S, check_replicas
 from support.latest_steps import latest_steps
 from support.ports import reserve_port
 from trainingkit.core.records import read_records
@@ -65,3 +65,17 @@ def test_joining_script_receives_registered_extra_state(hosts):
     hosts.finish(75, 0, 1, 2)
     steps, _ = check_replicas([hosts.run(host) for host in range(3)])
     assert json.loads((hosts.run(2).root.parents[1] / "result.json").read_text()) == {"steps": steps, "averaged": steps}
+
+
+@pytest.mark.long
+def test_joining_script_with_other_data_fails_alone(hosts):
+    start(hosts, 2, "9999", "0.05", strikes={})
+    address = hosts.expect(0, r"TRAININGKIT_JOIN=(\S+)")[1]
+    hosts.expect(0, "step 3 ")
+    hosts.start(2, "9999", "0.05", command=SCRIPT, env={"TRAININGKIT_JOIN": address, "DATA_SEED": "2"})
+    joiner = hosts.commands[2].wait(DEADLINE_S)
+    assert joiner.code != 0 and "DataError" in joiner.stderr
+    hosts.expect(0, r"(?s)has joined.*(validation loss.*){2}")
+    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.finish(75, 0, 1)
+    check_replicas([hosts.run(host) for host in range(2)])

@@ -82,15 +82,19 @@ def _update_streaming_hosts(loop: Loop) -> None:
 
 
 def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
-    """Raise DataError on all ranks if those of a script divide datasets that differ. All ranks call it."""
+    """Raise DataError if the ranks of a script divide datasets that differ. All ranks call it."""
+    state = loop.state
     own = describe_divided_data(loader, loop.session.world_size)
     with cpu_default_device():
-        hosts = loop.runtime.collectives.gather((socket.gethostname(), own), doing="comparing the data")
+        report = {"host": socket.gethostname(), "data": own, "is_accepted": state.has_accepted_data}
+        reports = loop.runtime.collectives.gather(report, doing="comparing the data")
     first_ranks: dict[str, str] = {}
-    for rank, (host, data) in enumerate(hosts):
-        if data:
-            first_ranks.setdefault(data, f"rank {rank} ({host})")
-    if len(first_ranks) > 1:
+    for rank, report in enumerate(reports):
+        if report["data"]:
+            first_ranks.setdefault(report["data"], f"rank {rank} ({report['host']})")
+    accepted = {report["data"] for report in reports if report["is_accepted"]}
+    # A joiner with other data fails alone, and the members continue without it.
+    if len(first_ranks) > 1 and accepted != {own}:
         raise DataError(
             "The ranks' data differ, so their samplers would train on some samples twice and skip others.",
             field="loader",
@@ -99,6 +103,7 @@ def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
             next_step="Give every host the same files and the same seed. If each rank has data of its own, use a "
             "DataLoader without a DistributedSampler.",
         )
+    state.has_accepted_data = True
 
 
 def _apply_global_batch(loop: Loop, loader: Iterable[Any]) -> tuple[Iterable[Any], GlobalBatchSampler | None]:

@@ -112,6 +112,7 @@ class TrainState:
         link_rates: The measured links of the invited hosts so far (`cluster.probe.links`).
         save_request: Whether this rank has a pending `kit.request_save`.
         in_loop_body: Whether a script is handling a batch of `kit.batches`.
+        has_accepted_data: Whether this rank's data has passed a comparison with that of the others.
         can_restart: Whether the caller starts a new loop if this one stops for a `RestartReason`.
         rollback_step: The step to which a planned rollback returns, or None.
         admitting: Whether the ranks have agreed to admit a worker before the next step.
@@ -154,6 +155,7 @@ class TrainState:
     link_rates: dict[str, Sequence[float]] = field(default_factory=dict)
     save_request: bool = False
     in_loop_body: bool = False
+    has_accepted_data: bool = False
     can_restart: bool = False
     rollback_step: int | None = None
     admitting: bool = False
