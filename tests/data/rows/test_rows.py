@@ -76,6 +76,7 @@ READABLE = {
     "two-keys.jsonl": jsonl({"text" if i < 3 else "content": text} for i, text in enumerate(TEXTS)),
     "metadata.jsonl": jsonl({"ref": f"a-{i}", "source": "web", "story": text} for i, text in enumerate(TEXTS)),
     "comment.csv": "# Exported: Monday, 9:00\n" + CSV,
+    "blank-line.csv": CSV.replace("\n3,", "\n   \n3,"),
     "fence.csv": f"```csv\n{CSV}```\n",
     "title.csv": "Reviews,\n,\n" + CSV,
     "title-with-comma.csv": "Reviews, all shops\n" + CSV,

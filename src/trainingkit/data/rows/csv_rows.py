@@ -47,7 +47,8 @@ def read_csv(path: Path, encoding: str, warn: Callable[[str], None]) -> Iterator
     names = _column_names(titles)
     short_rows, first_short = 0, 0
     for line, cells in records:
-        if cells in ([], ["```"], ["\x1a"]) or (len(cells) > 1 and cells == titles):  # joined files repeat the header
+        is_filler = len(cells) <= 1 and "".join(cells).strip() in ("", "```", "\x1a")
+        if is_filler or (len(cells) > 1 and cells == titles):  # joined files repeat the header
             continue
         if any(cell.strip() for cell in cells[len(names) :]):
             raise malformed_row_error(
