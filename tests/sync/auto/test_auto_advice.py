@@ -21,8 +21,7 @@ def level_loads(code_s: float = 0.1) -> tuple[ExchangeLoad, ...]:
     """Return the exchange load of each compression level for a model of `PARAMETERS` parameters."""
     plain = 2 * 3 / 4 * 4 * PARAMETERS / BUCKETS
     return tuple(
-        ExchangeLoad((plain / level.ratio,) * BUCKETS, 2, 0.0 if level.codec == PLAIN else code_s, ())
-        for level in LEVELS
+        ExchangeLoad((plain / level.ratio,) * BUCKETS, 2, 0.0 if level.codec == PLAIN else code_s) for level in LEVELS
     )
 
 
@@ -123,19 +122,15 @@ def test_round_cost_is_amortized_over_its_steps():
     assert forecast(window, link, ExchangeLoad((3e6, 3e6), 2, 0.4, every=4, lag=4, apply_s=0.2)).exposed_s == 0.0
 
 
-def test_late_buckets_increase_exposed_time_over_the_uniform_default():
+def test_only_the_last_bucket_is_exposed_if_the_link_keeps_up():
     window, link = ComputeWindow(1.0, 0.6, 1.0), Link(1e6)
     even = ExchangeLoad((5e4,) * 5, 1, 0.0)
-    said = dataclasses.replace(even, ready=(0.0, 0.25, 0.5, 0.75, 1.0))
-    late = dataclasses.replace(even, ready=(0.0, 1.0, 1.0, 1.0, 1.0))
-    assert forecast(window, link, said) == forecast(window, link, even)
-    assert forecast(window, link, late).exposed_s == pytest.approx(0.2)
     assert forecast(window, link, even).exposed_s == pytest.approx(0.05)
 
 
 def test_transfer_slows_compute_only_while_they_overlap():
     window, link = ComputeWindow(1.0, 0.5, 1.0, 1e-7), Link(1e6)
-    few, many = ExchangeLoad((2e5,), 1, 0.0, (0.0,)), ExchangeLoad((4e6,), 1, 0.0, (0.0,))
+    few, many = ExchangeLoad((2e5, 0.0), 1, 0.0), ExchangeLoad((4e6, 0.0), 1, 0.0)
     assert forecast(window, link, few).step_s == pytest.approx(1.0 + 0.02)
     hidden = 0.5e6 * 1e-7
     assert forecast(window, link, many).step_s == pytest.approx((1.0 - 0.5) * (1 + hidden) + 4.0)

@@ -1,6 +1,6 @@
 """Forecast the step time at a compression level from its bytes, the link and the compute time.
 
-Buckets become ready during backward and are sent one at a time:
+Buckets become ready at even intervals during backward, and are sent one at a time:
 
     stolen    = shared x (code + byte x hidden)                      compute time lost to the codec and the network
     free_i    = max(free_{i-1}, ready_i) + stretch x sent_i / rate   the time at which bucket i has been sent
@@ -73,7 +73,6 @@ class ExchangeLoad:
         bucket_bytes: Bytes that one rank sends for each bucket, in order.
         trips: Number of sequential collectives per bucket.
         code_s: Seconds of encoding and decoding.
-        ready: When each bucket is ready, as a fraction of `ComputeWindow.hide_s`. Evenly spaced by default.
         stretch: Slowdown factor for a traffic pattern that does not saturate the link, or that loads another more.
         every: Steps between exchanges.
         lag: Steps between starting and applying a sync round.
@@ -85,7 +84,6 @@ class ExchangeLoad:
     bucket_bytes: tuple[float, ...]
     trips: int
     code_s: float
-    ready: tuple[float, ...] = ()
     stretch: float = 1.0
     every: int = 1
     lag: int = 0
@@ -204,7 +202,7 @@ def _forecast_every_step(window: ComputeWindow, link: Link, load: ExchangeLoad) 
     hide_s = window.hide_s + stolen_s * (window.hide_s / window.compute_s if window.compute_s > 0 else 0.0)
     free_s = 0.0
     for index, sent in enumerate(load.bucket_bytes):
-        ready_s = hide_s * (load.ready[index] if load.ready else index / last if last else 1.0)
+        ready_s = hide_s * (index / last if last else 1.0)
         free_s = max(free_s, ready_s) + sent / rate
     tail_s = load.code_s / max(1, len(load.bucket_bytes))
     exposed_s = max(load.ddp_trips * link.latency_s, free_s + load.trips * link.latency_s + tail_s - hide_s)
