@@ -118,6 +118,21 @@ def visit_as_strangers(hosts, text, stack):
             assert connection.recv(100) == b""
 
 
+@pytest.mark.parametrize("size", [("--hosts", "2"), ("--invite",)], ids=["fixed", "open"])
+@pytest.mark.long
+def test_shared_data_folder_arrives_without_the_files_that_training_does_not_read(hosts, tmp_path, size):
+    (tmp_path / "h0/texts").mkdir(parents=True)
+    (tmp_path / "h0/texts/own.txt").write_text("".join(f"line {n} of a text\n" for n in range(2000)))
+    (tmp_path / "h0/texts/photo.png").write_bytes(b"\x89PNG of the family")
+    # This path names another folder for each host, as on separate disks.
+    recipe = settings(LLAMA, "data.path=/proc/self/cwd/texts", "run.steps=1000000", "eval.every=0")
+    hosts.start(0, "train", "job.toml", *recipe, *size, "--share-data", *LOCAL)
+    hosts.start(1, "join", hosts.expect(0, JOIN_LINE)[1])
+    hosts.expect(1, r"Starting|Waiting to be admitted|step")
+    received = (tmp_path / "cache1/trainingkit/shared-data").glob("*/*/texts/*")
+    assert [path.name for path in received] == ["own.txt"]
+
+
 def test_invited_host_without_data_trains_resumes_and_exports_and_uninvited_clients_are_refused(hosts, tmp_path):
     (tmp_path / "h0/private").mkdir(parents=True)
     (tmp_path / "h0/private/own.txt").write_text("".join(f"line {n} of a text\n" for n in range(2000)))

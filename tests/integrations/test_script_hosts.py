@@ -28,6 +28,7 @@ from support.promises import check_workers_computed
 from support.shared_files import PLANTED, TOKEN, find_token, write
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.unchanged.repetition import will_train_again
+from trainingkit.launch.sharing.best_files import select_best_files
 
 pytestmark = pytest.mark.usefixtures("preloaded_trainer")
 long, slow = pytest.mark.long, pytest.mark.slow
@@ -114,6 +115,7 @@ def test_a_late_host_gets_every_file_of_the_best_checkpoint_but_no_token_even_af
     hosts.expect(1, "took step")
     hosts.run(0).stop.touch()
     hosts.finish(75, 0, 1)
+    write(first, {"out/checkpoint-2/notes.txt": "private"})
     hosts.folder(0, pace=0.2)
     hosts.launch(0, "resume", str(hosts.run(0).root), "--invite", join[1])
     hosts.launch(1, *join)
@@ -126,9 +128,12 @@ def test_a_late_host_gets_every_file_of_the_best_checkpoint_but_no_token_even_af
         return {str(each.relative_to(folder)): each.read_bytes() for each in files if each.is_file()}
 
     saved = read_checkpoint(first)
+    del saved["out/checkpoint-2/notes.txt"]
     assert TOKEN.encode() in saved.pop("out/checkpoint-2/training_args.bin")
     received = read_checkpoint(hosts.run(1).work)
     assert "out/checkpoint-2/module/weights" in received and received == saved
+    for host in (0, 1):  # Either one may pass the checkpoint on.
+        assert select_best_files(hosts.run(host), 2, ["notes.txt", "module/weights"]) == ["module/weights"]
     assert (hosts.run(1).work / "tools/harmless.py").exists()
     assert find_token(hosts.folder(1)) == []
 

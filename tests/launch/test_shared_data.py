@@ -91,25 +91,12 @@ def test_shared_folder_omits_hidden_files_and_keeps_the_validation_split(data, c
     assert not any(map(is_downloaded, (data, cache, cache / "*/*", paths[KEY] / "../../../..")))
 
 
-def test_data_sharing_sends_only_files_selected_by_the_glob_or_subset(data):
+def test_data_sharing_sends_only_files_selected_by_the_glob(data):
     assert set(read_files(serve_and_fetch({KEY: data / "*.jsonl"})[KEY])) == {"a.jsonl", "held.jsonl"}
-    with contextlib.closing(DataServer("127.0.0.1", {KEY: data}, subset="more")) as server:
-        assert set(read_files(fetch(server.shared.address)[KEY])) == {"more/b.jsonl"}
+    with contextlib.closing(DataServer("127.0.0.1", {KEY: data / "more"})) as server:
+        assert set(read_files(fetch(server.shared.address)[KEY])) == {"b.jsonl"}
         with pytest.raises(ClusterError, match="interrupted"):
             fetch(server.shared.address, ["model.path"])
-
-
-def test_data_sharing_warns_about_unused_files_and_external_symlinks(data, tmp_path):
-    def server_warnings():
-        with contextlib.closing(DataServer("127.0.0.1", {KEY: data})) as server:
-            return server.warnings()
-
-    assert server_warnings() == []
-    (data / "keys.txt").write_text("k")
-    (tmp_path / "private.jsonl").write_text("{}\n")
-    (data / "c.jsonl").symlink_to(tmp_path / "private.jsonl")
-    skipped, linked = server_warnings()
-    assert "not read: 'keys.txt'." in skipped and "outside the data folder: 'c.jsonl'." in linked
 
 
 def replace_file(path):
@@ -274,13 +261,6 @@ def test_a_missing_local_model_names_the_option(table, tmp_path, monkeypatch):
     offer = Offer(table, "job", "1", resuming=False)
     with pytest.raises(ConfigError, match="--invite --share-model"):
         local_recipe(offer, local_run_folder(offer, None), [], allow_code=False, download=fetch)
-
-
-def test_data_sharing_warns_about_an_unused_test_split(tmp_path):
-    for name in ("data", "validation", "test"):
-        (tmp_path / f"{name}.jsonl").write_text('{"text": "a"}\n')
-    with contextlib.closing(DataServer("127.0.0.1", {KEY: tmp_path})) as server:
-        assert "does not read: 'test.jsonl'." in "".join(server.warnings())
 
 
 def test_data_file_with_a_token_stays_behind(data, cache, capsys):

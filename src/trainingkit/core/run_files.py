@@ -22,7 +22,7 @@ _TOP_FILES = (
     *("copied-step", "decisions.jsonl", "history.json", "hosts.json", "job.json", "last-start", "listing.json"),
     *("output.log", "outputs.jsonl", "precision.json", "previous.jsonl", "received.json", "recipe.toml", "report.html"),
     *("script.json", "sharded.jsonl", "skips.json", "stop", "tracker-id", "unfinished", LEDGER),
-    *("audience", "retired.jsonl", ".lock", ".first-launch", ".latest-launch"),
+    *("audience", "best-files.json", "retired.jsonl", ".lock", ".first-launch", ".latest-launch"),
 )
 _SCRATCH_FOLDERS = ("exchange", "previous")
 """A launcher empties these folders at every start."""
@@ -67,7 +67,7 @@ def has_own_name(name: str) -> bool:
 def has_held_run(run: RunFolder) -> bool:
     """Return whether a run has been started in a folder. A project may have a `recipe.toml` or `snapshots/` too."""
     has_folders = all(map(os.path.lexists, (run.outcomes_folder, run.metrics_folder)))
-    has_launch = all(map(os.path.lexists, (run.root / ".lock", run.job)))
+    has_launch = all(map(os.path.lexists, (run.hosts, run.job)))
     with contextlib.suppress(OSError):
         if has_folders or has_launch or any(run.snapshots.glob("step-*/manifest.json")):
             return True

@@ -24,6 +24,7 @@ from trainingkit.core.files import cache_folder
 from trainingkit.core.textfile import codec_for
 from trainingkit.data.files import DataFile, missing_path_error, unused_files_error
 from trainingkit.data.images import pixels
+from trainingkit.data.read_files import note_read
 from trainingkit.data.rows.row import ENCODING_ADVICE
 from trainingkit.data.splits import (
     find_splits,
@@ -35,6 +36,8 @@ from trainingkit.data.splits import (
 )
 from trainingkit.data.text.streams import JoinedRows, TokenStream
 
+_SAVED_FILES = ("dataset_dict.json", "state.json", "dataset_info.json", "data-*.arrow")
+"""What `load_from_disk` reads."""
 BUILDERS = {
     ".parquet": "parquet",
     ".jsonl": "json",
@@ -176,6 +179,7 @@ def _load_dataset(path: str, excluded: set[Path], encoding: str) -> Any:
         ) from error
     saved = any((folder / name).is_file() for name in ("dataset_dict.json", "state.json"))
     shards = [] if saved else _table_files(folder)
+    note_read(shards or (path for pattern in _SAVED_FILES for path in folder.rglob(pattern)))
     try:
         if not shards:
             return load_from_disk(str(folder))

@@ -21,6 +21,7 @@ from trainingkit.core.section import Section
 from trainingkit.core.textfile import codec_name
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files
+from trainingkit.data.read_files import note_read
 from trainingkit.data.rows import is_table
 
 PLAIN_WINDOW_LEN = 256
@@ -79,10 +80,11 @@ class FileSection(DataSection):
     truncate: bool = Field(default=False, description="cut rows that are too long, also if over 2% of them are")
 
     def digest(self, *groups: Sequence[DataFile]) -> str:
-        """Return the digest of the training files and any validation files.
+        """Return the digest of the training files and any validation files, and note that they are read.
 
         A single file may have a different name on each host, so its name is excluded. Plain preprocessing includes it.
         """
+        note_read(file.path for group in groups for file in group)
         unnamed = self.preprocessing != "plain"
         return digest_files(
             [replace(f, name="") if unnamed and len(group) == 1 else f for group in groups for f in group]

@@ -14,6 +14,7 @@ from trainingkit.config.recipe import KitConfig, Recipe, resolved_text, save_rec
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.read_files import recording_reads
 from trainingkit.launch.checks import announce_checks, show_warnings
 from trainingkit.launch.hosts.invitations import InviteOptions
 from trainingkit.launch.hosts.layout import check_or_postpone
@@ -109,11 +110,13 @@ class RecipeWorkload(Workload):
     def __init__(self, recipe: Recipe) -> None:
         super().__init__(recipe, recipe.workers)
         self.recipe = recipe
+        self._read_files: set[Path] = set()
 
     def check(self, run: RunFolder, *, resuming: bool) -> dict[str, Any]:
         """Check and download the model and the data, and return their fingerprint with that of the settings."""
         announce_checks()
-        self.recipe, info, _ = check_or_postpone(self.recipe, run, resuming=resuming, may_split=False)
+        with recording_reads() as self._read_files:
+            self.recipe, info, _ = check_or_postpone(self.recipe, run, resuming=resuming, may_split=False)
         self.config = self.recipe
         self.workers = self.recipe.workers
         show_warnings(info)
@@ -132,7 +135,7 @@ class RecipeWorkload(Workload):
     def serve(self, invite: InviteOptions | None, ip: str, stack: contextlib.ExitStack) -> SharedData | None:
         """Serve the data and the model."""
         inputs = inputs_to_share(self.recipe, invite) if invite else downloaded_inputs(self.recipe)
-        return serve_inputs(self.recipe, inputs, ip, stack)
+        return serve_inputs(inputs, ip, stack, self._read_files)
 
     def save(self, run: RunFolder) -> None:
         """Store the recipe."""

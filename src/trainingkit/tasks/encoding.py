@@ -33,6 +33,7 @@ from trainingkit.data.dataset_files import HEAD_ROWS, DatasetFiles, cell
 from trainingkit.data.fields import UnusedFieldReport, is_blank, selected_paths, unused_fields
 from trainingkit.data.files import DataFile, files_cache_key
 from trainingkit.data.message_trees import group_messages
+from trainingkit.data.read_files import note_read
 from trainingkit.data.rows import Row
 from trainingkit.data.rows.row import RowError, fail_alike, text_size
 from trainingkit.data.splits import split_rows
@@ -227,6 +228,7 @@ def encode_tables(
             )
         return cache
 
+    note_read(file.path for file in (*files.train, *files.validation))
     if files.validation:
         caches = cached(files.train, "data.path", 1), cached(files.validation, "data.validation_path", 1)
         return EncodedSplits(CachedSplit.whole(caches[0]), CachedSplit.whole(caches[1]), unused(*caches))

@@ -30,6 +30,7 @@ from trainingkit.data.files import (
     without_files,
 )
 from trainingkit.data.images import pixels
+from trainingkit.data.read_files import note_read
 from trainingkit.data.splits import find_splits, is_held_out_split, is_test_split, split_by_name, unused_test_notes
 
 IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
@@ -122,6 +123,7 @@ def open_folders(
     splits = [ImageFiles(each, common.shape, common.resize, normalizer) for each in labeled]
     warnings = (*_skipped_file_notes(files), *split_notes, *loss.causes, *common.notes)
     used = sorted((image.file for image in train + validation), key=lambda file: file.name)
+    note_read(file.path for file in used)
     info = DataInfo(
         f"images in {folder.name}",
         "images",

@@ -22,6 +22,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files, sampled_digest_notes
 from trainingkit.data.images.pixels import Normalizer
+from trainingkit.data.read_files import note_read
 from trainingkit.data.splits import split_rows, unused_test_notes
 
 UNSIGNED_BYTES = 8
@@ -132,6 +133,7 @@ def open_idx(
         test = find_idx(folder, "t10k-images-idx3-ubyte")
         notes = ("Validation is a fixed random share of train.", *unused_test_notes([test.name] if test else []))
     _check_splits(folder, train, validation)
+    note_read(file.path for file in files)
     classes = int(max(train.labels.max(), validation.labels.max())) + 1
     height, width = train.images.shape[1:]
     info = DataInfo(

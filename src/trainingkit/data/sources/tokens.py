@@ -12,6 +12,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.files import crc32_of
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile
+from trainingkit.data.read_files import note_read
 from trainingkit.data.registry import SOURCES, FileSection
 from trainingkit.data.text.streams import MappedFiles, language_corpus, language_info
 from trainingkit.data.text.tables import without_excerpts
@@ -64,6 +65,7 @@ class TokensData(FileSection):
     def _read_token_folder(self, path: str) -> tuple[TokenManifest, list[DataFile], list[DataFile]]:
         folder = Path(path).expanduser()
         manifest = read_manifest(folder)
+        note_read([folder / MANIFEST_NAME, *(folder / each.file for each in manifest.all_files())])
         is_small = sum(each.n_bytes for each in manifest.all_files()) <= MAX_AUTO_CRC_BYTES
         for each in manifest.all_files():
             _check_file(folder / each.file, each, self.verify == "full" or (self.verify == "auto" and is_small))

@@ -34,6 +34,7 @@ from trainingkit.data.files import (
     open_decompressed,
     total_bytes,
 )
+from trainingkit.data.read_files import note_read
 from trainingkit.data.rows import TableError, is_table, read_rows, table_format
 from trainingkit.data.rows.row import read_blocks
 from trainingkit.data.text.tables import NoTextColumn, TableSummary, describe_tables, table_texts
@@ -108,6 +109,8 @@ def convert_files(
     if not unread and total_bytes(files) >= MIN_RECORDED_BYTES:
         with contextlib.suppress(DataError):  # Plain files need no writable cache.
             _write_cache(record, [])
+    converted_names = {file.name for file in converted}
+    note_read(file.path for file in files if file.name in converted_names)
     table_notes, warnings = describe_tables(converter.summaries)
     if converter.plain_json:
         warnings.append(f"JSON files that hold no rows were read as plain text: {_list_names(converter.plain_json)}")

@@ -20,6 +20,8 @@ from trainingkit.core.received_files import make_folder, new_aside, receiving, r
 from trainingkit.core.run_files import delete_written
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.integrations.unchanged.worker_group import WorkerGroup
+from trainingkit.launch.sharing.best_files import record_best_files, select_best_files, stamp_files
+from trainingkit.launch.sharing.versions import Stamp
 from trainingkit.recovery.file_copies import send_files
 
 ASIDE = "_aside"
@@ -44,6 +46,8 @@ class Outputs:
         self._trackers: list[Any] = []
         self._idle_trackers: list[Any] = []
         self._saved_steps: set[int] = set()
+        self._before_save: dict[str, Stamp] = {}
+        self._run: RunFolder | None = None
 
     @property
     def reports(self) -> bool:
@@ -62,6 +66,7 @@ class Outputs:
 
         def save_once(*arguments: Any, **keywords: Any) -> None:
             if self._writes:
+                self._before_save = stamp_files(_checkpoint_folder(trainer.args, trainer.state.global_step))
                 save(*arguments, **keywords)
             self._saved_steps.add(trainer.state.global_step)
 
@@ -87,7 +92,16 @@ class Outputs:
             private.replaced(state, "is_world_process_zero", self._is_first_on_host),
             private.replaced(state, "is_local_process_zero", self._is_first_on_host),
         ):
-            return call(event, args, state, *rest, **named)
+            control = call(event, args, state, *rest, **named)
+        if event == "on_save":
+            self._record_saved_files(_checkpoint_folder(args, state.global_step), state)
+        return control
+
+    def _record_saved_files(self, folder: Path, state: Any) -> None:
+        """Record what the Trainer and its callbacks have just written, if that is the best checkpoint."""
+        if self._writes and self._run is not None and state.global_step == state.best_global_step:
+            names = [name for name, stamp in stamp_files(folder).items() if stamp != self._before_save.get(name)]
+            record_best_files(self._run, state.global_step, names)
 
     def update_reporting(self, trainer: Any, group: WorkerGroup) -> None:
         """Start or stop reporting if this worker has become, or no longer is, the first one."""
@@ -121,6 +135,7 @@ class Outputs:
         folder.mkdir(parents=True, exist_ok=True)
         disks = find_disks(folder, place.rank, lambda _key, value: group.gather(value))
         self._writes = disks.is_leader
+        self._run = group.kit.session.run
         self._shares_folder = len(disks.local_ranks) > place.local_world_size and not place.local_rank
 
     def recover_best_checkpoint(self, trainer: Any, earlier_output_dir: str | None) -> None:
@@ -174,19 +189,21 @@ class Outputs:
         if receivers:
             failpoint("best.copy")
             folder = Path(trainer.state.best_model_checkpoint or _best_folder(trainer))
-            _send_folder(folder, group, has_best.index(True), receivers)
+            _send_folder(folder, trainer.state.best_global_step, group, has_best.index(True), receivers)
         group.gather(None)  # No worker reads the files before they are complete.
         self._saved_steps.add(trainer.state.best_global_step)
 
 
-def _send_folder(folder: Path, group: WorkerGroup, source: int, receivers: list[int]) -> None:
-    """Copy the source's folder into that of each receiver, without credentials. All workers call it."""
+def _send_folder(folder: Path, step: int, group: WorkerGroup, source: int, receivers: list[int]) -> None:
+    """Copy the source's checkpoint to each receiver, without credentials or the user's files. All workers call it."""
     control_group = group.kit.session.control_group
     assert control_group is not None
     gate = Gate()
-    paths = sorted(folder.rglob("*")) if group.kit.rank == source else []
-    offered = {str(path.relative_to(folder)): path for path in paths if path.is_file() and gate.admits(path)}
-    subfolders = [str(path.relative_to(folder)) for path in paths if path.is_dir()]
+    run = group.kit.session.run
+    saved = select_best_files(run, step, sorted(stamp_files(folder))) if group.kit.rank == source else []
+    offered = {name: folder / name for name in saved if gate.admits(folder / name)}
+    # A loader may expect the folder of a module that has no files.
+    subfolders = [str(path.relative_to(folder)) for path in folder.rglob("*") if saved and path.is_dir()]
     names, subfolders = group.gather((list(offered), subfolders))[source]
     require_inside(subfolders)
     with contextlib.ExitStack() as stack:
@@ -196,6 +213,8 @@ def _send_folder(folder: Path, group: WorkerGroup, source: int, receivers: list[
                 make_folder(folder, name)
         label = "Copying the best checkpoint"
         send_files(control_group, names, offered, folder, source=source, receivers=receivers, label=label)
+    if group.kit.rank in receivers:
+        record_best_files(run, step, names)
 
 
 def _receiving_checkpoint(folder: Path) -> contextlib.AbstractContextManager[Path]:
@@ -215,7 +234,11 @@ def _skip_saving(*_: object, **__: object) -> None:
 
 
 def _best_folder(trainer: Any) -> Path:
-    return Path(trainer.args.output_dir, f"checkpoint-{trainer.state.best_global_step}")
+    return _checkpoint_folder(trainer.args, trainer.state.best_global_step)
+
+
+def _checkpoint_folder(args: Any, step: int | None) -> Path:
+    return Path(args.output_dir, f"checkpoint-{step}")
 
 
 def _is_tracker(callback: object) -> bool:

@@ -10,6 +10,7 @@ import json
 import tomllib
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -47,6 +48,7 @@ from trainingkit.launch.sharing.shared_data import (
     Download,
     SharedData,
     data_inputs,
+    files_to_share,
     is_downloaded,
     model_inputs,
 )
@@ -369,12 +371,17 @@ def downloaded_inputs(recipe: Recipe) -> dict[str, Path]:
     return {key: path for key, path in (data_inputs(table) | model_inputs(table)).items() if is_downloaded(path)}
 
 
-def serve_inputs(recipe: Recipe, inputs: dict[str, Path], ip: str, stack: contextlib.ExitStack) -> SharedData | None:
-    """Serve these inputs to invited hosts until `stack` closes."""
+def serve_inputs(
+    inputs: dict[str, Path], ip: str, stack: contextlib.ExitStack, read: Container[Path] = ()
+) -> SharedData | None:
+    """Serve these inputs to invited hosts until `stack` closes.
+
+    Args:
+        read: The files that training reads (see `recording_reads`). No other file of a data folder is served.
+    """
     if not inputs:
         return None
-    server = stack.enter_context(contextlib.closing(DataServer(ip, inputs, subset=recipe.data.get("subset"))))
+    server = DataServer(ip, inputs, list_files=partial(files_to_share, read))
+    stack.callback(server.close)
     print_detail(f"Invited hosts can download {server.describe()} from this one.")
-    for warning in server.warnings():
-        print_line(warning)
     return server.shared

@@ -42,6 +42,7 @@ from trainingkit.core.outcome import Verdict
 from trainingkit.core.output_paths import check_new_run_folder
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
+from trainingkit.data.read_files import recording_reads
 from trainingkit.launch import console
 from trainingkit.launch.checks import announce_checks, has_snapshots, report_changes, show_warnings
 from trainingkit.launch.hosts.access import Access, InvitedAccess, first_host, introduce_host, joining_host
@@ -289,7 +290,7 @@ class _FirstHost(HostRole):
         access = stack.enter_context(first_host(options, earlier=earlier, timeout_s=self.timeout_s))
         announce_checks()
         may_split = options.count > 1 and not options.min_hosts
-        with open_data_once():
+        with recording_reads() as read_files, open_data_once():
             if not has_snapshots(run):
                 recipe = with_fitting_length(recipe, hosts=max(2, options.count))
             recipe, info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
@@ -298,7 +299,7 @@ class _FirstHost(HostRole):
         offer = Offer(
             shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, self.max_hosts
         )
-        shared = serve_inputs(recipe, inputs_to_share(recipe, options.invite), access.lobby.address.host, stack)
+        shared = serve_inputs(inputs_to_share(recipe, options.invite), access.lobby.address.host, stack, read_files)
         offer = replace(offer, data=shared)
         if resuming and access.invited and recipe.parallel.spreads:
             offer = with_requirements(offer, run, options.count, is_waiting=wait.is_active)
@@ -590,7 +591,7 @@ def _prepare_and_train(
     if access.invited and offer.data and offer.max_hosts:  # the sharing host may leave
         inputs = downloaded_inputs(recipe)
         if inputs.keys() >= set(offer.data.keys):
-            offer = replace(offer, data=serve_inputs(recipe, inputs, lobby.local_ip, stack))
+            offer = replace(offer, data=serve_inputs(inputs, lobby.local_ip, stack))
     if offer.members:
         with interruptible(run, "join again"):
             return join_late(access, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)

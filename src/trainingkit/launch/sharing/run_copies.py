@@ -25,6 +25,7 @@ from trainingkit.core.run_files import delete_written, has_own_name, list_files,
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ShowStatus, ignore_status
 from trainingkit.data.files import DataFile
+from trainingkit.launch.sharing.best_files import select_best_files
 from trainingkit.launch.sharing.shared_data import SharedData, fetch_data, input_files
 from trainingkit.recovery import layout, newest_good
 from trainingkit.recovery.branches import BRANCHES_FILE, read_lineage, switch_branch
@@ -63,8 +64,11 @@ def list_served(run: RunFolder, *, is_result: bool) -> dict[str, Path]:
 def list_served_files(key: str, path: Path) -> list[DataFile]:
     """Return the files under a key of `list_served`, without those that the user has put among them."""
     files = input_files(key, path)
-    if _BEST_CHECKPOINT.fullmatch(key) or not path.is_dir():  # Only the Trainer knows the files of its checkpoint.
+    if not path.is_dir():
         return files
+    if _BEST_CHECKPOINT.fullmatch(key):
+        saved = select_best_files(RunFolder(path.parents[1]), int(path.name), (file.name for file in files))
+        return [file for file in files if file.name in saved]
     return [file for file in files if has_own_name(f"{key}/{file.name}")]
 
 

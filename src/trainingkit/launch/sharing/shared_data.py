@@ -27,7 +27,7 @@ import re
 import shutil
 import socket
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from io import BufferedIOBase
 from pathlib import Path
@@ -46,8 +46,7 @@ from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.received_files import is_inside, partial_path, receiving, require_inside
 from trainingkit.core.status import ProgressEstimator, ShowStatus, ignore_status
-from trainingkit.core.units import format_bytes, format_names, format_plural
-from trainingkit.data.dataset_files import find_dataset_files
+from trainingkit.core.units import format_bytes, format_plural
 from trainingkit.data.files import DataFile, find_files
 from trainingkit.launch.sharing.file_stream import read_line, write_lines
 from trainingkit.launch.sharing.frozen_files import FrozenFiles
@@ -155,6 +154,15 @@ def input_files(key: str, path: Path) -> list[DataFile]:
     return [DataFile(name, each, each.stat().st_size) for name, each in names.items() if not name.startswith(".")]
 
 
+def files_to_share(read: Container[Path], key: str, path: Path) -> list[DataFile]:
+    """Return `input_files`, but of a folder or a glob of data only those whose resolved paths are in `read`."""
+    files = input_files(key, path)
+    if setting_of(key) not in DATA_SETTINGS or path.is_file() or is_downloaded(path):
+        return files
+    targets = resolve_all(file.path for file in files)
+    return [file for file, target in zip(files, targets, strict=True) if target in read]
+
+
 def _model_root(key: str, path: Path) -> Path:
     """Return the model's folder, since `model.path` may name a file in it."""
     return path.parent if key == "model.path" and path.is_file() else path
@@ -193,7 +201,6 @@ class DataServer:
 
     Args:
         inputs: A file, folder or glob for each setting. Hidden files in folders are not served.
-        subset: If given, only this subfolder of `data.path` is served.
         copy: Whether to keep copies in case the user changes the files. Downloads in the cache never need one.
         list_files: Returns the files of one input.
         find_position: Returns a file's `FileEntry.position`.
@@ -205,18 +212,13 @@ class DataServer:
         ip: str,
         inputs: Mapping[str, Path],
         *,
-        subset: str | None = None,
         copy: bool = True,
         list_files: Callable[[str, Path], list[DataFile]] = input_files,
         find_position: Callable[[Path], tuple[int, ...]] = lambda _: (),
         gate: Gate | None = None,
     ) -> None:
         gate = gate or Gate()
-        self._inputs = dict(inputs)
         self._files = {key: list_files(key, path) for key, path in inputs.items()}
-        if subset and "data.path" in inputs:
-            folder = inputs["data.path"] / subset
-            self._files["data.path"] = [file for file in self._files["data.path"] if file.path.is_relative_to(folder)]
         self._files = {key: [file for file in files if gate.admits(file.path)] for key, files in self._files.items()}
         self._served = {key: _served_names(inputs[key], files) for key, files in self._files.items() if files}
         self._sizes = {file.path: file.n_bytes for _, files in self._served.values() for file in files}
@@ -232,30 +234,6 @@ class DataServer:
         """Return the number and the size of the files, as in "3 files (1.2 MB)"."""
         sizes = self._sizes
         return f"{len(sizes):,} {'file' if len(sizes) == 1 else 'files'} ({format_bytes(sum(sizes.values()))})"
-
-    def warnings(self) -> list[str]:
-        """Name the served files that the user may not expect: those that are not read, and links to other folders."""
-        linked = []
-        skipped = []
-        validation = self._inputs.get("data.validation_path")
-        for key, path in self._inputs.items():
-            if not path.is_dir() or setting_of(key) not in DATA_SETTINGS:
-                continue
-            folder = path.resolve()
-            linked += [file.name for file in self._files[key] if not file.path.resolve().is_relative_to(folder)]
-            with contextlib.suppress(DataError):
-                found = find_dataset_files(str(path), validation and str(validation))
-                if found.layout == "tables":
-                    used = {file.path.resolve() for file in (*found.train, *found.validation)}
-                    skipped += [file.name for file in self._files[key] if file.path.resolve() not in used]
-        kinds = (("that training does not read", skipped), ("that link to places outside the data folder", linked))
-        warnings = []
-        for kind, names in kinds:
-            if not names:
-                continue
-            listed = format_names(list(map(repr, names)), 10)
-            warnings.append(f"Warning: --share-data also sends files {kind}: {listed}. Move them if they are private.")
-        return warnings
 
     def close(self) -> None:
         """Stop listening."""

@@ -24,6 +24,7 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.received_files import is_plain_file, make_folder, new_aside, receiving, require_inside, set_aside
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ProgressEstimator, ignore_status
+from trainingkit.core.units import format_names
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.sharing.exchange import JoinedExchange
 from trainingkit.launch.sharing.joined_copy import JoinedCopy, find_undelivered
@@ -252,6 +253,9 @@ def join_exchange(run: RunFolder, offer: Offer, ip: str, download: Download | No
     max_bytes = download.max_bytes if download else math.inf
     received = read_report(dict[str, int], run.root / _RECEIVED) or {}
     folders = offer.script.layout.folders if offer.script else ()
+    if offer.shared:
+        names = format_names([repr(short_path(run.work / name)) for name in offer.shared], 5)
+        print_line(f"Note: Every file that appears in {names} is sent to the other hosts.")
     with run.written():
         shown = {name: Stamp.of(run.work / name) for name in (*received, *folders)}
         copy = JoinedCopy(run, roots, Gate(), shown, offer.shared.keys())
