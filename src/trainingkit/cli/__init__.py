@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import gc
 import io
 import signal
 import sys
@@ -129,6 +130,12 @@ def _keep_exit_code() -> None:
         signal.signal(number, signal.SIG_IGN)
 
 
+def _skip_last_collections() -> None:
+    """Keep Python from visiting all of PyTorch's objects at a launcher's exit, which adds seconds to a job."""
+    if "triton" not in sys.modules:  # It would report its objects as leaks.
+        gc.freeze()
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command, and turn a `TrainingKitError` into a message and an exit code.
 
@@ -153,6 +160,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
     if arguments is None and sys.argv[1:2] in (["train"], ["resume"], ["join"], ["launch"]):
         defer_full_collections()  # a trainer resumes them once it has built the model; a launcher needs few
+        atexit.register(_skip_last_collections)
     hide_torchao_import_warnings()
     redirect_library_caches()
     for stream in (sys.stdout, sys.stderr):
