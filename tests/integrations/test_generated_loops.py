@@ -1,9 +1,10 @@
 """Under `launch` and `compress`, generated DDP loops train and save the program that plain DDP trains.
 
 With equal data on all ranks, no compression and no rate correction, every training pass must use DDP's weights, until
-the script writes values that it has derived from the older, shared weights. The saved weights are a few steps old.
+the script writes values that it has derived from the older, shared weights. The saved weights are DDP's last ones.
 With unequal data, the loss, the optimizers' settings and the ranks' decisions are compared.
-In both cases, checkpoints must reproduce their evaluations, and restored weights must stay.
+In both cases, checkpoints must reproduce their evaluations, and restored weights must stay. A last phase teaches
+something new, which the saved model must know.
 """
 
 import contextlib
@@ -22,8 +23,8 @@ from trainingkit.sync.modes.local import LocalMode
 LAUNCH = "launch"
 COMPRESS = "compress"
 SEEDS = {LAUNCH: 500, COMPRESS: 200}
-MAX_AGE = 7
-"""The longest period plus its delay, in steps."""
+MIN_LEARNED = 0.5
+"""The share of DDP's gain from the last phase that the saved model must have."""
 SEEDS_PER_TEST = 20
 SPARSE_CODEC = "topk(0.125, chunk=32)|int2"
 """The models are smaller than a chunk of "auto", which would send all of their values."""
@@ -76,8 +77,14 @@ def assert_weights_of_ddp(plain, ours):
     own, expected = (np.concatenate(run["passes"][exact]) for run in (ours, plain))
     np.testing.assert_allclose(own, expected, rtol=0, atol=1e-4)
     if not writes:
-        errors = (plain["history"][-MAX_AGE - 1 :] - ours["final_weights"]).abs().amin(0)
-        assert errors.max() < 1e-4, "each saved weight is DDP's of a recent step"
+        errors = (plain["history"][-1] - ours["final_weights"]).abs()
+        assert errors.max() < 1e-4, "each saved weight is DDP's of the last step"
+
+
+def assert_last_phase_is_saved(plain, ours):
+    plain_before, plain_saved = plain["last_phase"]
+    before, saved = ours["last_phase"]
+    assert before - saved > MIN_LEARNED * (plain_before - plain_saved) > 0
 
 
 def check_loop(pool, way, traits, *, ranks=2, is_auto=False, is_sparse=False):
@@ -98,16 +105,21 @@ def check_loop(pool, way, traits, *, ranks=2, is_auto=False, is_sparse=False):
         assert "drifted" not in ours["notices"]
         if way == LAUNCH:
             assert torch.equal(ours["compared"], first["compared"])
-    if traits.split == "shuffled":
+    for plain, ours in (exact[0], unequal[0]):
+        if "last_phase" in plain:
+            assert_last_phase_is_saved(plain, ours)
+    # A private head may absorb a difference of the data, or drift away and so pull the backbone on equal data.
+    has_equal_heads = traits.wrappers != "expert"
+    if has_equal_heads and traits.split == "shuffled":
         assert "apart" not in first["notices"]
-    elif traits.wrappers != "expert" and len(first["local_steps"]) > 2 * STEPS:  # An expert absorbs the difference.
+    elif has_equal_heads and len(first["local_steps"]) > 2 * STEPS:
         assert re.search("apart|Every step waits", first["notices"])
     # Under `compress`, a named codec never exchanges gradients, neither in the first steps nor with separate data.
     needs_gradients = traits.split == "separate" or (is_sparse and ranks > 2)
     margin = 0.05 if way == COMPRESS and needs_gradients and not is_auto else 0.02
     for plain, ours in (*exact, *unequal):
         assert ours["own_loss"] < 1.25 * plain["loss"] + margin * plain["initial_loss"]
-        # After so few steps, the shared weights lack a noticeable part of what small messages have not sent yet.
+        # After so few steps, the saved weights lack a part of what the other ranks' small messages have not sent yet.
         lag = 0.08 if is_sparse or is_auto else 0.0
         assert ours["loss"] < 1.25 * plain["loss"] + (margin + lag) * plain["initial_loss"]
     return all(len(ours["local_steps"]) > len(ours["history"]) / 2 for _, ours in (*exact, *unequal))

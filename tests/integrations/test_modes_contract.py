@@ -17,8 +17,6 @@ from trainingkit.core.runfolder import RunFolder
 STEPS = 320
 SCRIPT = "modes_job.py"
 MODES = {"synchronous": "all|int8", "hidden": "hidden|all|int8", "local": "stream(3)|all|int8"}
-MAX_STEPS_BEHIND = {"synchronous": 0, "hidden": 1, "local": 3}
-"""`launch` cannot know which step is the last, so each of its runs may end so many updates behind."""
 ENTRIES = ("recipe", "attach", "trainer", "compress", "launch")
 IN_CI = {("recipe", "local"), ("trainer", "local"), ("launch", "local"), ("launch", "hidden")}
 RECIPE = f"""
@@ -100,8 +98,6 @@ def save_and_resume(job, entry, codec):
     for steps in (STEPS // 2, STEPS):
         job.begin(0, "launch", "--standalone", "--nproc-per-node=2", *options, "--", SCRIPT, entry, codec, str(steps))
         job.finish(0, 0)
-        is_told = "final weights lack up to 3 local steps" in job.commands[0].stdout()
-        assert is_told == (entry == "launch" and codec == MODES["local"])
     return job.script_weights()
 
 
@@ -125,11 +121,12 @@ def test_all_ranks_end_with_one_model_that_has_every_update(tmp_path, entry, mod
     assert others
     for other in others:
         torch.testing.assert_close(other, weights, rtol=0, atol=0)
-    max_behind = 2 * MAX_STEPS_BEHIND[mode] if entry == "launch" else 0
     behind = STEPS + weights["clock"].mean().item() / LR
-    assert min(1, max_behind) - 0.1 < behind < max_behind + 0.1
+    assert abs(behind) < 0.1
     uses = -weights["seen"] * BATCH / LR
-    assert (uses - STEPS * BATCH / SAMPLES).abs().max() < 0.5 + min(2, max_behind)
+    # Under `launch`, the first rank's samples stand in for the other's in the last local steps of each run.
+    tolerance = 2.5 if (entry, mode) == ("launch", "local") else 0.5
+    assert (uses - STEPS * BATCH / SAMPLES).abs().max() < tolerance
     model = modes_job.Net()
     model.load_state_dict(weights)
     assert model.error(torch.stack([row["x"] for row in modes_job.data()[0]])) < 0.02  # It starts at 1.3.

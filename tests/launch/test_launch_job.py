@@ -42,7 +42,6 @@ def test_all_words_after_the_script_belong_to_it(given, expected):
         ("--invite --new-invitation", "trainingkit resume --new-invitation"),
         ("--join 127.0.0.1 --codec none", "on the first machine"),
         ("--standalone --codec hidden(4)|all|int4", "Remove that setting"),
-        ("--standalone --codec diloco", "trainingkit.compress"),
         ("--standalone --codec int99", "--codec"),
         ("--nproc-per-node many", "selects no worker"),
     ],

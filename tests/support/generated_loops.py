@@ -22,6 +22,7 @@ SEPARATE_STEPS = 90
 """Ranks with separate data train for longer, so that their pull shows."""
 WIDTH = 16
 EVALUATION_STEPS = 5
+LAST_PHASE_STEPS = 6
 CHOICES = {
     "wrappers": ("one", "one", "two", "expert", "critic"),
     "groups": ("world", "world", "new_group"),
@@ -160,7 +161,7 @@ class Loop:
         return self.traits.habits.get(habit) == self.step - delay
 
     def does(self, habit):
-        return self.traits.habits.get(habit, self.steps + 1) <= self.step
+        return habit in self.traits.habits and self.traits.habits[habit] <= self.step
 
     def wrap(self):
         options = {self.traits.ddp_option: True} if self.traits.ddp_option else {}
@@ -400,13 +401,28 @@ class Loop:
         losses = [self.validate(lambda _: features @ head), self.validate(lambda rows: self.reload()[0](rows) @ head)]
         self.reproduced.append(losses)
 
+    def teach_something_new(self, settings):
+        """Change the task for a few last steps. Return the loss on it before them, and that of the saved model."""
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        for group, (lr, _) in zip(groups, settings, strict=True):
+            group["lr"] = lr
+        self.teacher += torch.randn(WIDTH, 4, generator=torch.Generator().manual_seed(0)) / 4
+        before = self.validate(self.reload())
+        for _ in range(LAST_PHASE_STEPS):
+            self.step += 1
+            self.take_step()
+        saved = self.validate(self.reload()) if self.rank == 0 else None
+        dist.barrier()
+        self.settle()
+        return before, saved
+
     def validate_own_weights(self):
         """Return the loss of the weights with which this rank would continue to train."""
         with contextlib.ExitStack() as stack:
             for wrapper in self.wrappers:
                 if hasattr(wrapper, "launched_replica"):
                     stack.enter_context(wrapper.launched_replica.target.sync.guard.merging())
-            twin = copy.deepcopy(self.model)  # After an evaluation under `compress`, it gets the shared weights.
+            twin = copy.deepcopy(self.model)  # It may get the latest weights.
             twin.load_state_dict(dict(self.model.named_parameters()))
             return self.validate(twin)
 
@@ -450,7 +466,7 @@ class Loop:
         own_loss = own_loss or self.validate_own_weights()
         self.settle()
         dist.barrier()
-        return {
+        result = {
             "passes": [weights.numpy() for weights in passes],
             "writes": self.writes,
             "final_weights": final_weights,
@@ -463,10 +479,13 @@ class Loop:
             "own_loss": own_loss,
             "loss": self.validate(self.reload()),
         }
+        if "train_alone" not in self.traits.habits:  # That habit has left plain DDP's replicas unequal.
+            result["last_phase"] = self.teach_something_new(settings)
+        return result
 
 
 class CompressedLoop(Loop):
-    """The same script with calls of `compress` and `settle`."""
+    """The same script with calls of `compress` and `settle`. It saves its last phase before it settles."""
 
     def __init__(self, traits, codec, *, has_equal_data):
         super().__init__(traits, has_equal_data=has_equal_data)
@@ -476,7 +495,7 @@ class CompressedLoop(Loop):
         self.sync.settle()
 
     def choose_mask(self):
-        """Read the shared weights, as the manual advises. A rank's own ones would give each rank another mask."""
+        """Read `state_dict()`, as the manual advises. A rank's own ones would give each rank another mask."""
         return self.model.state_dict()["0.first.weight"].abs() > 0.05
 
 

@@ -105,7 +105,7 @@ def logged_warnings() -> Iterator[list[str]]:
     messages: list[str] = []
 
     def collect(record: logging.LogRecord) -> bool:
-        if record.levelno >= logging.WARNING and "sync.settle() on all ranks" not in record.getMessage():
+        if record.levelno >= logging.WARNING and "Ranks now take local steps" not in record.getMessage():
             messages.append(record.getMessage())
         return True
 

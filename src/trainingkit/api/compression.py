@@ -5,8 +5,11 @@ It imports the synchronizers and nothing of the trainer, so that a script pays o
 
 from __future__ import annotations
 
+import atexit
+import contextlib
 import os
 import sys
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -14,6 +17,7 @@ import torch
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.rules import Feature, check_features
+from trainingkit.core.errors import PeerLost
 from trainingkit.core.logging import LOG
 from trainingkit.optim.check_optimizer import unwrap_optimizer
 from trainingkit.sync.build import build_sync, unused_codec_notice
@@ -36,6 +40,7 @@ if TYPE_CHECKING:
 
 BEFORE_COMPRESS: list[Callable[[], None]] = []
 """Called by `compress`, so that a worker of `launch` removes its own compression."""
+_SYNCHRONIZERS: weakref.WeakSet[Sync] = weakref.WeakSet()
 
 
 @cpu_default_device()
@@ -80,8 +85,8 @@ def compress(
             coarse codecs more accurate and costs 12 bytes per parameter.
         optimizer: The model's optimizer, required for "hidden|" and for local steps. With "every(4)|all|int4", each
             rank trains independently, and every fourth `optimizer.step()` exchanges the parameter changes. With "auto",
-            passing it allows local steps on a slow link. In all these cases, call `sync.settle()` on all ranks after
-            the last step.
+            passing it allows local steps on a slow link. Evaluations and `state_dict()` include the latest steps. If
+            ranks take unequal numbers of steps, call `sync.settle()` on all of them after the last one.
         replicas: For FSDP2, the ranks that hold the same shard as this one, as a process group or a 1-D mesh. The
             default is the mesh dimension over which the model is not sharded.
         embeddings: Whether to compress embeddings and the output head too. By default only "auto" does. Otherwise they
@@ -125,10 +130,23 @@ def compress(
             keep_with_model(model, "speed_log", SpeedLog(sync, list(trainable_parameters(model))))
     if setting.chooses_mode and sync.ranks > 1 and torch.distributed.get_rank() == 0:
         _report_limits_of_auto(sync, is_sharded=sharded, has_optimizer=optimizer is not None)
+    if sync.ranks > 1 and optimizer is not None:
+        _SYNCHRONIZERS.add(sync)
+        atexit.unregister(wait_for_messages)
+        atexit.register(wait_for_messages)
     unused_codec = unused_codec_notice(sync, model)
     if unused_codec and torch.distributed.get_rank() == 0:
         LOG.warning("%s", unused_codec)
     return sync
+
+
+def wait_for_messages() -> None:
+    """Deliver the messages in flight before this process exits. A slower rank needs them for its last steps."""
+    if hasattr(sys, "last_value"):  # The script has failed.
+        return
+    for sync in list(_SYNCHRONIZERS):
+        with contextlib.suppress(PeerLost, RuntimeError):  # A rank that has finished first does not wait in turn.
+            sync.rest()
 
 
 def _report_limits_of_auto(sync: Sync, *, is_sharded: bool, has_optimizer: bool) -> None:

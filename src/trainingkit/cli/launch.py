@@ -51,8 +51,6 @@ _FLAGS = (
 )
 _RENDEZVOUS_OPTIONS = ("--rdzv", "--master", "--node-rank", "--local-addr")
 
-MAX_LOCAL_STEPS = 64
-
 
 def launch(
     *script: Annotated[str, Parameter(allow_leading_hyphen=True)],
@@ -318,14 +316,6 @@ def _choose_codec(given: str | None, *, is_invited: bool) -> str:
             field="--codec",
             found=given,
             next_step="Remove that setting, as in --codec hidden or --codec 'stream(8)'.",
-        )
-    if spec is not None and spec.every.steps > MAX_LOCAL_STEPS:
-        raise ConfigError(
-            "The script's final model would lack too many steps, because `launch` cannot know which step is the last.",
-            field="--codec",
-            found=f"{spec.every.steps} local steps",
-            expected=f"at most {MAX_LOCAL_STEPS}",
-            next_step="Choose fewer, or call trainingkit.compress with the optimizer, and sync.settle() at the end.",
         )
     check_auto_settings(setting.message_codec, None, normalise=setting.normalise, auto=None)
     return given.lower()

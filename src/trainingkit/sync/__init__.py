@@ -21,6 +21,7 @@ Each line imports only from the lines below it.
     replica                The ranks that train one copy of the model, and the small messages between them.
     control, hooks         Small messages between ranks; module hooks that survive copying.
     parameters             Which parameters are trained, used and compressed.
+    merge_rule             Whether the latest local steps are worth a dense message.
 """
 
 from trainingkit.sync.section import SyncSection as SyncSection

@@ -45,6 +45,7 @@ from trainingkit.sync.local_steps.fragment import build_fragments, group_into_bu
 from trainingkit.sync.local_steps.lr_correction import LrCorrection, corrects_lr
 from trainingkit.sync.loop.agreement import agree_on_findings
 from trainingkit.sync.loop.guard import LoopGuard
+from trainingkit.sync.loop.latest import LatestWeights
 from trainingkit.sync.loop.obstacles import check_mergeable, find_loop_obstacle, find_merge_obstacle
 from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle, read_traits
 from trainingkit.sync.loop_contract import RECIPE, LoopContract
@@ -154,6 +155,13 @@ class Synchronizer(Sync):
         self._correction_group = correction_group
         self._named_spec = spec
         self.guard.optimizers = optimizers
+        self._show_latest(correction_group)
+
+    def _show_latest(self, group: dist.ProcessGroup | None) -> None:
+        """Give a script's evaluations and saves the latest steps, if it can take local steps with this group."""
+        if group is not None:
+            predict_merge_s = (lambda: None) if self.policy is None else self.policy.predict_merge_s
+            self.guard.show_latest(LatestWeights(group, predict_merge_s))
 
     def allow_hiding(self, group: dist.ProcessGroup, prefix: Hidden | None) -> None:
         """Add the hidden mode. See `HiddenMode` for the arguments."""
@@ -166,6 +174,8 @@ class Synchronizer(Sync):
             self.guard.close()
             self.guard = self._build_guard(model)
         self._script = ScriptDriver(self.guard, self._hidden, group=group, between_steps=self._between_script_steps)
+        if self.may_switch or self.local is not None:
+            self._show_latest(group)
         if self._synchronous is not None and model is not None:
             self._synchronous.track_sharded(model)
         if self.local is not None:
@@ -363,6 +373,12 @@ class Synchronizer(Sync):
 
     def _merging(self, *, is_checked: bool = False) -> AbstractContextManager[None]:
         return nullcontext() if self.local is None else self.guard.merging(is_checked=is_checked)
+
+    def finish_script(self) -> None:
+        """Let code that reads the parameters see the latest steps, because a script has probably taken its last one."""
+        if self._hidden_hooks is not None:
+            self._hidden_hooks.finish()
+        self.guard.finish()
 
     def finish_update(self) -> bool:
         """Apply the delayed update of a hidden step, if one is pending."""

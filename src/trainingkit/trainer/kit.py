@@ -189,6 +189,19 @@ class Kit:
         if is_complete and self._state.driver.has_own_loop and self._runtime.weights.streams:
             self.settle()
 
+    @cpu_default_device()
+    def _end_script_pass(self) -> None:
+        """Merge the streamed steps after a pass if that pays off, because a script often evaluates and saves there."""
+
+        def merge() -> None:
+            runtime = self._runtime
+            if runtime.weights.may_skip_merge and runtime.collectives.any(runtime.weights.wants_merge(is_ending=False)):
+                runtime.settle(is_final=False)
+
+        is_running = not self._loop.is_closed and self.stopped is None and self._runtime.engine.between_steps
+        if is_running and self._state.driver.has_own_loop and self._runtime.weights.may_skip_merge:
+            self.run_collective(merge, otherwise=lambda: None)
+
     @property
     def session(self) -> Session:
         """This rank's process groups, device and run folder."""
@@ -356,6 +369,8 @@ class Kit:
                 yield batch
         if self._state.finished_early:
             self._end_script_loop()
+        else:
+            self._end_script_pass()
         self._return_to_script()
 
     def steps(self) -> Iterator[int]:

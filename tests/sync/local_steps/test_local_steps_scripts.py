@@ -200,5 +200,5 @@ def test_state_dicts_hold_the_global_model(pool: Pool) -> None:
     assert one["own"] != other["own"]
     assert one["given"] == other["given"] == one["wanted"] == other["wanted"]
     assert one["settled"] == other["settled"]
-    assert sum("call sync.settle()" in line for line in one["heard"]) == 1
-    assert not any("settle()" in line for line in other["heard"])
+    assert sum("take local steps" in line for line in one["heard"]) == 1
+    assert not any("take local steps" in line for line in other["heard"])

@@ -79,6 +79,7 @@ def test_local_steps_follow_loaded_weights_and_skipped_steps(pool, sharded, how)
             for common, own in zip(expected.parameters(), replica.parameters(), strict=True):
                 common.grad += (common - own).detach() * len(steps) / sum(map(len, steps_by_replica))
         outer.step()
+    sgd_step(expected, batch(4, 0))  # A checkpoint also has the first replica's steps since the last round.
     checkpoints, settled = zip(*pool.run(load_and_skip, 4, sharded, how), strict=True)
     torch.testing.assert_close(list(checkpoints), [gather_and_flatten(expected.parameters())] * 4)
     assert len(set(settled)) == 1

@@ -128,7 +128,7 @@ def test_pace_rows_are_compared_with_the_measured_single_host() -> None:
 
     stages = {
         "qlora8b-recipe-alone": timed(360),
-        "qlora8b-recipe-equal": timed(240, 1.5),
+        "qlora8b-recipe-equal": timed(240, 1.5, end_s=12),
         "rank16-recipe-varied+late": timed(180, 1.0, advised=2.0),
         "qlora8b-recipe-2and2+alone": timed(180),
         "qlora8b-recipe-2and1": timed(120, 1.5, advised=1.8),
@@ -139,6 +139,7 @@ def test_pace_rows_are_compared_with_the_measured_single_host() -> None:
     assert failed_checks({"pace": ({"part": "pace"}, stages)}) == pytest.approx(
         {
             "speedup@qlora8b-recipe-equal": 1.5,
+            "end_share@qlora8b-recipe-equal": 0.05,
             "printed_error@rank16-recipe-varied+late": 0.5,
             "advised_error@qlora8b-recipe-2and1": 0.2,
             "speedup@bert-trainer-late": 0.9,

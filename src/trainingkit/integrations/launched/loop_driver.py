@@ -34,10 +34,10 @@ from trainingkit.core.errors import PeerLost
 from trainingkit.core.logging import Detail
 from trainingkit.integrations.launched.loop_watch import LoopWatch
 from trainingkit.integrations.launched.overflow import SharedOverflow
-from trainingkit.launch.workers.job_reports import LAUNCH_LABEL
 from trainingkit.optim.trial_step import wraps_another_optimizer
 from trainingkit.sync.alignment import align_tensors
 from trainingkit.sync.auto.auto_policy import AutoPolicy
+from trainingkit.sync.driver.checkpoints import SavedWeights
 from trainingkit.sync.every import EverySpec, Hidden
 from trainingkit.sync.hooks import ModuleHook, before_update_hook, call_uncompiled, keep_with_model, weak_hook
 from trainingkit.sync.local_steps.merge_optimizers import can_merge_state, optimizer_parameters
@@ -199,15 +199,6 @@ class LoopDriver(StepListener):
         """Wait for the messages in flight before this process closes its connections, which others may still need."""
         with contextlib.suppress(PeerLost, RuntimeError):  # A rank that has finished first does not wait in turn.
             self._sync.rest()
-        if self._sync.local is not None:
-            every = self._sync.local.spec.every
-            missing = f"up to {every.steps + every.lag - 1} local steps"
-            if every.kept_fraction:
-                missing += ", and the small changes that were not sent yet"
-            self._notify(
-                f"Note: The final weights lack {missing}, because `launch` cannot know which step is the last. "
-                + HOW_TO_WAIT
-            )
 
     @cpu_default_device()
     def close(self) -> None:
@@ -280,6 +271,7 @@ class LoopDriver(StepListener):
 
     def _before_state_dict(self, *_: object) -> None:
         if not self._loop.passes.needs_own_weights and self._step.optimizer is None:
+            self._guard.find_progress(is_save=True)
             self._guard.lend()
 
     def _reclaim_for_update(self) -> None:
@@ -470,7 +462,7 @@ class LoopDriver(StepListener):
         self._while_active.enter_context(keeping_used_parameters_local(self._ddp))
         self._sync.allow_hiding(self._group, Hidden())
         self._sync.follow_script(None)
-        self._notify("Gradients are now exchanged during the next step, so the model is one update behind.")
+        self._notify("Gradients are now exchanged during the next step.")
 
     # Local steps
 
@@ -483,15 +475,16 @@ class LoopDriver(StepListener):
         self._sync.gradients.bypass(self._after_local_backward)
         self._while_active.callback(self._sync.gradients.bypass, None)
         self._while_active.callback(self._loop.overflow.close)
+        saved = SavedWeights.from_guard(self._guard)
+        saved.redirect_copies()
+        self._while_active.callback(saved.close)
         self._agreed.local_passes = 0
         self.has_diverged = True
         text = (
-            f"The ranks now take local steps with {self._sync.local.spec}. Between steps, the script sees the shared "
-            f"weights, which are equal on all ranks but a few steps old. {HOW_TO_WAIT}"
+            f"The ranks now take local steps with {self._sync.local.spec}. Evaluations and checkpoints get the "
+            f"latest weights. Other reads between steps get the shared ones, which are a few steps old. {HOW_TO_WAIT}"
         )
-        self._notify(
-            Detail(text, f"{LAUNCH_LABEL}Between steps, the script now sees weights that are a few steps old.")
-        )
+        self._notify(Detail(text))
 
     def _between_local_passes(self, *, is_checked: bool) -> None:
         assert self._sync.local is not None

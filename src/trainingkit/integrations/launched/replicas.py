@@ -132,6 +132,12 @@ class Replicas:
         report.quality = next((totals.quality for totals in models if totals.quality), "")
         report.link_rate = max((totals.link_rate for totals in models), default=0.0)
 
+    def finish(self) -> None:
+        """Note that training has ended, as far as the script has shown it. All ranks must call this."""
+        for replica in list(self._replicas.values()):
+            if replica.driver is not None and replica.sync is not None:
+                replica.sync.finish_script()
+
     def release(self) -> None:
         """Turn all models back into plain DDP."""
         for replica in list(self._replicas.values()):
@@ -207,6 +213,8 @@ class Replicas:
     def _destroy_group(self, original: Callable[..., None], group: dist.ProcessGroup | None = None) -> None:
         if group in (None, dist.group.WORLD):
             self._wait_for_messages(sys.exception())
+            if sys.exception() is None:
+                self.finish()
         original(group)
 
     def _wait_for_messages(self, error: BaseException | None) -> None:

@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from trainingkit.api.compression import BEFORE_COMPRESS
+from trainingkit.api.compression import BEFORE_COMPRESS, wait_for_messages
 from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.tunnel.local import active_agent
@@ -106,6 +106,7 @@ class Worker:
         undo.enter_context(register_optimizer_step_pre_hook(self._on_optimizer_step))
         undo.callback(self._write_report, is_last=True)
         undo.push(self._report_error)
+        undo.push(_finish_compress)
 
     def _on_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling():
@@ -139,6 +140,8 @@ class Worker:
             self._write_report()
 
     def _on_trainer_step(self, steps_left: int) -> None:
+        if steps_left <= 0:
+            self._replicas.finish()
         updates = self._report.steps - self._steps_at_trainer_step  # A step of PPO has several.
         self._steps_at_trainer_step = self._report.steps
         if updates:
@@ -212,6 +215,12 @@ class Worker:
         if self._recorder is not None:
             self._recorder.flush(self._report, is_last=is_last)
         write_report(self._settings.report_file(self._local_rank), self._report)
+
+
+def _finish_compress(_kind: object, error: BaseException | None, _traceback: object) -> None:
+    """Do what `compress` does at a successful exit, because a worker runs no `atexit` handlers."""
+    if error is None or (isinstance(error, SystemExit) and not error.code):
+        wait_for_messages()
 
 
 @contextlib.contextmanager

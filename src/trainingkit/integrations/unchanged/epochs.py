@@ -557,9 +557,12 @@ class TrainerLoop(Callback):
 
     @cpu_default_device()
     def _prepare_outputs(self, *, merges: bool = True) -> None:
-        """Give all workers the same buffers, and choose who saves. If any worker `merges`, also merge their weights."""
+        """Give all workers the same buffers, and choose who saves.
+
+        Their weights are merged too, if any worker `merges` or the latest steps are worth it.
+        """
         runtime = self._kit.loop.runtime
-        if self._group.lag == 1 or runtime.collectives.any(merges):
+        if self._group.lag == 1 or runtime.collectives.any(merges or runtime.weights.wants_merge(is_ending=False)):
             runtime.settle(is_final=False)
         runtime.buffers.align()
         self._outputs.choose_writers(self._trainer, self._group)

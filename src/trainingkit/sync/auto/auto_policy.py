@@ -272,6 +272,13 @@ class AutoPolicy(Policy):
         load = self._load_with_codec_time(self.level.synchronous)
         return forecast_choice(self.level, load, link, self._assumed.window, self._costs.trial_s).step_s
 
+    def predict_merge_s(self) -> float | None:
+        """Return the seconds that the link needs for a dense merge, or None without a link or local steps."""
+        level = self.level.base
+        if self.measured_link is None or not level.local_steps:
+            return None
+        return self._load(level).transfer_s(self.link) * level.final_bytes_per_value * level.ratio / 4
+
     def settled(self, step: int) -> bool:
         """Return whether the initial compression level has been checked against measured steps."""
         return self._startup.is_checked

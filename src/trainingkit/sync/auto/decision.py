@@ -22,6 +22,7 @@ from trainingkit.sync.auto.forecast import ASSUMED_OVERLAP, ComputeWindow, Excha
 from trainingkit.sync.auto.levels import PLAIN, Level, is_watched
 from trainingkit.sync.auto.rule import SLACK, Choice, choose_level
 from trainingkit.sync.auto.traffic import Links, route_loads, slowest_link
+from trainingkit.sync.merge_rule import expected_merge_s
 
 USEFUL_GAIN = 1.1
 """A remedy must reach the same quality this many times as soon as the fastest host alone."""
@@ -105,11 +106,12 @@ class Decision:
         return steps * self.alone_s / (steps * self.alone_s / self.gain + overhead_s)
 
 
-def job_overhead_s(values: float, level: Level, links: Links, trained_s: float = math.inf) -> float:
+def job_overhead_s(values: float, level: Level, links: Links, job_s: float, trained_s: float = math.inf) -> float:
     """Predict the seconds that a job with this many trainable values needs outside its steps.
 
     Args:
         links: The link of one further host, or the topology of a job whose first host serves all joiners.
+        job_s: The time of its steps, which decides whether it ends with a dense merge.
         trained_s: How long the job has trained. An early joiner downloads nothing, and may halve that progress.
     """
     link = slowest_link(links)
@@ -118,7 +120,7 @@ def job_overhead_s(values: float, level: Level, links: Links, trained_s: float =
     if isinstance(links, Topology):
         join_s *= len(links.training_hosts) - 1
         merge_s = plan_exchange(links).transfer_s(values * level.final_bytes_per_value, MERGE_BUCKETS)
-    return min(join_s, trained_s / 2) + merge_s + OVERHEAD_TRIPS * link.latency_s
+    return min(join_s, trained_s / 2) + expected_merge_s(merge_s, job_s) + OVERHEAD_TRIPS * link.latency_s
 
 
 def without_watched_levels(job: Job) -> Job:

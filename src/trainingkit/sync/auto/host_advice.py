@@ -46,7 +46,8 @@ class JobLength:
             return decision.gain
         if isinstance(links, Topology):
             links = links.keeping(decision.hosts)
-        return decision.job_gain(self.steps, job_overhead_s(self.values, decision.choice.level, links))
+        overhead_s = job_overhead_s(self.values, decision.choice.level, links, self.steps * decision.step_s)
+        return decision.job_gain(self.steps, overhead_s)
 
 
 def advise_on_hosts(job: Job, hosts: Sequence[float], link: Link, network: NetworkKind, length: JobLength) -> list[str]:

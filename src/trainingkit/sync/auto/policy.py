@@ -58,6 +58,10 @@ class Policy:
         """The link between the hosts, if the policy has measured it."""
         return None
 
+    def predict_merge_s(self) -> float | None:
+        """Return the seconds that the link needs for a dense merge of local steps, if the policy has measured it."""
+        return None
+
     @property
     def transfer_link(self) -> Link | None:
         """The link that one transfer is expected to see, or None (see `measurement.fit_link`)."""

@@ -2,7 +2,8 @@
 
     ScriptDriver    Installs the hooks that the current mode needs, and finds the point at which modes may switch.
     hidden_hooks    Hides the gradient exchange of a loop that calls `optimizer.step()` itself.
-    local_hooks     Counts the local steps of such a loop, and gives its checkpoints the shared weights.
+    preview         Gives its evaluations and checkpoints the update that is still pending.
+    local_hooks     Counts the local steps of such a loop, and gives its checkpoints the latest weights.
 
 The synchronous mode needs only DDP's communication hook. The other driver is the trainer's `StepEngine`.
 """

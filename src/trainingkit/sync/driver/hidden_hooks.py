@@ -5,7 +5,7 @@
     the script         unscales, clips and checks that mean, which is equal on all ranks, as it is with plain DDP
     optimizer.step()   applies it with the previous step's hyperparameters, then takes the trial step
 
-Until backward ends, `state_dict()` and forward passes without gradients temporarily get the shared weights back.
+Until backward ends, `state_dict()` and evaluations get the shared weights plus the pending update (`preview`).
 
 The trial step and the last update do not pass through the script. They are clipped to the norm to which the script last
 reduced a mean gradient. If the script skips `optimizer.step()` although the mean is finite, it may object to that mean
@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
@@ -29,9 +28,10 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import is_under_join
 from trainingkit.compat.tensors import multiply
 from trainingkit.core.errors import ConfigError, StepError
-from trainingkit.core.logging import LOG
 from trainingkit.optim.trial_step import TrialWeights, read_settings, using_gradients, using_settings
 from trainingkit.sync.contract import SyncStats
+from trainingkit.sync.driver.checkpoints import SavedWeights
+from trainingkit.sync.driver.preview import UpdatePreview
 from trainingkit.sync.hooks import ModuleHook, before_update_hook, call_uncompiled, weak_hook
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.hidden import HiddenMode, PendingUpdate
@@ -42,31 +42,50 @@ CLIPPED_RATIO = 0.999
 """The script has clipped a gradient if its norm has fallen below this fraction, which rounding cannot explain."""
 MAX_EMPTY_STEPS = 8
 """The limit on consecutive optimizer steps that have no mean to apply."""
-FIRST_STEP_NOTICE = (
-    "Gradients are exchanged during the next step, so the model is one update behind. After the last step, call "
-    "sync.settle() on all ranks to apply the last update."
-)
 
 
 class SharedWeightHooks:
     """Swaps `TrialWeights` for the real weights while a script saves, loads or evaluates its model.
 
     After saving and evaluating they are loaded again, because the backward of an earlier forward pass may follow.
+
+    Args:
+        is_training: Returns whether a pass with gradients belongs to training.
     """
 
-    def __init__(self, trial: TrialWeights) -> None:
+    def __init__(self, trial: TrialWeights, preview: UpdatePreview, is_training: Callable[[], bool]) -> None:
         self._trial = trial
+        self._preview = preview
+        self._is_training = is_training
         self._were_loaded: list[bool] = []
+        self._previews = contextlib.ExitStack()
 
     def register(self, model: nn.Module) -> list[RemovableHandle]:
         """Add the hooks to a model."""
         return [
-            model.register_forward_pre_hook(_without_gradients(self._unload), prepend=True),
-            model.register_forward_hook(_without_gradients(self._reload), always_call=True),
+            model.register_forward_pre_hook(self._hook_evaluations(self._begin_evaluation), prepend=True),
+            model.register_forward_hook(self._hook_evaluations(self._end_evaluation), always_call=True),
             model.register_state_dict_pre_hook(ModuleHook(self._unload)),
             model.register_state_dict_post_hook(ModuleHook(self._reload)),
             model.register_load_state_dict_pre_hook(ModuleHook(lambda *_: self._trial.unload())),
+            model.register_load_state_dict_pre_hook(ModuleHook(self._preview.cancel)),
         ]
+
+    def _hook_evaluations(self, function: Callable[[], None]) -> ModuleHook:
+        def hook(*_: object) -> None:
+            if not (torch.is_grad_enabled() and self._is_training()):
+                call_uncompiled(function)
+
+        return ModuleHook(hook)
+
+    def _begin_evaluation(self) -> None:
+        self._unload()
+        if (weights := self._preview.find()) is not None:
+            self._previews.enter_context(weights.loaded())
+
+    def _end_evaluation(self) -> None:
+        self._previews.close()
+        self._reload()
 
     def _unload(self, *_: object) -> None:
         self._were_loaded.append(self._trial.is_loaded)
@@ -75,16 +94,6 @@ class SharedWeightHooks:
     def _reload(self, *_: object) -> None:
         if self._were_loaded and self._were_loaded.pop():
             self._trial.load()
-
-
-def _without_gradients(function: Callable[[], None]) -> ModuleHook:
-    """Return a forward hook that calls `function` only if gradients are disabled."""
-
-    def hook(*_: object) -> None:
-        if not torch.is_grad_enabled():
-            call_uncompiled(function)
-
-    return ModuleHook(hook)
 
 
 class HiddenHooks(Mode, StepListener):
@@ -111,9 +120,14 @@ class HiddenHooks(Mode, StepListener):
         self._accumulates = False
         self._during_step = contextlib.ExitStack()
         parameters = [parameter for parameter in self._names if parameter.requires_grad]
+        named = {self._names[parameter]: parameter for parameter in parameters}
+        self._preview = UpdatePreview(named, self._trial, self._compute_preview)
+        names = {parameter: name for name, parameter in named.items()}
+        self._saved = SavedWeights(self._ddp.module, names, self._preview.find_saved_value)
+        self._saved.redirect_copies()
         self._handles = [
             *ScriptModel(self._ddp.module).hook_gradients(parameters, weak_hook(self._before_gradient)),
-            *SharedWeightHooks(self._trial).register(self._ddp.module),
+            *SharedWeightHooks(self._trial, self._preview, self._is_training).register(self._ddp.module),
             self._optimizer.register_step_pre_hook(before_update_hook(self._prepare_step)),
             self._optimizer.register_step_post_hook(self._after_optimizer_step),
         ]
@@ -137,11 +151,17 @@ class HiddenHooks(Mode, StepListener):
 
     def settle(self) -> bool:
         """Apply the last step's delayed update, and return whether it was pending. All ranks must call this."""
+        self._preview.cancel()
         self._trial.discard()
         self._own = None
         self._previous = None
         self._wait_and_drop_unwanted()
         return self._mode.finish_update()
+
+    def finish(self) -> None:
+        """Leave the last update in the model until the next training pass, for code that reads the parameters."""
+        if not self._trial.is_loaded and (weights := self._preview.find()) is not None:
+            weights.load()
 
     def rest(self) -> None:
         """Wait for the exchange in flight, without applying it."""
@@ -155,21 +175,26 @@ class HiddenHooks(Mode, StepListener):
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
         """Temporarily include the last step's update in the weights. A single rank may do this."""
-        self._mode.wait()
+        self._preview.release()
         self._trial.unload()
+        preview = self._compute_preview()
+        trial = self._trial
+        self._trial = preview
+        try:
+            with self._preview.paused(), preview.loaded():
+                yield
+        finally:
+            self._trial = trial
+
+    def _compute_preview(self) -> TrialWeights:
+        self._mode.wait()
         preview = TrialWeights(self._optimizer)
         pending = self._mode.pending
         if pending is not None and pending.means and self._is_wanted:
             means = {parameter: mean.clone() for parameter, mean in pending.means.items()}
             with using_settings(self._optimizer, pending.settings), self._exchange.step_tracker.paused():
                 preview.compute(means if self._clip_like_script(means.values()) else {})
-        trial = self._trial
-        self._trial = preview
-        try:
-            with preview.loaded():
-                yield
-        finally:
-            self._trial = trial
+        return preview
 
     def state_views(self) -> dict[str, Any]:
         """Return the residuals, the trial weights and the mean gradient that the next step applies."""
@@ -185,6 +210,7 @@ class HiddenHooks(Mode, StepListener):
 
     def restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a state from `state_dict`."""
+        self._preview.cancel()
         self._mode.restore(state_dict)
         self._own = None
         self._previous = None
@@ -197,6 +223,7 @@ class HiddenHooks(Mode, StepListener):
     def remove(self) -> None:
         """Restore the shared weights, remove the hooks, and let DDP's hook exchange the gradients again."""
         self._trial.discard(free=True)
+        self._saved.close()
         for handle in self._handles:
             handle.remove()
         self._exchange.step_tracker.remove(self)
@@ -218,8 +245,12 @@ class HiddenHooks(Mode, StepListener):
                 expected="the same number of steps on all ranks",
                 next_step="Give all ranks the same number of batches, or remove 'hidden|' from the codec.",
             )
-        if self._ddp.module.training or self._trains_in_eval_mode:
+        if self._is_training():
+            self._preview.release()
             self._trial.load()
+
+    def _is_training(self) -> bool:
+        return self._ddp.module.training or self._trains_in_eval_mode
 
     def _before_gradient(self, parameter: nn.Parameter) -> None:
         """Detect gradient accumulation onto an averaged gradient that the script has neither applied nor cleared."""
@@ -233,6 +264,7 @@ class HiddenHooks(Mode, StepListener):
     @torch.no_grad()
     def _swap_gradients(self) -> None:
         """Send this rank's gradients, and replace them with the previous step's mean, or with zeros at first."""
+        self._preview.cancel()
         self._trial.discard()
         self._trains_in_eval_mode = not self._ddp.module.training
         if self._accumulates:
@@ -242,8 +274,6 @@ class HiddenHooks(Mode, StepListener):
                 expected="one in each step",
                 next_step="Run all micro-batches of a step except the last under `with model.no_sync():`.",
             )
-        if not self._exchange.steps and dist.get_rank(self._ddp.process_group) == 0:
-            LOG.warning(FIRST_STEP_NOTICE)
         self._mode.mark_computed()
         self._wait_and_drop_unwanted()
         previous = self._mode.take_pending()
@@ -317,6 +347,7 @@ class HiddenHooks(Mode, StepListener):
         )  # the step may have advanced counters in its groups
         if self._mode.pending.weight:
             self._mode.take_trial_step(own if self._clip_like_script(own.values()) else {})
+        self._preview.after_step()
 
     def _clip_and_step(self) -> None:
         gradients = self._mode.own_gradients()

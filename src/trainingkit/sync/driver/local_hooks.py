@@ -1,6 +1,6 @@
 """Run local steps inside a user's training loop, without calls from that loop.
 
-`sync.script` detects taken and skipped steps, the guard protects the weights, and `SharedStateDict` puts the shared
+`sync.script` detects taken and skipped steps, the guard protects the weights, and `SavedWeights` puts the latest
 weights into checkpoints. The ranks may take unequal numbers of steps, so their statuses travel with the sync rounds.
 In `settle`, a rank that has run out of batches learns from them that it must keep joining the others' rounds.
 """
@@ -22,7 +22,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.sync.alignment import align_tensors, persistent_buffers
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.driver.checkpoints import SharedStateDict
+from trainingkit.sync.driver.checkpoints import SavedWeights
 from trainingkit.sync.every import Stream
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.fragment import Fragment
@@ -48,9 +48,8 @@ HARMFUL_TRAITS = frozenset((Trait.OPAQUE_STATE, Trait.PULLED_APART))
 HARM_NOTICE = 'Local steps may train a much worse model, because %s. To avoid them, use the codec "auto+synchronous".'
 MERGE_NOTICE = 'Every step now waits for a merge, because %s. The codec "auto+synchronous" is faster for such a loop.'
 FIRST_STEP_NOTICE = (
-    "Ranks now take local steps and synchronize every %d steps. After the last step, call sync.settle() "
-    "on all ranks to merge their models. Until then, evaluations and model.state_dict() get the "
-    "shared weights of the last sync round."
+    "Ranks now take local steps and synchronize every %d steps. Evaluations and model.state_dict() are equal on all "
+    "ranks, but model.parameters() holds each rank's own weights."
 )
 
 
@@ -79,7 +78,7 @@ class LocalHooks(Mode):
         self._is_ending = False
         self._statuses = None if group is None else RoundStatuses(guard, self._mode, group)
         self._rounds.observer = self._statuses
-        self._state_dict = SharedStateDict(guard, self._rounds)
+        self._state_dict = SavedWeights.from_guard(guard)
         self._passes = PassInterceptor(guard, on_borrowing_pass=self._state_dict.redirect_copies)
         guard.record_weights()
         self._handles = [
@@ -123,7 +122,7 @@ class LocalHooks(Mode):
 
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
-        """Temporarily replace this rank's weights with the shared ones."""
+        """Temporarily replace this rank's weights with the latest ones, which are equal on all ranks."""
         if not self._mode.detached:
             self._pause()
         with self._guard.showing():
@@ -149,6 +148,7 @@ class LocalHooks(Mode):
     def restore(self, state_dict: dict[str, Any]) -> None:
         """Restore the mode's state, including this rank's weights."""
         self._mode.restore(state_dict)
+        self._guard.follow(self._mode)
         self.steps.restart(unreported=state_dict.get("unreported", 0))
         if state_dict.get("pulled_apart"):
             self._guard.agreed_traits.add(Trait.PULLED_APART)
@@ -164,7 +164,7 @@ class LocalHooks(Mode):
 
     def remove(self) -> None:
         """Remove the step hooks, and let `model.state_dict()` return the rank's own weights again."""
-        self._state_dict.active = False
+        self._state_dict.close()
         self._remove_step_hooks()
 
     def close(self) -> None:
@@ -221,7 +221,6 @@ class LocalHooks(Mode):
 
     def _after_merge(self) -> None:
         self._model.after_write()
-        self._state_dict.active = not self._mode.detached
         self._state_dict.restore_copies()
 
     def _before_step(self, *_: object) -> None:

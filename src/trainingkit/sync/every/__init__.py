@@ -171,6 +171,11 @@ class EverySpec:
         """The codec string of the matrices in a sync round."""
         return str(self.codec or parse(FP32_CODEC))
 
+    @property
+    def dense_codec(self) -> str:
+        """The codec string of a message that must cover every element."""
+        return FINAL_CODEC if self.codec is not None and self.codec.selection.indexed else self.message_codec
+
     def __str__(self) -> str:
         """Format the codec string, with only the settings of `every` that differ from their defaults."""
         is_stream = isinstance(self.every, Stream)

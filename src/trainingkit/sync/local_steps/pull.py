@@ -116,6 +116,11 @@ class PullMeter:
         """Whether enough windows have shown a pull. It then stays true."""
         return self._counters.is_pulled_apart
 
+    @property
+    def backlog(self) -> float:
+        """The squared distance of the sampled weights from the shared ones, when each was last sent."""
+        return float(np.square(self._update, dtype=np.float64).sum())
+
     def count_step(self, relative_share: float) -> None:
         """Count a step, given this rank's share of the batch divided by an equal share."""
         self._counters.relative_share = relative_share

@@ -166,6 +166,15 @@ class Rounds:
         self.copy_global_to_local()
         return merged
 
+    def finish_without_merge(self) -> None:
+        """Apply the sync rounds in flight, and give up what this rank has not sent."""
+        for fragment in self.fragments:
+            self._wait_and_apply(fragment)
+        for bucket in self.buckets:
+            bucket.forget_residuals()
+        self.reset_counters()
+        self.copy_global_to_local()
+
     def salvage(self) -> list[dict[str, Any]]:
         """Apply the sync rounds whose results have arrived. Cancel the others, and return their descriptions."""
         abandoned = []

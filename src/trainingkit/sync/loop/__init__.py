@@ -2,6 +2,7 @@
 
     guard        `LoopGuard`, through which every merge passes. Read this first.
     loan         Puts the shared weights into the model, and this rank's own weights back.
+    latest       Adds the latest steps to the shared weights, for a script's evaluations and saves.
     writes       Detects what user code has written.
     passes       Tells evaluations from the passes that belong to training.
     traits       Lists what rules out local or hidden steps.

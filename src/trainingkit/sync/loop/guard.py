@@ -4,11 +4,14 @@ A rank trains its own weights. Sync rounds merge all ranks' progress into the sh
 but a few steps old. The guard decides which of the two the model holds, and so gives four guarantees:
 
 1. What user code writes wins. A write is adopted before any merge can overwrite it.
-2. A checkpoint reproduces the evaluation of the same step, because both get the shared weights.
+2. A checkpoint reproduces the evaluation of the same step, because both get the same weights.
 3. Ranks agree where they would under DDP, for the same reason.
 4. Streaming ends when the ranks pull apart, or when the loop has another trait that rules it out.
 
-The guard sends nothing to other replicas. Its driver exchanges `traits` and `written` through `sync.loop.agreement`.
+If hooks detect a script's steps, any of them may be the last. Its evaluations and checkpoints therefore get the shared
+weights plus the latest steps (`sync.loop.latest`). A loop that reports its steps merges before it ends.
+
+The guard runs no collective between replicas. Its driver exchanges `traits` and `written` (`sync.loop.agreement`).
 """
 
 from __future__ import annotations
@@ -17,22 +20,26 @@ import contextlib
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
+from typing import NamedTuple
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.modules import buffer_table
-from trainingkit.compat.tensors import preserved_versions
+from trainingkit.compat.tensors import local_tensor, preserved_versions, version
 from trainingkit.core.errors import PeerLost
 from trainingkit.device import HostCopy
 from trainingkit.sync.alignment import persistent_buffers
 from trainingkit.sync.hooks import ModuleHook, weak_hook
+from trainingkit.sync.local_steps.bucket import ModelBucket
 from trainingkit.sync.local_steps.fragment import named_parameters
 from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
+from trainingkit.sync.loop.latest import LatestWeights
 from trainingkit.sync.loop.loan import ReadTrap, WeightLoan, WriteExtent
 from trainingkit.sync.loop.traits import Trait, copies_weights, share_memory
 from trainingkit.sync.loop.writes import StepSizes, Summary, TensorSummary, find_reinitialized, summarize
@@ -61,12 +68,14 @@ class _Baseline:
     Args:
         loan: Holds this rank's own weights, if the model has the shared ones.
         loads: The number of calls of `load_state_dict` since.
+        reloaded: The parameters that were saved and then loaded. One rank's own values may equal the saved ones.
     """
 
     summary: Summary
     step: int
     loan: WeightLoan | None = None
     loads: int = 0
+    reloaded: set[str] = field(default_factory=set)
 
     @cached_property
     def by_name(self) -> dict[str, TensorSummary]:
@@ -92,6 +101,13 @@ class _WriteHistory:
     lent_step: int = -1
     lent_earlier: HostCopy | None = None
     step_sizes: StepSizes | None = None
+
+
+class _SavedValue(NamedTuple):
+    """A copy that a `state_dict()` holds in place of a parameter, and its version when the guard last saw it."""
+
+    values: Tensor
+    version: int
 
 
 class LoopGuard:
@@ -134,19 +150,36 @@ class LoopGuard:
         self._baseline: _Baseline | None = None
         self._history = _WriteHistory()
         self._deferred: set[str] = set()
+        self._latest: LatestWeights | None = None
+        self._places: dict[str, list[tuple[ModelBucket, str]]] = {}  # The slices of each parameter.
+        self._saved: dict[str, _SavedValue] = {}
+        self._followed_step = 0
         self._trap = ReadTrap(weak_hook(self.lend))
         self._is_offered = False  # The trap stands in for a loan.
         self._load_hook: RemovableHandle | None = None
+        self._has_finished = False  # The next `lend` adds the latest steps.
         self._is_pinned = False  # A context has chosen the model's weights, and nothing inside it swaps them.
 
     def follow(self, local: LocalMode | None) -> None:
-        """Note that local steps have started, changed or ended. The model must hold this rank's own weights."""
+        """Note that local steps have started, changed, loaded a state or ended. The model must hold its own weights."""
         self.local = local
+        self._saved = {}
+        self._places = {}
+        self._followed_step = self.steps
+        if self._latest is not None:
+            self._latest.restart()
         if local is None:
             return
+        for bucket in local.schedule.buckets:
+            for key, piece in bucket.slices.items():
+                self._places.setdefault(piece.name, []).append((bucket, key))
         named = named_parameters(local.fragments)
         if named.keys() != self.parameters.keys():
             self.watch(named)
+
+    def show_latest(self, latest: LatestWeights) -> None:
+        """Add the latest steps to the weights of `showing` and `find_saved_value`."""
+        self._latest = latest
 
     def watch(self, parameters: Mapping[str, nn.Parameter]) -> None:
         """Detect writes to these parameters from the next `record_weights` or `lend` on, in any mode."""
@@ -187,8 +220,32 @@ class LoopGuard:
             is_checked: Whether no user code has run since the guard last looked for writes.
         """
         self._disarm()
-        if self.is_lent or self._is_pinned or not self.takes_local_steps or self.is_reshaped:
+        if self._is_pinned or not self.takes_local_steps or self.is_reshaped:
             return
+        if not self.is_lent:
+            self._lend_shared(is_checked=is_checked)
+        if self._has_finished:
+            self._has_finished = False
+            self._lend_latest()
+
+    def finish(self) -> None:
+        """Note that all ranks have taken their last step. Every read then gets the latest weights, until `reclaim`.
+
+        They are fetched only if user code reads a parameter, for example to merge an adapter into its base.
+        """
+        self.lend()
+        if self.is_lent:
+            self._has_finished = True
+            self._trap.arm(self.parameters.values())
+
+    def _lend_latest(self) -> None:
+        baseline = self._baseline
+        assert baseline is not None
+        if not self.find_written() and (progress := self.find_progress()):
+            self._start_loan(self.parameters, progress)
+            self._baseline = _Baseline(self._summarize(), self.steps, baseline.loan, baseline.loads)
+
+    def _lend_shared(self, *, is_checked: bool) -> None:
         if not is_checked:
             self.check_writes()
         loan = self._start_loan(self.parameters)
@@ -236,9 +293,14 @@ class LoopGuard:
 
     def reclaim(self) -> None:
         """Give the model this rank's own weights, with whatever user code has written over the shared ones."""
+        self._has_finished = False
         if self.is_lent:
             self.check_writes()
         self._disarm()
+        if self._latest is not None:  # Training needs the memory of these copies.
+            self._write_through(self._saved)
+            self._saved = {}
+            self._latest.release()
 
     @contextlib.contextmanager
     def lending(self) -> Iterator[None]:
@@ -253,17 +315,57 @@ class LoopGuard:
 
     @contextlib.contextmanager
     def showing(self, names: Collection[str] | None = None) -> Iterator[None]:
-        """Let user code read the shared values of these parameters, or of all, in this context."""
+        """Let user code read the shared or latest values of these parameters, or of all, in this context."""
         self._accept_offer()
         if self._is_pinned or not self.takes_local_steps:
             yield
             return
         with contextlib.ExitStack() as undo:
-            if not self.is_lent:
-                shown = self.parameters if names is None else {name: self.parameters[name] for name in names}
-                undo.callback(self._end_loan, self._start_loan(shown))
+            shown = self.parameters if names is None else {name: self.parameters[name] for name in names}
+            progress = self.find_progress() if shown else {}
+            if progress or not self.is_lent:
+                undo.callback(self._end_loan, self._start_loan(shown, progress))
             with self._pinned():
                 yield
+
+    @cpu_default_device()
+    def find_progress(self, *, is_save: bool = False) -> Mapping[ModelBucket, Tensor]:
+        """Return what the latest weights add to the shared ones. See `LatestWeights.find_progress`."""
+        local = self.local
+        if self._latest is None or local is None or not local.has_unmerged_steps or self.is_reshaped:
+            return {}
+        if Trait.PULLED_APART in self.agreed_traits:  # One rank's progress then leads away from the others' data.
+            return {}
+        with torch.inference_mode(False):  # A later write may zero a part of the result.
+            return self._latest.find_progress(local, self._read_own, is_save=is_save)
+
+    @cpu_default_device()
+    def find_saved_value(self, name: str, held: Tensor) -> Tensor:
+        """Return the value of a parameter for a checkpoint, given the one in the model. Tied names get one tensor."""
+        if self.local is None or not self.local.has_unmerged_steps or self.is_reshaped or self.is_written(name):
+            return held
+        if self.contract.shares_between_steps and not (self.is_lent and self.find_progress(is_save=True)):
+            return held  # It is the shared value, or the one that a running pass uses.
+        if name not in self._saved:
+            with torch.inference_mode(False):  # Other tensors have no version.
+                values = self._copy_latest(name, like=held)
+            self._saved[name] = _SavedValue(values, version(values))
+        return self._saved[name].values
+
+    def _copy_latest(self, name: str, like: Tensor) -> Tensor:
+        progress = self.find_progress(is_save=True)
+        values = torch.empty_like(like, memory_format=torch.contiguous_format)
+        for bucket, key in self._places[name]:
+            latest = bucket.global_weights[bucket.spans[key]]
+            if progress:
+                latest = latest + progress[bucket][bucket.spans[key]]
+            local_tensor(values).view(-1)[bucket.slices[key].span].copy_(latest)
+        return values
+
+    def _read_own(self) -> dict[str, Tensor]:
+        written = self.find_written()
+        loan = self._baseline and self._baseline.loan
+        return {name: own for name, own in (loan.own if loan else self.parameters).items() if name not in written}
 
     @contextlib.contextmanager
     def merging(self, *, is_checked: bool = False, lends: bool = False) -> Iterator[None]:
@@ -281,6 +383,7 @@ class LoopGuard:
         if was_lent or not is_checked:
             self.check_writes()
         self.adopt_deferred_writes()
+        self._saved = {}
         with self._pinned(), self._preserving_graphs():
             yield
         if self.local is not None and self.local.is_pulled_apart:
@@ -342,6 +445,7 @@ class LoopGuard:
         """Return whether user code has changed this parameter. The swap of `showing` does not count."""
         if self._baseline is None or self._is_pinned:
             return False
+        self._write_through([name])
         current = summarize({name: self.parameters[name]})
         has_moved = current.values.device != self._baseline.summary.values.device
         return not current.split()[name].equals(self._baseline.by_name[name], has_moved=has_moved)
@@ -356,6 +460,9 @@ class LoopGuard:
         current = self._summarize()
         changed = current.find_changed(baseline.summary)
         written = changed & self.parameters.keys()
+        if baseline.loan is None:
+            written |= baseline.reloaded
+        self._saved = {}
         self.last_write = WriteExtent.NONE
         replaced = self.model.union_over_shards(self._choose_replaced(written, baseline, current))
         if baseline.loan is not None:
@@ -388,7 +495,12 @@ class LoopGuard:
     def adopt_alone(self, trained: set[nn.Parameter]) -> None:
         """Treat an update that no other rank shares as a write, on top of the weights that user code has seen."""
         names = {name for name, parameter in self.parameters.items() if parameter in trained}
-        self.discard_progress(self.parameters.keys() - names - self.written)
+        others = {name: self.parameters[name] for name in self.parameters.keys() - names - self.written}
+        if others and (progress := self.find_progress(is_save=True)):
+            self._start_loan(others, progress)
+            names |= others.keys()
+        else:
+            self.discard_progress(others)
         self._replace(names)
         self.written |= self.parameters.keys()
 
@@ -484,6 +596,8 @@ class LoopGuard:
         if self.local is None or not names or self.is_reshaped:
             return
         self.last_write = WriteExtent.TENSORS
+        if self._latest is not None:
+            self._latest.forget(self.local, names)
         with contextlib.suppress(PeerLost):  # The next step reports it.
             self.local.rest()
         for fragment in self.local.fragments:
@@ -502,18 +616,32 @@ class LoopGuard:
     def _on_load(self, *_: object) -> None:
         if self._baseline is not None:
             self._baseline.loads += 1
+            if self.steps != self._followed_step:  # Otherwise the script resumes, and keeps its restored own weights.
+                self._baseline.reloaded.update(self._saved)
+        self._saved = {}  # A distributed checkpoint is read into them first, which is no further write.
 
     def _summarize(self) -> Summary:
         assert self._watched is not None
         self.model.before_read()
+        self._write_through(self._saved)
         return summarize(self._watched.read())
 
+    def _write_through(self, names: Collection[str]) -> None:
+        """Copy what user code has written into a `state_dict()` to the model, whose memory it shares under DDP."""
+        for name in names:
+            saved = self._saved.get(name)
+            if saved is not None and version(saved.values) != saved.version:
+                self.parameters[name].detach().copy_(local_tensor(saved.values))
+                self._saved[name] = _SavedValue(saved.values, version(saved.values))
+
     @cpu_default_device()
-    def _start_loan(self, parameters: Mapping[str, nn.Parameter]) -> WeightLoan:
+    def _start_loan(
+        self, parameters: Mapping[str, nn.Parameter], progress: Mapping[ModelBucket, Tensor] | None = None
+    ) -> WeightLoan:
         assert self.local is not None
         self.model.before_read()
         with self._preserving_graphs():
-            loan = WeightLoan(self.local, parameters)
+            loan = WeightLoan(self.local, parameters, progress or {})
         self._after_write()
         return loan
 

@@ -47,19 +47,25 @@ class WriteExtent(enum.IntEnum):
 class WeightLoan:
     """Overwrites parameters with their shared values, and keeps their own values until `end`.
 
+    Args:
+        progress: What to add to each bucket's shared values (`sync.loop.latest`).
+
     Attributes:
         parameters: The lent parameters, by name.
+        own: The values that they had.
     """
 
-    def __init__(self, local: LocalMode, parameters: Mapping[str, nn.Parameter]) -> None:
+    def __init__(
+        self, local: LocalMode, parameters: Mapping[str, nn.Parameter], progress: Mapping[ModelBucket, Tensor]
+    ) -> None:
         self.parameters = parameters
         self._buckets = local.schedule.buckets
         for fragment in local.fragments:
             fragment.trim_heap()
         self._packed: list[tuple[list[Tensor], Tensor]] = []  # Parameters of one kind, and their copy on the host.
-        self._own = self._copy_own()
+        self.own = self._copy_own()
         for bucket in self._buckets:
-            self._write_shared(bucket)
+            self._write_shared(bucket, progress.get(bucket))
         torch.clear_autocast_cache()
 
     def end(self, *, keeps: Collection[str] = ()) -> None:
@@ -68,7 +74,7 @@ class WeightLoan:
             for weights, flat in self._packed:
                 _unpack(flat, weights, self._window_elements)
         else:
-            for name, own in self._own.items():
+            for name, own in self.own.items():
                 if name not in keeps:
                     self.parameters[name].detach().copy_(own)
         torch.clear_autocast_cache()
@@ -80,7 +86,7 @@ class WeightLoan:
             mask = bucket.find_written()
             if not mask.any():
                 continue
-            own = [piece._replace(parameter=self._own[piece.name]).values for piece in bucket.slices.values()]
+            own = [piece._replace(parameter=self.own[piece.name]).values for piece in bucket.slices.values()]
             bucket.adopt_written(mask, own)
             masks = [mask[span] for span in bucket.spans.values()]
             if not bucket.global_weights[mask].any():
@@ -118,13 +124,14 @@ class WeightLoan:
         idle_bytes = reserved_bytes(device) - allocated_bytes(device)
         return sum(weight.nbytes for weight in self.parameters.values()) <= CACHE_SHARE * idle_bytes
 
-    def _write_shared(self, bucket: ModelBucket) -> None:
+    def _write_shared(self, bucket: ModelBucket, progress: Tensor | None) -> None:
         lent = {key: piece for key, piece in bucket.slices.items() if piece.name in self.parameters}
+        weights = bucket.global_weights if progress is None or not lent else bucket.global_weights + progress
         if len(lent) == len(bucket.slices):
-            bucket.write(bucket.global_weights)
+            bucket.write(weights)
             return
         for key, piece in lent.items():
-            shared = bucket.global_weights[bucket.spans[key]].view(piece.values.shape)
+            shared = weights[bucket.spans[key]].view(piece.values.shape)
             piece.values.copy_(Workspace(piece.parameter.device).load(shared))
 
 

@@ -1,4 +1,4 @@
-"""Give each forward pass of a loop the right weights: this rank's own for training, and the shared ones otherwise.
+"""Give each forward pass of a loop the right weights: this rank's own for training, and the latest ones otherwise.
 
 A pass with gradients in training mode is a training pass. So is a pass without gradients whose inputs the loop trains
 on next, such as a rollout. Every other pass is an evaluation. A *call site* identifies the lines on the call stack, so
@@ -24,6 +24,7 @@ from trainingkit.compat.modules import CallInterceptor
 from trainingkit.compat.tensors import allows_graph_breaks, current_backward, is_tracing, tree_leaves
 from trainingkit.sync.hooks import call_uncompiled
 from trainingkit.sync.loop.guard import WATCHED_STEPS, LoopGuard
+from trainingkit.sync.loop.latest import Habit
 from trainingkit.sync.loop.traits import Trait
 
 HASHED_COLUMNS = 64
@@ -95,7 +96,7 @@ class PassInterceptor:
         self._pass: _Pass | None = None
         self._sites = _Sites()
         self._rollouts = RolloutDetector()
-        self._evaluated_steps = range(-1, -1)  # The latest run of consecutive steps with an evaluation.
+        self._evaluations = Habit()
         # A loop that keeps its own weights may have resumed in mid-period, before any step has shown its mode.
         self._trains_in_eval_mode = not guard.contract.shares_between_steps
         trained = set(guard.parameters.values())
@@ -231,6 +232,9 @@ class PassInterceptor:
                 current.undo.callback(guard.lend_on_read)
         elif is_between_steps:
             guard.lend()
+            # The loan keeps the shared weights, because other ranks may read theirs without having evaluated.
+            if guard.find_progress():
+                current.undo.enter_context(guard.showing(self._list_names(current.module) - guard.find_written()))
         elif guard.local is not None and guard.local.has_unmerged_steps:
             if current.module in self._below_owners:  # Its caller may read weights that this pass cannot get.
                 guard.traits.add(Trait.PARTIAL_EVALUATION)
@@ -246,12 +250,10 @@ class PassInterceptor:
     def _count_evaluation(self) -> bool:
         """Return whether passes without gradients seem to be a part of every step."""
         steps = self._guard.steps
-        if steps not in self._evaluated_steps:
-            first = self._evaluated_steps.start if steps == self._evaluated_steps.stop else steps
-            self._evaluated_steps = range(first, steps + 1)
+        is_habit = self._evaluations.count(steps)
         # Rollouts come before the first step, and may then serve several steps.
         is_rollout = self._model.training and steps == 0
-        if is_rollout or len(self._evaluated_steps) >= WATCHED_STEPS:
+        if is_rollout or is_habit:
             self._guard.traits.add(Trait.TRAINS_ON_OWN_OUTPUTS)
         return Trait.TRAINS_ON_OWN_OUTPUTS in self._guard.traits
 

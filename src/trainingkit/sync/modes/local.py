@@ -41,6 +41,7 @@ from trainingkit.sync.local_steps.lr_correction import LrCorrection, scales_mean
 from trainingkit.sync.local_steps.merge_optimizers import add_residuals, merge_optimizer_states
 from trainingkit.sync.local_steps.rounds import Rounds, StepCosts
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY, check_model, collect_state_views, load_fragments
+from trainingkit.sync.merge_rule import Backlog
 from trainingkit.sync.modes import Mode
 from trainingkit.sync.protocols import FragmentMessages, RoundMessages, RoundTap
 from trainingkit.sync.script.loop_checks import check_weight
@@ -67,6 +68,7 @@ class LocalMode(Mode):
     Attributes:
         steps: Number of steps so far, including skipped ones.
         schedule: Starts and applies the sync rounds.
+        backlog: Follows how far this rank is ahead of the shared weights since the last merge.
         detached: Whether `detach` has switched to plain DDP.
     """
 
@@ -93,6 +95,7 @@ class LocalMode(Mode):
         self._costs = StepCosts(wire)
         self.schedule = Rounds(fragments, None if is_bypassed else module, optimizers, self._costs)
         self._costs.report_unused_settings(spec, ranks)
+        self.backlog = Backlog()
         self.detached = False
         self.last_stats = SyncStats()
         if not is_bypassed:
@@ -128,6 +131,16 @@ class LocalMode(Mode):
         """Whether sync rounds have kept correcting this rank in one direction. It stays true, and ranks may differ."""
         return self.schedule.pull.is_pulled_apart
 
+    @property
+    def elements(self) -> int:
+        """The number of synchronized values on this rank."""
+        return sum(len(bucket.global_weights) for bucket in self.schedule.buckets)
+
+    @property
+    def has_surged(self) -> bool:
+        """Whether this rank's latest steps have taught much more than the sync rounds have delivered."""
+        return self.backlog.has_surged(self.schedule.pull.backlog)
+
     def begin(self) -> None:
         """Start a step."""
         if self.correction is not None and not self.detached:
@@ -149,6 +162,8 @@ class LocalMode(Mode):
                 self.correction.step_done(weight, self._costs.report, exchanges=self.steps % self.spec.every.lag == 0)
         scale_mean = self.correction.find_mean_scale() if self.correction and scales_mean(self.spec) else None
         self.schedule.step_done(self.steps, scale_mean)
+        if self.steps % self.spec.every.steps == 0:
+            self.backlog.add_period(self.schedule.pull.backlog)
         self.last_stats = self._costs.close_step(alone=not taken)
         return self.last_stats
 
@@ -162,6 +177,7 @@ class LocalMode(Mode):
         Returns:
             Whether there was anything to merge.
         """
+        self.backlog = Backlog()
         return not self.detached and self.schedule.finish()
 
     def merge_replicas(self) -> None:
@@ -247,8 +263,7 @@ class LocalMode(Mode):
 
     def describe(self) -> dict[str, Any]:
         """Return the settings, and the bytes per step of plain DDP in fp32 and bf16."""
-        elements = sum(bucket.global_weights.numel() for bucket in self.schedule.buckets)
-        fp32_bytes = ring_bytes(4 * elements, self.ranks)
+        fp32_bytes = ring_bytes(4 * self.elements, self.ranks)
         return {
             "name": str(self.spec),
             **({"embeddings": True} if self.spec.every.embeddings else {}),

@@ -64,7 +64,7 @@ def add_replica_checkpoints(sync: Sync, model: nn.Module, optimizer: Optimizer |
 
 
 class ScriptCheckpoints:
-    """Implements `sync.contract.Checkpoints`. Neither saving nor loading adds any communication."""
+    """Implements `sync.contract.Checkpoints`. Neither saving nor loading runs a collective."""
 
     def __init__(self, sync: Sync, model: ScriptModel, place: Place) -> None:
         self._sync = sync
@@ -93,6 +93,10 @@ class ScriptCheckpoints:
             "own_buffers": sync.local_steps or not getattr(sync.module, "broadcast_buffers", False),
             "fingerprints": [_fingerprint(weights, weights)],
         }
+        if sync.local_steps or "pending" in state:
+            saved["fingerprints"].append(_fingerprint(_saved_weights(self._model), weights))
+        if "pending" in state:  # The model's own checkpoint includes that update, which must not be applied twice.
+            saved["weights"] = on_host(weights, copy=True)
         if sync.local_steps:
             saved["fingerprints"].append(_fingerprint(state["agreed"]["parameters"], weights))
             saved["optimizer"] = _copy_optimizer_state(self._model.optimizer)
@@ -113,9 +117,10 @@ class ScriptCheckpoints:
             LOG.warning("%s", loaded.warning)
         if set(state_dict) == {OLD_CHECKPOINT} and (sync.compresses or sync.local_steps):
             LOG.warning(NOT_STORED)
-        if "pending" in state and sync.hidden is None:
-            LOG.warning("The checkpoint's last update was dropped, because this run does not hide its exchange.")
         weights = state["local"] if sync.local_steps and is_local_steps(state) else {}
+        if "pending" in state and sync.hidden is not None:
+            weights = loaded.saved.get("weights", {})
+            _write_weights(self._model, weights)
         if is_local_steps(state) and not was_detached(state) and not sync.local_steps:
             weights = self._end_local_steps(state)
         if loaded.saved:
@@ -124,17 +129,12 @@ class ScriptCheckpoints:
             self._pending = PendingRestore(sync, self._model, loaded, weights)
 
     def _end_local_steps(self, state: State) -> Mapping[str, Tensor]:
-        """Load local-step weights into a run without local steps: merge them on one rank, or warn of lost steps."""
+        """Load local-step weights into a run without local steps: merge them if this is the only rank."""
         if self._sync.ranks == 1:
             weights = state.get("merged") or final_model([state])
             _write_weights(self._model, weights)
             return weights
-        if any(each["since"] or each["flying"] for each in state["fragments"]):
-            LOG.warning(
-                "The checkpoint's steps since the last sync round were dropped, because this run takes no local steps. "
-                "Call sync.settle() before such a save."
-            )
-        return {}
+        return {}  # The model's own checkpoint has the latest steps.
 
     def _warn_if_not_loaded(self, optimizer: Optimizer, *_: object) -> None:
         is_new, self._is_new = self._is_new, False
@@ -262,6 +262,15 @@ class PendingRestore(StepListener):
 def _flat_weights(model: ScriptModel) -> dict[str, Tensor]:
     """Return this rank's trainable weights or shards, flat and by name."""
     return {name: local_tensor(p).detach().flatten() for p, name in model.names().items() if p.requires_grad}
+
+
+def _saved_weights(model: ScriptModel) -> dict[str, Tensor]:
+    """Return this rank's part of the parameters in the model's `state_dict()`, flat and by name."""
+    names = model.names()
+    values = model.module.state_dict()
+    held = model.module.state_dict(keep_vars=True)
+    keys = {names[each]: key for key, each in held.items() if isinstance(each, nn.Parameter) and each in names}
+    return {name: local_tensor(values[key]).flatten() for name, key in keys.items()}
 
 
 @torch.no_grad()

@@ -145,8 +145,8 @@ def convert(state_dict: Mapping[str, Any], own: Place, weights: Mapping[str, tor
     if not source.has_same_shard(own):
         warning = (
             f"The resume is not exact: {own} loaded the state of {source}, which has another part of the model. It "
-            "continues from the model's loaded weights, without residuals, outer momentum or steps since the last "
-            f"sync round. {SAVE_ON_EVERY_RANK} Call sync.settle() before a save that will be resharded."
+            "continues from the model's loaded weights, without residuals or outer momentum. "
+            f"{SAVE_ON_EVERY_RANK}"
         )
         return Converted(_keep_counters(saved["sync"], weights), {}, warning=warning if saved["sync"] else "")
     if len(places) == source.ranks != own.ranks:

@@ -226,7 +226,7 @@ class Runtime:
         began_s = time.monotonic()
         has_written = self.weights.share_writes()
         with detect_lost_peers():
-            changed = self.sync.settle()
+            changed = self.weights.end_without_merge() or self.sync.settle()
         self._state.job_clock.lose_since(began_s)
         sent = int(self.sync.stats().get("sent_bytes", 0)) - sent_before
         if sent and is_final:  # no step's record includes these

@@ -15,6 +15,7 @@ from trainingkit.sync.auto.extra_steps import typical_extra_steps
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.auto.rule import quality_note
 from trainingkit.sync.contract import Sync
+from trainingkit.sync.merge_rule import expected_merge_s
 from trainingkit.trainer.balance.batch_split import split_own_time
 from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
@@ -83,8 +84,13 @@ class SpeedNotices:
         self._solo_speeds = solo_speeds
         step_s = self._uncounted_s / self._uncounted_steps
         self.count_steps()
-        merge_s = step_s * 8 * level.final_bytes_per_value / level.bits_per_step  # if the steps fill the link
-        speeds = self._scaled_to(speedup if left is None else self._clock.gain(left * step_s, speedup, merge_s))
+        gain = speedup
+        if left is not None:
+            merge_s = step_s * 8 * level.final_bytes_per_value / level.bits_per_step  # if the steps fill the link
+            if isinstance(sync.policy, AutoPolicy):  # A named codec always ends with a merge.
+                merge_s = expected_merge_s(merge_s, self._clock.elapsed_s + left * step_s)
+            gain = self._clock.gain(left * step_s, speedup, merge_s)
+        speeds = self._scaled_to(gain)
         if self._report.take_news(speeds, quality_note(level)):
             text = self._report.format(speeds, quality_note(level))
             self._events.notify(SPEED_EVENT, Detail(text, brief=self._report.take_warning(speeds)))

@@ -194,7 +194,9 @@ class Standby:
             pause_s = hello["rounded_bytes"] / link.bytes_per_s + admission.REGROUP_TRIPS * link.latency_s
         else:
             level = Level.from_local_steps(parse_every(self.stream_start.level))
-            pause_s = job_overhead_s(trainable_elements(state.model), level, link, hello["step"] * speed.passes_s)
+            trained_s = hello["step"] * speed.passes_s
+            job_s = trained_s + (speed.remaining_s or 0.0)
+            pause_s = job_overhead_s(trainable_elements(state.model), level, link, job_s, trained_s)
         sharing_hosts = incoming.sharing_hosts
         self.spare = admission.judge_joiner(job, speed, link, pause_s, is_direct=is_direct, sharing_hosts=sharing_hosts)
         self.check_work(hello)

@@ -20,6 +20,7 @@ from collections.abc import Callable
 import torch.distributed as dist
 
 from trainingkit.cluster.default_device import cpu_default_device, script_default_device
+from trainingkit.codec import Codec
 from trainingkit.compat.tensors import preserved_versions
 from trainingkit.core.errors import ConfigError
 from trainingkit.optim.trial_step import measure_kept_change
@@ -32,6 +33,7 @@ from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.loop.agreement import agree_on_findings
 from trainingkit.sync.loop.guard import WATCHED_STEPS, LoopGuard
 from trainingkit.sync.loop.traits import Steps, Trait, find_obstacle, read_traits
+from trainingkit.sync.merge_rule import allowance_s, count_passes
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
 from trainingkit.trainer.state.rng import preserved_random_state
 from trainingkit.trainer.state.train_state import TrainState
@@ -168,6 +170,45 @@ class GuardDriver:
         """Give all ranks what user code has written on any, and return whether it has. All ranks call it."""
         guard = self.guard
         return guard is not None and guard.contract.runs_user_code and self._agree(guard)
+
+    @property
+    def may_skip_merge(self) -> bool:
+        """Whether "auto" has unmerged steps on a link that it has measured. This is equal on all ranks."""
+        guard = self.guard
+        if guard is None or guard.local is None or not guard.local.has_unmerged_steps:
+            return False
+        return self._sync.policy is not None and self._sync.policy.measured_link is not None
+
+    def wants_merge(self, *, is_ending: bool) -> bool:
+        """Return whether a merge that `may_skip_merge` makes optional pays off for this rank (`sync.merge_rule`).
+
+        In mid-run, training goes on and delivers the steps anyway. Only the end may therefore spend time on a merge.
+        """
+        if not self.may_skip_merge:
+            return False
+        assert self._guard is not None and self._guard.local is not None and self._sync.policy is not None
+        local = self._guard.local
+        passes = count_passes(
+            Codec(local.spec.dense_codec).message_bytes(local.elements),
+            self._sync.policy.predict_merge_s(),
+            allowance_s(self._state.job_clock.elapsed_s) if is_ending else 0.0,
+            is_needed=local.has_surged or (is_ending and local.backlog.is_young),
+        )
+        return passes > 0
+
+    def end_without_merge(self) -> bool:
+        """End a finished run with the shared weights if no rank `wants_merge`, and return whether it has.
+
+        All ranks call it.
+        """
+        if not (self.may_skip_merge and (self._state.all_done or self._state.finished_early)):
+            return False
+        if max_over_ranks(self._group, [self.wants_merge(is_ending=True)])[0]:
+            return False
+        assert self._guard is not None and self._guard.local is not None
+        with cpu_default_device(), self._guard.merging():
+            self._guard.local.schedule.finish_without_merge()
+        return True
 
     def close(self) -> None:
         """Stop lending. A successor's weights may soon replace those that this guard knows."""

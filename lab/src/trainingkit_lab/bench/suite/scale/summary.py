@@ -46,6 +46,7 @@ PACE_NOTES = [
     "of_whole is a sharded row's gain, divided by that of the row 2and2, whose GPUs each hold the whole model.",
     "start_s precedes the first pass, and end_s follows the last. pauses_s sums the gaps of 2 s or more between "
     "passes, and waits_s the shorter ones.",
+    "end_share is end_s divided by job_s. It includes the last evaluation, the last snapshot and the command's exit.",
     "With is_cold, the hosts started without compiled kernels. own_work_s is added to each of their steps.",
     "longest_pause_s is the longest gap without an evaluation, which is usually the join. cold_loss is the share of "
     "the speedup that the row loses against the same row with compiled kernels.",
@@ -147,6 +148,8 @@ def _pace_rows(stages: Stages) -> list[dict[str, Any]]:
             speedup = alone_s / stage["job_s"]
             gain = speedup / (1.0 + stage.get("extra_steps", 0.0))
             rows.append({"run": row.name, "speedup": speedup, "gain": gain, "alone_s": alone_s, **stage})
+            if "end_s" in stage:
+                rows[-1]["end_share"] = stage["end_s"] / stage["job_s"]
             if warm := jobs.get(f"{row.name}+{WARM}"):
                 rows[-1]["cold_loss"] = 1.0 - warm["job_s"] / stage["job_s"]
     gains = {row["run"]: row["gain"] for row in rows}
@@ -167,6 +170,8 @@ def _pace_checks(row: dict[str, Any]) -> list[Check]:
         checks.append(_check(f"gain@{name}", row["gain"], f">= {GAIN_GOALS[name]}"))
     if row.get("is_cold") and Row(name).setup.is_late:
         checks.append(_check(f"join_pause@{name}", row["longest_pause_s"], "<= 4", "s"))
+    if "end_share" in row and not row["stayed_out"]:
+        checks.append(_check(f"end_share@{name}", row["end_share"], "<= 0.03"))
     if "cold_loss" in row:
         checks.append(_check(f"cold_loss@{name}", row["cold_loss"], "<= 0.05"))
     if "of_whole" in row:
