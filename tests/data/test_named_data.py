@@ -174,6 +174,17 @@ def test_a_file_outside_the_splits_stops_the_run_unless_it_may_be_skipped(read):
     assert list(read(skip_unusable=True)) == [numbered("train", 90), numbered("valid", 10)]
 
 
+@pytest.mark.parametrize("row", [{"story": "A late layout."}, {"text": ["A list", "of lines"]}])
+def test_rows_whose_text_is_not_read_stop_the_run_unless_they_may_be_skipped(row):
+    write("rows.jsonl", lines := numbered("row", 200))
+    with open("data/rows.jsonl", "a") as file:
+        file.write(f"{json.dumps(row)}\n" * 10 + '{"text": ""}\n' * 50)
+    with pytest.raises(DataError, match="10 of 260 rows"):
+        read_corpus()
+    train, validation = read_corpus(skip_unusable=True)
+    assert sorted(train + validation) == sorted(lines)
+
+
 def test_token_shards_beside_tables_stop_the_run():
     write("rows.jsonl", numbered("row"))
     Path("data/shard.bin").write_bytes(UNREADABLE["shard.bin"])

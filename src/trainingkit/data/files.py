@@ -28,7 +28,7 @@ COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"
 """Magic bytes of the supported compression formats."""
 READ_ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, ImportError, ValueError)
 """The exceptions that reading a damaged file can raise."""
-SKIP_ADVICE = "To train without such files, use --set data.skip_unusable=true (`data build`: --skip-unusable)."
+SKIP_ADVICE = "To train without such data, use --set data.skip_unusable=true (`data build`: --skip-unusable)."
 
 
 @dataclass(frozen=True)

@@ -22,9 +22,11 @@ from trainingkit.core.datainfo import DataLoss
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.textfile import codec_for
-from trainingkit.data.files import DataFile, missing_path_error, unused_files_error
+from trainingkit.data.dataset_files import is_metadata
+from trainingkit.data.files import DataFile, find_files, missing_path_error, unused_files_error
 from trainingkit.data.images import pixels
-from trainingkit.data.read_files import note_read
+from trainingkit.data.losses import MAX_LOST_SHARE
+from trainingkit.data.rows import is_table
 from trainingkit.data.rows.row import ENCODING_ADVICE
 from trainingkit.data.splits import (
     find_splits,
@@ -79,6 +81,8 @@ def open_splits(
     """
     if validation_path is not None and not Path(validation_path).expanduser().exists():
         raise missing_path_error(validation_path, "data.validation_path", EXPECTED_FOLDER)
+    if not skip_unusable:
+        _require_one_format(path, excluded)
     splits = _load_splits(path, {file.path.resolve() for file in excluded}, encoding)
     train_name, validation_name = find_splits(splits)
     if train_name is None:
@@ -96,6 +100,24 @@ def open_splits(
     if validation_name:
         return _all_rows(train), _all_rows(splits[validation_name]), notes
     return *_hold_out_validation(train, share), (*notes, "Validation is a fixed random share of the rows.")
+
+
+def _require_one_format(path: str, excluded: Sequence[DataFile]) -> None:
+    """Raise DataError if a folder has a notable share of its tables in another format than the one that is read."""
+    root = Path(path).expanduser()
+    if not root.is_dir() or _is_saved_dataset(root) or not (read := _table_files(root)):
+        return
+    known = {each.resolve() for each in (*read, *(file.path for file in excluded))}
+    tables = [file for file in find_files(path)[0] if is_table(file.path) and not is_metadata(file)]
+    others = [file for file in tables if file.path.resolve() not in known]
+    if sum(file.n_bytes for file in others) > MAX_LOST_SHARE * sum(file.n_bytes for file in tables):
+        problem = f"Only the {read[0].suffix} files of this folder would be read."
+        names = [file.name for file in others]
+        raise unused_files_error(problem, names, "data.path", 'Use data.kind = "auto", which reads all formats.')
+
+
+def _is_saved_dataset(folder: Path) -> bool:
+    return any((folder / name).is_file() for name in ("dataset_dict.json", "state.json"))
 
 
 def _open_validation(path: str, encoding: str) -> Any:
@@ -177,9 +199,7 @@ def _load_dataset(path: str, excluded: set[Path], encoding: str) -> Any:
             expected="the package datasets",
             next_step="Run: pip install datasets",
         ) from error
-    saved = any((folder / name).is_file() for name in ("dataset_dict.json", "state.json"))
-    shards = [] if saved else _table_files(folder)
-    note_read(shards or (path for pattern in _SAVED_FILES for path in folder.rglob(pattern)))
+    shards = [] if _is_saved_dataset(folder) else _table_files(folder)
     try:
         if not shards:
             return load_from_disk(str(folder))

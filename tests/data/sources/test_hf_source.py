@@ -156,6 +156,14 @@ def test_text_tables_are_read_in_their_encoding(tmp_path: Path, written: str, na
     assert bytes(read_tokens(corpus.train)).startswith("dağıtım\0".encode())
 
 
+def test_tables_in_a_second_format_stop_the_run(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("text\n" + "a sentence\n" * 100)
+    (tmp_path / "b.jsonl").write_text('{"text": "another sentence"}\n' * 10)
+    with pytest.raises(DataError, match=r"b\.jsonl"):
+        open_data(tmp_path, text_column="text", seq_len=2)
+    assert open_data(tmp_path, text_column="text", seq_len=2, skip_unusable=True).info.train_samples
+
+
 def test_unlabeled_rows_are_refused(tmp_path: Path) -> None:
     features = datasets.Features({"image": datasets.Image(), "label": datasets.Value("int64")})
     rows = {"image": [Image.new("RGB", (5, 4))] * 4, "label": [0, 1, -1, -1]}

@@ -34,6 +34,7 @@ from trainingkit.data.files import (
     open_decompressed,
     total_bytes,
 )
+from trainingkit.data.losses import MAX_LOST_SHARE
 from trainingkit.data.read_files import note_read
 from trainingkit.data.rows import TableError, is_table, read_rows, table_format
 from trainingkit.data.rows.row import read_blocks
@@ -46,7 +47,7 @@ ARCHIVE_SUFFIXES = {".zip", ".tar", ".tgz", ".7z", ".rar"}
 TOKEN_SUFFIXES = {".bin", ".npy", ".idx"}
 MIN_RECORDED_BYTES = 1 << 24
 """The cache records that this much text or more is valid UTF-8, so that it is read only once for that."""
-CACHE_VERSION = 4
+CACHE_VERSION = 5
 """Part of every cache key. Increase it whenever a file would be converted differently."""
 WRITE_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM}
 """Errors that are attributed to the cache folder. Any other error is the source file's."""
@@ -106,6 +107,8 @@ def convert_files(
     unread = [each for each in skipped if each.may_hold_text]
     if not converted or (unread and not options.skip_unusable):
         raise _unreadable_error(path, unread or skipped, field, can_skip=bool(converted))
+    if not options.skip_unusable:
+        _require_text_in_rows(converter.summaries, options.column_field)
     if not unread and total_bytes(files) >= MIN_RECORDED_BYTES:
         with contextlib.suppress(DataError):  # Plain files need no writable cache.
             _write_cache(record, [])
@@ -198,6 +201,21 @@ class _Converter:
         if not target.is_file():
             _write_cache(target, blocks)
         return DataFile(file.name, target, target.stat().st_size)
+
+
+def _require_text_in_rows(summaries: Sequence[TableSummary], column_field: str) -> None:
+    """Raise DataError if too many rows were dropped although they hold text."""
+    unread = sum(summary.unread for summary in summaries)
+    rows = sum(summary.rows for summary in summaries)
+    if unread > MAX_LOST_SHARE * rows:
+        table = next(summary for summary in summaries if summary.unread)
+        raise DataError(
+            f"{unread:,} of {rows:,} rows hold text, but not as a string in the column that is read.",
+            field=column_field,
+            found=f"{table.layout}; the first row without it is {table.first_dropped}",
+            expected=f"at most {MAX_LOST_SHARE:.0%} of the rows skipped",
+            next_step=f"Give all rows the same column. {SKIP_ADVICE}",
+        )
 
 
 def _join_with_nul(texts: Iterable[str]) -> Iterator[str]:

@@ -166,6 +166,7 @@ class TableSummary:
         rows: Number of rows read, including the dropped ones.
         dropped: Number of rows that had no text.
         first_dropped: Location of the first such row.
+        unread: Number of dropped rows whose text is in another column, or nested in a list or an object.
         first_text: The quoted start of the first document.
         chats: Whether any row was a conversation.
         warnings: Irregularities that the reader tolerated.
@@ -175,6 +176,7 @@ class TableSummary:
     rows: int = 0
     dropped: int = 0
     first_dropped: str = ""
+    unread: int = 0
     first_text: str = ""
     chats: bool = False
     warnings: list[str] = field(default_factory=list)
@@ -209,6 +211,7 @@ def table_texts(
             yield text
         else:
             summary.dropped += 1
+            summary.unread += isinstance(source, str) and _has_other_text(row, source, is_named=column is not None)
             summary.first_dropped = summary.first_dropped or row.location
     if not used:
         name = source if isinstance(source, str) else source.body[0]
@@ -220,6 +223,13 @@ def table_texts(
             next_step=f"Name another column with {column_field}.",
         )
     summary.layout = f"{table_format(path)}, {' and '.join(used)}"
+
+
+def _has_other_text(row: Row, column: str, *, is_named: bool) -> bool:
+    """Return whether a row without a string in `column` holds text that the user has not chosen to leave out."""
+    if column in row.values or is_named:
+        return _nested_text_size([row.values.get(column)]) > 0
+    return _nested_text_size(row.values.values()) > 0
 
 
 def _read_documents(
