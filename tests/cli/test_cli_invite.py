@@ -125,7 +125,7 @@ def test_shared_data_folder_arrives_without_the_files_that_training_does_not_rea
     (tmp_path / "h0/texts/own.txt").write_text("".join(f"line {n} of a text\n" for n in range(2000)))
     (tmp_path / "h0/texts/photo.png").write_bytes(b"\x89PNG of the family")
     # This path names another folder for each host, as on separate disks.
-    recipe = settings(LLAMA, "data.path=/proc/self/cwd/texts", "run.steps=1000000", "eval.every=0")
+    recipe = settings(LLAMA, "data.path=/proc/self/cwd/texts", "data.skip_unusable=true", "run.steps=1000000")
     hosts.start(0, "train", "job.toml", *recipe, *size, "--share-data", *LOCAL)
     hosts.start(1, "join", hosts.expect(0, JOIN_LINE)[1])
     hosts.expect(1, r"Starting|Waiting to be admitted|step")
