@@ -46,7 +46,7 @@ COMMANDS = {
     "tune": lambda path: tune("my.toml", json=path),
     "memory": lambda path: memory("my.toml", json_=path),
     "verify": lambda path: verify("my.toml", json=path),
-    "advise": lambda path: advise("my.toml", link="10mbit", json_=path),
+    "advise": lambda path: advise("my.toml", link="10mbit", step_alone=["1s"], json_=path),
 }
 
 
