@@ -17,6 +17,7 @@ from trainingkit.config.saved import resolved_text
 from trainingkit.core.errors import ConfigError, RunFolderError
 from trainingkit.core.output_paths import check_output_file
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.models.export import output_folder
 
 RECIPE = """
 run = {steps = 10}
@@ -93,3 +94,14 @@ def test_new_run_refuses_a_folder_in_which_it_would_replace_a_file(run, name):
     with pytest.raises(RunFolderError) as caught:
         check_output_paths(recipe)
     assert name.partition("/")[0] in caught.value.found
+
+
+@pytest.mark.parametrize("has_note", [False, True])
+def test_failed_export_removes_only_its_own_files(tmp_path, has_note):
+    target = tmp_path / "my-model"
+    with pytest.raises(KeyboardInterrupt), output_folder(target) as staging:
+        (staging / "model.safetensors").write_text("half")
+        if has_note:
+            (target / "notes.txt").write_text("mine")
+        raise KeyboardInterrupt
+    assert sorted(tmp_path.rglob("*")) == ([target, target / "notes.txt"] if has_note else [])

@@ -102,7 +102,7 @@ def export(
 
     programs = None if gguf is None else find_llama_cpp(",".join(gguf) or "auto", llama_cpp)
     target = output or folder.root / "export"
-    with output_folder(target):
+    with output_folder(target) as staging:
         needs_base = merge or programs is not None or not load_run_recipe(folder).lora.rank
         with contextlib.nullcontext() if needs_base else allow_absent_files():
             trained = load_trained(folder.root, step=step, best=best, deferred=True)
@@ -112,7 +112,7 @@ def export(
             dtype = "fp32"  # Rounding to the base's bf16 first would waste the precision of these types.
         may_widen = programs is None or programs.kind == "auto"
         is_adapter, is_widened = export_model(
-            trained, target, merge=merge, dtype=dtype, notify=print_line, may_widen=may_widen
+            trained, staging, merge=merge, dtype=dtype, notify=print_line, may_widen=may_widen
         )
         if programs is not None and is_widened:
             programs = dataclasses.replace(programs, kind="f32")

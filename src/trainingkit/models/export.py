@@ -38,8 +38,10 @@ def check_exportable(model: nn.Module) -> None:
 
 
 @contextlib.contextmanager
-def output_folder(folder: Path) -> Generator[None]:
-    """Create the export folder, and remove the partial export if the `with` block raises.
+def output_folder(folder: Path) -> Generator[Path]:
+    """Create the export folder, and yield a hidden one of the same name, whose files move there on success.
+
+    A failure thus removes the partial export, and nothing that the user has put into the folder meanwhile.
 
     Raises:
         ModelError: If the folder is not empty or cannot be written.
@@ -56,14 +58,16 @@ def output_folder(folder: Path) -> Generator[None]:
             )
         folder.mkdir(parents=True, exist_ok=existed)
         try:
-            yield
-            _use_default_permissions(folder)
+            with tempfile.TemporaryDirectory(dir=folder, prefix=".partial-") as hidden:
+                staging = Path(hidden, folder.resolve().name)
+                staging.mkdir()
+                yield staging
+                _use_default_permissions(staging)
+                for path in list(staging.iterdir()):
+                    path.rename(folder / path.name)
         except BaseException:
-            for path in list(folder.iterdir()) if existed else [folder]:
-                if path.is_dir():
-                    shutil.rmtree(path, ignore_errors=True)
-                else:
-                    path.unlink()
+            if not (existed or any(folder.iterdir())):
+                folder.rmdir()
             raise
     except (OSError, SafetensorError) as error:
         raise ModelError(
