@@ -142,7 +142,7 @@ class Hosts:
         """Return the end of every host's output and logs, for assertion messages."""
         parts = [f"--- host {n}\n{c.stdout()[-1200:]}{c.stderr()[-2500:]}" for n, c in self.commands.items()]
         return "\n".join(
-            parts + [f"--- {log}\n{log.read_text()[-2500:]}" for log in self._root.glob("*/runs/*/logs/*")]
+            parts + [f"--- {log}\n{log.read_text()[-2500:]}" for log in self._root.glob("*/runs/*/logs/*-[0-9]*.log")]
         )
 
 

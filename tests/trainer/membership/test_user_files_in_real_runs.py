@@ -4,7 +4,7 @@ No file of theirs is lost or reaches the other machine, and the best and the new
 """
 
 import random
-import signal
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -93,7 +93,7 @@ def test_users_files_survive_a_shared_run_and_stay_on_their_machines(open_run, s
             users[LENDER].act([run.work, *sorted(run.snapshots.glob("step-*"))])
         hosts.expect(OWNER, f"step +{open_run.step(OWNER) + 3}/")
 
-    hosts.signal(OWNER, signal.SIGINT)
+    hosts.commands[OWNER].interrupt()
     hosts.finish(75, OWNER)
     work(is_running=False)
     check_users(open_run, users)
@@ -125,8 +125,9 @@ def test_resume_of_a_lender_uses_the_gpus_of_its_join(open_run):
 
 
 JOB = """
-import os, pathlib, subprocess, time, torch, torch.distributed as dist
+import os, subprocess, torch, torch.distributed as dist
 dist.init_process_group("gloo")
+os.makedirs("out", exist_ok=True)
 step, is_done = 0, torch.zeros(1)
 while not is_done:
     step += 1
@@ -147,11 +148,13 @@ def test_users_files_in_a_shared_folder_survive_a_job_and_stay_on_their_machines
     users = [User(open_run.folder(host), seed + host) for host in (OWNER, LENDER)]
     project = open_run.folder(OWNER)
     lent = hosts.run(LENDER)
-    (project / "out").mkdir(parents=True)
+    project.mkdir()
     (project / "job.py").write_text(JOB)
+    (project / ".gitignore").write_text("cache\ndiary.txt\n")
+    subprocess.run(["git", "init", "--quiet"], cwd=project, check=True)
     users[OWNER].write(project / "diary.txt")
     users[LENDER].write(lent.metrics_folder / "my metrics.csv")
-    open_run.start(OWNER, "launch", "--hosts", "2", "--share", "out", *open_run.route, "job.py")
+    open_run.start(OWNER, "launch", "--hosts", "2", "--share", ".", *open_run.route, "job.py")
     open_run.start(LENDER, "join", hosts.expect(OWNER, INVITATION)[1], "--allow-code", "--folder", "runs/job")
     for _ in range(3):
         open_run.expect(LENDER, TWO_STEPS)
