@@ -154,8 +154,8 @@ def clean(run: Path, *, force: Flag = False) -> int:
             f"{reason} Nothing was deleted.",
             field="RUN",
             found=shown,
-            next_step="Give the run's owner the result of `trainingkit export`, or let their machine catch up: run "
-            "`trainingkit resume` on both. If they have what they need, repeat this command with --force.",
+            next_step="Give the run's owner a copy of this folder, or the result of `trainingkit export`. Once they "
+            "have what they need, repeat this command with --force.",
         )
     result = delete_leftovers(folder, keeps_undelivered=not force)
     print_line(f"Deleted {format_bytes(result.deleted_bytes)} of the run {shown}.")

@@ -208,12 +208,19 @@ class JoinedCopy(LocalCopy):
         stamp = Stamp.of(path)._replace(n_bytes=change.stamp.n_bytes)
         self._store(change.name, Stored(stamp, change.version, digest=self._digest(change.name, stamp)))
 
+    def _may_leave(self, name: str) -> bool:
+        """Also withhold a received input that the script has not changed itself, because this host's user has."""
+        stored = self.manifest[name]
+        if stored.stamp.kind == "file" and not stored.version and self.plain_path(name):
+            return self._is_named(name) or self._is_from_job(name)
+        return super()._may_leave(name)
+
     def _clear_way(self, change: Change) -> None:
         """Keep what only this host has at a name, before the first host's version replaces it."""
         name = change.name
         path = self.paths.path(name)
         stored = self.manifest[name]
-        if self.plain_path(name) and (stored.is_own or stored.stamp.kind == "absent"):
+        if self.plain_path(name) and (stored.is_own or stored.stamp.kind == "absent" or name in self._withheld):
             self._keep(path, name, f"removed/{stored.version or 0}" if change.stamp.kind == "absent" else "own")
         elif self._stamp(name).kind == "folder" and change.stamp.kind in ("file", "link") and any(path.iterdir()):
             folder = new_aside(self._aside)
