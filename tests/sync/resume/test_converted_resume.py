@@ -201,4 +201,4 @@ def resume_legacy(context: Context, codec: str, shards: int, name: str) -> tuple
 )
 def test_legacy_distributed_checkpoint_loads(pool: Pool, codec, shards, name, limit):
     for error, warning in pool.run(resume_legacy, 4 if shards else 2, codec, shards, name):
-        assert error < limit and ("from an earlier release" in warning) == (name == "sync")
+        assert error < limit and ("of only one rank" in warning) == (name == "sync")

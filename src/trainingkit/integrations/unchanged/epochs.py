@@ -42,6 +42,7 @@ from trainingkit.optim.trial_step import read_settings, using_settings
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.rng import preserved_random_state, random_state, set_random_state
+from trainingkit.upgrade.snapshots import upgrade_trainer_progress
 
 LOGGED_COUNTERS = ("global_step", "epoch", "num_input_tokens_seen")
 
@@ -184,8 +185,8 @@ class TrainerLoop(Callback):
                     expected=str(state_dict["inputs"][name]),
                     next_step="Undo the change, or start a new run in another run.folder.",
                 )
-        self._progress = state_dict
-        self._recent_lrs = dict(state_dict.get("lrs", ()))  # Earlier releases did not store them.
+        self._progress = upgrade_trainer_progress(state_dict, self._parameters.read_flags())
+        self._recent_lrs = dict(self._progress["lrs"])
         self._must_restore = True
 
     def on_step_end(self, kit: Any, metrics: StepMetrics) -> None:
@@ -224,20 +225,16 @@ class TrainerLoop(Callback):
         if progress["position"]["epoch"] != self._reader.position.epoch and not progress["has_ended"]:
             self._counters.write(progress["counters"])
             self._fire("on_epoch_begin")  # The saved counters already include this call, so they are written again.
-        if "trainable" in progress:  # Earlier releases did not store it.
-            self._parameters.write_flags(progress["trainable"])
+        self._parameters.write_flags(progress["trainable"])
         self._reader.move_to(Position(**progress["position"]))
         self._counters.write(progress["counters"])
         self._random = progress["random"]
         self._has_ended = progress["has_ended"]
         self._batches = []
-        self._source.load_state_dict(progress.get("user_code", {}))
-        self._messages.restart(progress.get("postponed", ()))
-        for step, message in progress.get("unread", ()):
+        self._source.load_state_dict(progress["user_code"])
+        self._messages.restart(progress["postponed"])
+        for step, message in progress["unread"]:
             self._receive(step, [message], is_current=False)
-        if progress.get("unrecorded") is not None:  # Earlier releases stored this instead.
-            results = [PartResult(*result) for result in progress["unrecorded"]]
-            self._source.record(results, private.steps_since_log(self._trainer) - 1)
         self._restore_callbacks()
         self._checkpoint = None
         self._trainer.state.best_model_checkpoint = None

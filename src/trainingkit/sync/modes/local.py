@@ -337,8 +337,6 @@ class LocalMode(Mode):
         for bucket, rows in zip(fragment.buckets, messages.rows, strict=True):
             bucket.replay_round(rows)
 
-    apply_again = replay_round  # the released name
-
     def catch_up(self, progress: Mapping[str, Any]) -> None:
         """Restore the counters from `progress`, and reset the local model to the replayed global one."""
         self.schedule.drop()

@@ -32,8 +32,9 @@ from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
 from trainingkit.sync.local_steps.state import final_model
-from trainingkit.sync.resume.rank_states import OLD_CHECKPOINT, Converted, Place, RankStates, State, convert
+from trainingkit.sync.resume.rank_states import Converted, Place, RankStates, State, convert
 from trainingkit.sync.script.steps import ScriptModel, StepListener, StepTracker, calling_scaler
+from trainingkit.upgrade.sync_states import FLAT_CHECKPOINT
 
 FINGERPRINT_ELEMENTS = 16
 """The number of leading elements of each parameter that identify a model's weights."""
@@ -115,7 +116,7 @@ class ScriptCheckpoints:
         restore(state)
         if loaded.warning:
             LOG.warning("%s", loaded.warning)
-        if set(state_dict) == {OLD_CHECKPOINT} and (sync.compresses or sync.local_steps):
+        if set(state_dict) == {FLAT_CHECKPOINT} and (sync.compresses or sync.local_steps):
             LOG.warning(NOT_STORED)
         weights = state["local"] if sync.local_steps and is_local_steps(state) else {}
         if "pending" in state and sync.hidden is not None:

@@ -1,6 +1,6 @@
 """The state that `compress` gives a script to store, and its conversion for other ranks.
 
-`RankStates` has the entries of the synchronizer's state, as in earlier releases, and one more, such as "rank-1-of-2".
+`RankStates` has the entries of the synchronizer's state, and one more, such as "rank-1-of-2".
 That entry holds everything that the rank saves, and only it is loaded. `torch.distributed.checkpoint` (DCP) keeps one
 copy of entries with the same name, and loads only the entries that a new object already has. The name is therefore
 unique to the rank, and the value is a tuple, which DCP stores as a whole.
@@ -29,12 +29,11 @@ from trainingkit.sync.contract import AHEAD, is_local_steps
 from trainingkit.sync.gradients.residuals import without_residuals
 from trainingkit.sync.local_steps.state import final_model, redistribute
 from trainingkit.sync.state import GRADIENTS_KEY, Scope, SyncState
+from trainingkit.upgrade.sync_states import FLAT_CHECKPOINT, upgrade_flat_state
 
 State = dict[str, Any]
 
 NAME = re.compile(r"rank-(\d+)-of-(\d+)(?:-shard-(\d+)-of-(\d+))?")
-OLD_CHECKPOINT = "old_checkpoint"
-"""Marks a state that DCP loads from a checkpoint without rank entries. Its value says whether ranks had own names."""
 SAVE_ON_EVERY_RANK = "Save sync.state_dict() on every rank, in a file per rank or with torch.distributed.checkpoint."
 
 
@@ -101,14 +100,14 @@ class RankStates(dict[str, Any]):
         else:
             # Only empty dicts can be added, because DCP would look for any other value in the checkpoint.
             has_own_name = str(dist.get_rank() if dist.is_initialized() else 0) in re.findall(r"\d+", name)
-            self.update(entries | {OLD_CHECKPOINT: {"own_name": {}} if has_own_name else {}})
+            self.update(entries | {FLAT_CHECKPOINT: {"own_name": {}} if has_own_name else {}})
 
 
 register_dict_subclass(RankStates)
 
 
 def rank_entries(state_dict: Mapping[str, Any]) -> dict[Place, Any]:
-    """Return the per-rank entries of a state dict, such as "rank-1-of-2". States of earlier releases have none."""
+    """Return the per-rank entries of a state dict, such as "rank-1-of-2"."""
     return {place: state_dict[name] for name in state_dict if (place := Place.parse(name)) is not None}
 
 
@@ -136,7 +135,7 @@ def convert(state_dict: Mapping[str, Any], own: Place, weights: Mapping[str, tor
     """
     entries = {place: value[0] for place, value in rank_entries(state_dict).items()}
     if not entries:
-        return _convert_legacy_state(dict(state_dict), own, weights)
+        return _convert_flat_state(state_dict, own, weights)
     places = own.select(entries)
     source = places[0]
     saved, lost = entries[source], _list_own_parts(entries[source])
@@ -186,35 +185,17 @@ def _keep_counters(state: State, weights: Mapping[str, torch.Tensor]) -> State:
     }
 
 
-def _convert_legacy_state(state: State, own: Place, weights: Mapping[str, torch.Tensor]) -> Converted:
-    """Convert a state saved by an earlier release, whose distributed checkpoints kept only one rank's entries."""
-    if OLD_CHECKPOINT not in state:
-        return Converted(state, {})
-    is_own = bool(state.pop(OLD_CHECKPOINT)) or own == Place()
-    _add_empty_dicts(state)
-    if is_own or not state:
+def _convert_flat_state(stored: Mapping[str, Any], own: Place, weights: Mapping[str, torch.Tensor]) -> Converted:
+    """Convert a synchronizer's state that has no entries per rank."""
+    state, is_borrowed = upgrade_flat_state(stored, is_alone=own == Place())
+    if not is_borrowed:
         return Converted(state, {})
     warning = (
-        "The resume is not exact: this distributed checkpoint is from an earlier release, and kept the synchronizer's "
-        "state of only one rank. Training continues from the shared weights, without residuals."
+        "The resume is not exact: this distributed checkpoint has the synchronizer's state of only one rank. "
+        "Training continues from the shared weights, without residuals."
     )
-    if own.shards > 1:
-        return Converted(_keep_counters(state, weights), {}, warning=warning)
-    if is_local_steps(state):
-        state["local"] = state["agreed"]["parameters"]
-        state["launched"] = {name: state["local"][name] for name in state["launched"]}
-    return Converted(without_residuals(state), {}, warning=warning)
-
-
-def _add_empty_dicts(state: State) -> None:
-    """Add the entries that DCP has omitted because they were empty."""
-    if is_local_steps(state):
-        state["update"] = {"own": {}, "answer": {}} | state.get("update", {})
-        state["agreed"] = {"momentum": {}, "mean": {}} | state["agreed"]
-        state.setdefault("launched", {})
-        _add_empty_dicts(state.get(GRADIENTS_KEY, {}))
-    elif "own" in state:
-        state.setdefault("answer", {})
+    state = _keep_counters(state, weights) if own.shards > 1 else without_residuals(state)
+    return Converted(state, {}, warning=warning)
 
 
 def _list_own_parts(saved: State) -> list[str]:
