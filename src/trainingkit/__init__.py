@@ -5,26 +5,22 @@ The public names are loaded on first use, so `import trainingkit` is quick and p
 
 from __future__ import annotations
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
 from trainingkit.core.errors import TrainingKitError
+from trainingkit.core.system import require_linux
 from trainingkit.core.version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from trainingkit.api import (
-        Callback,
-        EarlyStopping,
-        Run,
-        Trainer,
-        attach,
-        compress,
-        join,
-        muon,
-        open_run,
-        plan,
-        small_states,
-        train,
-    )
+    from trainingkit.api.attachment import attach
+    from trainingkit.api.compression import compress
+    from trainingkit.api.runs import Run, join, open_run, train
+    from trainingkit.api.trainer import Trainer
+    from trainingkit.optim.optimizers import muon
+    from trainingkit.optim.small_states import small_states
+    from trainingkit.planner import plan
+    from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 
 __all__ = [
     "Callback",
@@ -42,13 +38,24 @@ __all__ = [
     "train",
 ]
 
+_MODULES = {
+    "Callback": "trainingkit.trainer.callbacks.base",
+    "EarlyStopping": "trainingkit.trainer.callbacks.base",
+    "Trainer": "trainingkit.api.trainer",
+    **dict.fromkeys(("Run", "join", "open_run", "train"), "trainingkit.api.runs"),
+    "attach": "trainingkit.api.attachment",
+    "compress": "trainingkit.api.compression",
+    "muon": "trainingkit.optim.optimizers",
+    "plan": "trainingkit.planner",
+    "small_states": "trainingkit.optim.small_states",
+}
+
 
 def __getattr__(name: str) -> Any:
-    if name in __all__:
-        from trainingkit import api
-
-        return getattr(api, name)
-    raise AttributeError(f"module 'trainingkit' has no attribute {name!r}")
+    if name not in _MODULES:
+        raise AttributeError(f"module 'trainingkit' has no attribute {name!r}")
+    require_linux()
+    return getattr(importlib.import_module(_MODULES[name]), name)
 
 
 def __dir__() -> list[str]:

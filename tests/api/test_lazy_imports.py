@@ -8,7 +8,6 @@ import sys
 import pytest
 
 import trainingkit
-from trainingkit import api
 
 SCRIPT = """
 import sys
@@ -47,10 +46,9 @@ def test_compress_loads_only_what_it_needs() -> None:
     assert not loaded & LIBRARIES
 
 
-def test_top_level_package_and_api_module_export_the_same_objects() -> None:
-    assert api.__all__ == trainingkit.__all__ and set(api.__all__) <= set(dir(api))
-    for name in api.__all__:
-        assert getattr(api, name) is getattr(trainingkit, name)
-        assert getattr(api, name).__name__ == name
+def test_top_level_package_provides_every_public_name() -> None:
+    assert set(trainingkit.__all__) <= set(dir(trainingkit))
+    for name in trainingkit.__all__:
+        assert getattr(trainingkit, name).__name__ == name
     with pytest.raises(AttributeError, match="has no attribute 'missing'"):
-        _ = api.missing
+        _ = trainingkit.missing

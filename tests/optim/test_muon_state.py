@@ -16,8 +16,9 @@ from torch import nn
 import trainingkit as tk
 from trainingkit.optim import SCHEDULES
 from trainingkit.optim.muon_adamw import MuonAdamW
-from trainingkit.recovery import Snapshots, load_new, newest_good, restore_training, training_tensors
+from trainingkit.recovery import Snapshots, newest_good, restore_training, training_tensors
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
+from trainingkit_lab.whole_snapshots import load_new
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> str:

@@ -10,7 +10,8 @@ import torch
 from ranks.cli import Finished, run_cli
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.recovery import load_new, newest_good
+from trainingkit.recovery import newest_good
+from trainingkit_lab.whole_snapshots import load_new
 
 SAMPLES = 8
 """Of a step, on all ranks together."""

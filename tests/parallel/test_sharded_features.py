@@ -18,11 +18,12 @@ from support.system import require_compiler
 from trainingkit import tuning
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.recovery import load_new, newest_good
+from trainingkit.recovery import newest_good
 from trainingkit.trainer.loop.guards import Commit, SpikeGuard
 from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.tuning import choose
 from trainingkit.trainer.tuning.kinds import compiled_blocks
+from trainingkit_lab.whole_snapshots import load_new
 
 SHARD, BF16_WEIGHTS = {"parallel.shard": 2}, {"precision.weights": "bf16"}
 SMALL_STATES = {"optimizer.states": "8bit", "run.steps": 3, "snapshot.every": 2}

@@ -14,8 +14,9 @@ from safetensors.torch import load_file
 from ranks.cli import run_cli, start_cli
 from support.ports import reserve_port
 from support.pretrained import tiny_chat_model, write_chats
-from trainingkit.recovery import layout, load_new
+from trainingkit.recovery import layout
 from trainingkit.recovery.manifest import STATE, absent_shards
+from trainingkit_lab.whole_snapshots import load_new
 
 pytestmark = pytest.mark.slow
 

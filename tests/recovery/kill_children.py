@@ -15,7 +15,8 @@ from pathlib import Path
 
 import torch
 
-from trainingkit.recovery import Snapshots, load_new, newest_good
+from trainingkit.recovery import Snapshots, newest_good
+from trainingkit_lab.whole_snapshots import load_new
 
 CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "open"}
 

@@ -11,11 +11,11 @@ import torch
 from ranks import RankFailed
 from support.shared_files import TOKEN, find_token, limited_file_size, read, write
 from trainingkit.cluster import transfer
-from trainingkit.cluster.peak_memory import PeakRam
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.file_copier import read_file
 from trainingkit.recovery import file_copies
 from trainingkit.recovery.file_copies import send_files
+from trainingkit_lab.process_memory import PeakRam
 
 
 def copy(context, folder, names):

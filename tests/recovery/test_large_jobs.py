@@ -19,12 +19,13 @@ from torch.distributed.tensor import Shard as ShardPlacement
 
 from ranks import Context, Pool
 from trainingkit.core.errors import CheckpointError, PeerLost
-from trainingkit.recovery import Snapshots, file_plan, find, heartbeat, load_new, manifest, store
+from trainingkit.recovery import Snapshots, file_plan, find, heartbeat, manifest, store
 from trainingkit.recovery.all_ranks import on_all_ranks, run_together
 from trainingkit.recovery.file_plan import CommonPlan, Shard
 from trainingkit.recovery.locate import find_together, locate
 from trainingkit.recovery.reading import SameShards, materialize
 from trainingkit.recovery.store import TensorStream
+from trainingkit_lab.whole_snapshots import load_new
 
 RANKS = 3
 

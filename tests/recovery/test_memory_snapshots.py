@@ -11,10 +11,11 @@ import pytest
 import torch
 
 from ranks import Context, Pool
-from trainingkit.recovery import Snapshots, find, load_new
+from trainingkit.recovery import Snapshots, find
 from trainingkit.recovery.diskspace import NotWritten, write_error
 from trainingkit.recovery.in_memory import has_snapshot_in_memory, memory_folder, restore_from_memory
 from trainingkit.recovery.locate import locate
+from trainingkit_lab.whole_snapshots import load_new
 
 
 def open_snapshots(context: Context, folder: str) -> tuple[Snapshots, Path]:

@@ -6,10 +6,10 @@ import pytest
 
 from support.shared_files import TOKEN, limited_file_size, read, write
 from trainingkit.cluster.disks import Disks
-from trainingkit.cluster.peak_memory import PeakRam
 from trainingkit.core.file_copier import BLOCK_BYTES
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery.mirror import MAX_GATHERED_BYTES, mirror_records
+from trainingkit_lab.process_memory import PeakRam
 
 RANKS = 3
 

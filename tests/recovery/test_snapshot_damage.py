@@ -9,9 +9,10 @@ import torch
 
 from support.disk_faults import failing_reads
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery import Snapshots, find, layout, load, load_new, newest_good
+from trainingkit.recovery import Snapshots, find, layout, newest_good
 from trainingkit.recovery.locate import locate
 from trainingkit.recovery.reading import IMPROVEMENTS, best_snapshot
+from trainingkit_lab.whole_snapshots import load, load_new
 
 TENSORS = {"w": torch.arange(3000.0), "b": torch.arange(3000.0) + 1}
 

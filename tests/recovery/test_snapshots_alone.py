@@ -9,7 +9,8 @@ import torch
 from support.saved_tensors import every_kind, same_bits
 from support.system import small_file_system
 from trainingkit.core.errors import CheckpointError, ConfigError
-from trainingkit.recovery import Snapshots, diskspace, find, load, load_new, newest_good, read_shared
+from trainingkit.recovery import Snapshots, diskspace, find, newest_good, read_shared
+from trainingkit_lab.whole_snapshots import load, load_new
 
 
 @pytest.fixture

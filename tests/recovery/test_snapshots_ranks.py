@@ -12,7 +12,8 @@ import torch.distributed as dist
 
 from ranks import Context, Pool, RankFailed
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery import Snapshots, find, load, load_new, newest_good, read_shared, store
+from trainingkit.recovery import Snapshots, find, newest_good, read_shared, store
+from trainingkit_lab.whole_snapshots import load, load_new
 
 TIMEOUT_S = 20
 

@@ -15,9 +15,10 @@ from support.tensor_meter import allocator_peak
 from trainingkit.cluster.machine import CPU_STAGING_BYTES, staging_limit
 from trainingkit.core.errors import CheckpointError
 from trainingkit.device import Event
-from trainingkit.recovery import Snapshots, find, layout, load_new, staging, store
+from trainingkit.recovery import Snapshots, find, layout, staging, store
 from trainingkit.recovery.reading import open_tensors
 from trainingkit.recovery.store import TensorStream
+from trainingkit_lab.whole_snapshots import load_new
 
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 TENSOR_BYTES = 40_000

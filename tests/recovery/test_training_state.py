@@ -7,7 +7,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ranks import Context, Pool
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery import Snapshots, load_new, newest_good, restore_training, training_tensors
+from trainingkit.recovery import Snapshots, newest_good, restore_training, training_tensors
+from trainingkit_lab.whole_snapshots import load_new
 
 
 class Net(nn.Module):

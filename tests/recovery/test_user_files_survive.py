@@ -19,9 +19,10 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.leftovers import Leftovers
 from trainingkit.launch.sharing.run_copies import list_served, list_served_files
-from trainingkit.recovery import Snapshots, find, load_new, newest_good
+from trainingkit.recovery import Snapshots, find, newest_good
 from trainingkit.recovery.branches import Branch, extend_lineage, read_lineage, switch_branch, write_lineage
 from trainingkit.recovery.reading import IMPROVEMENTS
+from trainingkit_lab.whole_snapshots import load_new
 
 ACTIONS = 40
 KEEP = 2

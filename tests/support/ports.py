@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 
-from trainingkit.cluster.network import reserved_port
+from trainingkit_lab.ports import reserved_port
 
 
 def reserve_port() -> int:

@@ -13,7 +13,6 @@ from trainingkit.core.logging import LOG
 
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
-M_MMAP_MAX = -4
 MAX_MMAP_THRESHOLD = 32 << 20
 """The largest value that glibc accepts on 64-bit systems (DEFAULT_MMAP_THRESHOLD_MAX in malloc.c)."""
 MIN_RETURNED_BYTES = 1 << 20
@@ -30,12 +29,6 @@ def keep_freed_memory() -> bool:
         Whether the settings were applied. C libraries other than glibc are not changed.
     """
     return _set_thresholds(MAX_MMAP_THRESHOLD, NEVER_TRIM)
-
-
-def keep_all_freed_memory() -> None:
-    """Like `keep_freed_memory`, but for blocks of any size. The heap may fragment, so only benchmarks use this."""
-    if keep_freed_memory():
-        ctypes.CDLL(None).mallopt(M_MMAP_MAX, 0)
 
 
 def return_freed_memory() -> bool:

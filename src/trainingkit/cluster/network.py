@@ -104,15 +104,6 @@ def listen(
         return socket.create_server((address.host, 0), family=family, backlog=backlog, dualstack_ipv6=dual_stack)
 
 
-@contextlib.contextmanager
-def reserved_port() -> Iterator[int]:
-    """Keep the kernel from assigning a free port, without listening. A server with SO_REUSEADDR can still use it."""
-    with socket.socket() as reservation:
-        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reservation.bind(("", 0))  # on all addresses, like PyTorch's store
-        yield reservation.getsockname()[1]
-
-
 def bound_address(listener: socket.socket) -> Address:
     """Return the address at which other hosts reach a socket from `listen`."""
     return Address(*listener.getsockname()[:2])

@@ -16,25 +16,12 @@ RESET_PEAK = "5"
 _lifetime_peak = {"VmHWM": 0}
 
 
-class PeakRam:
-    """Tracks how far the process's resident memory grows after construction."""
-
-    def __init__(self) -> None:
-        self._counter = "VmHWM" if _reset_resident_peak() else "VmRSS"
-        self._before = process_bytes()["VmRSS"]
-
-    @property
-    def grown(self) -> int:
-        """The peak growth in bytes, or the current growth if the kernel's peak cannot be reset."""
-        return process_bytes()[self._counter] - self._before
-
-
 def reset_peak(device: torch.device) -> None:
     """Reset the peak. Free heap pages are released first, because the kernel would count them."""
     if device.type == "cuda":
         reset_peak_allocated(device)
     else:
-        _reset_resident_peak()
+        reset_resident_peak()
 
 
 def peak_bytes(device: torch.device) -> int:
@@ -59,7 +46,7 @@ def process_bytes() -> dict[str, int]:
     return {row[0].rstrip(":"): 1024 * int(row[1]) for row in rows if len(row) == 3 and row[2] == "kB"}
 
 
-def _reset_resident_peak() -> bool:
+def reset_resident_peak() -> bool:
     """Reset the kernel's peak of this process, and return whether the kernel allowed that."""
     lifetime_peak_bytes()
     return_free_pages()

@@ -23,7 +23,7 @@ import torch.version
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
-from trainingkit.api import compress
+from trainingkit.api.compression import compress
 from trainingkit.cluster.devices import try_device
 from trainingkit.cluster.rank import find_place
 from trainingkit.codec.kernel_checks import check_kernels

@@ -31,14 +31,6 @@ TUNED_WEIGHT = 0.5
 Quantity = Literal["time", "memory"]
 Verdict = Literal["fits", "tight", "does not fit"]
 
-KINDS = {
-    "dense": "dense decoders without FSDP",
-    "fsdp": "dense decoders with FSDP alone",
-    "fsdp_tp": "dense decoders with FSDP and model parallelism",
-    "moe": "mixtures of experts",
-    "encoder_vision": "encoders and vision models",
-}
-
 
 class ErrorBar(NamedTuple):
     """The range in which the ratio measured / predicted is expected to lie for 90% of runs."""
@@ -52,7 +44,7 @@ class ErrorBar(NamedTuple):
 
 
 def run_kind(job: TrainingJob, layout: Layout) -> str:
-    """Return the key of `KINDS` that describes a run."""
+    """Return the kind of a run, which selects its error bars."""
     model = job.model
     if not isinstance(model, Transformer) or model.family != "decoder":
         return "encoder_vision"

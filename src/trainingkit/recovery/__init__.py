@@ -1,6 +1,6 @@
 """Atomic snapshots (checkpoints), with tensors in safetensors files and all other state in JSON.
 
-`Snapshots` writes them while training continues, `newest_good` finds the one to resume from, and `load` reads it.
+`Snapshots` writes them while training continues, `newest_good` finds the one to resume from, and `reading` opens it.
 
     >>> import tempfile, torch
     >>> from pathlib import Path
@@ -9,13 +9,13 @@
     ...     with Snapshots(Path(folder), keep=2) as snapshots:
     ...         seconds = snapshots.save(7, model.state_dict(), {"epoch": 1})
     ...     newest, damaged = newest_good(Path(folder))
-    ...     load(newest.path, model.state_dict())
-    {'epoch': 1}
+    ...     read_states(newest.path, ranks=1)
+    [{'epoch': 1}]
 """
 
 from trainingkit.recovery.jsonstate import attach_tensors, detach_tensors
 from trainingkit.recovery.layout import SnapshotStatus, find, newest_good
-from trainingkit.recovery.reading import load, load_new, read_shared, read_states
+from trainingkit.recovery.reading import read_shared, read_states
 from trainingkit.recovery.snapshots import Snapshots
 from trainingkit.recovery.training_state import restore_training, training_tensors
 
@@ -25,8 +25,6 @@ __all__ = [
     "attach_tensors",
     "detach_tensors",
     "find",
-    "load",
-    "load_new",
     "newest_good",
     "read_shared",
     "read_states",

@@ -100,20 +100,19 @@ def check_pretrained(loaded: Mapping[str, str], omitted: Mapping[str, str]) -> N
         )
 
 
-def load_weights(snapshot: Path, model: nn.Module, *, preferred_prefix: str = "model/", verify: bool = True) -> None:
-    """Load a snapshot's parameters and buffers into `model`, and verify the pretrained weights that it omits.
+def load_weights(snapshot: Path, model: nn.Module, *, preferred_prefix: str = "model/") -> None:
+    """Load a verified snapshot's parameters and buffers into `model`, and check the pretrained weights that it omits.
 
     Deferred parameters stay deferred, with the snapshot as their source. Absent Hub files are not verified: the run's
     recorded commit identifies them.
 
     Args:
         preferred_prefix: Tensors that are also stored under this prefix are read from there. They may be flat.
-        verify: False if the caller has verified the files already.
 
     Raises:
-        CheckpointError: If the snapshot is damaged, lacks shards or does not match the model.
+        CheckpointError: If the snapshot cannot be read, lacks shards or does not match the model.
     """
-    omitted = read_shared(snapshot, verify=verify).get(PRETRAINED, {})
+    omitted = read_shared(snapshot).get(PRETRAINED, {})
     absent = {name for name, each in getattr(model, _POSTPONED, {}).items() if absent_files([each])}
     present = {name: digest for name, digest in omitted.items() if name not in absent}
     check_pretrained(take_digests(model, present), present)

@@ -1,8 +1,8 @@
-"""Read a snapshot. Its files are verified before they are parsed.
+"""Read a snapshot whose files the caller has verified, for example with `newest_good`.
 
-`load` and `load_new` read all tensors at once. `open_tensors` leaves them on disk, so that restoring needs memory for
-one tensor at a time: callers can check all names, shapes and dtypes before they change anything, and then copy each
-tensor to its place. `best_snapshot` finds the snapshot with the lowest validation loss (`snapshot.keep_best`).
+`open_tensors` leaves the tensors on disk, so that restoring needs memory for one tensor at a time: callers can check
+all names, shapes and dtypes before they change anything, and then copy each tensor to its place. `best_snapshot` finds
+the snapshot with the lowest validation loss (`snapshot.keep_best`).
 """
 
 from __future__ import annotations
@@ -15,24 +15,20 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.distributed import ProcessGroup
 from torch.distributed.tensor import DTensor
 
 from trainingkit.compat.parallel import dtensor_like, local_shard
 from trainingkit.compat.tensors import NO_TORCH_FUNCTION, tensor_without_storage
 from trainingkit.core.errors import CheckpointError
-from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
 from trainingkit.recovery import jsonstate, layout, manifest
-from trainingkit.recovery.all_ranks import run_together
 from trainingkit.recovery.file_plan import owner_of
-from trainingkit.recovery.layout import PUBLISHED, SnapshotFolder, SnapshotStatus, newest_good, verify_snapshot
+from trainingkit.recovery.layout import SnapshotStatus, newest_good, verify_snapshot
 from trainingkit.recovery.manifest import (
     FROZEN,
     MODEL,
     PER_RANK,
     STATE,
-    Manifest,
     owner_of_file,
     read_holders,
     read_index,
@@ -41,7 +37,6 @@ from trainingkit.recovery.read_errors import retrying
 from trainingkit.recovery.store import Reader, TensorSpec, spec_of
 from trainingkit.recovery.writing import SHARED, rank_file
 
-_READING = "reading a snapshot"
 NAMES_SHOWN = 3
 
 Placer = Callable[[str, TensorSpec], Tensor | None]
@@ -50,71 +45,6 @@ IMPROVEMENTS = "improvements"
 """Key in a snapshot's shared state: [step, loss] of each evaluation so far that beat all earlier ones, best first."""
 VALIDATION = "validation"
 """Key in a snapshot's shared state that identifies the samples on which those losses were measured."""
-
-
-def load(
-    path: Path,
-    tensors: Mapping[str, Tensor],
-    *,
-    rank: int = 0,
-    world_size: int = 1,
-    group: ProcessGroup | None = None,
-    only: str = "",
-) -> dict[str, Any]:
-    """Verify a snapshot, fill `tensors` in place, and return this rank's state.
-
-    Args:
-        path: A snapshot folder, such as the `path` of a result of `newest_good`.
-        tensors: Must have exactly the names, shapes and dtypes that the snapshot holds for this rank.
-        group: A Gloo group whose ranks must all call this, or None for a single process.
-        only: Load only the tensors whose names start with this prefix, for example "model/".
-
-    Returns:
-        The `state` that this rank saved. It is empty if `only` is given. It is also empty, with a logged warning, if
-        this rank did not exist when the snapshot was taken.
-
-    Raises:
-        CheckpointError: On every rank of `group`, if the snapshot is damaged or does not match `tensors`.
-    """
-    snapshot = _verify(path, rank, world_size, group)
-    run_together(group, lambda: check_all_shards(path), doing=_READING)
-    reader = run_together(group, lambda: _open_reader(path, rank), doing=_READING)
-    run_together(group, lambda: check_specs(tensors, _stored_specs(reader, rank, only)), doing=_READING)
-    run_together(group, lambda: reader.read(tensors), doing=_READING)
-    return {} if only else _read_rank_state(path, snapshot, rank, world_size)
-
-
-def load_new(
-    path: Path,
-    *,
-    rank: int = 0,
-    world_size: int = 1,
-    group: ProcessGroup | None = None,
-    only: str = "",
-    of: int | None = None,
-    place: Callable[[str, TensorSpec], Tensor | None] | None = None,
-    verify: bool = True,
-) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Load all of a rank's tensors into new CPU tensors, and return them with its state. See `load`.
-
-    Args:
-        of: The rank whose tensors and state to load, if not this one. The state is then returned even with `only`.
-        place: Allocates the tensor or DTensor to load into, given its name and spec, or returns None to skip it.
-        verify: False if the caller has verified the files already.
-    """
-    owner = rank if of is None else of
-    snapshot = _verify(path, rank, world_size, group) if verify else manifest.read(path)
-    if place is None:
-        run_together(group, lambda: check_all_shards(path), doing=_READING)
-    reader = run_together(group, lambda: _open_reader(path, owner), doing=_READING)
-    specs = _stored_specs(reader, owner, only)
-    make = place or (lambda _name, spec: torch.zeros(spec.shape, dtype=spec.dtype))
-    allocated = {name: make(name, spec) for name, spec in specs.items()}
-    tensors = {name: tensor for name, tensor in allocated.items() if tensor is not None}
-    run_together(group, lambda: reader.read(tensors), doing=_READING)
-    if of is not None:
-        return tensors, read_state(path, of)
-    return tensors, {} if only else _read_rank_state(path, snapshot, owner, world_size)
 
 
 def read_states(path: Path, ranks: int) -> list[dict[str, Any]]:
@@ -127,17 +57,15 @@ def read_state(path: Path, rank: int) -> dict[str, Any]:
     return jsonstate.loads(retrying((path / rank_file(rank)).read_bytes), where=rank_file(rank))
 
 
-def read_shared(path: Path, *, verify: bool = True) -> dict[str, Any]:
-    """Return the state that was equal on all ranks. With `verify`, raise CheckpointError if any file is damaged."""
-    if verify:
-        _verify(path, 0, 1, None)
+def read_shared(path: Path) -> dict[str, Any]:
+    """Return the state that was equal on all ranks, without verifying it."""
     return jsonstate.loads(retrying((path / SHARED).read_bytes), where="shared")
 
 
 def read_improvements(folder: Path) -> list[tuple[int, float]]:
     """Return each step that has lowered the validation loss, with that loss. The best comes first."""
     newest, _ = newest_good(folder)
-    return read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
+    return read_shared(newest.path).get(IMPROVEMENTS, []) if newest else []
 
 
 def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
@@ -148,13 +76,13 @@ def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
     return next(((status, loss) for status, loss in ranked if status.is_intact()), None)
 
 
-def _open_reader(path: Path, rank: int, files: Iterable[str] | None = None) -> Reader:
+def open_reader(path: Path, rank: int, files: Iterable[str] | None = None) -> Reader:
     """Open all files of a verified snapshot, except those with the tensors of other ranks."""
     names = manifest.read(path).files if files is None else files
     return Reader(path, (name for name in names if owner_of_file(name) in (None, rank)))
 
 
-def _stored_specs(reader: Reader, rank: int, only: str = "") -> dict[str, TensorSpec]:
+def stored_specs(reader: Reader, rank: int, only: str = "") -> dict[str, TensorSpec]:
     """Return the shape and dtype of each tensor that a snapshot holds for `rank`."""
     return {n: spec for n, spec in reader.specs.items() if owner_of(n) in (None, rank) and n.startswith(only)}
 
@@ -204,41 +132,6 @@ def check_names(*, found: Iterable[str], expected: Iterable[str]) -> None:
             expected=f"exactly the {len(expected)} names of this run",
             next_step="Resume with the model and optimizer that made the snapshot.",
         )
-
-
-def _verify(path: Path, rank: int, world_size: int, group: ProcessGroup | None) -> Manifest:
-    """Verify every file and return the manifest. The ranks of `group` share the work and must see the same folder."""
-    if group is None:  # No other rank verifies a share.
-        rank = 0
-        world_size = 1
-    entry = SnapshotFolder(layout.step_of(path) or 0, PUBLISHED, path)
-
-    def check() -> Manifest:
-        status = verify_snapshot(entry, rank=rank, ranks=range(world_size), world_size=world_size)
-        if not status.is_intact():
-            raise _damaged_error(path, str(status.problem))
-        return manifest.read(path)
-
-    return run_together(group, check, doing=_READING)
-
-
-def _damaged_error(path: Path, problem: str) -> CheckpointError:
-    return CheckpointError(
-        f"The snapshot {path.name} is damaged: {problem}.",
-        field="snapshot",
-        found=str(path),
-        expected="files that match the manifest",
-        next_step="Use the previous snapshot; `trainingkit resume` does so automatically.",
-    )
-
-
-def _read_rank_state(path: Path, snapshot: Manifest, rank: int, world_size: int) -> dict[str, Any]:
-    if world_size < snapshot.world_size and rank == 0:
-        LOG.warning("%s: the state of ranks %d to %d is not used", path.name, world_size, snapshot.world_size - 1)
-    if rank >= snapshot.world_size:
-        LOG.warning("%s was made by %d ranks: rank %d starts without state", path.name, snapshot.world_size, rank)
-        return {}
-    return read_state(path, rank)
 
 
 class StoredTensor(Tensor):
@@ -317,7 +210,7 @@ def open_tensors(
             reader = Reader(path, held)
             if reader.specs.keys() >= set(same.names):
                 return _open_lazily(reader, folder, rank, place)
-    return _open_lazily(_open_reader(path, rank, files), folder, rank, place)
+    return _open_lazily(open_reader(path, rank, files), folder, rank, place)
 
 
 def _open_lazily(reader: Reader, folder: Callable[[], Path], rank: int, place: Placer) -> dict[str, Tensor]:
@@ -327,7 +220,7 @@ def _open_lazily(reader: Reader, folder: Callable[[], Path], rank: int, place: P
         return StoredTensor(spec, lambda target: reader.execute(reads, {name: target}, folder()))
 
     tensors: dict[str, Tensor] = {}
-    for name, spec in _stored_specs(reader, rank).items():
+    for name, spec in stored_specs(reader, rank).items():
         if (template := place(name, spec)) is not None:
             shard = open_shard(name, template)
             tensors[name] = dtensor_like(shard, template) if isinstance(template, DTensor) else shard

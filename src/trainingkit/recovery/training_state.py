@@ -63,7 +63,7 @@ def restore_training(
     """Load the result of `training_tensors` into a model and optimizer, including the hyperparameters.
 
     Args:
-        tensors: The tensors from `load_new` or `open_tensors`. They are copied, and unknown prefixes are ignored.
+        tensors: The tensors from `open_tensors`. They are copied, and unknown prefixes are ignored.
         rest: The second result of `training_tensors`.
         omitted: Names of parameters that the snapshot does not store. They keep their values.
 

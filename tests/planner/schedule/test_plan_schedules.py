@@ -24,9 +24,8 @@ def simulate_step_s(schedule: str, costs: PipeCosts, micros: int) -> float:
 
 @pytest.mark.parametrize("p", [1, 2, 4, 7])
 @pytest.mark.parametrize("m", [1, 3, 8, 16])
-def test_1f1b_and_gpipe_have_the_textbook_bubble(p: int, m: int) -> None:
-    for schedule in ("1f1b", "gpipe"):
-        assert simulate_step_s(schedule, uniform_costs(p, 1, 1.0, 2.0), m) == pytest.approx((m + p - 1) * 3.0)
+def test_1f1b_has_the_textbook_bubble(p: int, m: int) -> None:
+    assert simulate_step_s("1f1b", uniform_costs(p, 1, 1.0, 2.0), m) == pytest.approx((m + p - 1) * 3.0)
 
 
 @pytest.mark.parametrize(("p", "m", "v"), [(2, 4, 2), (4, 8, 3), (4, 4, 2), (8, 16, 4)])
@@ -42,7 +41,7 @@ def test_zero_bubble_schedule_has_a_third_of_the_bubble(p: int, m: int) -> None:
 
 
 @given(
-    st.sampled_from(["1f1b", "interleaved", "zb-h1", "zb-v", "gpipe"]),
+    st.sampled_from(["1f1b", "interleaved", "zb-h1", "zb-v"]),
     st.integers(2, 5),
     st.integers(1, 24),
     st.lists(st.floats(0.1, 3.0), min_size=5, max_size=5),
@@ -63,7 +62,7 @@ def test_makespan_matches_the_simulator_and_respects_its_lower_bound(
 
 
 @given(
-    st.sampled_from(["1f1b", "interleaved", "zb-h1", "zb-v", "gpipe"]),
+    st.sampled_from(["1f1b", "interleaved", "zb-h1", "zb-v"]),
     st.integers(2, 4),
     st.integers(1, 12),
     st.floats(1.0, 4.0),

@@ -13,9 +13,10 @@ from torch import nn
 from ranks import Context, Fault, Pool, RankFailed
 from support.small_runs import FEATURES, config, digest, events, losses, open_rank
 from trainingkit.core import decisions
-from trainingkit.recovery import load_new, newest_good
+from trainingkit.recovery import newest_good
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
+from trainingkit_lab.whole_snapshots import load_new
 
 TOTAL = 18
 FOUR = Level(START_CODEC, every=4, tau=4)

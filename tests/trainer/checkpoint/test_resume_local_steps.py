@@ -14,9 +14,10 @@ from torch import nn
 from ranks import Context, Fault, Pool, RankFailed
 from support.small_runs import FEATURES, config, digest, events, losses, open_rank, train_rank
 from trainingkit.config.script_settings import COPIED_RESULT_VARIABLE
-from trainingkit.recovery import load_new, newest_good
+from trainingkit.recovery import newest_good
 from trainingkit.recovery.reading import read_state
 from trainingkit.trainer.kit import Kit
+from trainingkit_lab.whole_snapshots import load_new
 
 TOTAL = 11
 INT4 = "all|int4(block=64)"

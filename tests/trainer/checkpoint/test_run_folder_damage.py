@@ -21,10 +21,11 @@ from support.small_runs import FEATURES, batches, config, digest, events, loss_f
 from trainingkit.config.recipe import Recipe, load_recipe, load_run_recipe, save_recipe
 from trainingkit.core.errors import CheckpointError, TrainingKitError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.recovery import Snapshots, SnapshotStatus, load_new, manifest, newest_good
+from trainingkit.recovery import Snapshots, SnapshotStatus, manifest, newest_good
 from trainingkit.recovery.journal import JournalWriter, scan, slots
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.rng import seed_all
+from trainingkit_lab.whole_snapshots import load_new
 
 CORRUPTIONS = 200
 RANKS = 2

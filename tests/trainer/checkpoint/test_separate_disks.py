@@ -16,13 +16,14 @@ from support.journal_runs import INT4, Wide, uneven_batches
 from support.small_runs import config, digest, events, loss_fn, losses, open_rank, starts
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.recovery import diskspace, find, layout, load_new, newest_good
+from trainingkit.recovery import diskspace, find, layout, newest_good
 from trainingkit.recovery.journal import roll_back
 from trainingkit.recovery.pretrained import load_weights, mark_pretrained
 from trainingkit.recovery.reading import best_snapshot
 from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.rng import seed_all
+from trainingkit_lab.whole_snapshots import load_new
 
 STEPS = 10
 LOCAL_STEPS = f"every(3)|{INT4}"

@@ -133,7 +133,7 @@ def script(context: Context, folder: Path, happens: set[str], way: str, is_inter
         "state": digest([model.state_dict(), optimizer.state_dict(), average.state_dict(), torch.get_rng_state()]),
         "loss scale": kit._state.history.state_dict(),
         "history": observer.history,
-        "best": read_shared(find(RunFolder(folder).snapshots)[0].path, verify=False)[IMPROVEMENTS],
+        "best": read_shared(find(RunFolder(folder).snapshots)[0].path)[IMPROVEMENTS],
     }
 
 
@@ -257,7 +257,7 @@ def recipe(context: Context, folder: Path, way: str | None) -> tuple[list[Any], 
     observer, path = Observer({"drawing hooks"}), Path(__file__).parents[1] / "tiny.toml"
     with contextlib.suppress(Crash):
         tk.Trainer(path, settings, run=RunFolder(folder), callbacks=[observer, Interrupter(way)]).fit()
-    shared = read_shared(find(RunFolder(folder).snapshots)[0].path, verify=False)
+    shared = read_shared(find(RunFolder(folder).snapshots)[0].path)
     return observer.history, (shared[IMPROVEMENTS], digest(torch.get_rng_state()))
 
 

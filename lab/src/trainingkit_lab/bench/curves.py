@@ -25,7 +25,7 @@ from pydantic import Field, field_validator
 from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedException, start_processes
 
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.cluster.network import Address, reserved_port
+from trainingkit.cluster.network import Address
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
@@ -37,6 +37,7 @@ from trainingkit_lab.bench.stats import first_crossing
 from trainingkit_lab.bench.workers import Call, Worker, prepare_call
 from trainingkit_lab.netlab import Lab, LabSpec
 from trainingkit_lab.netlab.job import rank_variables
+from trainingkit_lab.ports import reserved_port
 
 TIMEOUT_S = 3600.0
 """The timeout of a collective. It is long because a busy machine may stall the run."""

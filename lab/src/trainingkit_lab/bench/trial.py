@@ -90,7 +90,7 @@ class TrainingTrial:
 
 
 def _wrap_with_compress(model: nn.Module, context: BuildContext) -> Contender:
-    from trainingkit.api import compress
+    from trainingkit.api.compression import compress
 
     ddp = contenders.data_parallel(model, context.group)
     sync, counted = compress(ddp, context.codec), 0

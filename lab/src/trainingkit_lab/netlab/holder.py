@@ -27,7 +27,6 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.core.errors import ClusterError
-from trainingkit.core.system import pidfd_open
 from trainingkit_lab.netlab import linux, wire
 from trainingkit_lab.netlab.capture import open_packet_socket
 from trainingkit_lab.netlab.network import Network, build_network, connect_link, enter_host, shape_link
@@ -42,7 +41,7 @@ def main() -> int:
     """Create the namespaces, fork their PID 1, and wait for it to exit."""
     end = socket.socket(fileno=int(sys.argv[1]))
     try:
-        creator = pidfd_open(int(sys.argv[2]))
+        creator = linux.pidfd_open(int(sys.argv[2]))
     except ProcessLookupError:
         return 1
     first = wire.receive(end)

@@ -23,6 +23,7 @@ MS_REC = 16384
 MS_PRIVATE = 1 << 18
 MNT_DETACH = 2
 PR_SET_PDEATHSIG = 1
+SYS_PIDFD_OPEN = 434
 
 
 @functools.cache
@@ -31,7 +32,7 @@ def _libc() -> ctypes.CDLL:
 
 
 def _check_errno(result: int, call: str) -> None:
-    if result != 0:
+    if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, f"{call}: {os.strerror(number)}")
 
@@ -65,6 +66,13 @@ def set_host_name(name: str) -> None:
 def die_with_parent() -> None:
     """Have the kernel kill this process when the thread that forked it ends."""
     _check_errno(_libc().prctl(PR_SET_PDEATHSIG, signal.SIGKILL), "prctl")
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor that refers to a process, like `os.pidfd_open`, which conda's builds of Python lack."""
+    descriptor = _libc().syscall(SYS_PIDFD_OPEN, pid, 0)
+    _check_errno(descriptor, "pidfd_open")
+    return descriptor
 
 
 def open_namespace(kind: str) -> int:

@@ -13,7 +13,7 @@ from trainingkit.core.errors import ClusterError
 from trainingkit_lab.netlab.lab import Lab
 from trainingkit_lab.netlab.process import HostProcess
 
-PROBE = "trainingkit.cluster.probe.tcp"
+PROBE = "trainingkit_lab.netlab.link_probe"
 PINGS = 5
 WARMUP_S = 0.1
 WARMUP_ROUND_TRIPS = 8

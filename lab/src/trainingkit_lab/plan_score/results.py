@@ -8,8 +8,17 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from trainingkit.planner.error_bars import KINDS, ErrorBar, Verdict, error_bar, memory_verdict
+from trainingkit.planner.error_bars import ErrorBar, Verdict, error_bar, memory_verdict
 from trainingkit_lab.plan_score.rows import Row
+
+KINDS = {
+    "dense": "dense decoders without FSDP",
+    "fsdp": "dense decoders with FSDP alone",
+    "fsdp_tp": "dense decoders with FSDP and model parallelism",
+    "moe": "mixtures of experts",
+    "encoder_vision": "encoders and vision models",
+}
+"""Describes each result of `run_kind`."""
 
 
 class ExcludedRow(NamedTuple):

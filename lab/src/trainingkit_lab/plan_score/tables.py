@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from trainingkit.planner.error_bars import KINDS
 from trainingkit.report.tables import Table
 from trainingkit_lab.plan_score import Score
+from trainingkit_lab.plan_score.results import KINDS
 
 
 def score_tables(score: Score, *, rows: bool) -> list[Table]:

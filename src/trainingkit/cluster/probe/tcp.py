@@ -1,26 +1,19 @@
 """Test one TCP link between two hosts, without torch.distributed, which hangs on the links that need diagnosis.
 
 A `LinkServer` greets each client with its token and the address that the connection came from. It then echoes `PING`,
-and answers `STREAM` with data until the client disconnects. netlab runs the two sides on its hosts as programs:
-
-    serve IP SECONDS                                prints the port and the token, and serves until it is killed
-    download IP PORT TOKEN WARMUP_S SECONDS PINGS   prints the result of `measure_download` as JSON
+and answers `STREAM` with data until the client disconnects.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import socket
-import sys
-import threading
 import time
 import uuid
 from collections.abc import Iterator
 
 from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
-from trainingkit.core.logging import print_line
 
 TIMEOUT_S = 20.0
 PING, STREAM = b"p", b"s"
@@ -118,17 +111,3 @@ def _receive(connection: socket.socket) -> int:
     if data := connection.recv(CHUNK_BYTES):
         return len(data)
     raise ConnectionError("the connection was closed")
-
-
-def main(role: str, ip: str, *arguments: str) -> None:
-    """Run one side of a link test."""
-    if role == "serve":
-        server = LinkServer(ip, stream_s=float(arguments[0]))
-        print_line(f"{server.address.port} {server.token}")
-        threading.Event().wait()  # until it is killed
-    port, token, warmup_s, seconds, pings = arguments
-    print_line(json.dumps(measure_download(Address(ip, int(port)), token, float(warmup_s), float(seconds), int(pings))))
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

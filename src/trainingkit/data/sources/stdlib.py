@@ -58,13 +58,6 @@ class StdlibData(DataSection):
         return train, validation, byte_corpus_info(name, digest_files(files), "PSF-2.0", (EXCLUSION_NOTE,))
 
 
-def write_stdlib_text(path: Path) -> Path:
-    """Write the standard library's source to one file. Validation files come last, because the tail is held out."""
-    train, validation, _ = StdlibData().documents()
-    path.write_bytes(b"".join(span.file.path.read_bytes() for span in (*train, *validation)))
-    return path
-
-
 def stdlib_files(root: Path) -> list[DataFile]:
     """Return the machine-independent *.py files below `root`, sorted by name.
 

@@ -211,4 +211,4 @@ def _holds_weights(key: str) -> bool:
 
 
 def _best_steps(snapshot: Path) -> list[int]:
-    return [step for step, _ in read_shared(snapshot, verify=False).get(IMPROVEMENTS, [])]
+    return [step for step, _ in read_shared(snapshot).get(IMPROVEMENTS, [])]

@@ -21,21 +21,6 @@ class _SingleChunk:
         return shape.chunks == 1
 
 
-class GPipe(_SingleChunk):
-    """GPipe (Huang et al. 2019) runs all forward passes, and then all backward passes.
-
-    The bubble is (p-1)/(m+p-1). Every stage holds the activations of all micro-batches.
-    """
-
-    def order(self, shape: PipeShape, stage: int) -> list[Work]:
-        """Return all forward passes, then all backward passes."""
-        return [Work(kind, micro, 0) for kind in "FB" for micro in range(shape.micros)]
-
-    def held(self, shape: PipeShape, stage: int) -> float:
-        """Return the peak number of micro-batches in flight, which is all of them."""
-        return float(shape.micros)
-
-
 def _require_full_pipeline(stages: int, micros: int) -> str | None:
     return f"at least {stages}, the number of stages" if micros < stages else None
 
@@ -216,7 +201,6 @@ def _record_pass(stage: _Stage, work: Work) -> None:
         stage.weights.append(Work("W", work.micro, work.chunk))
 
 
-SCHEDULES.register("gpipe")(GPipe())
 SCHEDULES.register("1f1b")(OneForwardOneBackward())
 SCHEDULES.register("interleaved")(Interleaved())
 SCHEDULES.register("zb-h1")(ZeroBubbleH1())

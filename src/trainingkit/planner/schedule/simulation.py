@@ -108,7 +108,7 @@ def makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     if costs.stages == 1:
         return micros * costs.busy_s(0)
     equal_stages = len(set(costs.forward_s)) == 1 and len(set(costs.backward_s)) == 1
-    if schedule in ("1f1b", "gpipe") and equal_stages and not costs.send_s:
+    if schedule == "1f1b" and equal_stages and not costs.send_s:
         return (micros + costs.stages - 1) * costs.busy_s(0)  # the closed form, (m + p - 1)(F + B)
     groups = STEADY_STATE_GROUPS[min(2, costs.chunks)]
     return _extrapolate(lambda count: _simulated_makespan(schedule, costs, count), costs.stages, groups, micros)

@@ -435,7 +435,7 @@ class Checkpointer:
             snapshot.fetch(snapshot.common_files() | own, self._select_frozen())
         else:
             snapshot.fetch(set())
-        shared = read_shared(snapshot.path, verify=False)
+        shared = read_shared(snapshot.path)
         # Weights that the snapshot does store replace the loaded ones, so later snapshots must store them too.
         loaded, self._pretrained = self._pretrained, shared.get(PRETRAINED, {})
         verify = partial(check_pretrained, loaded, self._pretrained)

@@ -412,7 +412,7 @@ def load_stored(empty: Replica, run: RunFolder) -> Replica:
             return empty
         restored, saved = stored
         state = empty.state
-        omitted = read_shared(snapshot.path, verify=False).get(PRETRAINED, {})
+        omitted = read_shared(snapshot.path).get(PRETRAINED, {})
         restore_training(state.local_model, state.optimizer, restored.training, restored.rest, omitted=omitted)
         state.history.load_state_dict(saved)
         if state.rate is not None and saved["rate"] is not None:

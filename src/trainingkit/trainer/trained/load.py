@@ -92,7 +92,7 @@ def load_trained(
         model = recipe.build_model(info, weights=False, deferred=True)
     cast_weights(model, recipe.precision.weights)
     prefix = "model/" if best else find_newest_weights(snapshot)
-    load_weights(snapshot.path, model, preferred_prefix=prefix, verify=False)
+    load_weights(snapshot.path, model, preferred_prefix=prefix)
     if deferred:
         if recipe.quantization:
             round_to_4bit(model, recipe.quantization)

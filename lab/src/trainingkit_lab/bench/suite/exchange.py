@@ -301,8 +301,8 @@ def simulated_footprint(job: tuple[Workload, int], worker: Worker) -> Footprint:
 
 def _mean_footprint(ranks: Sequence[RankExchange]) -> Footprint:
     """Run a few exchange steps on these ranks, and return their mean traffic and memory."""
-    from trainingkit.cluster.peak_memory import PeakRam
     from trainingkit_lab.in_process import drive
+    from trainingkit_lab.process_memory import PeakRam
 
     for rank in ranks:
         rank.fill()

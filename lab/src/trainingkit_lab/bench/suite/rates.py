@@ -58,7 +58,7 @@ def measure(settings: RatesSettings, context: Context) -> list[dict[str, Any]]:
     """Train at multiples of the default learning rates. Return a row of final bits per byte per corpus and size."""
     from trainingkit.config.local_settings import as_overrides
     from trainingkit.config.recipe import load_recipe
-    from trainingkit.data.sources.stdlib import write_stdlib_text
+    from trainingkit_lab.bench.stdlib_text import write_stdlib_text
 
     folder, recipes, rows = settings.cache_folder("rates"), {}, []
     paths = {name: str(write_stdlib_text(folder / "stdlib.txt")) if name == STDLIB else name for name in settings.data}

@@ -27,7 +27,7 @@ from trainingkit.core import toml
 from trainingkit.core.records import EvalRecord, EventRecord, Record, StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ShowStatus
-from trainingkit.recovery import load_new, newest_good
+from trainingkit.recovery import newest_good
 from trainingkit_lab.bench.launcher import (
     DIRECT,
     HANG_S,
@@ -52,6 +52,7 @@ from trainingkit_lab.bench.suite.chaos.settings import (
     Outcome,
 )
 from trainingkit_lab.netlab import Lab, LabSpec
+from trainingkit_lab.whole_snapshots import load_new
 
 USUAL_STEPS = 3
 """The number of steps to wait for after a recovery, to measure the normal step time."""

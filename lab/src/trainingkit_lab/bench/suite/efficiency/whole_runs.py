@@ -26,12 +26,12 @@ from trainingkit.config.saved import resolved_text
 from trainingkit.core.records import EvalRecord, StepRecord
 from trainingkit.core.status import ShowStatus, Status
 from trainingkit.data.batch import select_indices
-from trainingkit.data.sources.stdlib import write_stdlib_text
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit_lab.bench import curves
 from trainingkit_lab.bench.contenders import dense_ring_bytes
 from trainingkit_lab.bench.launcher import RUN_FOLDER, CommandWrapper, Hang, LabLauncher, cpu_share
 from trainingkit_lab.bench.rank import default_compute
+from trainingkit_lab.bench.stdlib_text import write_stdlib_text
 from trainingkit_lab.bench.suite.efficiency import plain_gpt
 from trainingkit_lab.bench.suite.efficiency.pretraining import (
     GPT,

@@ -18,7 +18,6 @@ import torch.distributed as dist
 from torch import nn
 
 from trainingkit.cluster.messages import all_gather_json, broadcast_bytes, broadcast_json, max_over_ranks
-from trainingkit.cluster.peak_memory import PeakRam
 from trainingkit.cluster.probe.inventory import probe_cluster
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
@@ -39,6 +38,7 @@ from trainingkit_lab.bench.stats import Interval, prediction_error, worst_predic
 from trainingkit_lab.bench.suite.parallel.link_scores import WORST_LAYOUT
 from trainingkit_lab.bench.training import FixedBatchTraining, decoder_recipe, own_records, quiet_worker
 from trainingkit_lab.bench.workers import TimeLimit, Worker, run_here
+from trainingkit_lab.process_memory import PeakRam
 
 RANKS = 4
 MAX_TRIALS_S = 120.0

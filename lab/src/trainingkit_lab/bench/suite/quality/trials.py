@@ -23,8 +23,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.nn import functional as F
 from torch.optim import Optimizer
 
-from trainingkit.api import compress
-from trainingkit.cluster.allocator import keep_all_freed_memory
+from trainingkit.api.compression import compress
 from trainingkit.cluster.machine import describe_versions
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.section import Section
@@ -36,6 +35,7 @@ from trainingkit_lab.bench.contenders import POWERSGD_DENSE_STEPS, data_parallel
 from trainingkit_lab.bench.loop import StockLoop
 from trainingkit_lab.bench.result import finite_or_none, hash_settings, require_writable
 from trainingkit_lab.bench.workers import Worker, run_here
+from trainingkit_lab.process_memory import keep_all_freed_memory
 
 LEARNING_RATES = {"full": 1e-4, "lora": 1e-3, "scratch": 1e-3}
 SEQ_LEN = 64

@@ -19,8 +19,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
 
-from trainingkit.cluster.network import reserved_port
 from trainingkit_lab.bench.suite.scale.rehearsal.job import ClusterJob, Counts, Decoder
+from trainingkit_lab.ports import reserved_port
 
 LAUNCHER_PREFIXES = ("SLURM_", "OMPI_", "PMI", "TORCHELASTIC_", "RANK", "WORLD_SIZE", "LOCAL_", "GLIBC_TUNABLES")
 """Variables that the ranks must not inherit. The last could give hollow tensors huge pages, and thereby memory."""
