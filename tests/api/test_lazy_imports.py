@@ -30,6 +30,8 @@ MODULES = {
     "optim.fused_adamw",
     "optim.registry",
     "optim.trial_step",
+    "upgrade",
+    "upgrade.sync_states",
 }
 """The only modules of other packages that `compress` may load. They import nothing heavy."""
 LIBRARIES = {"transformers", "peft", "datasets", "pyarrow", "safetensors", "plotly", "cyclopts", "rich"}

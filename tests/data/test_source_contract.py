@@ -1,4 +1,4 @@
-"""The contract of every registered data source. A new file in `data/sources` is picked up automatically."""
+"""The contract of every registered data source. A new file in `data/sources` is picked up, and needs an example."""
 
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
+from support.kind_examples import SOURCE_EXAMPLES
 from trainingkit.core import toml
 from trainingkit.core.section import choose
 from trainingkit.data import SOURCES, Corpus, Source
@@ -17,7 +18,7 @@ MOST = 40
 @pytest.fixture(params=SOURCES.names(), scope="module")
 def table(request, tmp_path_factory) -> dict:
     """Return the example [data] table of each registered source."""
-    return {"kind": request.param, **SOURCES.get(request.param).example(tmp_path_factory.mktemp(request.param))}
+    return {"kind": request.param, **SOURCE_EXAMPLES[request.param](tmp_path_factory.mktemp(request.param))}
 
 
 @pytest.fixture(scope="module")

@@ -8,6 +8,7 @@ import zipfile
 
 import pytest
 
+from support.kind_examples import SOURCE_EXAMPLES
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.core.section import choose
 from trainingkit.core.status import ignore_status
@@ -53,7 +54,7 @@ def send(table, folder, open_data):
 @pytest.mark.parametrize("kind", FILE_SOURCES)
 def test_no_source_sends_a_file_that_it_does_not_read(tmp_path, kind):
     (tmp_path / "data").mkdir()
-    table = {"kind": kind, "skip_unusable": True, **SOURCES.get(kind).example(tmp_path / "data")}
+    table = {"kind": kind, "skip_unusable": True, **SOURCE_EXAMPLES[kind](tmp_path / "data")}
     folder = tmp_path / table["path"]
     add_private_files(folder, tmp_path)
     files = send(table, folder, lambda section: section.open())

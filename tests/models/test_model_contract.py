@@ -1,4 +1,4 @@
-"""The contract of every registered model kind. A new file in `models/kinds` is picked up automatically."""
+"""The contract of every registered model kind. A new file in `models/kinds` is picked up, and needs an example."""
 
 import tomllib
 from typing import Any
@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 import torch
 
+from support.kind_examples import MODEL_EXAMPLES
 from trainingkit.core import toml
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import TrainingKitError
@@ -29,7 +30,7 @@ def make_batch(info: DataInfo) -> dict[str, torch.Tensor]:
 @pytest.fixture(params=MODELS.names(), scope="module")
 def table(request, tmp_path_factory) -> dict[str, Any]:
     """Return the example [model] table of each registered model kind."""
-    return {"kind": request.param, **MODELS.get(request.param).example(tmp_path_factory.mktemp(request.param))}
+    return {"kind": request.param, **MODEL_EXAMPLES[request.param](tmp_path_factory.mktemp(request.param))}
 
 
 @pytest.fixture(scope="module")

@@ -14,6 +14,7 @@ from trainingkit.upgrade.recipes import RETIRED_KEYS
 
 RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text(encoding="utf-8"))
 INTENDED: dict[str, str] = {
+    "python / Task.example": "a custom task need not write test data",
     "commands / trainingkit advise / --workers": "advise times no workers, so it also forecasts recipes for GPUs",
     "commands / trainingkit advise / --lab": "advise times no workers, so it also forecasts recipes for GPUs",
     "recipe / data kind=hf / seq_len / default": "rows stay whole; running text still has windows of 256",

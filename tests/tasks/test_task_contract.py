@@ -1,10 +1,11 @@
-"""What every registered task guarantees. A new file in `tasks/kinds` is picked up automatically."""
+"""What every registered task guarantees. A new file in `tasks/kinds` is picked up, and needs an example."""
 
 import shutil
 
 import pytest
 import torch
 
+from support.kind_examples import TASK_EXAMPLES
 from support.task_oracles import MODEL_CLASSES, compare_with_transformers
 from trainingkit.data.batch import eval_batches
 from trainingkit.models import MODELS
@@ -18,7 +19,7 @@ CPU = torch.device("cpu")
 @pytest.mark.parametrize("name", TASKS.names())
 def test_task_is_detected_from_example_data_and_digests_are_path_independent(name, prepare, models, tmp_path) -> None:
     task = TASKS.get(name)()
-    path = task.example(tmp_path)
+    path = TASK_EXAMPLES[name](tmp_path)
     corpus = prepare(path, task.families[0])
     info = corpus.info
     assert (info.objective, info.model_class) == (name, task.model_class)
@@ -32,7 +33,7 @@ def test_task_is_detected_from_example_data_and_digests_are_path_independent(nam
 
 @pytest.mark.parametrize(("name", "family"), [(n, f) for n in TASKS.names() for f in TASKS.get(n).families])
 def test_the_loss_does_not_depend_on_batch_size_or_padding(name, family, prepare, models, tmp_path) -> None:
-    path = TASKS.get(name)().example(tmp_path)
+    path = TASK_EXAMPLES[name](tmp_path)
     settings = {"task": name, "seq_len": 48, "validation_share": 0.3}
     corpus, fixed = (prepare(path, family, fixed_length=fixed, **settings) for fixed in (False, True))
     model = MODELS.get("hf")(path=models[family]).build(corpus.info)

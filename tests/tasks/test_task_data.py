@@ -6,6 +6,7 @@ import pytest
 import torch
 from pyarrow import feather
 
+from support.kind_examples import SOURCE_EXAMPLES
 from support.pretrained import write_chats, write_rows
 from support.task_oracles import picture, sentence, write_data
 from trainingkit.core.errors import DataError, TrainingKitError
@@ -152,7 +153,7 @@ def test_a_validation_file_inside_the_training_folder_is_not_trained_on(prepare,
 @pytest.mark.parametrize("kind", [kind for kind in SOURCES.names() if "path" in SOURCES.get(kind).model_fields])
 def test_every_file_source_takes_a_validation_path(kind, tmp_path_factory) -> None:
     source = SOURCES.get(kind)
-    own, other = (source.example(tmp_path_factory.mktemp(kind)) for _ in range(2))
+    own, other = (SOURCE_EXAMPLES[kind](tmp_path_factory.mktemp(kind)) for _ in range(2))
     whole = source(**own, validation_path=other["path"]).open()
     assert samples(whole.train) == samples(whole.validation) and len(whole.train) > len(source(**own).open().train)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field
 
@@ -57,14 +57,6 @@ class DataSection(Section):
     def open(self) -> Corpus:
         """Open the data without a pretrained model's preprocessing, which `trainingkit.tasks.open_corpus` adds."""
         raise NotImplementedError(type(self).__name__)
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Write a tiny dataset into `folder` and return the settings that open it.
-
-        `tests/data/test_source_contract.py` uses this dataset.
-        """
-        return {}
 
 
 class FileSection(DataSection):

@@ -71,14 +71,6 @@ class ModelSection(Section):
         """Return the number of parameters without allocating them, or None if that is not possible."""
         raise NotImplementedError(type(self).__name__)
 
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Return the settings of a tiny model, and write any files that it needs into `folder`.
-
-        `tests/models/test_model_contract.py` builds and trains this model.
-        """
-        return {}
-
     def check_local_weights(self) -> None:
         """Raise ModelError if pretrained weights that should be on this disk are absent or incomplete."""
 

@@ -1,17 +1,14 @@
 """The interface of a task, the input that it gets, and how a task is chosen.
 
-A new task is a new file in `trainingkit.tasks.kinds`. `write_example` writes the tiny dataset for its contract test.
+A new task is a new file in `trainingkit.tasks.kinds`.
 """
 
 from __future__ import annotations
 
-import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from trainingkit.compat.transformers import rope_parameters
 from trainingkit.core.errors import ConfigError, DataError
@@ -27,8 +24,6 @@ from trainingkit.tasks.pretrained import Family, Pretrained
 DEFAULT_WINDOW_LEN = 1024
 LABEL_COLUMNS = ("label", "labels", "class", "category", "sentiment", "intent", "target")
 COLUMN_SETTINGS = ("text_column", "text_pair_column", "target_column", "system_column", "label_column")
-
-EXAMPLE_ROWS = 24
 
 
 @dataclass(frozen=True)
@@ -158,10 +153,6 @@ class Task(ABC):
     def prepare(self, data: TaskInput) -> Corpus:
         """Build the samples, or raise a DataError if the data do not suit the task."""
 
-    @abstractmethod
-    def example(self, folder: Path) -> Path:
-        """Write a tiny dataset into `folder` and return its path. `tests/tasks/test_task_contract.py` uses it."""
-
 
 TASKS: Registry[type[Task]] = Registry("task", "trainingkit.tasks.kinds")
 
@@ -190,11 +181,3 @@ def choose_task(data: TaskInput) -> str:
         expected="one of " + ", ".join(candidates),
         next_step="Remove data.task to infer the task, or choose another model.",
     )
-
-
-def write_example(folder: Path, row: Callable[[int, str], dict[str, Any]]) -> Path:
-    """Write `row(number, sentence)` as JSON Lines, for distinct sentences of varying length."""
-    rows = (row(number, f"Parcel {number} is{' very' * (number % 5)} late.") for number in range(EXAMPLE_ROWS))
-    path = folder / "rows.jsonl"
-    path.write_text("".join(json.dumps(each) + "\n" for each in rows), encoding="utf-8")
-    return path

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial, reduce
-from pathlib import Path
 from typing import Any, Literal, Self
 
 from pydantic import Field, field_validator
@@ -143,8 +142,3 @@ class AutoData(HubDatasetSection):
             kind, values = "hf", values | {"image_column": files.image_column, "label_column": label}
         source = SOURCES.get(kind)
         return source.model_validate({key: values[key] for key in source.model_fields if values.get(key)})
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Write an example dataset with one text file, and return its settings."""
-        return SOURCES.get("text").example(folder)

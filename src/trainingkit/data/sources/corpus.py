@@ -7,7 +7,7 @@ import os
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
 from pydantic import Field
 
@@ -213,11 +213,6 @@ class CorpusData(HubDatasetSection):
     def _resolve_tokenizer(self) -> hub.ResolvedSource:
         assert self.tokenizer is not None
         return hub.resolve(self.tokenizer, field="data.tokenizer", revision=self.tokenizer_revision)
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Write an example dataset with one text file, and return its settings."""
-        return SOURCES.get("text").example(folder) | {"vocab_size": 260, "seq_len": 16}
 
 
 def _remove_copies(train: list[Span], validation: list[Span], warnings: list[str], *, may_remove: bool) -> list[Span]:

@@ -109,14 +109,6 @@ class HfData(HubDatasetSection):
         validation = self.local_validation_path()
         return arrow_files(self.local_path()), arrow_files(validation) if validation else []
 
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Save a dataset of numbered text rows."""
-        import datasets
-
-        datasets.Dataset.from_dict({"text": [f"row {number}" for number in range(1000, 1400)]}).save_to_disk(folder)
-        return {"path": str(folder), "text_column": "text", "seq_len": 32}
-
     def _open_text(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.text_column is not None
         columns = [typed_column(part, self.text_column, "data.text_column", _is_text, "strings") for part in splits]

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
-import numpy as np
 from pydantic import Field
 
 from trainingkit.core.errors import DataError
@@ -72,15 +71,6 @@ class ImagesData(FileSection):
         return open_folders(
             folder, self.mean, self.std, channels=self.channels, image_size=size, share=share, held_out=held_out
         )
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Write random 4 x 4 images in two classes as IDX files."""
-        pixels = np.random.default_rng(0).integers(0, 256, (20, 4, 4), dtype=np.uint8)
-        for name, values in (("images-idx3", pixels), ("labels-idx1", pixels[:, 0, 0] % 2)):
-            head = bytes([0, 0, 8, values.ndim]) + np.array(values.shape, ">u4").tobytes()
-            (folder / f"train-{name}-ubyte").write_bytes(head + values.tobytes())
-        return {"path": str(folder), "validation_share": 0.2}
 
     def _reject_idx_conversion(self) -> None:
         for name, value in (("channels", self.channels), ("image_size", self.image_size)):

@@ -61,16 +61,6 @@ class PythonData(DataSection):
         _first_sample(validation, "validation")
         return Corpus(train, validation, self._build_data_info(train, validation, sample))
 
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Write a function that returns two lists of samples."""
-        (folder / "rows.py").write_text(
-            "import numpy as np\n\n\ndef rows(count):\n"
-            "    data = [{'x': np.full(3, number)} for number in range(count)]\n"
-            "    return data[4:], data[:4]\n"
-        )
-        return {"ref": f"{folder / 'rows.py'}:rows", "args": {"count": 20}}
-
     def _call_data_function(self) -> Any:
         function = load_ref(self.ref, field="data.ref")
         if not callable(function):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from pydantic import Field
 
@@ -109,12 +108,6 @@ class TextData(FileSection):
         if self.raw or not files:
             return files, (), ()
         return convert_files(files, path, TextOptions(self.text_column, self.encoding, self.skip_unusable), field=field)
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Write an example dataset of numbered lines, and return its settings."""
-        (folder / "lines.txt").write_text("".join(f"line {number}\n" for number in range(1000, 1400)))
-        return {"path": str(folder), "seq_len": 32, "validation_share": 0.2}
 
 
 def _split_into_streams(files: list[DataFile], share: float) -> tuple[TokenStream, TokenStream]:

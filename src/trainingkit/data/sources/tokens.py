@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from pydantic import Field
 
@@ -84,16 +84,6 @@ class TokensData(FileSection):
                 found=path,
                 next_step=f"Rebuild them with --tokenizer {self.tokenizer_folder}.",
             )
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Build a token folder from numbered lines, with a newly trained tokenizer."""
-        from trainingkit.data.text.build import BuildOptions, build_tokens
-
-        (folder / "lines.txt").write_text("".join(f"line {number}\n" for number in range(1000, 1400)))
-        options = BuildOptions(train_bpe=260, validation_share=0.2)
-        build_tokens(str(folder / "lines.txt"), folder / "tokens", options, lambda *_: None)
-        return {"path": str(folder / "tokens"), "seq_len": 16}
 
 
 def _check_file(path: Path, expected: FileChecksum, with_crc: bool) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import json
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -90,14 +89,6 @@ class HfSection(ModelSection):
     @model_serializer(mode="wrap")
     def _omit_cached_path(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
         return {key: value for key, value in dump(self).items() if key != "path" or self.config is None}
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Write the configuration of a one-layer Qwen2 model with a vocabulary of 64 tokens."""
-        heads = {"num_attention_heads": 2, "num_key_value_heads": 1}
-        sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, **heads}
-        (folder / "config.json").write_text(json.dumps({"model_type": "qwen2", **sizes}))
-        return {"path": str(folder), "from_scratch": True}
 
     def build(self, info: DataInfo) -> nn.Module:
         """Build the model in fp32, loading pretrained weights unless `from_scratch` is set.

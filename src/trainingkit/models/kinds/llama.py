@@ -8,8 +8,7 @@ head add V d each, and the final norm adds d.
 from __future__ import annotations
 
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from pydantic import Field, model_validator
 
@@ -40,11 +39,6 @@ class LlamaSection(ModelSection):
         if self.heads % self.kv_heads:
             raise ValueError(f"heads ({self.heads}) must be a multiple of kv_heads ({self.kv_heads})")
         return self
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Return the settings of a tiny one-layer model."""
-        return {"layers": 1, "hidden": 16, "feed_forward": 24, "heads": 2, "kv_heads": 1}
 
     def build(self, info: DataInfo) -> nn.Module:
         """Build the decoder for the data's vocabulary and sequence length."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
@@ -25,19 +24,6 @@ class PythonSection(ModelSection):
 
     ref: str = Field(description="'package.module:function' or 'file.py:function'")
     args: dict[str, Any] = Field(default_factory=dict, description="keyword arguments of the function")
-
-    @classmethod
-    def example(cls, folder: Path) -> dict[str, Any]:
-        """Write a bigram model to `folder` and return its settings."""
-        (folder / "pairs.py").write_text(
-            "from torch import nn\n\n\nclass Pairs(nn.Module):\n"
-            "    def __init__(self, info):\n"
-            "        super().__init__()\n"
-            "        self.next = nn.Embedding(info.vocab_size, info.vocab_size)\n\n"
-            "    def forward(self, input_ids, labels):\n"
-            "        return nn.functional.cross_entropy(self.next(input_ids[:, :-1]).mT, labels[:, 1:])\n"
-        )
-        return {"ref": f"{folder / 'pairs.py'}:Pairs"}
 
     def bind(self, info: DataInfo) -> Callable[[], object]:
         """Return the user's function with its arguments, which include `info` if it has a parameter with that name."""

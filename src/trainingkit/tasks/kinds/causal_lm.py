@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import cell
@@ -13,7 +12,7 @@ from trainingkit.tasks.chat_template import ChatTemplate, install_template, usab
 from trainingkit.tasks.control_tokens import adopt_text_template, matching_template
 from trainingkit.tasks.encoding import CHARS_PER_TOKEN, text_of, tokenize_prefixes, valid_unicode, without_text
 from trainingkit.tasks.overview import with_sample_preview
-from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.registry import TASKS, Task, TaskInput
 from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.text_windows import encode_text_column, find_text_columns, window_corpus
@@ -43,10 +42,6 @@ class CausalLM(Task):
         else:
             corpus = window_corpus(data, data.model.special_affixes[0], ())
         return with_sample_preview(corpus.with_warnings(*warnings), data.model.tokenizer, "next")
-
-    def example(self, folder: Path) -> Path:
-        """Write an example dataset of text rows, and return its path."""
-        return write_example(folder, lambda _, sentence: {"text": sentence})
 
 
 def _text_columns(data: TaskInput) -> tuple[str, ...]:

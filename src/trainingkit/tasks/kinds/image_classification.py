@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -15,7 +14,7 @@ from trainingkit.data.images.pixels import import_pillow
 from trainingkit.data.sources.images import ImagesData
 from trainingkit.tasks.overview import class_lines, name_list, overview_line
 from trainingkit.tasks.pretrained import json_digest
-from trainingkit.tasks.registry import EXAMPLE_ROWS, TASKS, Task, TaskInput
+from trainingkit.tasks.registry import TASKS, Task, TaskInput
 
 
 @TASKS.register("image_classification")
@@ -65,15 +64,6 @@ class ImageClassification(Task):
             overview_line("classes", name_list(names)),
             *class_lines(f"image of {' x '.join(map(str, shape))}", names[int(first["labels"])]),
         )
-
-    def example(self, folder: Path) -> Path:
-        """Write an example dataset of random images of different sizes in two classes, and return its path."""
-        generator = np.random.default_rng(0)
-        for number in range(EXAMPLE_ROWS):
-            path = folder / "pets" / ("cat", "dog")[number % 2] / f"{number}.png"
-            path.parent.mkdir(parents=True, exist_ok=True)
-            import_pillow().fromarray(generator.integers(0, 256, (20, 20 + number, 3), dtype=np.uint8)).save(path)
-        return folder / "pets"
 
 
 @dataclass(frozen=True, eq=False)

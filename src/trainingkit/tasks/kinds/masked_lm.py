@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,7 +11,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.contract import IGNORED, Corpus, Padding, Sample, Source
 from trainingkit.data.text.tokenizer import KNOWN_MASKS, MASK
 from trainingkit.tasks.overview import with_sample_preview
-from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.registry import TASKS, Task, TaskInput
 from trainingkit.tasks.row_samples import pretokenized_corpus
 from trainingkit.tasks.text_windows import window_corpus
 
@@ -38,10 +37,6 @@ class MaskedLM(Task):
         affixes = data.model.special_affixes
         corpus = pretokenized_corpus(data, "same") if data.is_tokenized else window_corpus(data, *affixes)
         return with_sample_preview(mask_corpus(corpus, tokenizer), tokenizer, "same")
-
-    def example(self, folder: Path) -> Path:
-        """Write an example dataset of text rows, and return its path."""
-        return write_example(folder, lambda _, sentence: {"text": sentence})
 
 
 def add_missing_tokens(tokenizer: Any) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
 from trainingkit.data import chats
 from trainingkit.data.chat_rows import ANSWER_NAMES, PROMPT_NAMES, detect_pair
@@ -13,7 +12,7 @@ from trainingkit.data.fields import UnusedFieldReport, pair_advice
 from trainingkit.data.rows import Row
 from trainingkit.tasks.encoding import encode_columns, text_of, tokenize_truncated
 from trainingkit.tasks.overview import with_sample_preview
-from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.registry import TASKS, Task, TaskInput
 from trainingkit.tasks.row_samples import TokenRows, pretokenized_corpus, task_corpus
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 
@@ -54,10 +53,6 @@ class SequenceToSequence(Task):
         splits = encode_columns(data, encode, [[column] for column in columns], report, "pairs")
         corpus = task_corpus(data, splits, "source and target", columns)
         return with_sample_preview(corpus, tokenizer, "separate")
-
-    def example(self, folder: Path) -> Path:
-        """Write an example dataset of sentences with their endings as targets, and return its path."""
-        return write_example(folder, lambda _, sentence: {"source": sentence, "target": sentence[7:]})
 
 
 def _columns(data: TaskInput) -> tuple[str, ...]:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 from trainingkit.data import chat_rows, chats, conversations, fields
@@ -22,7 +21,7 @@ from trainingkit.tasks.chat_template import install_template, set_template_defau
 from trainingkit.tasks.control_tokens import matching_template, sample_texts
 from trainingkit.tasks.encoding import BATCH_ROWS, NO_QUESTION, Encode, encode_for_model
 from trainingkit.tasks.overview import overview_detail, overview_line, with_sample_preview
-from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.registry import TASKS, Task, TaskInput
 from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 
@@ -79,10 +78,6 @@ class SupervisedFineTuning(Task):
         count = int((origins == origins[0]).sum())
         template = overview_detail("template", origin) if own_template else overview_line("template", origin)
         return with_sample_preview(corpus.with_overview(template), tokenizer, "next", count)
-
-    def example(self, folder: Path) -> Path:
-        """Write an example dataset of prompts with completions, and return its path."""
-        return write_example(folder, lambda number, text: {"prompt": f"Where is {number}?", "completion": text})
 
 
 @dataclass(frozen=True)

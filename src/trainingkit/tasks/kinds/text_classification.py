@@ -7,7 +7,6 @@ import math
 import re
 import unicodedata
 from collections.abc import Sequence
-from pathlib import Path
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.units import format_names
@@ -24,7 +23,7 @@ from trainingkit.tasks.encoding import (
     without_text,
 )
 from trainingkit.tasks.overview import name_list, overview_line, with_sample_preview
-from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
+from trainingkit.tasks.registry import TASKS, Task, TaskInput
 from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, task_corpus
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 from trainingkit.tasks.text_windows import find_text_columns
@@ -89,10 +88,6 @@ class TextClassification(Task):
         corpus = corpus.with_info(classes=len(names), label_names=tuple(names))
         corpus = corpus.with_warnings(*_spelling_warnings(names))
         return with_sample_preview(corpus.with_overview(overview_line("classes", name_list(names))), tokenizer, "class")
-
-    def example(self, folder: Path) -> Path:
-        """Write an example dataset of sentences in three classes, and return its path."""
-        return write_example(folder, lambda number, text: {"text": text, "label": ("ok", "bad", "good")[number % 3]})
 
 
 def _text_inputs(data: TaskInput, label: str) -> dict[str, tuple[str, ...]]:
