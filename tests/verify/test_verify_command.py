@@ -12,7 +12,6 @@ import pytest
 from ranks import until
 from ranks.cli import orphans, run_cli, start_cli
 from trainingkit.config.recipe import load_recipe
-from trainingkit.trainer import worker_memory
 from trainingkit.verify import preflight
 from trainingkit.verify.reference import Reference
 from trainingkit.verify.result import CannotVerify
@@ -156,7 +155,7 @@ def test_verify_checks_memory_for_activations_and_disk_for_the_trace(
     folder: Path, monkeypatch, limit: str, size: int, text: str
 ) -> None:
     reference = Reference(load_recipe(str(folder / "my.toml"), ["batch.size=256"]))
-    monkeypatch.setattr(worker_memory if limit == "available_memory" else preflight, limit, lambda *_: size)
+    monkeypatch.setattr(preflight, limit, lambda *_: size)
     with pytest.raises(CannotVerify, match=text):
         preflight.check_reference(reference, 1, folder)
 

@@ -127,33 +127,20 @@ def norms(tensors: list[torch.Tensor], dtype: torch.dtype | None = None) -> list
 
 
 def stacked_norms(tensors: list[torch.Tensor], dtype: torch.dtype | None = None) -> Tensor:
-    """Return `norms` as one tensor without waiting for the device, using a foreach kernel if available."""
-    foreach = getattr(torch, "_foreach_norm", None)
-    if foreach is None:
-        values = [torch.linalg.vector_norm(tensor, dtype=dtype) for tensor in tensors]
-    else:
-        values = foreach(tensors, dtype=dtype)
-    return torch.stack(tuple(values))
+    """Return `norms` as one tensor without waiting for the device, using a foreach kernel."""
+    return torch.stack(torch._foreach_norm(tensors, dtype=dtype))  # pyright: ignore[reportPrivateImportUsage]
 
 
 def multiply(tensors: list[torch.Tensor], factors: Sequence[float]) -> None:
-    """Multiply each tensor by its factor in place, using a foreach kernel if available."""
-    foreach = getattr(torch, "_foreach_mul_", None)
-    if foreach is not None and tensors:
-        foreach(tensors, list(factors))
-        return
-    for tensor, factor in zip(tensors, factors, strict=True):
-        tensor.mul_(factor)
+    """Multiply each tensor by its factor in place, using a foreach kernel."""
+    if tensors:
+        torch._foreach_mul_(tensors, list(factors))  # pyright: ignore[reportPrivateImportUsage]
 
 
 def copy_all(sources: list[torch.Tensor], targets: list[torch.Tensor]) -> None:
-    """Copy each source into its target, using a foreach kernel if available."""
-    foreach = getattr(torch, "_foreach_copy_", None)
-    if foreach is not None and sources:
-        foreach(targets, sources)
-        return
-    for source, target in zip(sources, targets, strict=True):
-        target.copy_(source)
+    """Copy each source into its target, using a foreach kernel."""
+    if sources:
+        torch._foreach_copy_(targets, sources)  # pyright: ignore[reportPrivateImportUsage]
 
 
 def default_device_is_set() -> bool:

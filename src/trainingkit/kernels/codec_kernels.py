@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from trainingkit.kernels import triton_support
-from trainingkit.kernels.interface import KERNELS, AsyncKernel, RowPlan
+from trainingkit.kernels.interface import KERNELS, Kernel, RowPlan
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -27,7 +27,7 @@ CHUNK = 1 << 20
 
 
 @KERNELS.register("torch")
-class TorchKernel(AsyncKernel):
+class TorchKernel(Kernel):
     """The reference implementation of `Kernel`, and the fallback on a GPU without Triton."""
 
     speed = 1
@@ -187,7 +187,7 @@ def _compile_codec(selection: str, number_format: str, packing: str) -> tuple[Ca
 
 
 @KERNELS.register("triton")
-class TritonKernel(AsyncKernel):
+class TritonKernel(Kernel):
     """The Triton implementation of `Kernel`, which compiles on first use."""
 
     speed = 0

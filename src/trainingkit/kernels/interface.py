@@ -66,6 +66,8 @@ class RowPlan:
 class Kernel(Protocol):
     """Encode and decode whole rows. All kernels give the same bytes and the same floats, bit for bit.
 
+    A subclass inherits the blocking `encode` and `decode`, which call its asynchronous methods.
+
     Attributes:
         speed: Approximate relative speed. "auto" takes the fastest kernel, except that on a GPU the reference is last.
     """
@@ -87,8 +89,10 @@ class Kernel(Protocol):
         """Return whether the kernel implements the plan. Called only if `missing` returns None."""
         ...
 
-    @staticmethod
-    def encode(plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None) -> bool:
+    @classmethod
+    def encode(
+        cls, plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None
+    ) -> bool:
         """Encode y = x + residual. All tensors must be contiguous and on one of `devices`.
 
         Args:
@@ -100,10 +104,12 @@ class Kernel(Protocol):
         Returns:
             Whether all of y is finite. NaN and Inf are encoded as zero.
         """
-        ...
+        flag = new_flag(x.device)
+        cls.encode_async(plan, x, residual, message, new_residual, flag)
+        return not flag.item()
 
-    @staticmethod
-    def decode(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> bool:
+    @classmethod
+    def decode(cls, plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> bool:
         """Compute `out = weight * values` or `out += weight * values` in fp32, without fused multiply-add.
 
         Args:
@@ -113,7 +119,9 @@ class Kernel(Protocol):
         Returns:
             False if the message is corrupt, in which case `out` is undefined.
         """
-        ...
+        flag = new_flag(out.device)
+        cls.decode_async(plan, message, out, weight, accumulate, flag)
+        return not flag.item()
 
     @staticmethod
     def encode_async(
@@ -138,37 +146,3 @@ def new_flag(device: torch.device | str) -> Tensor:
     import torch
 
     return torch.zeros(1, dtype=torch.int32, device=device)
-
-
-class AsyncKernel:
-    """Base class that derives a kernel's blocking `encode` and `decode` from its asynchronous methods."""
-
-    @staticmethod
-    def encode_async(
-        plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
-    ) -> None:
-        """See `Kernel.encode_async`."""
-        raise NotImplementedError
-
-    @staticmethod
-    def decode_async(
-        plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor
-    ) -> None:
-        """See `Kernel.decode_async`."""
-        raise NotImplementedError
-
-    @classmethod
-    def encode(
-        cls, plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None
-    ) -> bool:
-        """See `Kernel.encode`."""
-        flag = new_flag(x.device)
-        cls.encode_async(plan, x, residual, message, new_residual, flag)
-        return not flag.item()
-
-    @classmethod
-    def decode(cls, plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> bool:
-        """See `Kernel.decode`."""
-        flag = new_flag(out.device)
-        cls.decode_async(plan, message, out, weight, accumulate, flag)
-        return not flag.item()

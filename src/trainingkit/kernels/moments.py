@@ -33,8 +33,8 @@ class MomentKernel(Protocol):
         """Return the reason why this kernel cannot run on this machine, or None."""
         ...
 
-    @staticmethod
-    def follow(mean: Tensor, square: Tensor, share: float) -> float:
+    @classmethod
+    def follow(cls, mean: Tensor, square: Tensor, share: float) -> float:
         """Overwrite `mean` with the next second moment, `(mean**2 - square) * share + square`.
 
         Args:
@@ -47,7 +47,7 @@ class MomentKernel(Protocol):
             upper half to its lower half. The tile sums are reduced likewise, with an odd last element added to the
             first.
         """
-        ...
+        return float(cls.follow_async(mean, square, share))
 
     @staticmethod
     def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:
@@ -138,11 +138,6 @@ class TorchMoments(MomentKernel):
         return None
 
     @staticmethod
-    def follow(mean: Tensor, square: Tensor, share: float) -> float:
-        """See `MomentKernel.follow`."""
-        return float(TorchMoments.follow_async(mean, square, share))
-
-    @staticmethod
     def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:
         """See `MomentKernel.follow_async`."""
         from trainingkit.kernels.reference.bits import sum_of_roots_async
@@ -173,8 +168,8 @@ class NumbaMoments(MomentKernel):
         """Return the reason why this kernel cannot run here, or None."""
         return None if importlib.util.find_spec("numba") else "numba is not installed"
 
-    @staticmethod
-    def follow(mean: Tensor, square: Tensor, share: float) -> float:
+    @classmethod
+    def follow(cls, mean: Tensor, square: Tensor, share: float) -> float:
         """See `MomentKernel.follow`."""
         import numpy as np
 
@@ -218,11 +213,6 @@ class TritonMoments(MomentKernel):
     def missing() -> str | None:
         """Return the reason why this kernel cannot run here, or None."""
         return triton_support.unavailable_reason()
-
-    @staticmethod
-    def follow(mean: Tensor, square: Tensor, share: float) -> float:
-        """See `MomentKernel.follow`."""
-        return float(TritonMoments.follow_async(mean, square, share))
 
     @staticmethod
     def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:

@@ -7,7 +7,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import contextlib
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import is_
 from typing import Any, TypeVar
@@ -143,3 +144,15 @@ def describe_model(model: nn.Module) -> dict[str, Any]:
         "parameters": sum(p.numel() for p in (*parameters, *packed)),  # a packed byte holds two
         "trainable": sum(p.numel() for p in parameters if p.requires_grad),
     }
+
+
+@contextlib.contextmanager
+def eval_mode(model: nn.Module) -> Iterator[None]:
+    """Switch the model to eval mode, and afterwards restore the previous mode of each submodule."""
+    training = [module for module in model.modules() if module.training]
+    model.eval()
+    try:
+        yield
+    finally:
+        for module in training:
+            module.training = True

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from trainingkit.compat.modules import buffer_table, child_table
 from trainingkit.core.errors import ConfigError
 from trainingkit.models.deferred import materialize_parameter
+from trainingkit.models.parameters import eval_mode
 from trainingkit.parallel.activation_checkpointing import ModuleState
 from trainingkit.precision.override import weights_in_fp32
 
@@ -149,19 +150,14 @@ def forward_hooks(modules: Iterable[nn.Module], hook: Callable[..., Any]) -> Ite
 def without_side_effects(model: nn.Module, *, grad: bool = False) -> Iterator[None]:
     """Run the model in eval mode, then restore its mode, its buffers and the random state."""
     upcast = model if len({parameter.dtype for parameter in model.parameters()}) > 1 else None
-    training = [module for module in model.modules() if module.training]
     with (
         torch.set_grad_enabled(grad),
         torch.random.fork_rng(devices=[]),
         preserve_buffers(model),
         weights_in_fp32(upcast),
+        eval_mode(model),
     ):
-        model.eval()
-        try:
-            yield
-        finally:
-            for module in training:
-                module.training = True
+        yield
 
 
 @contextlib.contextmanager

@@ -7,7 +7,6 @@ same reason, the samples that a sampler repeats to fill up the ranks are skipped
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import math
 import operator
@@ -29,7 +28,7 @@ from trainingkit.data.script_loaders import without_padding
 from trainingkit.models.chunked_loss import LazyLogits
 from trainingkit.models.masking import mask_padded_batch, masks_inputs
 from trainingkit.models.packing import is_token_batch
-from trainingkit.models.parameters import describe_model
+from trainingkit.models.parameters import describe_model, eval_mode
 from trainingkit.models.streaming import retry_with_streaming
 from trainingkit.parallel.fsdp import repeat_last_batch
 from trainingkit.parallel.mesh import Mesh
@@ -127,7 +126,7 @@ def evaluate(
         with compute.forward():  # This may hold the weights, so it must end before more of them are streamed.
             return _batch_sums(loss_fn, model, masked, voted=voted, counts_hits=counts_hits)
 
-    with _eval_mode(model), torch.no_grad(), without_padding(batches) as unpadded:
+    with eval_mode(model), torch.no_grad(), without_padding(batches) as unpadded:
         for batch, counts in _synchronized_batches(_on_user_default_device(unpadded), mesh):
             added = _sum_within_memory(sum_batch, model, batch, on_skip) if info and not mesh else sum_batch(batch)
             if counts:
@@ -191,18 +190,6 @@ def _synchronized_batches(batches: Iterable[Any], mesh: Mesh | None) -> Iterator
         return
     for batch, own in repeat_last_batch(batches, mesh.group("shard")):
         yield batch, own and mesh.coordinate("tensor") == 0
-
-
-@contextlib.contextmanager
-def _eval_mode(model: nn.Module) -> Iterator[None]:
-    """Switch the model to eval mode, and afterwards restore the previous mode of each submodule."""
-    training = [module for module in model.modules() if module.training]
-    model.eval()
-    try:
-        yield
-    finally:
-        for module in training:
-            module.training = True
 
 
 def _on_user_default_device(batches: Iterable[Any]) -> Iterator[Any]:

@@ -207,10 +207,6 @@ class Kit:
         """This rank's process groups, device and run folder."""
         return self._loop.session
 
-    @session.setter
-    def session(self, session: Session) -> None:
-        self._loop.session = session
-
     @property
     def _runtime(self) -> Runtime:
         return self._loop.runtime
@@ -539,49 +535,10 @@ class Kit:
         """Ask all ranks to take a snapshot after the next step. One rank is enough."""
         self._state.save_request = True
 
-    @cpu_default_device()
-    def rebuild_runtime(self, reconnect: Callable[[Session], Session]) -> None:
-        """Move the run to new process groups between two steps, in memory. Experimental. All ranks call it.
-
-        Args:
-            reconnect: Called with the old session once nothing uses its groups. It returns the new session, in which
-                this process must have the same rank and world size.
-
-        Raises:
-            StepError: During gradient accumulation, with model parallelism, or if the ranks have changed.
-        """
-        state = self._state
-        if state.parallel is not None or not self._runtime.engine.between_steps:
-            raise StepError(
-                "The runtime can only be rebuilt between steps, and without model parallelism.",
-                next_step="Stop the run and resume it from its snapshot.",
-            )
-        with state.clock.excluded():
-            handover = self._runtime.suspend()
-            session = reconnect(self.session)
-            if (session.rank, session.world_size) != (self.rank, self.world_size):
-                raise StepError(
-                    "The runtime cannot be rebuilt with different ranks.",
-                    next_step="Resume the run from its snapshot with the new workers.",
-                )
-            self.session = session
-            runtime = self._loop.build_runtime(handover, self._runtime.backlog)
-            self.install(runtime)
-            runtime.saving.begin(state.step, {}, None)
-        self._return_to_script()
-
     @property
     def loop(self) -> Loop:
         """The loop behind this facade. Internal, and not in the API reference."""
         return self._loop
-
-    def parts(self) -> tuple[Runtime, Loop]:
-        """Return the current runtime and the loop. Internal, for benchmarks, and not in the API reference."""
-        return self._runtime, self._loop
-
-    def install(self, runtime: Runtime) -> None:
-        """Continue on a new runtime. Internal, and not in the API reference."""
-        self._loop.install(runtime)
 
     @cpu_default_device()
     def close(self) -> None:

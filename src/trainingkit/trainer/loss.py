@@ -107,7 +107,7 @@ class StepWeights:
         weights_ranks: Whether this class, not `Sync`, weights the ranks. If so, call `set_total` after backward.
     """
 
-    def __init__(self, sync: Sync, model: nn.Module, accumulate: int, *, previous_total: float = 0.0) -> None:
+    def __init__(self, sync: Sync, model: nn.Module, accumulate: int) -> None:
         self.total = 0.0
         self._loss_factor = sync.loss_factor
         self._model = model
@@ -116,7 +116,7 @@ class StepWeights:
         self.weights_ranks = self._plain_ranks > 1
         self._alone = not isinstance(sync.module, nn.parallel.DistributedDataParallel)
         self._first = 0.0
-        self.previous_total = previous_total
+        self.previous_total = 0.0
         self._rescaled_by = 1.0
 
     @property

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from trainingkit.cluster.machine import available_memory
-from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.units import format_bytes
 
 PROCESS_BYTES = 450_000_000
@@ -70,19 +68,3 @@ class MinimumMemory(NamedTuple):
     def __str__(self) -> str:
         host = format_bytes(self.host)
         return f"{format_bytes(self.gpu)} of GPU memory and {host} of host memory" if self.gpu else host
-
-
-def require_free_memory(
-    needed: int,
-    problem: str,
-    *,
-    found: str,
-    next_step: str,
-    field: str | None = None,
-    error: type[TrainingKitError] = ConfigError,
-) -> None:
-    """Raise `error`, with the given message, unless this host has `needed` bytes free."""
-    free = available_memory()
-    if needed > free:
-        expected = f"at most {format_bytes(free)}, which is free now"
-        raise error(problem, field=field, found=found, expected=expected, next_step=next_step)

@@ -9,13 +9,13 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from trainingkit.cluster.machine import available_memory
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.pyref import load_ref
 from trainingkit.core.units import format_bytes
 from trainingkit.data.batch import Batch
 from trainingkit.recovery.diskspace import free_bytes
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.worker_memory import require_free_memory
 from trainingkit.verify.reference import Reference
 from trainingkit.verify.result import CannotVerify
 
@@ -117,6 +117,11 @@ def _state_bytes(model: nn.Module) -> int:
 
 
 def _require_memory(needed_bytes: int, subject: str, advice: str) -> None:
-    problem = f"{subject} does not fit in one process, so there is nothing to compare the run with."
-    found = f"about {format_bytes(needed_bytes)} needed in fp32"
-    require_free_memory(needed_bytes, problem, found=found, next_step=advice, error=CannotVerify)
+    free = available_memory()
+    if needed_bytes > free:
+        raise CannotVerify(
+            f"{subject} does not fit in one process, so there is nothing to compare the run with.",
+            found=f"about {format_bytes(needed_bytes)} needed in fp32",
+            expected=f"at most {format_bytes(free)}, which is free now",
+            next_step=advice,
+        )

@@ -25,9 +25,9 @@ def level_loads(code_s: float = 0.1) -> tuple[ExchangeLoad, ...]:
     )
 
 
-def make_job_profile(mbit: float, *, compute_s: float = 2.0, byte_s: float = 0.0, **more: float) -> JobProfile:
+def make_job_profile(mbit: float, *, compute_s: float = 2.0, **more: float) -> JobProfile:
     link = Link(mbit * 1e6 / 8, more.pop("latency_s", 1e-4))
-    window = ComputeWindow(compute_s, compute_s * 2 / 3, 1.0, byte_s)
+    window = ComputeWindow(compute_s, compute_s * 2 / 3, 1.0)
     return JobProfile(4, link, window, more.pop("rest_s", 0.1), level_loads(**more))
 
 
@@ -73,23 +73,15 @@ def test_advice_reports_when_one_rank_would_be_faster():
     assert not any("One rank alone" in sentence for sentence in advise(make_job_profile(25)).sentences)
 
 
-def test_cpu_cost_per_byte_favors_compression():
-    free, dear = advise(make_job_profile(100_000)), advise(make_job_profile(100_000, byte_s=5e-9))
-    assert dear.rows[0].step_s - free.rows[0].step_s == pytest.approx(60e6 * 5e-9, rel=0.05)
-    assert free.best == 0 and dear.best > 0
-
-
 @settings(deadline=None, max_examples=60)
 @given(
     mbit=st.floats(1, 1e5),
     compute_s=st.floats(0.01, 100),
     rest_s=st.floats(0, 10),
     code_s=st.floats(0, 1),
-    busy=st.floats(0, 0.3),
 )
-def test_forecast_is_bounded_by_transfer_and_compute_time(mbit, compute_s, rest_s, code_s, busy):
-    byte_s = busy / (2 * mbit * 1e6 / 8)
-    asked = make_job_profile(mbit, compute_s=compute_s, byte_s=byte_s, rest_s=rest_s, code_s=code_s)
+def test_forecast_is_bounded_by_transfer_and_compute_time(mbit, compute_s, rest_s, code_s):
+    asked = make_job_profile(mbit, compute_s=compute_s, rest_s=rest_s, code_s=code_s)
     found = advise(asked)
     for row in found.rows:
         assert row.step_s >= asked.none_s * (1 - 1e-9)
@@ -99,7 +91,7 @@ def test_forecast_is_bounded_by_transfer_and_compute_time(mbit, compute_s, rest_
         assert not row.hides or row.exposed_s <= 0.1 * row.step_s
     faster = dataclasses.replace(asked, link=Link(2 * asked.link.bytes_per_s, asked.link.latency_s))
     for slow, quick in zip(found.rows, advise(faster).rows, strict=True):
-        assert quick.step_s <= slow.step_s * (1 + (1e-9 if busy == 0 else 0.02))
+        assert quick.step_s <= slow.step_s * (1 + 1e-9)
 
 
 @settings(deadline=None, max_examples=60)
@@ -126,14 +118,6 @@ def test_only_the_last_bucket_is_exposed_if_the_link_keeps_up():
     window, link = ComputeWindow(1.0, 0.6, 1.0), Link(1e6)
     even = ExchangeLoad((5e4,) * 5, 1, 0.0)
     assert forecast(window, link, even).exposed_s == pytest.approx(0.05)
-
-
-def test_transfer_slows_compute_only_while_they_overlap():
-    window, link = ComputeWindow(1.0, 0.5, 1.0, 1e-7), Link(1e6)
-    few, many = ExchangeLoad((2e5, 0.0), 1, 0.0), ExchangeLoad((4e6, 0.0), 1, 0.0)
-    assert forecast(window, link, few).step_s == pytest.approx(1.0 + 0.02)
-    hidden = 0.5e6 * 1e-7
-    assert forecast(window, link, many).step_s == pytest.approx((1.0 - 0.5) * (1 + hidden) + 4.0)
 
 
 def test_lower_link_utilization_lengthens_the_transfer():

@@ -166,7 +166,7 @@ def train(context: Context, folder: str, steps: int, options: dict[str, Any]) ->
         contextlib.closing(loader),
         Kit(open_rank(context, Path(folder)), model, optimizer, load_recipe("default", settings), data=info) as kit,
     ):
-        kit.parts()[1].state.balance.set_workload(options.get("workload"))
+        kit.loop.state.balance.set_workload(options.get("workload"))
         for batch in kit.batches(loader):
             kit.step(timed_loss, batch)
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()

@@ -199,7 +199,7 @@ def held_bytes(context: Context, folder: Path) -> tuple[int, int]:
     with Kit(open_rank(context, folder), model, OPTIMIZERS["sgd"](model.parameters()), settings) as kit:
         for batch in kit.batches([runs.make_batch(0, 0)]):
             kit.step(runs.loss_fn, batch)
-        sync: Any = kit.parts()[0].sync
+        sync: Any = kit.loop.runtime.sync
         added = [*sync.hidden.trial.weights.values(), *(flat for _, flat in sync.hidden._buffers.buckets)]
         return tensor_bytes(added), tensor_bytes(sync.state_views())
 
@@ -282,7 +282,7 @@ def test_snapshot_missing_the_last_update_warns_on_save_and_resume(tmp_path):
     with Kit(open_alone(tmp_path), model, optimizer, config()) as kit:
         for batch in kit.batches([runs.make_batch(0, 0)]):
             kit.step(runs.loss_fn, batch)
-        runtime, loop = kit.parts()
+        runtime, loop = kit.loop.runtime, kit.loop
         replica = Replica(loop.state, {UNFINISHED: {}, UNSENT: {}}, (), has_optimizer=True)
         progress = LoopProgress(1, loop.state.position.state_dict())
         save_alone(replica, progress, kit.session, runtime.checkpointer.state_dict(), notices.append)
@@ -346,7 +346,7 @@ def saved_bytes_within_a_period(context: Context, folder: Path, codec: str) -> i
         sizes = []
         for batch in kit.batches([runs.make_batch(0, 0)]):
             kit.step(runs.loss_fn, batch)
-            sizes.append(tensor_bytes(kit.parts()[0].sync.state_views()))
+            sizes.append(tensor_bytes(kit.loop.runtime.sync.state_views()))
         return max(sizes)
 
 

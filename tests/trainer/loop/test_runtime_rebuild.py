@@ -12,9 +12,9 @@ import torch.distributed as dist
 from torch import nn
 
 from ranks import Context, Pool
-from support.small_runs import FEATURES, Net, batches, config, digest, loss_fn, open_alone, open_rank
+from support.runtime_rebuild import rebuild_runtime
+from support.small_runs import FEATURES, batches, config, digest, loss_fn, open_rank
 from trainingkit import Callback
-from trainingkit.core.errors import StepError
 from trainingkit.trainer.callbacks import RunContext
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.session import Session
@@ -60,7 +60,7 @@ def train(
         for batch in kit.batches(data):
             losses.append(kit.step(loss_fn, batch))
             if kit.step_number in rebuild_at:
-                kit.rebuild_runtime(reconnect)
+                rebuild_runtime(kit, reconnect)
         saved = sorted(path.name for path in kit.session.run.snapshots.glob("*step*"))
         dist.barrier()
         if crash:
@@ -84,14 +84,3 @@ def test_the_journal_continues_after_a_rebuild(pool: Pool, tmp_path: Path) -> No
     crashed = pool.run(train, 2, tmp_path, sections, [2, 6], True)
     resumed = pool.run(train, 2, tmp_path, sections, [])
     assert resumed[0]["losses"] == [] and resumed[0]["weights"] == crashed[0]["weights"]
-
-
-def test_a_rebuild_during_accumulation_is_refused_and_loses_nothing(tmp_path: Path) -> None:
-    model, (first, second) = Net(), batches(2)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with Kit(open_alone(tmp_path), model, optimizer, config(step={"accumulate": 2})) as kit:
-        kit.step(loss_fn, first)
-        with pytest.raises(StepError, match="only be rebuilt between steps"):
-            kit.rebuild_runtime(lambda session: session)
-        kit.step(loss_fn, second)
-    assert kit.step_number == 1

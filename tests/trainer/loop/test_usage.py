@@ -149,7 +149,7 @@ def test_summary_follows_the_settings(tmp_path, setting, name, text):
 
 
 def pin_layer(name):
-    return lambda kit: kit.parts()[1].state.compute.pin_to_fp32(
+    return lambda kit: kit.loop.state.compute.pin_to_fp32(
         [each for each, _ in kit.model.named_modules() if each.endswith(name)]
     )
 

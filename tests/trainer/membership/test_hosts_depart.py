@@ -31,7 +31,7 @@ with trainingkit.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), conf
         source = (batch for _ in range(3) for batch in itertools.islice(kit.batches(batches), 3))
     for batch in source:
         if kit.step_number == 2 and mode == "drop":
-            print("refusals:", [kit.parts()[1].drop_host(rank, "it is slow") for rank in range(2)])
+            print("refusals:", [kit.loop.drop_host(rank, "it is slow") for rank in range(2)])
         elif kit.step_number == 2 and kit.rank == 1:
             os.kill(os.getpid(), signal.SIGTERM)
         kit.step(lambda model, batch: model(batch).mean(), batch)

@@ -8,6 +8,7 @@ import torch
 
 import trainingkit as tk
 from support.generated_kit_loops import BATCH, SPARSE, Script, Traits, counting_streamed_steps
+from support.runtime_rebuild import rebuild_runtime
 from support.slow_link import pretend_link
 from support.small_runs import config, digest, events, open_rank
 from trainingkit.core.errors import ConfigError
@@ -56,7 +57,7 @@ def predict(_kit, script):
 
 def rebuild(kit, _script):
     if kit.step_number == 15:
-        kit.rebuild_runtime(lambda session: session)
+        rebuild_runtime(kit, lambda session: session)
 
 
 @pytest.mark.long

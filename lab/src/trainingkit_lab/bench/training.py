@@ -97,7 +97,7 @@ class FixedBatchTraining:
         else:
             return_freed_memory()
         dist.barrier(group=group)
-        _, loop = self.kit.parts()
+        loop = self.kit.loop
         loop.state.clock.restart()  # The recorded step must not include other runs' trials.
         begun_s = time.perf_counter()
         self.train_steps(steps)

@@ -27,6 +27,7 @@ from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing.attention import NotPackableError
 from trainingkit.models.packing.stack import Form, PaddingRemover, is_token_batch
+from trainingkit.models.parameters import eval_mode
 
 __all__ = ["Form", "PackingResult", "is_token_batch", "packs_samples", "padding_remover", "remove_padding"]
 
@@ -74,15 +75,9 @@ def remove_padding(
     remover, trial = PaddingRemover(model), _trial_batch(model, batch)
     device = trial["input_ids"].device
     remover.call_cost = 0  # so that even short samples are sorted into several groups
-    training = [module for module in model.modules() if module.training]
-    model.eval()
-    try:
-        with torch.no_grad(), torch.random.fork_rng([device] if device.type == "cuda" else []):
-            candidates = [form for form in forms if _is_candidate(form, model, trial)]
-            form, failure = _check_within_memory(model, remover, trial, candidates, in_fp32)
-    finally:
-        for module in training:
-            module.training = True
+    with eval_mode(model), torch.no_grad(), torch.random.fork_rng([device] if device.type == "cuda" else []):
+        candidates = [form for form in forms if _is_candidate(form, model, trial)]
+        form, failure = _check_within_memory(model, remover, trial, candidates, in_fp32)
     remover.set_form(form)
     remover.call_cost = GPU_STACK_COST if is_gpu(device) else CPU_STACK_COST
     if form is Form.PADDED:

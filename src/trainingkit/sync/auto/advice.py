@@ -192,7 +192,6 @@ def advise(
         can_hide=can_hide,
         overlap=window.hide_s / window.compute_s,
         shared=window.shared,
-        byte_s=window.byte_s,
         pretraining=pretraining,
         prefers_local_steps=prefers_local_steps,
     )

@@ -48,7 +48,7 @@ class Job:
         imbalance: The measured compute time of a step, divided by the one that these shares would give.
         can_hide: Whether the loop can hide its exchange.
         overlap: The fraction of the compute time during which buckets become ready.
-        shared, byte_s: See `ComputeWindow`.
+        shared: See `ComputeWindow`.
         finetuning, pretraining, prefers_local_steps: See `choose_level`.
         blocked_s: The seconds of a step in the script's own collectives, which one host alone would not need.
         plan: Returns how the job exchanges compressed messages on a topology.
@@ -63,7 +63,6 @@ class Job:
     can_hide: bool = False
     overlap: float = ASSUMED_OVERLAP
     shared: float = 1.0
-    byte_s: float = 0.0
     finetuning: bool = False
     pretraining: Pretraining | None = None
     prefers_local_steps: bool = False
@@ -233,7 +232,7 @@ def forecast_hosts(
         choice = choose_level(
             loads,
             slowest_link(links),
-            ComputeWindow(compute_s, job.overlap * compute_s, job.shared, job.byte_s),
+            ComputeWindow(compute_s, job.overlap * compute_s, job.shared),
             trial_s=job.update_s if job.can_hide else None,
             prefers_local_steps=job.prefers_local_steps,
             current=current,

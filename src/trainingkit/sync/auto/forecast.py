@@ -2,21 +2,21 @@
 
 Buckets become ready at even intervals during backward, and are sent one at a time:
 
-    stolen    = shared x (code + byte x hidden)                      compute time lost to the codec and the network
+    stolen    = shared x code                                        compute time lost to the codec
     free_i    = max(free_{i-1}, ready_i) + stretch x sent_i / rate   the time at which bucket i has been sent
     exposed   = max(0, free_last + trips x latency + tail - hide)    the wait after the last gradient
     step      = window + stolen + exposed
 
 A hidden exchange has the next K steps, which include a trial step:
 
-    busy      = K x compute + shared x (code + byte x sent) + trial
+    busy      = K x compute + shared x code + trial
     wire      = trips x latency + stretch x sent / rate
     exposed   = max(0, wire - FIT_SHARE x busy) + drained x min(wire, busy)
     step      = (busy + exposed) / K
 
 With local steps, a round overlaps with `lag` steps, and its cost is spread over H steps:
 
-    spent     = compute + (shared x (code + byte x sent) + apply) / H
+    spent     = compute + (shared x code + apply) / H
     exposed   = max(0, trips x latency + stretch x sent / rate + tail - lag x spent) / H
     step      = spent + exposed
 
@@ -26,8 +26,7 @@ Streaming sends one H-th of a round in each step, and has `lag` steps for it:
     exposed   = max(0, max(link, (trips x latency + link + code / H) / lag) - FIT_SHARE x spent)
 
 `window` runs from the start of forward to the last gradient, and `hide` from the first bucket to the last. The stolen
-time lengthens both. `shared` is 1 in a run, where the codec competes with training for the CPU or the GPU. `byte` is
-the CPU time for sending one byte, which applies to the overlapped bytes, `hidden` = min(sent, rate x hide).
+time lengthens both. `shared` is 1 in a run, where the codec competes with training for the CPU or the GPU.
 
 These pure functions use only sums, products and comparisons, so that every rank gets the same bits.
 """
@@ -126,7 +125,6 @@ class ComputeWindow:
         compute_s: Time from the start of forward to the last gradient, excluding delays from codec threads.
         hide_s: Time from the first bucket to the last, during which communication can overlap.
         shared: Fraction of codec time that delays training, from 0 to 1.
-        byte_s: CPU seconds per byte sent, if measured.
         drained: Fraction of hidden exchanges that are exposed, if every step has one.
         fit_share: See `FIT_SHARE`.
     """
@@ -134,7 +132,6 @@ class ComputeWindow:
     compute_s: float
     hide_s: float
     shared: float
-    byte_s: float = 0.0
     drained: float = DRAINED_SHARE
     fit_share: float = FIT_SHARE
 
@@ -172,7 +169,7 @@ def forecast(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
 
 def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial_s: float, steps: int = 1) -> Forecast:
     """Predict the step time if the exchange overlaps with the next `steps`, at an extra optimizer cost of `trial_s`."""
-    busy_s = steps * window.compute_s + window.shared * (load.code_s + window.byte_s * load.sent_bytes) + trial_s
+    busy_s = steps * window.compute_s + window.shared * load.code_s + trial_s
     wire_s = load.wire_s(link)
     drained = min(DRAINED_SHARE, steps * window.drained)
     exposed_s = max(0.0, wire_s - window.fit_share * busy_s) + drained * min(wire_s, busy_s)
@@ -197,8 +194,7 @@ def forecast_level(level: Level, window: ComputeWindow, link: Link, load: Exchan
 def _forecast_every_step(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
     last = len(load.bucket_bytes) - 1
     rate = link.bytes_per_s / load.stretch
-    hidden = min(load.sent_bytes, rate * window.hide_s)
-    stolen_s = window.shared * (load.code_s + window.byte_s * hidden)
+    stolen_s = window.shared * load.code_s
     hide_s = window.hide_s + stolen_s * (window.hide_s / window.compute_s if window.compute_s > 0 else 0.0)
     free_s = 0.0
     for index, sent in enumerate(load.bucket_bytes):
@@ -211,7 +207,7 @@ def _forecast_every_step(window: ComputeWindow, link: Link, load: ExchangeLoad) 
 
 def _local_step_s(window: ComputeWindow, load: ExchangeLoad) -> float:
     """Return the seconds of a local step that does not wait, including its part of a round's computation."""
-    stolen_s = window.shared * (load.code_s + window.byte_s * load.sent_bytes) + load.apply_s
+    stolen_s = window.shared * load.code_s + load.apply_s
     return window.compute_s + stolen_s / load.every
 
 

@@ -19,7 +19,6 @@ from trainingkit.core.exchange_plan import Traffic
 from trainingkit.core.logging import Detail
 from trainingkit.core.records import SPEED_EVENT
 from trainingkit.core.units import format_bytes
-from trainingkit.recovery.journal.segments import rank_slots
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.control import detect_lost_peers
@@ -46,7 +45,7 @@ from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.control import Collectives, Control, StopRequest
 from trainingkit.trainer.state.guard_driver import GuardDriver
-from trainingkit.trainer.state.rng import random_state, set_random_state
+from trainingkit.trainer.state.rng import set_random_state
 from trainingkit.trainer.state.train_state import TrainState
 
 USUAL_WEIGHT_KEY = "usual_weight"
@@ -81,7 +80,7 @@ class Runtime:
     All ranks construct it together. The session's own groups belong to the caller.
 
     Args:
-        handover: The result of `suspend` on the runtime that this one replaces.
+        handover: The state of the runtime that this one replaces.
         backlog: Keeps the recent messages of an elastic run.
         fitter: Fits the steps into memory.
 
@@ -235,25 +234,6 @@ class Runtime:
             self._events.notify("sync", Detail(text))
         self.saving.changed = self.saving.changed or changed or has_written
         return changed
-
-    def suspend(self) -> Handover:
-        """Close the runtime between two steps, and return what its successor needs. All ranks call it."""
-        self.saving.save_due()
-        self.engine.wait_for_control()
-        self.weights.share_writes()
-        handover = Handover(
-            self.sync.state_dict(), self.engine.previous_weight, random_state(), self.checkpointer.state_dict()
-        )
-        self.checkpointer.wait()
-        self.close()
-        remove_reducer(self.sync.module)
-        if self.journal is not None:
-            # A snapshot of this step may have opened an empty journal segment, which the successor opens again.
-            empty = self.session.rank, self.session.attempt, self._state.step + 1
-            for slot in rank_slots(self.session.run.journal, self.session.rank):
-                if (slot.rank, slot.attempt, slot.first_step) == empty:
-                    slot.path.unlink()
-        return handover
 
     def salvage(self) -> dict[str, Any]:
         """Close the runtime at any point of a step, without collectives, and return the recoverable sync state.

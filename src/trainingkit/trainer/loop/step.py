@@ -323,11 +323,6 @@ class StepEngine:
         return True
 
     @property
-    def is_local_step(self) -> bool:
-        """Whether the current or latest step has no exchange during backward, so each rank can skip it on its own."""
-        return self._accumulator.kind.is_local
-
-    @property
     def next_is_local(self) -> bool:
         """Whether the next step has no gradient exchange during backward. All ranks must read this together."""
         return self._sync.local_steps or (self._hidden is not None and self._hidden.is_next)

@@ -187,7 +187,7 @@ class MemoryAccounting:
             saved = min(room, memory.minimum(tokens) - memory.minimum(length))
             yield Remedy(length_settings(recipe, length), saved, "longer samples are cut")
 
-    def explain_error(self, error: BaseException, *, tokens: int = 0) -> BaseException:
+    def explain_error(self, error: BaseException) -> BaseException:
         """Convert an allocation failure to `OutOfMemory` with a breakdown and remedies.
 
         Other errors are returned unchanged. The explanation is also added as a note to the original error, for scripts
@@ -202,8 +202,7 @@ class MemoryAccounting:
             field="memory",
             found=f"{format_bytes(peak)} in use: {self.format_breakdown(peak)} ({first_line})",
             expected="enough memory for these and for the next operation",
-            next_step=self.advice(peak, tokens=tokens)
-            + (f"\n             {BALANCE_ADVICE}" if self._may_be_balanced() else ""),
+            next_step=self.advice(peak) + (f"\n             {BALANCE_ADVICE}" if self._may_be_balanced() else ""),
         )
         error.add_note(str(explanation))
         explanation.__cause__ = error  # Keep the original traceback for the log.

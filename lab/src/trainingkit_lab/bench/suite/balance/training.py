@@ -44,7 +44,7 @@ class BalancedTraining:
         self.recipe, self.run = recipe, session.run
         self.kit, self._loader = (_build_with_trainer if as_trainer else _build_without_trainer)(session, recipe)
         self.kit.model.train()
-        self._loop = self.kit.parts()[1]
+        self._loop = self.kit.loop
         self._batches: Iterator[Any] = iter(self.kit.batches(self._loader))
 
     def first_split(self) -> list[float]:
@@ -106,7 +106,7 @@ def _build_without_trainer(session: Session, recipe: Recipe) -> tuple[Kit, Loade
     model, optimizer = build_model(recipe, corpus, session)
     rate = RecipeSchedule(optimizer, recipe.schedule_section(), ENDLESS_STEPS)
     kit, costs = Kit(session, model, optimizer, recipe, rate=rate, data=corpus.info), ModelCosts.of_model(model, recipe)
-    kit.parts()[1].state.balance.set_workload(costs.workload(recipe, corpus))
+    kit.loop.state.balance.set_workload(costs.workload(recipe, corpus))
     if recipe.batch.global_size is not None:
         return kit, make_global_loader(recipe, corpus, session, costs, model)
     return kit, Loader(corpus.train, recipe.batch.size, recipe.run.seed, session.rank, session.world_size)
