@@ -26,6 +26,7 @@ from trainingkit.data.dataset_files import is_metadata
 from trainingkit.data.files import DataFile, find_files, missing_path_error, unused_files_error
 from trainingkit.data.images import pixels
 from trainingkit.data.losses import MAX_LOST_SHARE
+from trainingkit.data.read_files import note_read
 from trainingkit.data.rows import is_table
 from trainingkit.data.rows.row import ENCODING_ADVICE
 from trainingkit.data.splits import (
@@ -200,6 +201,7 @@ def _load_dataset(path: str, excluded: set[Path], encoding: str) -> Any:
             next_step="Run: pip install datasets",
         ) from error
     shards = [] if _is_saved_dataset(folder) else _table_files(folder)
+    note_read(shards or (path for pattern in _SAVED_FILES for path in folder.rglob(pattern)))
     try:
         if not shards:
             return load_from_disk(str(folder))

@@ -78,7 +78,7 @@ def _is_large_array(path: Path, encoding: str) -> bool:
             return False
         if size > MAX_LOADED_CHARS:
             first_line, _, rest = "".join(blocks).strip().partition("\n")
-            return not (rest.startswith("[") and first_line.rstrip().endswith("]"))
+            return not (rest.lstrip().startswith("[") and first_line.rstrip().endswith("]"))
     return False
 
 
