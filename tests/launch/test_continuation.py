@@ -64,6 +64,15 @@ def test_repeated_command_selects_the_newest_matching_run_unless_finished(capsys
     assert started_run(origin(), None) is None
 
 
+def test_repeated_command_continues_its_folder_although_the_run_has_stored_other_data_settings():
+    command = ["model.path=.", "data.path=text.txt", "run.folder=runs/job"]
+    run = make_unfinished_run("job", origin=describe_origin(load_recipe("finetune", command)))
+    save_recipe(run, load_recipe("finetune", [*command, "data.seq_len=2000", "data.truncate=true"]))
+    assert started_run(describe_origin(load_recipe("finetune", command)), run.root) == run
+    with pytest.raises(RunFolderError, match="seq_len"):
+        started_run(describe_origin(load_recipe("finetune", [*command, "data.seq_len=64"])), run.root)
+
+
 @pytest.mark.parametrize("name", ["finetune", "pretrain"])
 def test_repeated_command_continues_a_run_whose_built_in_recipe_had_no_islands(name):
     run = make_unfinished_run("job", origin=origin("sync.islands=off"))

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from trainingkit.config.changed_settings import script_setting_changes
+from trainingkit.config.recipe import load_recipe, save_recipe
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import parse_bytes
 from trainingkit.upgrade.inputs import upgrade_inputs
@@ -28,6 +30,17 @@ def test_a_stored_run_keeps_its_length_and_may_cut_rows(tmp_path, notes, seq_len
     recipe = upgrade_recipe(upgrade_inputs(stored_recipe(tmp_path), run))
     assert recipe["data"].get("seq_len") == seq_len and recipe["data"]["truncate"]
     assert upgrade_inputs(recipe, run) == recipe
+
+
+@pytest.mark.parametrize("kind", ["auto", "text", "hf"])
+def test_a_recipe_without_a_length_resumes_with_the_stored_one(tmp_path, kind):
+    run = RunFolder(tmp_path / "run")
+    (run.snapshots / "step-00000001").mkdir(parents=True)
+    settings = [f"model.path={tmp_path}", f"data.kind={kind}", f"data.path={tmp_path}", f"run.folder={run.root}"]
+    save_recipe(run, load_recipe("finetune", [*settings, "data.seq_len=256"]))
+    recipe = load_recipe("finetune", settings)
+    assert recipe.data_section().seq_len == 256
+    assert script_setting_changes(run, recipe) == []
 
 
 def test_a_stored_run_on_bytes_keeps_them(tmp_path):

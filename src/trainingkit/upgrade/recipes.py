@@ -84,7 +84,12 @@ def defining_settings(recipe: Mapping[str, Any]) -> dict[str, Table]:
 
     The command does not name them, and today's defaults would give it another model or another input.
     """
-    return {name: {key: recipe[name][key] for key in keys} for name, keys in _implied_values(recipe).items()}
+    settings = {name: {key: recipe[name][key] for key in keys} for name, keys in _implied_values(recipe).items()}
+    data = recipe.get("data", {})
+    # The stored length may be a former default, or one that the launcher has chosen for the memory.
+    if data.get("kind") in ("auto", "text", "hf") and "seq_len" in data:
+        settings["data"]["seq_len"] = data["seq_len"]
+    return settings
 
 
 def _with_exact_base(recipe: Mapping[str, Any]) -> Table:

@@ -22,6 +22,7 @@ from typing import Any
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.tunnel.invitation import Invitation
 from trainingkit.config.local_settings import flatten, input_paths, setting_of
+from trainingkit.config.saved import read_stored_recipe
 from trainingkit.config.schema import REGISTRIES, Recipe
 from trainingkit.core import outcome
 from trainingkit.core.errors import RunFolderError, TrainingKitError
@@ -53,7 +54,8 @@ def describe_origin(recipe: Recipe) -> dict[str, str]:
     settings = flatten(table)
     if recipe.sync.islands == HOST_ISLANDS:  # The saved digests do not tell these two values apart.
         settings["sync.islands"] = NO_ISLANDS
-    values = {key: [value] for key, value in settings.items() if key not in _NOT_IN_ORIGIN}
+    omitted = {*_NOT_IN_ORIGIN, *_keys_from_stored_run(recipe)}
+    values = {key: [value] for key, value in settings.items() if key not in omitted}
     for key, path in input_paths(shared_table(recipe)).items():
         source = Path(str(path).rpartition(":")[0]) if key.endswith(".ref") else path
         with contextlib.suppress(TrainingKitError, OSError):  # the checks at the start explain a bad input
@@ -62,6 +64,16 @@ def describe_origin(recipe: Recipe) -> dict[str, str]:
         key: hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
         for key, value in values.items()
     }
+
+
+def _keys_from_stored_run(recipe: Recipe) -> set[str]:
+    """Return the data keys that the recipe has taken from the run in `run.folder`, whose command did not set them."""
+    if recipe.run.folder is None or not (run := RunFolder(recipe.run.folder)).recipe.is_file():
+        return set()
+    origin = HostRecord.read(run).origin
+    stored = read_stored_recipe(run).get("data", {}) if origin else {}
+    equal = {f"data.{key}" for key in stored if stored[key] == recipe.data.get(key)}
+    return equal.difference(origin)
 
 
 def started_run(origin: Mapping[str, str], folder: Path | None) -> RunFolder | None:
