@@ -7,6 +7,8 @@ from PIL import Image
 from support.pretrained import tiny_chat_model, tiny_encoder, write_rows
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError, DataError, ModelError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.workload import RecipeWorkload
 from trainingkit.trainer.memory.sample_length import with_fitting_length
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
@@ -151,3 +153,11 @@ def test_only_a_few_rows_are_cut_for_memory_without_consent(long_model, tmp_path
     with pytest.raises(ConfigError, match="3 of 100 rows are too long for the memory"):
         fitted(3)
     assert open_data(fitted(3, "data.truncate=true")).info.seq_len == corpus.info.seq_len
+
+
+def test_the_first_host_of_an_open_run_chooses_a_length_that_fits(long_model, tmp_path, monkeypatch):
+    monkeypatch.setattr("trainingkit.trainer.memory.check.available_memory", lambda: PROCESS_BYTES + 20_000_000)
+    recipe = finetune(long_model, write_pairs(tmp_path, special=2, answer=LONG * 15))
+    workload = RecipeWorkload(recipe, chooses_length=True)
+    workload.check(RunFolder(tmp_path / "run"), resuming=False)
+    assert 256 <= workload.recipe.data_section().seq_len < len(LONG * 15) / 2

@@ -15,7 +15,7 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.read_files import recording_reads
-from trainingkit.launch.checks import announce_checks, show_warnings
+from trainingkit.launch.checks import announce_checks, has_snapshots, show_warnings
 from trainingkit.launch.hosts.invitations import InviteOptions
 from trainingkit.launch.hosts.layout import check_or_postpone
 from trainingkit.launch.hosts.offer import (
@@ -28,6 +28,8 @@ from trainingkit.launch.hosts.offer import (
 )
 from trainingkit.launch.sharing.shared_data import SharedData
 from trainingkit.launch.workers.fork_server import WORKER_MODULE
+from trainingkit.trainer.memory.sample_length import with_fitting_length
+from trainingkit.trainer.setup.open_data import open_data_once
 
 INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
@@ -105,17 +107,24 @@ class Workload(abc.ABC):
 
 
 class RecipeWorkload(Workload):
-    """Trains a recipe with TrainingKit's trainer."""
+    """Trains a recipe with TrainingKit's trainer.
 
-    def __init__(self, recipe: Recipe) -> None:
+    Args:
+        chooses_length: Whether `check` may limit `data.seq_len` to the memory. Only the host that starts a run may.
+    """
+
+    def __init__(self, recipe: Recipe, *, chooses_length: bool = False) -> None:
         super().__init__(recipe, recipe.workers)
         self.recipe = recipe
+        self._chooses_length = chooses_length
         self._read_files: set[Path] = set()
 
     def check(self, run: RunFolder, *, resuming: bool) -> dict[str, Any]:
         """Check and download the model and the data, and return their fingerprint with that of the settings."""
         announce_checks()
-        with recording_reads() as self._read_files:
+        with recording_reads() as self._read_files, open_data_once():
+            if self._chooses_length and not has_snapshots(run):
+                self.recipe = with_fitting_length(self.recipe)
             self.recipe, info, _ = check_or_postpone(self.recipe, run, resuming=resuming, may_split=False)
         self.config = self.recipe
         self.workers = self.recipe.workers

@@ -220,7 +220,8 @@ def coordinate_run(
     if is_open:
         if has_independent_workers(recipe) and not recipe.data_section().per_host:
             check_compatibility(recipe, world_size=recipe.workers)
-            return run_host(OpenHost(RecipeWorkload(recipe), run, options, resuming, changes), conclude)
+            workload = RecipeWorkload(recipe, chooses_length=True)
+            return run_host(OpenHost(workload, run, options, resuming, changes), conclude)
         options = with_majority_rule(options, recipe)
     # The planner may choose one replica that spans all invited hosts, which must then wait for a lost one.
     may_continue = continues_in_process(recipe) and not recipe.parallel.auto
