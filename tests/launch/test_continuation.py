@@ -66,8 +66,9 @@ def test_repeated_command_selects_the_newest_matching_run_unless_finished(capsys
 
 def test_repeated_command_continues_its_folder_although_the_run_has_stored_other_data_settings():
     command = ["model.path=.", "data.path=text.txt", "run.folder=runs/job"]
+    stored = load_recipe("finetune", [*command, "data.seq_len=2000", "data.truncate=true"])
     run = make_unfinished_run("job", origin=describe_origin(load_recipe("finetune", command)))
-    save_recipe(run, load_recipe("finetune", [*command, "data.seq_len=2000", "data.truncate=true"]))
+    save_recipe(run, stored)
     assert started_run(describe_origin(load_recipe("finetune", command)), run.root) == run
     with pytest.raises(RunFolderError, match="seq_len"):
         started_run(describe_origin(load_recipe("finetune", [*command, "data.seq_len=64"])), run.root)
