@@ -87,6 +87,17 @@ def test_workers_do_not_wait_for_each_other_and_save_what_a_callback_has_pruned(
 
 
 @long
+@pytest.mark.parametrize("codec", [DELAYED, HIDDEN])
+def test_model_that_a_callback_saves_includes_the_latest_steps(tmp_path, codec):
+    train(tmp_path, codec, saved_step=11)
+
+    (plain,) = read_traces(run_plain(tmp_path))
+    saved = torch.cat(list(torch.load(tmp_path / "saved.pt").values())).flatten()
+    distances = {step: saved.dist(torch.tensor(row)) for step, row in select(plain, "step_end", "weights").items()}
+    assert min(distances, key=distances.get) == 11
+
+
+@long
 def test_workers_several_steps_apart_log_every_step_and_divide_an_evaluation_without_merging(tmp_path):
     arguments = {"logging_steps": 1, "load_best_model_at_end": True, "greater_is_better": True}
     options = {"traces": False, "held_out": 35, "arguments": arguments}

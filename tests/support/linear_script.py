@@ -24,6 +24,7 @@ DEFAULTS = {
     "requests": [],  # Each has a step, a rank or None for all, and a field of `TrainerControl`.
     "ahead": [],  # Each has a step, and the rank that must complete it before the other may begin it.
     "prunes": False,
+    "saved_step": None,  # The first worker's callback saves the model in this step.
     "write": None,  # The kind of a callback's write, its event, and its first step.
     "nan_step": None,  # The second worker's gradient is NaN in this step,
     "other_batch_step": None,  # or it reads another batch.
@@ -132,6 +133,8 @@ class Trace(hf.TrainerCallback):
         if OPTIONS["prunes"]:
             model.first.weight.data[0] = 0
         self.write("step_end", state, model)
+        if step == OPTIONS["saved_step"] and rank() == 0:
+            torch.save(model.state_dict(), CONTROL / "saved.pt")
         for at_step, on_rank, name in OPTIONS["requests"]:
             if at_step == step and on_rank in (None, rank()):
                 setattr(control, name, True)

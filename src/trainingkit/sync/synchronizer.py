@@ -155,13 +155,13 @@ class Synchronizer(Sync):
         self._correction_group = correction_group
         self._named_spec = spec
         self.guard.optimizers = optimizers
-        self._show_latest(correction_group)
+        self.show_latest(correction_group)
 
-    def _show_latest(self, group: dist.ProcessGroup | None) -> None:
+    def show_latest(self, group: dist.ProcessGroup | None) -> None:
         """Give a script's evaluations and saves the latest steps, if it can take local steps with this group."""
         if group is not None:
             predict_merge_s = (lambda: None) if self.policy is None else self.policy.predict_merge_s
-            self.guard.show_latest(LatestWeights(group, predict_merge_s))
+            self.guard.latest = LatestWeights(group, predict_merge_s)
 
     def allow_hiding(self, group: dist.ProcessGroup, prefix: Hidden | None) -> None:
         """Add the hidden mode. See `HiddenMode` for the arguments."""
@@ -175,7 +175,7 @@ class Synchronizer(Sync):
             self.guard = self._build_guard(model)
         self._script = ScriptDriver(self.guard, self._hidden, group=group, between_steps=self._between_script_steps)
         if self.may_switch or self.local is not None:
-            self._show_latest(group)
+            self.show_latest(group)
         if self._synchronous is not None and model is not None:
             self._synchronous.track_sharded(model)
         if self.local is not None:

@@ -106,6 +106,32 @@ def test_saved_model_knows_the_classes_of_the_last_steps(pool, way, codec, kind,
         assert torch.equal(weights, results[savers[0]][1])
 
 
+def merge_adapter_alone(context, codec):
+    from peft import LoraConfig, get_peft_model
+
+    with contextlib.ExitStack() as teardown, pretend_link(context, 4e3), launched(codec):
+        torch.manual_seed(0)
+        adapted = get_peft_model(Classifier(), LoraConfig(r=32, lora_alpha=32, target_modules=["0", "2", "4"]))
+        model = DistributedDataParallel(adapted)
+        optimizer = torch.optim.AdamW([weight for weight in model.parameters() if weight.requires_grad], last_phase.LR)
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            compute_loss(model, make_batch(step, context.rank)).backward()
+            optimizer.step()
+        assert model.launched_replica.target.sync.local_steps
+        accuracy = measure_new_classes(load(adapted.merge_and_unload().state_dict())) if context.rank == 0 else None
+        dist.barrier()
+        # `launched` ends by restoring plain DDP, which needs the trainable parameters that the merge has removed.
+        teardown.enter_context(mock.patch("trainingkit.compat.ddp.rebuild_reducer"))
+        return accuracy
+
+
+@pytest.mark.long
+def test_merged_adapter_knows_the_classes_of_the_last_steps(pool):
+    accuracy, _ = pool.run(merge_adapter_alone, 2, "every(64)")
+    assert accuracy > MIN_SHARE_OF_DDP * train_like_ddp()
+
+
 def save_hidden_steps(context, way, kind):
     with contextlib.ExitStack() as stack:
         script = Script(context, stack, way, "hidden|none")

@@ -36,7 +36,7 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.integrations.launched.comparison import CHECKPOINT_ADVICE, StartComparison
 from trainingkit.integrations.launched.loop_driver import LoopDriver
 from trainingkit.integrations.launched.messages import labeled_detail, notify, report_difference
-from trainingkit.integrations.patching import wrapped
+from trainingkit.integrations.patching import after_import, wrapped
 from trainingkit.launch.workers.job_reports import UNCOMPRESSED, RankReport
 from trainingkit.sync.alignment import align_model
 from trainingkit.sync.auto.auto_policy import AutoPolicy
@@ -90,6 +90,11 @@ class Replicas:
         self._cleanups: dict[weakref.ref[_Replica], contextlib.ExitStack] = {}
         undo.push(lambda _kind, error, _trace: self._wait_for_messages(error))
         undo.enter_context(wrapped(dist, "destroy_process_group", self._destroy_group))
+
+        def patch_peft(module: Any) -> None:
+            undo.enter_context(wrapped(module.LoraModel, "merge_and_unload", self._merge_adapter))
+
+        undo.enter_context(after_import("peft.tuners.lora.model", patch_peft))
         undo.enter_context(wrapped(DistributedDataParallel, "__init__", self._construct))
         for name in ddp_internals.HOOK_METHODS:
             undo.enter_context(wrapped(DistributedDataParallel, name, self._register_hook))
@@ -133,7 +138,7 @@ class Replicas:
         report.link_rate = max((totals.link_rate for totals in models), default=0.0)
 
     def finish(self) -> None:
-        """Note that training has ended, as far as the script has shown it. All ranks must call this."""
+        """Note that training has ended, as far as the script has shown it. One rank may call this alone."""
         for replica in list(self._replicas.values()):
             if replica.driver is not None and replica.sync is not None:
                 replica.sync.finish_script()
@@ -209,6 +214,10 @@ class Replicas:
     def _update_totals(self) -> None:
         while self._unreported:
             self._unreported.pop().update_totals()
+
+    def _merge_adapter(self, original: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        self.finish()  # PEFT reads the adapter's parameters directly, and then removes them.
+        return original(*arguments, **keywords)
 
     def _destroy_group(self, original: Callable[..., None], group: dist.ProcessGroup | None = None) -> None:
         if group in (None, dist.group.WORLD):

@@ -46,7 +46,7 @@ OWN_GRADIENTS = (
 )
 LAGGING_WEIGHTS = (
     "Note: the script's callbacks see the weights that all workers share. With this sync.codec, those lack the latest "
-    "steps, except when the Trainer evaluates, saves or ends."
+    "steps, except when the model is evaluated or saved, and at the end."
 )
 
 
@@ -217,6 +217,9 @@ class CallbackWeights:
             if runtime.sync.local_steps:  # Between the passes of hidden steps, the model holds them already.
                 stack.callback(self._record_write)
                 stack.enter_context(runtime.shared_weights())
+            if saves := runtime.weights.hook_saves():
+                saves.start()
+                stack.callback(saves.stop)
             if event in STEP_EVENTS and self._kit.leader_progress is not None:
                 # Other workers may have run this event before the failure, and will not repeat its writes.
                 stack.enter_context(_preserved_weights(self._kit.local_model))

@@ -9,7 +9,8 @@ but a few steps old. The guard decides which of the two the model holds, and so 
 4. Streaming ends when the ranks pull apart, or when the loop has another trait that rules it out.
 
 If hooks detect a script's steps, any of them may be the last. Its evaluations and checkpoints therefore get the shared
-weights plus the latest steps (`sync.loop.latest`). A loop that reports its steps merges before it ends.
+weights plus the latest steps (`sync.loop.latest`). A loop that reports its steps merges before it ends, so
+only user code that evaluates or saves before that needs them.
 
 The guard runs no collective between replicas. Its driver exchanges `traits` and `written` (`sync.loop.agreement`).
 """
@@ -118,6 +119,7 @@ class LoopGuard:
 
     Attributes:
         local: The local mode while it is active.
+        latest: If a driver sets it, it adds the latest steps to the weights of `showing` and `find_saved_value`.
         parameters: The synchronized parameters by name, once local steps or `watch` have named them.
         traits: What this rank has found.
         agreed_traits: What all ranks know that any of them has found.
@@ -150,7 +152,7 @@ class LoopGuard:
         self._baseline: _Baseline | None = None
         self._history = _WriteHistory()
         self._deferred: set[str] = set()
-        self._latest: LatestWeights | None = None
+        self.latest: LatestWeights | None = None
         self._places: dict[str, list[tuple[ModelBucket, str]]] = {}  # The slices of each parameter.
         self._saved: dict[str, _SavedValue] = {}
         self._followed_step = 0
@@ -166,8 +168,8 @@ class LoopGuard:
         self._saved = {}
         self._places = {}
         self._followed_step = self.steps
-        if self._latest is not None:
-            self._latest.restart()
+        if self.latest is not None:
+            self.latest.restart()
         if local is None:
             return
         for bucket in local.schedule.buckets:
@@ -176,10 +178,6 @@ class LoopGuard:
         named = named_parameters(local.fragments)
         if named.keys() != self.parameters.keys():
             self.watch(named)
-
-    def show_latest(self, latest: LatestWeights) -> None:
-        """Add the latest steps to the weights of `showing` and `find_saved_value`."""
-        self._latest = latest
 
     def watch(self, parameters: Mapping[str, nn.Parameter]) -> None:
         """Detect writes to these parameters from the next `record_weights` or `lend` on, in any mode."""
@@ -297,10 +295,10 @@ class LoopGuard:
         if self.is_lent:
             self.check_writes()
         self._disarm()
-        if self._latest is not None:  # Training needs the memory of these copies.
+        if self.latest is not None:  # Training needs the memory of these copies.
             self._write_through(self._saved)
             self._saved = {}
-            self._latest.release()
+            self.latest.release()
 
     @contextlib.contextmanager
     def lending(self) -> Iterator[None]:
@@ -321,6 +319,9 @@ class LoopGuard:
             yield
             return
         with contextlib.ExitStack() as undo:
+            if names is None and self.contract.reports_steps and self.latest and self.local:
+                # A snapshot holds the shared weights, and must reproduce the trainer's own evaluations.
+                self.latest.decide(self.local, is_used=self.latest.is_used(self.local))
             shown = self.parameters if names is None else {name: self.parameters[name] for name in names}
             progress = self.find_progress() if shown else {}
             if progress or not self.is_lent:
@@ -332,12 +333,12 @@ class LoopGuard:
     def find_progress(self, *, is_save: bool = False) -> Mapping[ModelBucket, Tensor]:
         """Return what the latest weights add to the shared ones. See `LatestWeights.find_progress`."""
         local = self.local
-        if self._latest is None or local is None or not local.has_unmerged_steps or self.is_reshaped:
+        if self.latest is None or local is None or not local.has_unmerged_steps or self.is_reshaped:
             return {}
         if Trait.PULLED_APART in self.agreed_traits:  # One rank's progress then leads away from the others' data.
             return {}
         with torch.inference_mode(False):  # A later write may zero a part of the result.
-            return self._latest.find_progress(local, self._read_own, is_save=is_save)
+            return self.latest.find_progress(local, self._read_own, is_save=is_save)
 
     @cpu_default_device()
     def find_saved_value(self, name: str, held: Tensor) -> Tensor:
@@ -596,8 +597,8 @@ class LoopGuard:
         if self.local is None or not names or self.is_reshaped:
             return
         self.last_write = WriteExtent.TENSORS
-        if self._latest is not None:
-            self._latest.forget(self.local, names)
+        if self.latest is not None:
+            self.latest.forget(self.local, names)
         with contextlib.suppress(PeerLost):  # The next step reports it.
             self.local.rest()
         for fragment in self.local.fragments:

@@ -81,6 +81,7 @@ class LatestWeights:
         self._position = Position(0, 0, 0)
         self._progress: dict[ModelBucket, Tensor] | None = None
         self._replaced: set[str] = set()
+        self._is_used: bool | None = None  # Whether this step uses the latest weights, once that is decided.
 
     def restart(self) -> None:
         """Note that local steps have started, changed or loaded a state. All ranks must call this."""
@@ -96,6 +97,16 @@ class LatestWeights:
         self._replaced.update(names)
         self._zero_replaced()
 
+    def is_used(self, local: LocalMode) -> bool:
+        """Return whether this rank has asked for the latest weights in this step."""
+        self._follow(local)
+        return bool(self._is_used)
+
+    def decide(self, local: LocalMode, *, is_used: bool) -> None:
+        """Choose between the latest and the shared weights for the rest of this step."""
+        self._follow(local)
+        self._is_used = is_used
+
     def find_progress(
         self, local: LocalMode, read_own: Callable[[], Mapping[str, Tensor]], *, is_save: bool
     ) -> Mapping[ModelBucket, Tensor]:
@@ -106,7 +117,10 @@ class LatestWeights:
             is_save: Whether the script saves, and so has no use for older weights.
         """
         self._follow(local)
+        if self._is_used is False:
+            return {}
         if self._progress is None:
+            self._is_used = True
             codec = Codec(local.spec.dense_codec)
             is_habit = self._habit.count(local.steps)
             passes = self._choose_passes(local, codec, is_save=is_save, is_habit=is_habit)
@@ -123,6 +137,7 @@ class LatestWeights:
             self._position = position
             self._progress = None
             self._replaced = set()
+            self._is_used = None
 
     def _choose_passes(self, local: LocalMode, codec: Codec, *, is_save: bool, is_habit: bool) -> int:
         pass_s = self._predict_pass_s()

@@ -116,7 +116,15 @@ class SaveCoordinator:
             write(loop_state)
 
     def snapshot_if_due(
-        self, step: int, result: StepResult, step_s: float, *, stopped: bool, requested: bool, deferred: bool
+        self,
+        step: int,
+        result: StepResult,
+        step_s: float,
+        *,
+        stopped: bool,
+        requested: bool,
+        deferred: bool,
+        merge: Callable[[], None],
     ) -> None:
         """Take a snapshot on disk or in memory if one is due after this step.
 
@@ -126,12 +134,15 @@ class SaveCoordinator:
         Args:
             stopped: Whether the loop ends here, in which case the call blocks until the snapshot is durable.
             deferred: Whether a recipe's snapshot waits for the end of the loop body too.
+            merge: Brings the shared weights up to date, if that pays off. A stop has no time for it before it saves.
 
         Raises:
             CheckpointError: If an earlier snapshot failed.
         """
         self._checkpointer.check()
         due = self._checkpointer.due(step, step_s, agreed=result.control.snapshot_due > 0)
+        if (due or requested) and not stopped:
+            merge()
         if stopped or due or requested:
             self._due = partial(self.save, step, wait=stopped)
         elif self._checkpointer.due_in_memory(step):

@@ -336,6 +336,12 @@ class Loop:
         """Merge the replicas after local steps on the current runtime, and return whether the model changed."""
         return self.runtime.settle()
 
+    def merge_new_steps(self) -> None:
+        """Merge before an evaluation or a snapshot, if the latest steps taught something new. All ranks call it."""
+        if self.runtime.engine.between_steps and self.runtime.weights.has_surged():
+            with self.state.clock.excluded():
+                self.runtime.settle(is_final=False)
+
     def drop_partial_step(self) -> None:
         """Discard and report a step whose gradient accumulation is incomplete.
 
@@ -429,6 +435,8 @@ class Loop:
             runtime.report_job_speed()
         elif has_separate_progress and not (resumes_exactly or self.state.restarting):
             runtime.settle()  # The stop has saved already, in case the process is killed meanwhile.
+        elif not (self.state.restarting or runtime.saving.is_due):  # Here too, the stop has saved already.
+            self.merge_new_steps()
 
     def mark_step_start(self) -> None:
         """Keep what `save_committed_step` needs, before a recipe's next batch is fetched."""
@@ -665,6 +673,7 @@ class Loop:
                 stopped=state.stopped is not None,
                 requested=self._requested_save_step == state.step,
                 deferred=follows_evaluation,
+                merge=self.merge_new_steps,
             )
         except NotWritten as error:
             if not state.restarting:

@@ -147,6 +147,9 @@ def compute_eval_metrics(
     failpoint("evaluation.begin", state.step)
     budget_phase = loop.budget.phase(EVALUATION) if loop.budget else contextlib.nullcontext()
     runtime.weights.ignore_calls()
+    if not alone:
+        loop.merge_new_steps()
+        runtime.weights.before_evaluation()
     with budget_phase, runtime.sync.global_weights():
         if not alone:
             runtime.buffers.align()

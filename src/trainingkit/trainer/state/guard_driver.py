@@ -37,6 +37,7 @@ from trainingkit.sync.merge_rule import allowance_s, count_passes
 from trainingkit.sync.synchronizer import NO_LOCAL_STEPS, Synchronizer
 from trainingkit.trainer.state.rng import preserved_random_state
 from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.state.user_saves import UserSaves
 
 SYNCHRONOUS_ADVICE = f'To exchange gradients instead, set sync.codec = "{SYNCHRONOUS_AUTO}".'
 CALLBACK_WRITES = "a callback changes the weights"
@@ -69,6 +70,9 @@ class GuardDriver:
         self._calls = _OutsideCalls(state)
         self._undone_share: float | None = None
         self._is_closed = False
+        self._saves: UserSaves | None = None
+        if isinstance(sync, Synchronizer) and sync.contract.runs_user_code and (sync.may_switch or sync.local_steps):
+            sync.show_latest(group)
         if state.driver.has_own_loop and isinstance(replicas, Synchronizer) and replicas.may_switch:
             # For example, the script may step a second optimizer, which would get this rank's own gradients.
             replicas.guard.traits.update(read_traits(replicas.gradients.ddp, [state.optimizer]))
@@ -97,6 +101,8 @@ class GuardDriver:
 
     def lend(self, *, is_mid_step: bool = False) -> None:
         """Give the model the shared weights, because user code is about to run."""
+        if saves := self.hook_saves():
+            saves.start()
         guard = self.guard
         if guard is None or not guard.contract.runs_user_code:
             return
@@ -104,6 +110,15 @@ class GuardDriver:
             guard.lend_on_read()
         else:
             guard.lend_between_steps()
+
+    def hook_saves(self) -> UserSaves | None:
+        """Return the hooks for user code's saves, which are added once the model can lag behind its steps."""
+        sync = self._sync
+        if self._saves is not None or self._is_closed or not isinstance(sync, Synchronizer):
+            return self._saves
+        if sync.contract.runs_user_code and (sync.local_steps or sync.hidden is not None):
+            self._saves = UserSaves(sync)
+        return self._saves
 
     def watch_calls(self) -> None:
         """Note whether a script calls its model itself, until the next step or `ignore_calls`."""
@@ -117,6 +132,8 @@ class GuardDriver:
     def reclaim(self) -> None:
         """Give the model this rank's own weights, with whatever user code has written."""
         self._calls.stop()
+        if saves := self.hook_saves():
+            saves.stop()
         guard = self.guard
         if guard is None or not guard.contract.runs_user_code:
             return
@@ -196,6 +213,20 @@ class GuardDriver:
         )
         return passes > 0
 
+    def has_surged(self) -> bool:
+        """Return whether "auto" should merge, because the latest steps taught something new. All ranks call it."""
+        local = self.guard.local if self.guard is not None and self.may_skip_merge else None
+        with cpu_default_device(), detect_lost_peers():
+            return local is not None and max_over_ranks(self._group, [local.has_surged])[0] > 0
+
+    def before_evaluation(self) -> None:
+        """Choose the latest weights if user code has saved them, or a surge is unmerged. All ranks call it."""
+        guard = self.guard
+        if guard is not None and guard.latest is not None and guard.local is not None:
+            is_needed = guard.latest.is_used(guard.local) or guard.local.has_surged
+            with cpu_default_device(), detect_lost_peers():
+                guard.latest.decide(guard.local, is_used=max_over_ranks(self._group, [is_needed])[0] > 0)
+
     def end_without_merge(self) -> bool:
         """End a finished run with the shared weights if no rank `wants_merge`, and return whether it has.
 
@@ -214,6 +245,9 @@ class GuardDriver:
         """Stop lending. A successor's weights may soon replace those that this guard knows."""
         self._calls.stop()
         self._is_closed = True
+        if self._saves is not None:
+            self._saves.close()
+            self._saves = None
 
     def leave_shared_weights(self) -> None:
         """Give the model the shared weights for good, after a stop has closed the synchronizer without a merge."""
