@@ -28,7 +28,7 @@ LIBRARIES = frozenset(
     (
         *("builtins", "contextlib", "functools", "typing_extensions", "warnings"),
         *("torch", "torchao", "torchvision", "timm", "triton", "bitsandbytes", "flash_attn", "kernels", "liger_kernel"),
-        *("transformers", "accelerate", "huggingface_hub", "peft", "trl", "trainingkit", "trainingkit_lab"),
+        *("transformers", "accelerate", "huggingface_hub", "peft", "trl", "trainingkit"),
     )
 )
 """The packages whose code is known."""
