@@ -10,3 +10,9 @@ def upgrade_traffic(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the table of a `Traffic` whose plan says whether each host sends one message."""
     topology, algorithm, owners, *by_host = stored["plan"]
     return {**stored, "plan": [topology, algorithm, owners, any(by_host)]}
+
+
+def upgrade_host_record(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the table of a `HostRecord` whose `part` says if this host has joined an open run."""
+    has_joined = stored["is_open"] and not (stored["part"] or stored["listen"] or stored["origin"])
+    return {**stored, "part": "joined"} if has_joined else dict(stored)

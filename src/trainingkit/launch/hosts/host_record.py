@@ -14,6 +14,7 @@ from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.workers.job_reports import read_report
 from trainingkit.launch.workers.program import default_hash_seed
+from trainingkit.upgrade.records import upgrade_host_record
 
 if TYPE_CHECKING:
     from trainingkit.launch.hosts.invitations import InviteOptions
@@ -94,9 +95,7 @@ class HostRecord:
     @property
     def has_joined(self) -> bool:
         """Whether the run is another machine's, which this one has joined."""
-        if self.part:
-            return self.part == "joined"
-        return self.is_open and not (self.listen or self.origin)
+        return self.part == "joined"
 
     @property
     def option(self) -> str:
@@ -128,7 +127,8 @@ class HostRecord:
     @staticmethod
     def read(run: RunFolder) -> HostRecord:
         """Read the record. A missing or damaged file counts as a single-host run."""
-        return read_report(HostRecord, run.hosts) or HostRecord()
+        record = read_report(HostRecord, run.hosts) or HostRecord()
+        return HostRecord(**upgrade_host_record(asdict(record)))
 
     def write(self, run: RunFolder) -> None:
         """Replace the record atomically."""
