@@ -56,7 +56,7 @@ gpu: ## check this machine's GPUs with your own PyTorch, and write gpu-report.js
 	@$(PYTHON) -m venv --clear $(GPU_ENV)
 	@$(PYTHON) -c 'import sys; print(*(f"import site; site.addsitedir({path!r})" for path in sys.path if path.endswith("-packages")), sep="\n")' \
 	  > "$$($(GPU_ENV)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/own-packages.pth"
-	@$(GPU_ENV)/bin/python -m pip install --disable-pip-version-check --no-input --quiet $(PIP_ARGS) .
+	@$(GPU_ENV)/bin/python -m pip install --disable-pip-version-check --no-input --quiet $(PIP_ARGS) . ./lab
 	@$(GPU_ENV)/bin/trainingkit bench gpu $(ARGS)
 
 include tests/targets.mk

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from torch import nn
 
-from trainingkit.advise.codec_time import RecipeCodec, read_recipe_codec
+from trainingkit.advise.codec_bytes import RecipeCodec, read_recipe_codec
 from trainingkit.advise.facts import StatedWorkload, estimate_inputs
 from trainingkit.config.recipe import load_kit_config
 from trainingkit.sync.auto.advice import advise
@@ -73,7 +73,7 @@ def test_byte_estimate_follows_the_recipe_codec() -> None:
     shape = BucketShape(tuple(sizes), sizes)
 
     def estimate_sent_bytes(codec: str) -> float:
-        return load_recipe_codec(codec).bench(model, RANKS).exchange_loads([shape])[0].sent_bytes
+        return load_recipe_codec(codec).traffic(model, RANKS).exchange_loads([shape])[0].sent_bytes
 
     embedding, _, head = sizes.values()
     elements = sum(sizes.values())

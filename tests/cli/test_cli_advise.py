@@ -187,12 +187,6 @@ def test_recipe_with_a_pretrained_4_bit_base_is_forecast(command: Command, tmp_p
     assert json.loads((tmp_path / "a.json").read_text())["notes"]["parameters"] == trainable
 
 
-@pytest.mark.long
-def test_codecs_of_a_recipe_are_timed_on_request(command: Command, tmp_path: Path):
-    plain, *others = advise_on_recipe(command, tmp_path, "--step-alone", "2s", "--time-codecs")["rungs"]
-    assert plain["code_s"] == 0 and all(row["code_s"] > 0 for row in others)
-
-
 JOB = {"step_alone": ["1s"], "link": "1gbit"}
 
 

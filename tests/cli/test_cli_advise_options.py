@@ -7,7 +7,7 @@ import shlex
 import pytest
 from cli_inside import Command
 
-from trainingkit.advise.codec_time import read_recipe_codec
+from trainingkit.advise.codec_bytes import read_recipe_codec
 from trainingkit.cli.advise import list_settings_to_delete, train_options_line
 from trainingkit.config.recipe import load_recipe
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, Level, all_levels

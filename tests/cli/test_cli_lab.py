@@ -20,7 +20,16 @@ def install_entry_points(monkeypatch: pytest.MonkeyPatch, *targets: str) -> None
     monkeypatch.setattr(importlib.metadata, "entry_points", entry_points)
 
 
-@pytest.mark.parametrize("words", ["bench network --hosts 4", "netlab --hosts 2 -- true", "plan score runs.csv --rows"])
+@pytest.mark.parametrize(
+    "words",
+    [
+        "bench network --hosts 4",
+        "netlab --hosts 2 -- true",
+        "plan score runs.csv --rows",
+        "bench gpu --all",
+        "bench gpu --only kernels,steps",
+    ],
+)
 def test_lab_command_says_how_to_install_the_lab(command: Command, monkeypatch: pytest.MonkeyPatch, words: str) -> None:
     install_entry_points(monkeypatch)
     done = command(*words.split())

@@ -16,7 +16,7 @@ import torch
 
 from ranks import until
 from ranks.cli import CliRun, run_cli, start_cli
-from trainingkit.gpu_check.checks import STEPS, compare_losses, find_problems
+from trainingkit.gpu_check.checks import STEPS, compare_losses
 from trainingkit.gpu_check.report import CHECKS
 from trainingkit.gpu_check.streaming_checks import SIZES, RankObservation, judge
 
@@ -29,12 +29,12 @@ FAULTY_WORKER = """
 import os, pathlib, signal
 from trainingkit.gpu_check import checks, worker
 
-def hang():
+def hang(job):
     pathlib.Path("hanging").touch()
     signal.pause()
 
 checks.check_devices = hang
-checks.check_bits = lambda workload: os.kill(os.getpid(), signal.SIGKILL)
+checks.check_bits = lambda job: os.kill(os.getpid(), signal.SIGKILL)
 worker.main()
 """
 WITH_FAULTY_WORKER = """
@@ -125,8 +125,8 @@ def test_one_rank_is_enough_to_fail_a_streaming_check(changes: dict[str, Any], p
 
 
 @pytest.mark.gpu(2)
-def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
-    done = run_cli([*COMMAND, *NO_LIMIT, "--all"], cwd=tmp_path, deadline_s=DEADLINE_S)
+def test_default_checks_pass_on_two_gpus(tmp_path: Path) -> None:
+    done = run_cli([*COMMAND, *NO_LIMIT], cwd=tmp_path, deadline_s=DEADLINE_S)
     print(done.stdout, done.stderr)
     checks = read_checks(tmp_path)
     expected = ["skipped" if name in ("train-124m", "launch-124m") else "passed" for name in CHECKS]
@@ -137,41 +137,34 @@ def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
     assert "tk1://" not in json.dumps(checks)
     assert done.code == 0
     assert [path.name for path in tmp_path.iterdir()] == ["gpu-report.json"]
-    assert "nccl" in checks["steps"]["details"]["backend"]
-    assert checks["steps"]["details"]["contenders"]["int4"]["gradient_error"] > 0.01
-    for script in ("default", "tuned"):
-        compared = checks["scripts"]["details"][script]
-        assert compared["speedup"] > 0 and compared["memory_ratio"] > 0
-        assert compared["plain"]["losses"][-1] < 0.95 * compared["plain"]["losses"][0]
     losses = checks["training"]["details"]["fp32"]["losses"]
     assert losses[-1] < 0.9 * losses[0], "a GPU that does not learn must exceed the tolerances"
 
 
 @pytest.mark.gpu(simulated=True)
 def test_gpu_benchmark_passes_on_a_single_gpu(tmp_path: Path) -> None:
-    done = run_cli([*COMMAND, *NO_LIMIT, "--only", "steps,resume,sharding"], cwd=tmp_path, deadline_s=DEADLINE_S)
-    assert read_statuses(tmp_path) == ["passed", "passed", "skipped"], done.stdout
+    done = run_cli([*COMMAND, *NO_LIMIT, "--only", "resume,sharding"], cwd=tmp_path, deadline_s=DEADLINE_S)
+    assert read_statuses(tmp_path) == ["passed", "skipped"], done.stdout
     assert done.code == 0
-    assert "two ranks share one GPU" in done.stdout
 
 
 @pytest.mark.gpu(simulated=True)
-def test_default_precision_and_compile_checks_pass_without_bf16(tmp_path: Path) -> None:
-    options, env = ("--only", "precision,compile"), {"SIMULATED_CUDA_CAPABILITY": "7.5"}
+def test_default_precision_check_passes_without_bf16(tmp_path: Path) -> None:
+    options, env = ("--only", "precision"), {"SIMULATED_CUDA_CAPABILITY": "7.5"}
     done = run_cli([*COMMAND, *NO_LIMIT, *options], cwd=tmp_path, env=env, deadline_s=DEADLINE_S)
-    assert read_statuses(tmp_path) == ["passed", "passed"], json.dumps(read_checks(tmp_path), indent=1)
+    assert read_statuses(tmp_path) == ["passed"], json.dumps(read_checks(tmp_path), indent=1)
     assert done.code == 0 and read_checks(tmp_path)["precision"]["summary"].startswith("fp16 with loss scaling")
 
 
 @pytest.mark.gpu(simulated=True)
 def test_checks_continue_after_a_crash_and_an_exception(tmp_path: Path) -> None:
-    run = start_with_faults(tmp_path, *NO_LIMIT, "--only", "kernels,bandwidth,sharding", SIMULATED_CUDA_MEMORY="1000")
+    run = start_with_faults(tmp_path, *NO_LIMIT, "--only", "kernels,memory,sharding", SIMULATED_CUDA_MEMORY="1000")
     assert run.wait(DEADLINE_S).code == 1
     assert read_statuses(tmp_path) == ["failed", "failed", "skipped"]
     checks = read_checks(tmp_path)
     assert checks["kernels"]["summary"] == "rank 0: killed by SIGKILL"
-    assert "OutOfMemoryError" in checks["bandwidth"]["summary"]
-    assert "Traceback (most recent call last):" in checks["bandwidth"]["output"]["rank-0"]
+    assert "OutOfMemoryError" in checks["memory"]["summary"]
+    assert "Traceback (most recent call last):" in checks["memory"]["output"]["rank-0"]
 
 
 @pytest.mark.gpu(simulated=True)
@@ -187,7 +180,7 @@ def test_ctrl_c_leaves_a_report(tmp_path: Path) -> None:
     until((tmp_path / "hanging").exists, deadline_s=DEADLINE_S, what="the first check")
     run.interrupt()
     assert run.wait(DEADLINE_S).code == 130
-    assert read_statuses(tmp_path) == ["not run" for spec in CHECKS.values() if spec.is_default]
+    assert read_statuses(tmp_path) == ["not run"] * len(CHECKS)
 
 
 @pytest.mark.parametrize(
@@ -209,8 +202,3 @@ def test_usage_error_keeps_the_previous_gpu_report(tmp_path: Path, options: tupl
 def test_losses_must_be_complete_finite_and_close(ending: list[float], status: str) -> None:
     result = compare_losses("run", [2.0] * (STEPS - 1) + ending, [2.0] * STEPS, 0.01)
     assert json.loads(result.model_dump_json(), parse_constant=pytest.fail)["status"] == status
-
-
-@pytest.mark.parametrize(("error", "equal", "count"), [(0.1, True, 0), (0.7, True, 1), (math.nan, False, 2)])
-def test_gradient_errors_and_replica_mismatches_are_reported(error: float, equal: bool, count: int) -> None:
-    assert len(find_problems({"int4": {"gradient_error": error, "replicas_equal": equal}})) == count

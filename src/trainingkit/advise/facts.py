@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from trainingkit.advise.codec_time import CodecBenchmark
+from trainingkit.advise.codec_bytes import CodecTraffic
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import parse_rate
 from trainingkit.sync.auto.advice import JobProfile
@@ -44,7 +44,6 @@ class StatedWorkload:
         step_s: The step time without communication.
         backward_share: The fraction of the step during which gradients become ready.
         bucket_mb: The fp32 bucket size, or None for the trainer's default.
-        code_here: Whether to time the codecs on this CPU and add the result to the step time.
         is_lora: Whether the matrices are adapters, which are too thin for low-rank codecs.
         alone_s: See `JobProfile`.
     """
@@ -55,7 +54,6 @@ class StatedWorkload:
     link: Link
     backward_share: float = BACKWARD_SHARE
     bucket_mb: float | None = None
-    code_here: bool = False
     is_lora: bool = False
     alone_s: tuple[float, ...] = ()
 
@@ -85,30 +83,25 @@ def estimate_inputs(workload: StatedWorkload, levels: Sequence[Level] | None = N
     buckets = max(1, round(workload.params / elements))
     shape = BucketShape((MATRIX,), {MATRIX: elements})
     shapes = {MATRIX: (elements // width, width)}
-    bench = CodecBenchmark.from_levels(levels, {MATRIX}, workload.ranks, shapes=shapes, compiles=workload.code_here)
+    traffic = CodecTraffic.from_levels(levels, {MATRIX}, workload.ranks, shapes=shapes)
     scale = workload.params / elements
-    loads = []
-    for level, load in zip(levels, bench.exchange_loads([shape]), strict=True):
-        code_s = scale * bench.code_s(level, [shape]) if workload.code_here else 0.0
-        loads.append(replace(_spread_over_buckets(load, buckets, scale), code_s=code_s))
+    loads = [_spread_over_buckets(load, buckets, scale) for load in traffic.exchange_loads([shape])]
     return combine_inputs(workload, levels, loads, buckets)
 
 
 def combine_inputs(
     workload: StatedWorkload, levels: Sequence[Level], loads: Sequence[ExchangeLoad], buckets: int
 ) -> ForecastInputs:
-    """Add the workload's compute times to the traffic of each level."""
-    on_gpu = not workload.code_here
+    """Add the workload's compute times to the traffic of each level. The codecs are assumed to run on a GPU."""
     loads = [
-        replace(load, apply_s=estimate_apply_s(level, workload.params, on_gpu=on_gpu))
+        replace(load, apply_s=estimate_apply_s(level, workload.params, on_gpu=True))
         for level, load in zip(levels, loads, strict=True)
     ]
-    window = ComputeWindow(workload.step_s, workload.step_s * workload.backward_share, shared=0.0 if on_gpu else 1.0)
+    window = ComputeWindow(workload.step_s, workload.step_s * workload.backward_share, shared=0.0)
     profile = JobProfile(
         workload.ranks, workload.link, window, 0.0, tuple(loads), tuple(levels), alone_s=workload.alone_s
     )
-    codecs = "assumed to run on a GPU" if on_gpu else "timed on this CPU"
-    return ForecastInputs(profile, {"parameters": workload.params, "buckets": buckets, "codecs": codecs})
+    return ForecastInputs(profile, {"parameters": workload.params, "buckets": buckets})
 
 
 def _spread_over_buckets(load: ExchangeLoad, buckets: int, scale: float) -> ExchangeLoad:

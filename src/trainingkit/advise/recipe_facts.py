@@ -7,7 +7,7 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from trainingkit.advise.codec_time import CodecBenchmark, read_recipe_codec
+from trainingkit.advise.codec_bytes import CodecTraffic, read_recipe_codec
 from trainingkit.advise.facts import ForecastInputs, StatedWorkload, combine_inputs
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError, ModelError
@@ -62,24 +62,17 @@ def estimate_model_inputs(workload: StatedWorkload, model: nn.Module, sync: Sync
     embeddings = sync.embeddings is not False
     levels = all_levels(sync.max_period, embeddings=embeddings)
     compressed = compressed_names(model, with_embeddings=embeddings)
-    benches = [
-        CodecBenchmark.from_levels(
-            levels, compressed, workload.ranks, shapes=matrix_shapes(model), compiles=workload.code_here
-        )
-    ]
+    traffics = [CodecTraffic.from_levels(levels, compressed, workload.ranks, shapes=matrix_shapes(model))]
 
     own = None
     if (codec := read_recipe_codec(sync)) is not None:
         own = codec.index_in(levels, compress_more=compressed != compressed_names(model))
         if own.added:
-            benches.append(codec.bench(model, workload.ranks, compiles=workload.code_here))
+            traffics.append(codec.traffic(model, workload.ranks))
 
     shapes = _fill_buckets(model, bucket_size_mb(workload.params, sync.bucket_mb))
-    loads = []
-    for bench in benches:
-        for level, load in zip(bench.levels, bench.exchange_loads(shapes), strict=True):
-            loads.append(replace(load, code_s=bench.code_s(level, shapes) if workload.code_here else 0.0))
-    inputs = combine_inputs(workload, [level for bench in benches for level in bench.levels], loads, len(shapes))
+    loads = [load for traffic in traffics for load in traffic.exchange_loads(shapes)]
+    inputs = combine_inputs(workload, [level for traffic in traffics for level in traffic.levels], loads, len(shapes))
     return replace(inputs, situation=replace(inputs.situation, own=own))
 
 

@@ -68,7 +68,6 @@ def advise(
     step: str | None = None,
     steps: int | None = None,
     backward_share: float = 2 / 3,
-    time_codecs: Flag = False,
     lora: Flag = False,
     set_: Settings = None,
     json_: Annotated[Path | None, Parameter(name="--json")] = None,
@@ -126,8 +125,6 @@ def advise(
         With --params: the parameters are LoRA adapters, which low-rank codecs cannot shrink.
     backward_share
         Share of the step that the backward pass takes.
-    time_codecs
-        Include the time to compress, measured on this CPU. Default: a GPU compresses.
     set_
         Override a setting of the recipe, as section.key=value. May be repeated.
     json_
@@ -144,7 +141,6 @@ def advise(
         params=params,
         step=step,
         backward_share=backward_share,
-        time_codecs=time_codecs,
         lora=lora,
         ping=ping,
         network=network,
@@ -230,7 +226,6 @@ class AdviseOptions:
     params: float | None
     step: str | None
     backward_share: float
-    time_codecs: bool
     lora: bool
     ping: str | None
     step_alone: tuple[str, ...]
@@ -278,7 +273,6 @@ class AdviseOptions:
             ranks=self.rank_count,
             link=self._stated_link(),
             backward_share=self.backward_share,
-            code_here=self.time_codecs,
             is_lora=self.lora,
             alone_s=tuple(alone_s),
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import shlex
 import sys
 from pathlib import Path
@@ -18,9 +19,10 @@ from trainingkit.core.exitcodes import DONE, FAILED, INTERRUPTED
 from trainingkit.core.logging import set_verbose
 
 if TYPE_CHECKING:
-    from trainingkit.gpu_check.report import Report
+    from trainingkit.gpu_check.report import CheckSpec, Report
 
 DEFAULT_MINUTES = 9.0
+INSTALL = "Install the lab in a clone of the repository: pip install ./lab"
 
 
 def bench_gpu(
@@ -49,7 +51,7 @@ def bench_gpu(
         Checks, separated by commas: devices, training, precision, kernels, memory, shortage, resume, sharding,
         train-21m, launch-21m, train-124m, launch-124m, and those of --all.
     all_
-        Also run bandwidth, int8, steps, compile and scripts, which mainly compare speeds.
+        Also run bandwidth, int8, steps, compile and scripts, which mainly compare speeds. They need the lab.
     quick
         Use one codec and tiny tensors. The timings are then meaningless.
     minutes
@@ -60,10 +62,10 @@ def bench_gpu(
     from trainingkit.gpu_check.report import Report
     from trainingkit.gpu_check.run import count_gpus, run_checks
 
-    names = _select_checks(only, all_)
+    checks = _select_checks(only, all_)
     gpus = count_gpus()
     limit_s = 60 * (minutes or DEFAULT_MINUTES * (2 if all_ else 1))
-    report = Report.start(shlex.join(["trainingkit", *sys.argv[1:]]), names)
+    report = Report.start(shlex.join(["trainingkit", *sys.argv[1:]]), list(checks))
 
     def save() -> None:
         write_json_file(json_, report.model_dump_json(indent=1) + "\n")
@@ -72,7 +74,7 @@ def bench_gpu(
     save()
     try:
         with progress() as show:
-            for name, result in run_checks(names, gpus, limit_s, quick=quick, show=show):
+            for name, result in run_checks(checks, gpus, limit_s, quick=quick, show=show):
                 report.checks[name] = result
                 save()
     except KeyboardInterrupt:
@@ -85,28 +87,46 @@ def bench_gpu(
     return FAILED if any(check.status == "failed" for check in report.checks.values()) else DONE
 
 
-def _select_checks(only: str | None, runs_all: bool) -> list[str]:
-    """Return the names of the chosen checks, in the order in which they run."""
+def _select_checks(only: str | None, runs_all: bool) -> dict[str, CheckSpec]:
+    """Return the chosen checks, in the order in which they run."""
     from trainingkit.gpu_check.report import CHECKS
 
-    if only is None:
-        return [name for name, spec in CHECKS.items() if spec.is_default or runs_all]
     if runs_all:
-        raise ConfigError("--all cannot be combined with --only.", field="--all", next_step="Remove it.")
+        if only is not None:
+            raise ConfigError("--all cannot be combined with --only.", field="--all", next_step="Remove it.")
+        if not (added := _load_lab_checks()):
+            raise ConfigError("--all needs the lab, which is not installed.", field="--all", next_step=INSTALL)
+        return CHECKS | added
+    if only is None:
+        return CHECKS
+
+    words = [word.strip() for word in only.strip(", ").split(",")]
+    added = {} if all(match_choice(word, CHECKS) for word in words) else _load_lab_checks()
+    checks = CHECKS | added
     chosen = set()
-    for typed in map(str.strip, only.strip(", ").split(",")):
-        name = match_choice(typed, CHECKS)
+    for typed in words:
+        name = match_choice(typed, checks)
         if name is None:
-            closest = nearest(typed, CHECKS)
+            closest = nearest(typed, checks)
+            advice = f"Did you mean {closest!r}?" if closest else "Choose one of these."
             raise ConfigError(
                 f"`--only` has no choice called {typed!r}.",
                 field="--only",
                 found=repr(typed),
-                expected=f"one of {', '.join(CHECKS)}",
-                next_step=f"Did you mean {closest!r}?" if closest else "Choose one of these.",
+                expected=f"one of {', '.join(checks)}",
+                next_step=advice if added else f"{advice} The checks of --all need the lab. {INSTALL}",
             )
         chosen.add(name)
-    return [name for name in CHECKS if name in chosen]
+    return {name: spec for name, spec in checks.items() if name in chosen}
+
+
+def _load_lab_checks() -> dict[str, CheckSpec]:
+    """Return the checks that the lab lists beside its commands, or none if it is not installed."""
+    from importlib.metadata import entry_points
+
+    for entry in entry_points(group="trainingkit.lab", name="commands"):
+        return importlib.import_module(f"{entry.module}.gpu_checks").CHECKS
+    return {}
 
 
 def _print_report(report: Report, path: Path) -> None:

@@ -11,10 +11,9 @@ from typing import Annotated
 
 from cyclopts import App, Group, Parameter
 
-from trainingkit.cli.bench_gpu import bench_gpu
+from trainingkit.cli.bench_gpu import INSTALL, bench_gpu
 from trainingkit.core.errors import ConfigError
 
-INSTALL = "Install the lab in a clone of the repository: pip install ./lab"
 NETLAB_HELP = "Run a command on each host of an emulated network. Needs the lab."
 SCORE_HELP = "Compare the planner's predictions with measured runs. Needs the lab."
 BENCH_HELP = """Check this machine's GPUs, or run a benchmark of the lab.

@@ -11,6 +11,7 @@ from torch import nn
 
 from trainingkit.device.gpus import allocated_bytes, gpu_supports, peak_allocated_bytes, reset_peak_allocated
 from trainingkit.gpu_check.report import CheckResult, make_check_result
+from trainingkit.gpu_check.worker import CheckJob
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.quantization import QuantizedLinear
 from trainingkit.models.streaming import HOST_MEMORY, load_within, weight_stream
@@ -23,7 +24,7 @@ MAX_BYTES_PER_WEIGHT = 3
 """A dequantized weight takes 2 bytes in 16 bits, and 6 if it goes through fp32."""
 
 
-def check_memory() -> CheckResult:
+def check_memory(_job: CheckJob) -> CheckResult:
     """Check the peak memory of a trained token row and of a 4-bit backward pass, and that streaming is pinned."""
     copies, source = _head_copies_of_a_trained_row(), _streaming_source()
     per_weight = _bytes_per_4bit_weight() if importlib.util.find_spec("bitsandbytes") else None

@@ -1,4 +1,4 @@
-"""The list of GPU checks, the sizes of their workloads, and the JSON report of their outcomes."""
+"""The list of GPU checks, and the JSON report of their outcomes."""
 
 from __future__ import annotations
 
@@ -22,70 +22,39 @@ VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_SOCKET_IFNAME", "NCCL_P2P_DISABLE", "
 
 @dataclass(frozen=True)
 class CheckSpec:
-    """The resources of one check.
+    """The function and the resources of one check.
 
     Attributes:
         time_share: Its weight when the remaining time is divided among the remaining checks.
+        function: What each rank calls with its `CheckJob`, as "module:name". A check on two hosts has none.
         ranks: The number of workers, if there are that many GPUs.
         min_gpus: With fewer GPUs, the check is skipped.
         shares_gpu: Whether its workers may share one GPU if there are no more.
-        is_default: Whether it runs without `--all`. The others mainly compare speeds, and take minutes.
         streams: For a check on two hosts, its command and the size of its model.
     """
 
     time_share: int
+    function: str = ""
     ranks: int = 1
     min_gpus: int = 1
     shares_gpu: bool = False
-    is_default: bool = True
     streams: tuple[str, str] | None = None
 
 
 CHECKS = {
-    "devices": CheckSpec(2),
-    "training": CheckSpec(3),
-    "precision": CheckSpec(2),
-    "kernels": CheckSpec(5),
-    "bandwidth": CheckSpec(2, is_default=False),
-    "int8": CheckSpec(2, is_default=False),
-    "steps": CheckSpec(4, ranks=2, shares_gpu=True, is_default=False),
-    "memory": CheckSpec(2),
-    "shortage": CheckSpec(2),
-    "resume": CheckSpec(3, ranks=2),
-    "sharding": CheckSpec(2, ranks=2, min_gpus=2),
+    "devices": CheckSpec(2, "trainingkit.gpu_check.checks:check_devices"),
+    "training": CheckSpec(3, "trainingkit.gpu_check.checks:check_against_cpu"),
+    "precision": CheckSpec(2, "trainingkit.gpu_check.checks:check_default_precision"),
+    "kernels": CheckSpec(5, "trainingkit.gpu_check.checks:check_bits"),
+    "memory": CheckSpec(2, "trainingkit.gpu_check.memory_checks:check_memory"),
+    "shortage": CheckSpec(2, "trainingkit.gpu_check.checks:check_shortage"),
+    "resume": CheckSpec(3, "trainingkit.gpu_check.checks:check_resume", ranks=2),
+    "sharding": CheckSpec(2, "trainingkit.gpu_check.checks:check_sharding", ranks=2, min_gpus=2),
     "train-21m": CheckSpec(6, streams=("train", "21M")),
     "launch-21m": CheckSpec(6, streams=("launch", "21M")),
     "train-124m": CheckSpec(8, streams=("train", "124M")),
     "launch-124m": CheckSpec(8, streams=("launch", "124M")),
-    "compile": CheckSpec(8, is_default=False),
-    "scripts": CheckSpec(8, is_default=False),
 }
-
-
-@dataclass(frozen=True)
-class Workload:
-    """The sizes that the checks use.
-
-    Attributes:
-        codecs: The codecs whose kernels are checked and timed. None selects each check's full list.
-        tensor_bytes: The size of the tensor on which kernels are timed.
-        layers, hidden, batch, seq_len: The decoder and the batch on which steps are timed.
-        warmup_steps: Steps before the timing, in which kernels compile and "auto" measures.
-        rounds: Timed trials per contender.
-    """
-
-    codecs: tuple[str, ...] | None
-    tensor_bytes: int
-    layers: int
-    hidden: int
-    batch: int
-    seq_len: int
-    warmup_steps: int
-    rounds: int
-
-
-FULL = Workload(None, 256 << 20, layers=6, hidden=512, batch=8, seq_len=256, warmup_steps=30, rounds=15)
-QUICK = Workload((INT4,), 1 << 20, layers=1, hidden=64, batch=2, seq_len=16, warmup_steps=1, rounds=3)
 
 
 class CheckResult(BaseModel):
@@ -145,7 +114,7 @@ class Report(BaseModel):
         for name, check in self.checks.items():
             if check.status == "failed":
                 lines.append(f"{name} FAILED: {check.summary}")
-            elif check.status == "passed" and CHECKS[name].streams:
+            elif check.status == "passed" and name in CHECKS and CHECKS[name].streams:
                 lines.append(f"{name} passed: {check.summary}")
             else:
                 others[check.status].append(name)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import ShowStatus, Status
 from trainingkit.device import find_cuda
-from trainingkit.gpu_check.report import CHECKS, OUTPUT_LINES, CheckResult
+from trainingkit.gpu_check.report import OUTPUT_LINES, CheckResult, CheckSpec
 from trainingkit.gpu_check.streaming_checks import QUICK_SIZE, check_streaming
 from trainingkit.gpu_check.worker import CheckJob
 from trainingkit.launch.workers.pool import launch
@@ -33,20 +33,20 @@ def count_gpus() -> int:
 
 
 def run_checks(
-    names: Sequence[str], gpus: int, limit_s: float, *, quick: bool, show: ShowStatus
+    checks: Mapping[str, CheckSpec], gpus: int, limit_s: float, *, quick: bool, show: ShowStatus
 ) -> Iterator[tuple[str, CheckResult]]:
     """Run each check within its share of the remaining time, and yield its result."""
     deadline_s = time.monotonic() + limit_s
-    for index, name in enumerate(names):
-        show(Status(name, index / len(names), text=f"check {index + 1} of {len(names)}"))
-        share = CHECKS[name].time_share / sum(CHECKS[later].time_share for later in names[index:])
+    shares = [spec.time_share for spec in checks.values()]
+    for index, (name, spec) in enumerate(checks.items()):
+        show(Status(name, index / len(checks), text=f"check {index + 1} of {len(checks)}"))
+        share = spec.time_share / sum(shares[index:])
         began_s = time.monotonic()
-        result = _run_check(name, gpus, share * max(0.0, deadline_s - began_s), quick=quick)
+        result = _run_check(spec, gpus, share * max(0.0, deadline_s - began_s), quick=quick)
         yield name, result.model_copy(update={"seconds": round(time.monotonic() - began_s, 1)})
 
 
-def _run_check(name: str, gpus: int, limit_s: float, *, quick: bool) -> CheckResult:
-    spec = CHECKS[name]
+def _run_check(spec: CheckSpec, gpus: int, limit_s: float, *, quick: bool) -> CheckResult:
     if gpus < spec.min_gpus:
         return CheckResult(status="skipped", summary=f"needs {spec.min_gpus} GPUs")
     if spec.streams is not None:
@@ -55,7 +55,7 @@ def _run_check(name: str, gpus: int, limit_s: float, *, quick: bool) -> CheckRes
             return CheckResult(status="skipped", summary="not part of --quick")
         return check_streaming(entry, QUICK_SIZE if quick else size, gpus, limit_s)
     with tempfile.TemporaryDirectory(prefix="trainingkit-job-") as folder:
-        job = CheckJob(name=name, quick=quick, folder=Path(folder), deadline_s=time.monotonic() + limit_s)
+        job = CheckJob(function=spec.function, quick=quick, folder=Path(folder), deadline_s=time.monotonic() + limit_s)
         return _launch_job(job, spec.ranks if spec.shares_gpu else min(spec.ranks, gpus), limit_s)
 
 

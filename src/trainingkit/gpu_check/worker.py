@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import faulthandler
 import os
+import pkgutil
 import sys
 import time
 from pathlib import Path
@@ -20,9 +21,9 @@ STACK_DUMP_LEAD_S = 2.0
 
 
 class CheckJob(BaseModel):
-    """One check, the folder that its ranks share, and the value of `time.monotonic` at which they are killed."""
+    """A check's function, its ranks' shared folder, and the value of `time.monotonic` at which they are killed."""
 
-    name: str
+    function: str
     quick: bool
     folder: Path
     deadline_s: float
@@ -47,9 +48,7 @@ def run_check(job: CheckJob) -> None:
     faulthandler.dump_traceback_later(max(1.0, job.deadline_s - time.monotonic() - STACK_DUMP_LEAD_S))
     os.environ.setdefault("NCCL_DEBUG", "WARN")
     try:
-        from trainingkit.gpu_check.checks import run_named_check
-
-        result = run_named_check(job.name, job.folder, quick=job.quick)
+        result = pkgutil.resolve_name(job.function)(job)
     except Exception as error:
         first_line = str(error).strip().partition("\n")[0]
         with job.errors_file.open("a", encoding="utf-8") as errors:

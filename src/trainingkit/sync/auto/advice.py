@@ -113,7 +113,6 @@ class LevelForecast:
     sent_bytes: float
     step_s: float
     exposed_s: float
-    code_s: float
     vs_plain: float
     kept_share: float
     hides: bool
@@ -365,7 +364,6 @@ def _forecast_level(
         sent_bytes=load.step_bytes / level.accumulate,
         step_s=step_s,
         exposed_s=predicted.exposed_s,
-        code_s=load.code_s,
         vs_plain=plain_s / step_s,
         kept_share=profile.none_s / step_s,
         hides=predicted.fits,

@@ -164,11 +164,11 @@ def _repeat_exchange(
     codec: Codec, shapes: Sequence[tuple[int, int]], ranks: int, noise: torch.Tensor
 ) -> Iterator[tuple[float, float]]:
     """Repeat the gradient exchange forever, and yield the seconds of its sending stages and its receiving stage."""
-    from trainingkit.advise.codec_time import Loopback
     from trainingkit.codec.low_rank import matrix_codec
     from trainingkit.exchange.parts import Layout, Part, Residuals, Values
     from trainingkit.exchange.registry import EXCHANGES, pick_exchange
     from trainingkit.exchange.timing import StageClock
+    from trainingkit_lab.loopback import Loopback
 
     kind, links = EXCHANGES.get(pick_exchange(ranks, low_rank=is_low_rank(codec.spec))), [Loopback(ranks)] * 2
     parts = []

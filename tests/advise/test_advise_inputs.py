@@ -1,16 +1,17 @@
-"""The inputs of `advise`: bytes per round, codec time, and the stated link."""
+"""The inputs of `advise`: bytes per round, and the stated link."""
 
 from __future__ import annotations
 
 import pytest
 import torch
 
-from trainingkit.advise.codec_time import CodecBenchmark, Loopback, sample_buckets
+from trainingkit.advise.codec_bytes import CodecTraffic
 from trainingkit.advise.facts import StatedWorkload, estimate_inputs, stated_link
 from trainingkit.cli.tune import failure_line
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level
+from trainingkit.sync.auto.levels import LEVELS, Level
 from trainingkit.sync.gradients.buckets import BucketShape
+from trainingkit_lab.loopback import Loopback
 
 SIZES = {"first": 70_000, "norm": 300, "second": 9_000}
 SHAPE = BucketShape(tuple(SIZES), SIZES)
@@ -38,25 +39,23 @@ def test_predicted_bytes_match_real_exchange_rounds(monkeypatch, level: Level, r
         communicators.append(CountingLoopback(ranks))
         return communicators[-1]
 
-    monkeypatch.setattr("trainingkit.advise.codec_time.Loopback", make_communicator)
-    bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, ranks)
-    (load,) = [each for each, of in zip(bench.exchange_loads([SHAPE]), LEVELS, strict=True) if of == level]
-    assert bench.code_s(level, [SHAPE]) > 0
-    rounds = 3
-    assert sum(each.sent_bytes for each in communicators) == rounds * load.sent_bytes
+    monkeypatch.setattr("trainingkit.advise.codec_bytes.UnconnectedRank", make_communicator)
+    traffic = CodecTraffic.from_levels(LEVELS, {"first", "second"}, ranks)
+    (load,) = [each for each, of in zip(traffic.exchange_loads([SHAPE]), LEVELS, strict=True) if of == level]
+    traffic.buckets.use(level)
+    bucket = traffic.buckets.get_or_create(SHAPE)
+    round_ = bucket.round(level, 0, level.codec)
+    gradient = torch.randn(sum(SIZES.values()), generator=torch.Generator().manual_seed(0))
+    for part in bucket.parts:
+        part.take(gradient, 1.0)
+    for stage in round_.stages:
+        stage()
+    assert sum(each.sent_bytes for each in communicators) == load.sent_bytes
 
 
-def test_plain_ddp_has_no_codec_time_and_sends_ring_all_reduce_bytes():
-    bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, 4)
-    assert bench.code_s(LEVELS[0], [SHAPE]) == 0.0
-    assert bench.exchange_loads([SHAPE])[0].sent_bytes == 2 * 3 / 4 * 4 * sum(SIZES.values())
-
-
-def test_sampled_buckets_are_evenly_spaced_and_cover_the_requested_size():
-    assert sample_buckets([10] * 20, wanted=1000) == list(range(20))
-    picked = sample_buckets([10] * 20, wanted=40)
-    assert picked == [2, 7, 12, 17]
-    assert sample_buckets([100, 1, 1], wanted=1) == [1]
+def test_plain_ddp_sends_ring_all_reduce_bytes():
+    traffic = CodecTraffic.from_levels(LEVELS, {"first", "second"}, 4)
+    assert traffic.exchange_loads([SHAPE])[0].sent_bytes == 2 * 3 / 4 * 4 * sum(SIZES.values())
 
 
 def test_stated_link_excludes_packet_headers():
@@ -77,14 +76,6 @@ def test_estimated_bytes_follow_each_levels_compression_ratio():
             assert load.trips == 1 and level.ratio / 2 < plain.sent_bytes / load.sent_bytes < level.ratio, level
         else:
             assert plain.sent_bytes / load.sent_bytes == pytest.approx(level.ratio, rel=0.01), level
-
-
-def test_codecs_are_timed_on_request():
-    asked = StatedWorkload(params=4_000_000, step_s=2.0, ranks=2, link=Link(1e8), code_here=True)
-    situation = estimate_inputs(asked).situation
-    assert situation.window.shared == 1.0
-    told = zip(situation.levels, situation.loads, strict=True)
-    assert all((load.code_s > 0) == (level.codec != PLAIN) for level, load in told)
 
 
 def test_failure_line_extracts_the_cause_from_a_log():

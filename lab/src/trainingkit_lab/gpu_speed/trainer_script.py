@@ -30,7 +30,7 @@ WARMUP_STEPS = 3
 
 
 def train(name: str, sizes: dict[str, int]) -> dict[str, Any]:
-    """Run one of `SCRIPTS`, and return its measurements. `sizes` holds the fields of `report.Workload`."""
+    """Run one of `SCRIPTS`, and return its measurements. `sizes` holds the fields of `workload.Workload`."""
     import transformers
 
     device = torch.device("cuda", 0)

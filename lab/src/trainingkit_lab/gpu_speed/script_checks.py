@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.compat.versions import TRAINER_SCRIPTS, installed_version
-from trainingkit.gpu_check import trainer_script
-from trainingkit.gpu_check.report import CheckResult, Workload, make_check_result
+from trainingkit.gpu_check.report import CheckResult, make_check_result
+from trainingkit.gpu_check.worker import CheckJob
+from trainingkit_lab.gpu_speed import trainer_script
+from trainingkit_lab.gpu_speed.workload import choose_workload
 
 LOSS_TOLERANCE = 0.02
 """The allowed difference of any step's loss, relative to the first loss."""
@@ -23,13 +25,13 @@ JOB_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_
 """The prefixes of the variables that would make a script a rank of the check's own job."""
 
 
-def compare_scripts(workload: Workload, folder: Path) -> CheckResult:
+def compare_scripts(job: CheckJob) -> CheckResult:
     """Report the ratios of speed and peak memory, and fail only if the losses differ."""
     if TRAINER_SCRIPTS.rules_out(installed_version(TRAINER_SCRIPTS.package)):
         return CheckResult(status="skipped", summary=TRAINER_SCRIPTS.problem)
-    sizes = json.dumps(asdict(workload))
-    plain = _run(folder / "plain", "script.py", sizes)
-    ours = _run(folder / "trainingkit", "-m", "trainingkit", "train", "script.py", "--", sizes)
+    sizes = json.dumps(asdict(choose_workload(job)))
+    plain = _run(job.folder / "plain", "script.py", sizes)
+    ours = _run(job.folder / "trainingkit", "-m", "trainingkit", "train", "script.py", "--", sizes)
     details = {name: compare_runs(ours[name], plain[name]) for name in trainer_script.SCRIPTS}
     summary = "; ".join(
         f"{name}: {each['speedup']:.2f} times the plain speed, {each['memory_ratio']:.2f} times the memory, "

@@ -12,8 +12,10 @@ from functools import partial
 import torch
 
 from trainingkit.codec import Codec
-from trainingkit.gpu_check.report import INT4, CheckResult, Workload, make_check_result
+from trainingkit.gpu_check.report import INT4, CheckResult, make_check_result
+from trainingkit.gpu_check.worker import CheckJob
 from trainingkit.kernels import new_flag
+from trainingkit_lab.gpu_speed.workload import Workload, choose_workload
 
 CODECS = (INT4, "topk(density=0.05, chunk=4096)|int4(block=64)|bits")
 GOAL = 0.7
@@ -21,8 +23,9 @@ WARMUP_ROUNDS = 3
 Operation = Callable[[], object]
 
 
-def measure_bandwidth(workload: Workload) -> CheckResult:
+def measure_bandwidth(job: CheckJob) -> CheckResult:
     """Time encoding, decoding and a copy in alternation. A low speed is reported, but is not a failure."""
+    workload = choose_workload(job)
     operations = _list_operations(workload)
     trials: dict[str, list[float]] = {name: [] for name in operations}
     for _ in range(WARMUP_ROUNDS + workload.rounds):
