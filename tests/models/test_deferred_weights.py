@@ -21,7 +21,6 @@ from trainingkit.core.errors import ModelError
 from trainingkit.models import export_shards
 from trainingkit.models.deferred import DeferredTensor, materialize
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.section import Degrees
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.layout import Layout, TrainerSettings, TrainingJob
@@ -30,6 +29,7 @@ from trainingkit.planner.models import find_model
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.precision.updates import cast_weights
 from trainingkit.trainer.loss import find_loss
+from trainingkit_lab.parallelize import parallelize
 
 IDS = torch.arange(4, 8)[None]
 SAMPLE = {"input_ids": IDS, "labels": IDS}

@@ -14,8 +14,8 @@ from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_replica import MeshReplica
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build_local import build_local_steps
+from trainingkit_lab.parallelize import parallelize
 
 STEPS = 5
 

@@ -22,9 +22,9 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.boundary import MessageFormat, decode, encode
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.trainer.setup.planning import observe_run
 from trainingkit.trainer.trainer import Trainer
+from trainingkit_lab.parallelize import parallelize
 
 KINDS = {"bf16": 2.0**-8, "int8": 2.0**-7, "int4": 2.0**-3}
 """The largest error of a value, as a share of the largest one of its block."""

@@ -19,9 +19,9 @@ from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
+from trainingkit_lab.parallelize import parallelize
 
 SHARD, TENSOR, PIPELINE = ({f"parallel.{axis}": 2} for axis in ("shard", "tensor", "pipeline"))
 FULL, SELECTIVE = ({"parallel.recompute": mode} for mode in ("full", "selective"))

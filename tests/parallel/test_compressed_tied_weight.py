@@ -12,11 +12,11 @@ from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_replica import MeshReplica
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.build_local import build_local_steps
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
+from trainingkit_lab.parallelize import parallelize
 
 INT4 = "all|int4(block=64)"
 

@@ -21,10 +21,10 @@ from trainingkit.models.packing import remove_padding
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS, BatchDivider, group_similar_lengths, pack_rows
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss
 from trainingkit.trainer.trainer import Trainer
+from trainingkit_lab.parallelize import parallelize
 
 PIPELINE = {"workers": 2, "parallel.pipeline": 2}
 slow = pytest.mark.slow

@@ -20,12 +20,12 @@ from trainingkit.models.deferred import materialize
 from trainingkit.models.initialization import build_random
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import build_initial_model
 from trainingkit.trainer.trainer import Trainer
+from trainingkit_lab.parallelize import parallelize
 
 SIZES = {"hidden_size": 32, "num_hidden_layers": 4, "num_attention_heads": 4, "use_cache": False}
 DECODER = {**SIZES, "vocab_size": 602, "intermediate_size": 1100, "num_key_value_heads": 2, "pad_token_id": 400}

@@ -14,8 +14,8 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.optim.matrix_layout import hidden_matrices
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.tensor import check_heads
+from trainingkit_lab.parallelize import parallelize
 
 
 def get_data_rank_and_coordinates(_context: Context, degrees: dict[str, int]) -> tuple[int, dict[str, int]]:

@@ -19,7 +19,7 @@ from ranks import Context, Pool
 from trainingkit.optim import OPTIMIZERS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
+from trainingkit_lab.parallelize import parallelize
 
 STEPS = 3
 LAYOUTS = [("llama", {"shard": 2}), ("resnet", {"shard": 2}), ("llama", {"tensor": 2})]

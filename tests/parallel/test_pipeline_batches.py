@@ -13,7 +13,7 @@ from parallel.one_process import find_loss
 from ranks import Context
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
+from trainingkit_lab.parallelize import parallelize
 
 
 def count_labels(batch: Any) -> int:

@@ -18,8 +18,8 @@ from trainingkit.models.parameters import mark_proxy
 from trainingkit.optim.small_states import SmallStates, decode_state, encode_state
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.sharded_state import Region, reshard_state
+from trainingkit_lab.parallelize import parallelize
 
 
 def select_region(full: torch.Tensor, region: Region) -> torch.Tensor:

@@ -7,7 +7,7 @@ from parallel.one_process import ROWS, find_loss
 from parallel.tiny_models import MODELS, batch
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
+from trainingkit_lab.parallelize import parallelize
 
 
 def same_batch_twice(context, schedule):

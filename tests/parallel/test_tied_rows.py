@@ -14,8 +14,8 @@ from support.families import tiny_config
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import outline_model
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.tied_rows import can_lend_rows
+from trainingkit_lab.parallelize import parallelize
 
 
 def build_tied_pipeline(model, sample, ranks=2, **options):

@@ -13,11 +13,11 @@ from ranks import Context
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.trainer.loss import StepWeights
+from trainingkit_lab.parallelize import parallelize
 
 ROWS = 16
 IGNORED = -100

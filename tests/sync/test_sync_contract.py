@@ -17,7 +17,6 @@ from support.local_step_runs import new_model, sgd
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.replica_sync import ReplicaSync
 from trainingkit.sync.auto.levels import Level, LevelChange, write_change
 from trainingkit.sync.auto.policy import AutoSettings
@@ -29,6 +28,7 @@ from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.modes.synchronous import SynchronousMode
 from trainingkit.sync.synchronizer import Synchronizer
+from trainingkit_lab.parallelize import parallelize
 
 H = 2
 MODES = (SynchronousMode, LocalMode)

@@ -7,13 +7,13 @@ Every rank runs stage i before any rank runs stage i + 1. Sent data is copied wh
     >>> from trainingkit.codec import Codec
     >>> from trainingkit.exchange.timing import StageClock
     >>> from trainingkit.exchange import EXCHANGES
-    >>> from trainingkit.exchange.parts import Layout, Part, Residuals, Values
+    >>> from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values
     >>> kind, codec = EXCHANGES.get("sharded"), Codec("all|bf16")
     >>> layout = Layout(elements=6, owners=3, granule=codec.granule)
     >>> gradients = [torch.full([layout.padded], float(rank)) for rank in range(3)]
     >>> ranks = zip(gradients, memory_communicators("sharded", Islands.flat(3)), strict=True)
     >>> drive([
-    ...     kind([Part(codec, layout, Values.from_tensor(own), Residuals.zeros(layout))],
+    ...     kind([Part(codec, layout, Values([Piece(0, own)]), Residuals.zeros(layout))],
     ...          groups, lambda: 1.0, StageClock())
     ...     for own, groups in ranks
     ... ])

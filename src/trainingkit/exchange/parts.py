@@ -120,11 +120,6 @@ class Values:
     def __init__(self, pieces: Sequence[Piece] = ()) -> None:
         self.pieces = tuple(pieces)
 
-    @staticmethod
-    def from_tensor(tensor: torch.Tensor) -> Values:
-        """Wrap a single tensor."""
-        return Values([Piece(0, tensor)])
-
 
 class Part:
     """The elements of a bucket that use the same codec.

@@ -27,7 +27,7 @@ from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp, average_gradie
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.pipeline import Pipeline
-from trainingkit.parallel.splitting import SplitModel, split_model
+from trainingkit.parallel.splitting import SplitModel
 from trainingkit.parallel.stage_partition import StagePartition
 
 NORM_CHUNK = 1 << 22
@@ -181,11 +181,6 @@ def shard_model(
         mark_tied(shards.get_parameter(name))
     replicated = tuple(shard for shard, parameter in shards.pairs() if parameter in ignored)
     return ParallelModel(split.module, shards, mesh, holders, tied_stages, split.summary, split.stages, replicated)
-
-
-def parallelize(model: nn.Module, mesh: Mesh, **options: Any) -> ParallelModel:
-    """Split and shard a model without a recipe. `options` are those of `split_model`."""
-    return shard_model(split_model(model, mesh, **options))
 
 
 def _sum_of_squares(gradient: torch.Tensor) -> torch.Tensor:

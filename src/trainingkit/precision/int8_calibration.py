@@ -1,10 +1,9 @@
-"""Calibrate int8 layers on one exact forward and backward pass, and measure the error and the speed of each pass."""
+"""Calibrate int8 layers on one exact forward and backward pass, and measure the error of each pass."""
 
 from __future__ import annotations
 
 import contextlib
 import math
-import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -13,13 +12,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from trainingkit.device import synchronize
 from trainingkit.precision.int8 import (
     BACKWARD,
     FORWARD,
     MIN_VOCABULARY,
     InputQuantizer,
-    Int8Copy,
     Int8Matmul,
     channel_energy,
     exact_matmul,
@@ -32,7 +29,6 @@ MAX_LOSS_INCREASE = 0.02
 """The limit on the estimated increase of the loss through all forward passes together, in nats per target."""
 SAMPLED_ROWS, SAMPLED_GRADIENTS = 256, 16
 """The rows of a weight that give its channels' energy, and the tokens on which the error of backward is measured."""
-TIMED_ROUNDS = 5
 
 Pass = tuple[nn.Module, str]
 """A layer, and `FORWARD` or `BACKWARD`."""
@@ -76,22 +72,6 @@ def accurate_passes(errors: Mapping[Pass, PassError]) -> set[Pass]:
         if total <= MAX_LOSS_INCREASE:
             accepted.add(each)
     return accepted
-
-
-def time_matmul(tokens: int, inputs: int, outputs: int, dtype: torch.dtype, device: torch.device) -> list[float]:
-    """Return the seconds of a matmul in `dtype` and in int8 with its quantization, as the best of alternating runs."""
-    x, weight = (torch.ones(rows, inputs, dtype=dtype, device=device) for rows in (tokens, outputs))
-    quantizer = InputQuantizer(torch.ones(inputs, device=device))
-    in_int8 = partial(Int8Copy.of(weight, FORWARD, quantizer.factors).multiply, x, quantizer, outputs)
-    best = [math.inf, math.inf]
-    for _ in range(TIMED_ROUNDS):
-        for index, multiply in enumerate((partial(torch.mm, x, weight.t()), in_int8)):
-            synchronize(device)
-            began_s = time.perf_counter()
-            multiply()
-            synchronize(device)
-            best[index] = min(best[index], time.perf_counter() - began_s)
-    return best
 
 
 @dataclass

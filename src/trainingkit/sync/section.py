@@ -15,8 +15,6 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
 from trainingkit.sync.codec_setting import AUTO_CODEC, CodecSetting, parse_setting
 
-DEFAULT_CODEC = "all|int4(block=64)"
-
 AUTO_ISLANDS, NO_ISLANDS = "auto", "off"
 HOST_ISLANDS = "hosts"
 IslandChoice = str | Sequence[Sequence[int]]

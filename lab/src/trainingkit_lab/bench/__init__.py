@@ -11,3 +11,5 @@ from trainingkit_lab.bench.result import Check, Result, read, write
 from trainingkit_lab.bench.stats import Interval, median_interval
 
 __all__ = ["Check", "Interval", "Plan", "Result", "Turns", "measure", "median_interval", "read", "write"]
+
+DEFAULT_CODEC = "all|int4(block=64)"

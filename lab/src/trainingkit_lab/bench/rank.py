@@ -36,10 +36,9 @@ from trainingkit.models import MODELS
 from trainingkit.optim.registry import OPTIMIZERS
 from trainingkit.precision.compute import ComputePrecision, choose_compute, forward_context
 from trainingkit.precision.section import PrecisionSection
-from trainingkit.sync.section import DEFAULT_CODEC
 from trainingkit.trainer.evaluate import evaluate
 from trainingkit.trainer.state.rng import seed_all
-from trainingkit_lab.bench import contenders
+from trainingkit_lab.bench import DEFAULT_CODEC, contenders
 from trainingkit_lab.bench.contenders import BuildContext, Builder, Compute, Contender
 from trainingkit_lab.bench.loop import StockLoop, model_loss
 from trainingkit_lab.bench.paired import ContenderFailed

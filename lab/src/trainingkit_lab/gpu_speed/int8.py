@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import math
+import time
+from functools import partial
+
 import torch
 import torch.version
 
 from trainingkit.device import (
     gpu_supports,
+    synchronize,
 )
 from trainingkit.gpu_check.report import CheckResult, make_check_result
 from trainingkit.gpu_check.worker import CheckJob
 from trainingkit.precision.int8 import FORWARD, InputQuantizer, Int8Copy, unsupported_reason
-from trainingkit.precision.int8_calibration import time_matmul
 from trainingkit_lab.gpu_speed.workload import choose_workload
 
+TIMED_ROUNDS = 5
 MAX_INT8_ERROR = 0.02
 """Rounding two normally distributed operands to int8 changes their product by about 0.012 of its norm."""
 
@@ -35,3 +40,19 @@ def measure_int8(job: CheckJob) -> CheckResult:
     speeds = " and ".join(f"{speedup:.2g} at width {width}" for width, speedup in speedups.items())
     summary = f"error {error:.3f}; speed relative to 16 bits is {speeds}"
     return make_check_result(error <= MAX_INT8_ERROR, summary, error=error, speedups=speedups)
+
+
+def time_matmul(tokens: int, inputs: int, outputs: int, dtype: torch.dtype, device: torch.device) -> list[float]:
+    """Return the seconds of a matmul in `dtype` and in int8 with its quantization, as the best of alternating runs."""
+    x, weight = (torch.ones(rows, inputs, dtype=dtype, device=device) for rows in (tokens, outputs))
+    quantizer = InputQuantizer(torch.ones(inputs, device=device))
+    in_int8 = partial(Int8Copy.of(weight, FORWARD, quantizer.factors).multiply, x, quantizer, outputs)
+    best = [math.inf, math.inf]
+    for _ in range(TIMED_ROUNDS):
+        for index, multiply in enumerate((partial(torch.mm, x, weight.t()), in_int8)):
+            synchronize(device)
+            began_s = time.perf_counter()
+            multiply()
+            synchronize(device)
+            best[index] = min(best[index], time.perf_counter() - began_s)
+    return best

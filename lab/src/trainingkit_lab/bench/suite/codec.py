@@ -165,7 +165,7 @@ def _repeat_exchange(
 ) -> Iterator[tuple[float, float]]:
     """Repeat the gradient exchange forever, and yield the seconds of its sending stages and its receiving stage."""
     from trainingkit.codec.low_rank import matrix_codec
-    from trainingkit.exchange.parts import Layout, Part, Residuals, Values
+    from trainingkit.exchange.parts import Layout, Part, Piece, Residuals, Values
     from trainingkit.exchange.registry import EXCHANGES, pick_exchange
     from trainingkit.exchange.timing import StageClock
     from trainingkit_lab.loopback import Loopback
@@ -174,7 +174,7 @@ def _repeat_exchange(
     parts = []
     for shape in shapes:
         layout = Layout(shape[0] * shape[1], kind.role(links).shards, codec.granule)
-        values = Values.from_tensor(noise.new_zeros(layout.padded))
+        values = Values([Piece(0, noise.new_zeros(layout.padded))])
         parts.append(Part(matrix_codec(codec, shape), layout, values, Residuals.zeros(layout)))
     *sending, receiving = kind(parts, links, lambda: 1.0, StageClock()).stages
     while True:

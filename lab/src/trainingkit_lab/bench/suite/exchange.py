@@ -256,12 +256,12 @@ class RankExchange:
 
     def allocate(self) -> None:
         """Allocate each bucket's residuals and buffers. Unlike the gradients, they count toward measured memory."""
-        from trainingkit.exchange.parts import Part, Residuals, Values
+        from trainingkit.exchange.parts import Part, Piece, Residuals, Values
         from trainingkit.exchange.timing import StageClock
 
         clock = StageClock()
         for layout, values in zip(self._layouts, self._gradients, strict=True):
-            part = Part(self._codec, layout, Values.from_tensor(values), Residuals.zeros(layout))
+            part = Part(self._codec, layout, Values([Piece(0, values)]), Residuals.zeros(layout))
             self.rounds.append(self._exchange([part], self.communicators, lambda: 1.0, clock))
 
     def fill(self) -> None:

@@ -38,7 +38,6 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import Status
 from trainingkit.data.batch import select_indices
-from trainingkit.precision.int8_calibration import time_matmul
 from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import build_initial_model
@@ -72,6 +71,7 @@ from trainingkit_lab.bench.suite.headline.chats import (
 )
 from trainingkit_lab.bench.throughput import STEADY, RunTimes, read_step_times
 from trainingkit_lab.bench.workers import run_records
+from trainingkit_lab.gpu_speed.int8 import time_matmul
 from trainingkit_lab.netlab import Lab
 from trainingkit_lab.netlab.spec import DEVICE
 

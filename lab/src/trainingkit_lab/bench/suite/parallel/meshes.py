@@ -26,7 +26,6 @@ from trainingkit.core.status import ShowStatus, Status
 from trainingkit.models import MODELS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
-from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.planner.cluster import Cluster, probed_cluster
 from trainingkit.planner.launch import as_overrides, recipe_settings
@@ -38,6 +37,7 @@ from trainingkit_lab.bench.stats import Interval, prediction_error, worst_predic
 from trainingkit_lab.bench.suite.parallel.link_scores import WORST_LAYOUT
 from trainingkit_lab.bench.training import FixedBatchTraining, decoder_recipe, own_records, quiet_worker
 from trainingkit_lab.bench.workers import TimeLimit, Worker, run_here
+from trainingkit_lab.parallelize import parallelize
 from trainingkit_lab.process_memory import PeakRam
 
 RANKS = 4

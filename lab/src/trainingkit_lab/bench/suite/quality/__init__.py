@@ -33,7 +33,8 @@ from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.section import check
 from trainingkit.core.status import ShowStatus, Status
 from trainingkit.sync.codec_setting import NO_CODEC
-from trainingkit.sync.section import DEFAULT_CODEC, SyncSection
+from trainingkit.sync.section import SyncSection
+from trainingkit_lab.bench import DEFAULT_CODEC
 from trainingkit_lab.bench.benchmark import Benchmark, Context, Flag, Settings
 from trainingkit_lab.bench.result import INTERVAL, Check, Result, make_check, make_result
 from trainingkit_lab.bench.stats import Interval
