@@ -14,6 +14,7 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from trainingkit.config.recipe import load_recipe
+from trainingkit.core.errors import DataError
 from trainingkit.trainer.setup.open_data import open_data
 
 SHAPE = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
@@ -115,7 +116,9 @@ def test_images_of_mixed_sizes_get_the_median_size():
 def test_documents_with_many_pictures_are_still_a_text_corpus():
     for number in range(10):
         shutil.copy("corpus.txt", f"pictures/page-{number}.txt")
-    assert load_recipe("pretrain", ["data.path=pictures"]).data["kind"] == "corpus"
+    with pytest.raises(DataError, match=r"data\.skip_unusable"):  # Training would leave out the pictures.
+        load_recipe("pretrain", ["data.path=pictures"])
+    assert load_recipe("pretrain", ["data.path=pictures", "data.skip_unusable=true"]).data["kind"] == "corpus"
 
 
 @pytest.mark.parametrize(

@@ -83,4 +83,4 @@ def test_nat_is_named_even_if_no_test_connection_succeeds(translated, kind):
     endpoints = [Endpoint(Address("192.168.1.2", port), translated=translated) for port in (1, 2)]
     findings = diagnose_connections("ab", endpoints, [Connection(0, 1, "timed out"), Connection(1, 0, "timed out")])
     assert [finding.kind for finding in findings] == [kind, kind]
-    assert all("--invite" in finding.next_step and translated in finding.problem for finding in findings)
+    assert all("--trusted-network" in finding.next_step and translated in finding.problem for finding in findings)

@@ -7,15 +7,12 @@ import errno
 import functools
 import os
 import re
-import secrets
 import shutil
 import tempfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
-
-from platformdirs.unix import Unix
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
@@ -84,6 +81,8 @@ def redirect_library_caches() -> None:
 
 
 def _cache_home() -> Path:
+    from platformdirs.unix import Unix  # `--help` does not need it.
+
     return Unix().user_cache_path.expanduser()  # `expanduser` raises RuntimeError for a user without a home.
 
 
@@ -133,7 +132,7 @@ def open_atomic(path: Path, *, durable: bool = True, private: bool = False) -> I
     if path.exists() and not path.is_file():
         raise FileExistsError(errno.EEXIST, "the path exists and is not a regular file", str(path))
     # Process ids are not unique on a shared disk, and `tempfile` would make every file private.
-    temporary = path.with_name(f".{path.name}.{secrets.randbits(32)}.tmp")
+    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o666)
     try:
         with open(descriptor, "wb") as file:

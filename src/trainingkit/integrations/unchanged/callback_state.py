@@ -1,7 +1,8 @@
 """Keep what a script's callbacks accumulate, such as a moving average of the weights, for joins and resumes.
 
 Every worker builds its callbacks itself, so only the attributes that have changed since training began are stored.
-A frozen model or a fixed batch therefore costs nothing. `state.TrainerCounters` has the callbacks' plain numbers.
+A frozen model or a fixed batch is therefore only hashed, and never sent or saved.
+`state.TrainerCounters` has the callbacks' plain numbers.
 """
 
 from __future__ import annotations

@@ -109,6 +109,7 @@ class Dealer(Balancer):
         tracker = SpeedTracker(ranks, may_idle, rank) if is_adaptive_split(setting) else None
         super().__init__(setting, tracker, rank=rank, ranks=ranks, **options)
         self.by_length = by_length
+        self._exchanges_limits = by_length or tracker is not None  # Fixed shares by count ignore the ranks' memory.
         self._batch_growth = batch_growth
         self.speeds = (Speed(1.0),) * ranks
         self.longest: Sequence[float] = (math.inf,) * ranks
@@ -293,11 +294,6 @@ class Dealer(Balancer):
             return shrinking
         change = self._record_timing(self._tracker, step, work or Work(0.0), phases, agreed, left)
         return shrinking or change
-
-    @property
-    def _exchanges_limits(self) -> bool:
-        """Whether a rank's memory affects the deal. Fixed shares by count ignore it."""
-        return self.by_length or self._tracker is not None
 
     @property
     def _loader(self) -> GlobalLoader | CountedBatches:
