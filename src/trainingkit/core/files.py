@@ -132,7 +132,7 @@ def open_atomic(path: Path, *, durable: bool = True, private: bool = False) -> I
     if path.exists() and not path.is_file():
         raise FileExistsError(errno.EEXIST, "the path exists and is not a regular file", str(path))
     # Process ids are not unique on a shared disk, and `tempfile` would make every file private.
-    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")
+    temporary = path.with_name(f".{path.name}.{int.from_bytes(os.urandom(4))}.tmp")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o666)
     try:
         with open(descriptor, "wb") as file:

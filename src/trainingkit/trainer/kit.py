@@ -199,7 +199,7 @@ class Kit:
                 runtime.settle(is_final=False)
 
         is_running = not self._loop.is_closed and self.stopped is None and self._runtime.engine.between_steps
-        if is_running and self._state.driver.has_own_loop and self._runtime.weights.may_skip_merge:
+        if is_running and self._state.driver.has_own_loop:
             self.run_collective(merge, otherwise=lambda: None)
 
     @property
