@@ -81,8 +81,7 @@ def may_continue_elsewhere(folder: RunFolder) -> bool:
     from trainingkit.launch.hosts.invitations import saved_path
 
     record = HostRecord.read(folder)
-    is_owner = record.part == "first" or (record.is_open and not record.has_joined)
-    if not (record.invited and is_owner) or record.needs_all_hosts:
+    if not (record.invited and record.part == "first") or record.needs_all_hosts:
         return False
     has_stopped_all = bool(outcome.stop_requester(folder))
     return not has_stopped_all and saved_path(folder.root).is_file()

@@ -83,14 +83,15 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
     return anchored
 
 
-def _upgraded_table(run: RunFolder) -> toml.Table:
+def read_upgraded_table(run: RunFolder) -> toml.Table:
+    """Return a run's recipe in today's format."""
     stored = upgrade_skipping(toml.load(run.recipe), run)
     return upgrade_recipe(upgrade_inputs(stored, run))
 
 
 def read_stored_recipe(run: RunFolder) -> toml.Table:
     """Return a run's recipe in today's format, with the present paths of inputs that have moved with its folder."""
-    table = _upgraded_table(run)
+    table = read_upgraded_table(run)
     moved = moved_inputs(table, run.root)
     for key, path in moved.items():
         report_reading(f"{key} (moved with the run folder)", path)
@@ -124,7 +125,7 @@ def _resumable_table(run: RunFolder | None) -> toml.Table:
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
         return {}
     try:
-        return _upgraded_table(run)
+        return read_upgraded_table(run)
     except ConfigError:  # Resuming reports a damaged recipe.
         return {}
 

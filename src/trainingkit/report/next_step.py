@@ -21,7 +21,7 @@ def resume_command(run: RunFolder) -> str:
         if record.join_arguments:
             return shlex.join(["trainingkit", "join", *record.join_arguments, "--folder", folder])
         return shlex.join(["trainingkit", "resume", folder])
-    if record.is_open and not (record.listen or record.origin):  # `resume` would make a joined host a second hub.
+    if record.is_open and record.has_joined:  # `resume` would make a joined host a second hub.
         from trainingkit.launch.hosts.invitations import saved_path
 
         if (invitation := saved_path(run.root.resolve())).is_file():

@@ -13,6 +13,7 @@ def upgrade_traffic(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def upgrade_host_record(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the table of a `HostRecord` whose `part` says if this host has joined an open run."""
-    has_joined = stored["is_open"] and not (stored["part"] or stored["listen"] or stored["origin"])
-    return {**stored, "part": "joined"} if has_joined else dict(stored)
+    """Return the table of a `HostRecord` whose `part` says whether this host has started or joined its open run."""
+    if stored["part"] or not stored["is_open"]:
+        return dict(stored)
+    return {**stored, "part": "first" if stored["listen"] or stored["origin"] else "joined"}

@@ -87,8 +87,7 @@ class PythonData(DataSection):
     def _build_data_info(self, train: Source, validation: Source, sample: dict[str, Any]) -> DataInfo:
         ids, pixels = sample.get("input_ids"), sample.get("pixel_values")
         layout = {name: str(value.dtype) for name, value in sorted(sample.items())}
-        # The file may be in a different folder on each host. Snapshots of earlier releases include the folder.
-        ref = self.ref if self.preprocessing == "plain" else Path(self.ref).name
+        ref = Path(self.ref).name  # The file may be in a different folder on each host.
         identity = json.dumps([ref, self.args, len(train), len(validation), layout], sort_keys=True, default=str)
         return DataInfo(
             self.ref,
