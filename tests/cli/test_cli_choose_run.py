@@ -70,7 +70,7 @@ def test_stop_takes_the_only_active_run(command, tmp_path):
     assert first.stop.exists() and not second.stop.exists()
 
 
-def test_only_an_unfinished_open_run_of_this_version_reconnects(tmp_path):
+def test_only_an_unfinished_open_run_reconnects(tmp_path):
     run = make_run(tmp_path / "run")
     record = HostRecord(hosts=64, min_hosts=1, listen=":29400", invited=True, is_open=True, part="first")
     record.write(run)
@@ -78,7 +78,7 @@ def test_only_an_unfinished_open_run_of_this_version_reconnects(tmp_path):
     saved_path(run.root).parent.mkdir(parents=True)
     saved_path(run.root).touch()
     assert reconnects_by_default(run)
-    for other in (replace(record, part=""), replace(record, is_open=False), replace(record, hosts=1)):
+    for other in (replace(record, part="joined"), replace(record, is_open=False), replace(record, hosts=1)):
         other.write(run)
         assert not reconnects_by_default(run)
 

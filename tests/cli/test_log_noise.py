@@ -35,4 +35,5 @@ def test_after_a_stop_only_the_host_that_resumes_is_told_to_invite_the_others(tm
         HostRecord(hosts=8, min_hosts=1, listen=listen, invited=True, is_open=True).write(run)
         conclude(run, Verdict(exitcodes.PREEMPTED, "stopped", "Stopped."))
         shown = capsys.readouterr().out
-        assert f"next step: trainingkit {command}" in shown and ("one host only" in shown) == (command == "resume")
+        assert f"next step: trainingkit {command}" in shown
+        assert ("other machines return" in shown) == (command == "resume")

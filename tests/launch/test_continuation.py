@@ -124,6 +124,6 @@ def test_join_reuses_the_newest_run_folder_unless_the_new_flag_is_given():
 
 def test_resume_command_of_a_joined_host_is_join():
     first, joined = make_unfinished_run("first", listen=":29400", origin=origin()), make_unfinished_run("joined")
-    assert resume_command(first) == "trainingkit resume runs/first --invite"
+    assert resume_command(first) == "trainingkit resume runs/first"
     _, command, invitation, _, folder = shlex.split(resume_command(joined))
     assert command == "join" and joined_run(read_saved(Path(invitation)), Path(folder)).root.resolve() == joined.root

@@ -12,8 +12,8 @@ from trainingkit.launch.hosts.host_record import HostRecord
     ("stored", "part"),
     [
         ({"is_open": True}, "joined"),
-        ({"is_open": True, "listen": ":29400"}, ""),
-        ({"is_open": True, "origin": {"recipe": "digest"}}, ""),
+        ({"is_open": True, "listen": ":29400"}, "first"),
+        ({"is_open": True, "origin": {"recipe": "digest"}}, "first"),
         ({"is_open": True, "listen": ":29400", "part": "joined"}, "joined"),
         ({"is_open": True, "part": "first"}, "first"),
         ({"is_open": False}, ""),

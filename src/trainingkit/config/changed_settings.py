@@ -22,10 +22,10 @@ from trainingkit.config.recipe import (
     load_run_recipe,
     resolved_text,
 )
-from trainingkit.core import decisions, toml
+from trainingkit.config.saved import read_upgraded_table
+from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.upgrade.recipes import upgrade_recipe
 
 NEUTRAL = (
     "run.log_every",
@@ -167,7 +167,7 @@ def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingCha
     """
     check_recipe_file(run.recipe)
     after = _flatten_settings(config)
-    stored = flatten(upgrade_recipe(toml.load(run.recipe)))
+    stored = flatten(read_upgraded_table(run))
     lacks_recipe_keys = isinstance(config, Recipe) and "model.kind" in stored and after.keys() - stored.keys()
     defaults = load_run_recipe(run) if lacks_recipe_keys else load_kit_config(None)
     before = {**_flatten_settings(defaults), **stored}

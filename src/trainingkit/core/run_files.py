@@ -22,7 +22,7 @@ _TOP_FILES = (
     *("copied-step", "decisions.jsonl", "history.json", "hosts.json", "job.json", "last-start", "listing.json"),
     *("output.log", "outputs.jsonl", "precision.json", "previous.jsonl", "received.json", "recipe.toml", "report.html"),
     *("script.json", "sharded.jsonl", "skips.json", "stop", "tracker-id", "unfinished", LEDGER),
-    *("audience", "best-files.json", "retired.jsonl", ".lock", ".first-launch", ".latest-launch"),
+    *("audience", "best-files.json", "choices.lock", "retired.jsonl", ".lock", ".first-launch", ".latest-launch"),
 )
 _SCRATCH_FOLDERS = ("exchange", "previous")
 """A launcher empties these folders at every start."""

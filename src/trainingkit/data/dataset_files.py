@@ -184,7 +184,7 @@ def find_dataset_files(
     unread = [file for file in files if file.path.resolve() not in used]
     lost = [file.name for file in unread if file in splits.others or _is_other_data_format(file)]
     if lost and not skip_unusable:
-        advice = "To train on such tables, give each one its own --data. Convert other formats to JSONL or Parquet."
+        advice = "Instead of the folder, give each table its own --data. Convert other formats to JSONL or Parquet."
         raise unused_files_error("Some data files are not tables of the training split.", lost, "data.path", advice)
     warnings = unused_test_notes(file.name for file in unread if file in splits.test)
     if skipped := [repr(file.name) for file in unread if file not in splits.test]:

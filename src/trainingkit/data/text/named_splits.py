@@ -80,7 +80,7 @@ def group_by_split(files: Sequence[DataFile], *, skip_unusable: bool, infer_trai
     warnings = list(unused_test_notes(file.name for file in test))
     if unread := sorted(file.name for file in set(content) - {*train, *held_out}):
         if not skip_unusable:
-            advice = "To train on them, add 'train' to their names, or give each one its own --data."
+            advice = "To train on them, add 'train' to their names, or give --data each file instead of the folder."
             raise unused_files_error("Some files belong to no split of the corpus.", unread, "data.path", advice)
         names = format_names(list(map(repr, unread)), 5)
         warnings.append(f"Skipped {len(unread)} file(s) outside the training and validation splits: {names}")
