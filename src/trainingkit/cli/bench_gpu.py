@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import shlex
 import sys
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter, validators
 
+from trainingkit.cli.lab_modules import INSTALL, import_lab_module
 from trainingkit.cli.options import Flag
 from trainingkit.cli.output import print_table, write_json_file
 from trainingkit.cli.progress import progress
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from trainingkit.gpu_check.report import CheckSpec, Report
 
 DEFAULT_MINUTES = 9.0
-INSTALL = "Install the lab in a clone of the repository: pip install ./lab"
 
 
 def bench_gpu(
@@ -121,12 +120,9 @@ def _select_checks(only: str | None, runs_all: bool) -> dict[str, CheckSpec]:
 
 
 def _load_lab_checks() -> dict[str, CheckSpec]:
-    """Return the checks that the lab lists beside its commands, or none if it is not installed."""
-    from importlib.metadata import entry_points
-
-    for entry in entry_points(group="trainingkit.lab", name="commands"):
-        return importlib.import_module(f"{entry.module}.gpu_checks").CHECKS
-    return {}
+    """Return the checks that the lab adds, or none if it is not installed."""
+    listing = import_lab_module("cli.gpu_checks")
+    return {} if listing is None else listing.CHECKS
 
 
 def _print_report(report: Report, path: Path) -> None:

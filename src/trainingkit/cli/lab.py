@@ -1,7 +1,8 @@
 """The commands of the lab, a separate package with benchmarks and emulated networks.
 
 An installed lab adds them through its entry point. Otherwise they say how to install it, and `bench` has only `gpu`.
-Other commands never load the lab, so that one from another commit cannot break them.
+Other commands load the lab only for `bench gpu --all` and `plan --page`, so that one from another commit cannot
+break them.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from typing import Annotated
 
 from cyclopts import App, Group, Parameter
 
-from trainingkit.cli.bench_gpu import INSTALL, bench_gpu
+from trainingkit.cli.bench_gpu import bench_gpu
+from trainingkit.cli.lab_modules import INSTALL
 from trainingkit.core.errors import ConfigError
 
 NETLAB_HELP = "Run a command on each host of an emulated network. Needs the lab."

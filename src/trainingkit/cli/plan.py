@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
+from trainingkit.cli.lab_modules import INSTALL, import_lab_module
 from trainingkit.cli.options import Flag
 from trainingkit.cli.output import write_file
 from trainingkit.cli.progress import display_progress
@@ -86,7 +87,7 @@ def plan(
 
     Examples:
       trainingkit plan --model llama3-70b --cluster cluster.toml --target-tokens 1T --explain
-      trainingkit plan --model gpt3-175b --cluster a100-80g:128x8 --global-batch 1536 --page plan.html -o plan.toml
+      trainingkit plan --model gpt3-175b --cluster a100-80g:128x8 --global-batch 1536 -o plan.toml
       trainingkit plan --model path/to/config.json --cluster h100:1x8 --json
       trainingkit plan --model my.toml --cluster cluster.toml -o plan.toml
       trainingkit plan --model llama3-8b --cluster rtx4090:4x1 --link 100mbit --lora 8 --seq 1024 --global-batch 16
@@ -124,7 +125,7 @@ def plan(
     json
         Print JSON in place of the table.
     page
-        Write an HTML page with the timeline, memory by stage, and cost.
+        Write an HTML page with the timeline, memory by stage, and cost. Needs the lab.
     output
         Write the best plan as TOML, for `trainingkit train RECIPE --plan FILE`.
     calibrate
@@ -147,6 +148,9 @@ def plan(
 
     check_output_file(output, "--output", [model, cluster])
     check_output_file(page, "--page", [model, cluster])
+    renderer = None if page is None else import_lab_module("plan_page")
+    if page is not None and renderer is None:
+        raise ConfigError("--page needs the lab, which is not installed.", field="--page", next_step=INSTALL)
     tokens = _parse_target_tokens(target_tokens)
     mtbf_s = None if mtbf is None else parse_seconds(mtbf, field="--mtbf")
     with display_progress() as show:
@@ -180,7 +184,8 @@ def plan(
         else:
             print_answer(answer, tokens, explain=explain, mtbf_s=mtbf_s)
     finally:  # Write the files even if the output was piped into `head`
-        _write_outputs(answer, tokens, mtbf_s, page, output, quiet=json)
+        html = "" if renderer is None else renderer.render_plan(answer, tokens, mtbf_s)
+        _write_outputs(answer, html, page, output, quiet=json)
     return 0
 
 
@@ -214,9 +219,7 @@ def _parse_target_tokens(text: str | None) -> float | None:
     return value
 
 
-def _write_outputs(
-    answer: Answer, tokens: float | None, mtbf_s: float | None, page: Path | None, output: Path | None, *, quiet: bool
-) -> None:
+def _write_outputs(answer: Answer, html: str, page: Path | None, output: Path | None, *, quiet: bool) -> None:
     from trainingkit.planner.output import plan_table, train_sentence
 
     lines = []
@@ -224,9 +227,7 @@ def _write_outputs(
         write_file(output, toml.dump(plan_table(answer.best)), "--output")
         lines += [f"Plan: {output}", train_sentence(answer.best)]
     if page is not None:
-        from trainingkit.report.plan_page import render_plan
-
-        write_file(page, render_plan(answer, tokens, mtbf_s), "--page")
+        write_file(page, html, "--page")
         lines.append(f"Page: {page}")
     if lines:
         (sys.stderr if quiet else sys.stdout).write("\n".join(lines) + "\n")

@@ -122,13 +122,3 @@ def neighbors_table(answer: Answer) -> Table:
     """List the effect of changing each of the plan's settings on its own."""
     rows = tuple((n.change, "excluded" if n.lost is None else f"{n.lost:+.1%}", n.why) for n in answer.neighbours())
     return Table("Layouts that differ from the best in one setting", ("change", "time", "why"), rows)
-
-
-def memory_table(plan: Plan) -> Table:
-    """Break down the memory of the rank that uses the most."""
-    memory = plan.memory
-    names = ("weights", "gradients", "states", "activations", "logits", "buffers", "outside")
-    rows = tuple((name, format_bytes(getattr(memory, name))) for name in names)
-    total = f"{format_bytes(memory.total)}, from {format_bytes(memory.low)} to {format_bytes(memory.high)}"
-    note = f"Total: {total}; the device has {format_bytes(plan.cluster.gpu.memory_bytes)}."
-    return Table("Peak memory per rank", ("part", "bytes"), rows, note)

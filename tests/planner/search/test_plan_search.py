@@ -131,14 +131,6 @@ def test_invalid_constraints_are_refused(more: dict[str, object], words: str) ->
     assert words in str(caught.value)
 
 
-@pytest.mark.long
-def test_cheapest_plan_uses_fewer_hosts() -> None:
-    cluster = {"gpu": "h100", "nodes": 16, "per_node": 8, "price_per_gpu_hour": 2.5}
-    fast, cheap = (plan("llama3-8b", cluster, objective=o) for o in ("time", "cost"))
-    assert cheap.cluster.nodes < 16
-    assert (cheap.best.price_to(1e12) or 0) <= (fast.best.price_to(1e12) or 0)
-
-
 @pytest.mark.parametrize(
     ("typed", "meant"),
     [

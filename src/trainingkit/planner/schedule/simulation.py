@@ -76,32 +76,6 @@ class PipeCosts:
         return max(map(add, map(sum, self.backward_s), map(sum, self.weight_s)))
 
 
-@dataclass(frozen=True)
-class Event:
-    """One pass on one stage, with its start and end in seconds."""
-
-    stage: int
-    work: Work
-    start_s: float
-    end_s: float
-
-
-def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
-    """Return all events, sorted by stage and then by time.
-
-    Raises:
-        ConfigError: If the schedule is unknown.
-    """
-    entry = SCHEDULES.get(schedule, field="schedule")
-    shape = PipeShape(costs.stages, micros, costs.chunks)
-    times = start_times(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
-    return [
-        Event(stage, work, start, start + costs.duration(stage, work))
-        for stage, line in enumerate(times)
-        for work, start in zip(entry.order(shape, stage), line, strict=True)
-    ]
-
-
 @lru_cache(maxsize=20_000)
 def makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
     """Return the seconds that `micros` micro-batches take under `schedule`."""

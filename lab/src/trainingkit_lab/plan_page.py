@@ -15,13 +15,14 @@ from trainingkit.planner import Answer
 from trainingkit.planner.cluster.spec import describe_hosts
 from trainingkit.planner.memory import stage_memory
 from trainingkit.planner.output import limits, train_sentence
-from trainingkit.planner.schedule import Event, simulate
 from trainingkit.planner.search import Plan
 from trainingkit.planner.search.ranking import sharded_costs
 from trainingkit.report import plan_tables
 from trainingkit.report.cards import Card
 from trainingkit.report.figures.style import Figure, axes, label, numbers
 from trainingkit.report.page import render_template
+from trainingkit.report.tables import Table
+from trainingkit_lab.pipeline_events import Event, simulate
 
 WORK_COLORS = {"F": "#56b4e9", "B": "#0072b2", "W": "#009e73"}
 WORK_NAMES = {"F": "forward", "B": "backward", "W": "backward, weights"}
@@ -66,7 +67,7 @@ def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | Non
         cards=plan_cards(answer, target_tokens),
         warnings=[*limits(answer, target_tokens), train_sentence(plan), *answer.reasons()[1:]],
         plots=plots,
-        tables=[*tables, plan_tables.neighbors_table(answer), plan_tables.memory_table(plan)],
+        tables=[*tables, plan_tables.neighbors_table(answer), memory_table(plan)],
         trainingkit_version=describe_versions()["trainingkit"],
     )
 
@@ -210,3 +211,13 @@ def describe(plan: Plan) -> str:
         f"tp {layout.tp}, pp {layout.pp}, dp {layout.dp}, micro-batch {layout.micro_batch}, {schedule}"
         f"recompute {layout.recompute}, shard {layout.shard}"
     )
+
+
+def memory_table(plan: Plan) -> Table:
+    """Break down the memory of the rank that uses the most."""
+    memory = plan.memory
+    names = ("weights", "gradients", "states", "activations", "logits", "buffers", "outside")
+    rows = tuple((name, format_bytes(getattr(memory, name))) for name in names)
+    total = f"{format_bytes(memory.total)}, from {format_bytes(memory.low)} to {format_bytes(memory.high)}"
+    note = f"Total: {total}; the device has {format_bytes(plan.cluster.gpu.memory_bytes)}."
+    return Table("Peak memory per rank", ("part", "bytes"), rows, note)
