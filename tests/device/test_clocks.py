@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from trainingkit.device import CudaClock
+from trainingkit.device.clocks import CudaClock
 
 
 @pytest.mark.gpu

@@ -33,7 +33,8 @@ def draw_sources(seed: int, kind: str, spread: float, count: int) -> list[Residu
 @pytest.mark.parametrize(("kind", "spread"), [("dense", 0.1), ("moe", 0.3)])
 def test_error_bars_cover_ninety_percent_of_runs_from_new_sources(kind: str, spread: float) -> None:
     bar = ErrorBar(*interval(draw_sources(0, "dense", 0.1, 400) + draw_sources(1, "moe", 0.3, 400), kind))
-    assert 0.85 < fmean(bar.covers(ratio) for new in draw_sources(2, kind, spread, 1000) for ratio in new.ratios) < 0.95
+    ratios = [ratio for new in draw_sources(2, kind, spread, 1000) for ratio in new.ratios]
+    assert 0.85 < fmean(bar.low <= ratio <= bar.high for ratio in ratios) < 0.95
 
 
 def test_one_large_accurate_source_barely_narrows_the_error_bar() -> None:

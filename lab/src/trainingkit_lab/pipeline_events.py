@@ -27,8 +27,9 @@ def simulate(schedule: str, costs: PipeCosts, micros: int) -> list[Event]:
     entry = SCHEDULES.get(schedule, field="schedule")
     shape = PipeShape(costs.stages, micros, costs.chunks)
     times = start_times(schedule, shape, (costs.forward_s, costs.backward_s, costs.weight_s), costs.send_s)
+    durations = {"F": costs.forward_s, "B": costs.backward_s, "W": costs.weight_s}
     return [
-        Event(stage, work, start, start + costs.duration(stage, work))
+        Event(stage, work, start, start + durations[work.kind][stage][work.chunk])
         for stage, line in enumerate(times)
         for work, start in zip(entry.order(shape, stage), line, strict=True)
     ]

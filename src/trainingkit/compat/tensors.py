@@ -84,11 +84,6 @@ def view_base(tensor: object) -> Tensor | None:
     return getattr(tensor, "_base", None)
 
 
-def storage_key(storage: torch.UntypedStorage) -> int:
-    """Return a number that identifies a live storage. Unlike `data_ptr`, it also works for fake and empty tensors."""
-    return storage._cdata
-
-
 def has_aliases(tensor: Tensor) -> bool:
     """Return whether another tensor uses the same storage, or True if this PyTorch version cannot tell."""
     count_users = getattr(torch._C, "_storage_Use_Count", None)

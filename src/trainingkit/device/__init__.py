@@ -11,7 +11,7 @@ The same calling code runs on both:
 Streams and events use `torch.accelerator`. Only this package and `kernels` may use `torch.cuda`.
 """
 
-from trainingkit.device.clocks import Clock, CudaClock, HostClock, device_clock
+from trainingkit.device.clocks import Clock, HostClock, device_clock
 from trainingkit.device.gpus import (
     CudaDevices,
     allocated_bytes,
@@ -50,7 +50,6 @@ from trainingkit.device.streams import (
 
 __all__ = [
     "Clock",
-    "CudaClock",
     "CudaDevices",
     "Event",
     "HostClock",

@@ -38,10 +38,6 @@ class ErrorBar(NamedTuple):
     low: float
     high: float
 
-    def covers(self, ratio: float) -> bool:
-        """Return whether a ratio of measured to predicted lies within the bar."""
-        return self.low <= ratio <= self.high
-
 
 def run_kind(job: TrainingJob, layout: Layout) -> str:
     """Return the kind of a run, which selects its error bars."""

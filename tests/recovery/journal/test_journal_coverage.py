@@ -11,8 +11,8 @@ import pytest
 from journal_files import BASE, BUCKETS, RANKS, message, scans, write
 
 from trainingkit.core.errors import CheckpointError
-from trainingkit.recovery.journal import Base, Coverage, check_reaches, cover, row_name, segments, slots
-from trainingkit.recovery.journal.coverage import LAG_STEPS
+from trainingkit.recovery.journal import Base, Coverage, cover, row_name, segments, slots
+from trainingkit.recovery.journal.coverage import LAG_STEPS, check_reaches
 
 
 @pytest.fixture

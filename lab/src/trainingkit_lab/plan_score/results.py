@@ -92,7 +92,9 @@ class MemoryRow:
     @property
     def covered(self) -> bool | None:
         """Whether the measurement lies within the error bar, or None without a measurement."""
-        return self.bar.covers(self.measured_gib / self.predicted_gib) if self.measured_gib else None
+        if not self.measured_gib:
+            return None
+        return self.bar.low <= self.measured_gib / self.predicted_gib <= self.bar.high
 
     @property
     def verdict(self) -> Verdict:

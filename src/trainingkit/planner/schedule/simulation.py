@@ -56,11 +56,6 @@ class PipeCosts:
         """The number of chunks per stage."""
         return len(self.forward_s[0])
 
-    def duration(self, stage: int, work: Work) -> float:
-        """Return the time of one pass."""
-        table = {"F": self.forward_s, "B": self.backward_s, "W": self.weight_s}[work.kind]
-        return table[stage][work.chunk]
-
     def busy_s(self, stage: int) -> float:
         """Return a stage's compute time per micro-batch."""
         return sum(self.forward_s[stage]) + sum(self.backward_s[stage]) + sum(self.weight_s[stage])

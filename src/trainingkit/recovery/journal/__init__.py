@@ -4,9 +4,9 @@
 finds the complete steps after a snapshot. `trainer.checkpoint.journal` defines the contents of a record.
 """
 
-from trainingkit.recovery.journal.coverage import Base, Coverage, check_reaches, cover, until
+from trainingkit.recovery.journal.coverage import Base, Coverage, cover, until
 from trainingkit.recovery.journal.rollback import Rollback, roll_back
-from trainingkit.recovery.journal.segments import Entry, Origin, Scan, Slot, scan, slots
+from trainingkit.recovery.journal.segments import Entry, Origin, Scan, scan, slots
 from trainingkit.recovery.journal.steps import Step, differing, patched, row_name
 from trainingkit.recovery.journal.survey import MARK, RecoveryPoint, Survey, survey
 from trainingkit.recovery.journal.writer import JournalWriter
@@ -21,10 +21,8 @@ __all__ = [
     "RecoveryPoint",
     "Rollback",
     "Scan",
-    "Slot",
     "Step",
     "Survey",
-    "check_reaches",
     "cover",
     "differing",
     "patched",

@@ -2,10 +2,9 @@
 
 from trainingkit.report.figures.curves import bytes_per_step, loss_against_step, loss_against_time, tokens_per_second
 from trainingkit.report.figures.phases import phases_over_steps, phases_per_rank, step_timeline
-from trainingkit.report.figures.style import PHASE_COLORS, Figure, phase_color
+from trainingkit.report.figures.style import Figure, phase_color
 
 __all__ = [
-    "PHASE_COLORS",
     "Figure",
     "bytes_per_step",
     "loss_against_step",

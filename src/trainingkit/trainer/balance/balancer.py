@@ -116,24 +116,9 @@ class Balancer:
         self._slots = TimingSlots(rank, ranks, ROW_VALUES + fit_values)
 
     @property
-    def width(self) -> int:
-        """The number of slots that load balancing needs in each step's control all-reduce."""
-        return 0 if self._tracker is None else self._slots.width
-
-    @property
-    def adapts(self) -> bool:
-        """Whether balancing is adaptive, so the loop must report each step and each out-of-memory error."""
-        return self.width > 0
-
-    @property
     def has_unequal_shares(self) -> bool:
         """Whether replicas that span several ranks take different numbers of samples in the current step."""
         return False
-
-    def take_over(self, previous: Balancer) -> None:
-        """Copy the restart time and the workload from the previous balancer after a membership change."""
-        self.restart_s = previous.restart_s
-        self.set_workload(previous._workload)
 
     def set_workload(self, workload: Workload | None) -> None:
         """Set the workload before the first step, and predict the ranks' speeds on it from earlier runs."""

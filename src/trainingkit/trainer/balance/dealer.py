@@ -130,7 +130,13 @@ class Dealer(Balancer):
     @property
     def width(self) -> int:
         """The number of values in the control all-reduce: the timings, plus each rank's limit for its memory."""
-        return super().width + self._ranks if self._exchanges_limits else 0
+        timings = 0 if self._tracker is None else self._slots.width
+        return timings + self._ranks if self._exchanges_limits else 0
+
+    @property
+    def adapts(self) -> bool:
+        """Whether balancing is adaptive, so the loop must report each step and each out-of-memory error."""
+        return self.width > 0
 
     @property
     def is_idle(self) -> bool:
@@ -214,12 +220,12 @@ class Dealer(Balancer):
         speeds = [list(astuple(each)) for each in self._restored or self.speeds]
         return {SPEEDS_KEY: speeds, SLACK_KEY: self._slack_s, TOKENS_KEY: self._tokens}
 
-    def take_over(self, previous: Balancer) -> None:
+    def take_over(self, previous: Dealer) -> None:
         """Copy the previous balancer's state, including this rank's limits on micro-batch size and sample length."""
-        super().take_over(previous)
+        self.restart_s = previous.restart_s
+        self.set_workload(previous._workload)
         self._has_new_members = True
-        if isinstance(previous, Dealer):
-            self._tokens, self._own_longest = previous._tokens, previous._own_longest
+        self._tokens, self._own_longest = previous._tokens, previous._own_longest
 
     def wrap_loader(
         self, loader: Iterable[Any], group: dist.ProcessGroup | None = None

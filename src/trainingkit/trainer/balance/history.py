@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
 
@@ -72,20 +72,40 @@ class RunRecord:
         return Speed(self.flop_s * workload.flops, pass_s + self.parameter_s * workload.parameters, self.error, pass_s)
 
 
-class WorkerFile:
-    """The records of one worker, newest first. A file that cannot be read or written is only logged.
+class SpeedFile:
+    """A JSON file in the cache of speeds. One that cannot be read or written is only logged.
+
+    Attributes:
+        path: The file for `key`, or None if the user has no home folder.
+    """
+
+    def __init__(self, key: str, prefix: str = "") -> None:
+        self.path: Path | None = None
+        try:
+            self.path = cache_folder("speeds") / f"{prefix}{hashlib.sha256(key.encode()).hexdigest()[:32]}.json"
+        except RuntimeError as error:  # The user has no home folder.
+            LOG.warning("Machine speeds cannot be cached: %s", error)
+
+    def _write(self, entry: Mapping[str, object]) -> None:
+        if self.path is None:
+            return
+        try:
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomic(self.path, json.dumps(entry, indent=1) + "\n")
+        except OSError as error:
+            LOG.warning("Machine speeds could not be cached: %s", error)
+
+
+class WorkerFile(SpeedFile):
+    """The records of one worker, newest first.
 
     Args:
         worker: Names the host, the device and the worker's place on that host.
     """
 
     def __init__(self, worker: str) -> None:
+        super().__init__(worker, prefix="worker-")
         self._worker = worker
-        self.path: Path | None = None
-        try:
-            self.path = cache_folder("speeds") / f"worker-{hashlib.sha256(worker.encode()).hexdigest()[:32]}.json"
-        except RuntimeError as error:  # The user has no home folder.
-            LOG.warning("Machine speeds cannot be cached: %s", error)
 
     def load(self) -> list[RunRecord]:
         """Return the valid records."""
@@ -105,15 +125,8 @@ class WorkerFile:
 
     def store(self, record: RunRecord) -> None:
         """Add a record, or replace that of the same run."""
-        if self.path is None:
-            return
         records = [record, *(each for each in self.load() if each.run != record.run)][:KEPT_RUNS]
-        try:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
-            entry = {"worker": self._worker, "runs": [asdict(each) for each in records]}
-            write_atomic(self.path, json.dumps(entry, indent=1) + "\n")
-        except OSError as error:
-            LOG.warning("Machine speeds could not be cached: %s", error)
+        self._write({"worker": self._worker, "runs": [asdict(each) for each in records]})
 
 
 @dataclass(frozen=True)

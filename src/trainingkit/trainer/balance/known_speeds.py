@@ -9,7 +9,6 @@ counted; other runs prefer `history.py`.
 from __future__ import annotations
 
 import datetime
-import hashlib
 import json
 import math
 import socket
@@ -23,11 +22,12 @@ from trainingkit.cluster.machine import cpu_name
 from trainingkit.config.sections import AUTO_BALANCE
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import cache_folder, short_path, write_atomic
+from trainingkit.core.files import short_path
 from trainingkit.core.logging import LOG
 from trainingkit.device import gpu_name
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.batch_split import Speed
+from trainingkit.trainer.balance.history import SpeedFile
 from trainingkit.trainer.session.session import Session
 
 
@@ -113,24 +113,16 @@ def name_workers(places: Sequence[tuple[str, str]]) -> list[str]:
     return names
 
 
-class SpeedCache:
+class SpeedCache(SpeedFile):
     """Stores the measured speeds of one set of workers for later runs.
 
     Args:
         workers: The result of `name_workers`.
-
-    Attributes:
-        path: The cache file, or None if the user has no home folder.
     """
 
     def __init__(self, workers: Sequence[str]) -> None:
+        super().__init__("\n".join(sorted(workers)))
         self._workers = list(workers)
-        key = hashlib.sha256("\n".join(sorted(workers)).encode()).hexdigest()[:32]
-        self.path: Path | None = None
-        try:
-            self.path = cache_folder("speeds") / f"{key}.json"
-        except RuntimeError as error:  # The user has no home folder.
-            LOG.warning("Machine speeds cannot be cached: %s", error)
 
     def load(self) -> KnownSpeeds | None:
         """Return the cached speeds, or None if they are missing or invalid."""
@@ -152,15 +144,8 @@ class SpeedCache:
 
     def store(self, speeds: Sequence[Speed]) -> None:
         """Cache each rank's speed. A write error is only logged."""
-        if self.path is None:
-            return
         rows = {worker: asdict(speed) for worker, speed in zip(self._workers, speeds, strict=True)}
-        entry = {"date": f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", "workers": rows}
-        try:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomic(self.path, json.dumps(entry, indent=1) + "\n")
-        except OSError as error:
-            LOG.warning("Machine speeds could not be cached: %s", error)
+        self._write({"date": f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}", "workers": rows})
 
 
 def probed_speeds(path: Path, hosts: Sequence[str]) -> KnownSpeeds:

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from trainingkit.compat.tensors import storage_key, tree_map_only
+from trainingkit.compat.tensors import tree_map_only
 from trainingkit_lab.bench.suite.scale.rehearsal.meter import UNREPORTED, Meter
 from trainingkit_lab.fake_backend import (
     READ_SCALAR,
@@ -316,3 +316,8 @@ def _layout_of(tensor: Tensor) -> _Layout:
 
 def _on_meta(tensor: Tensor) -> Tensor:
     return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device=_META)
+
+
+def storage_key(storage: torch.UntypedStorage) -> int:
+    """Return a number that identifies a live storage. Unlike `data_ptr`, it also works for fake and empty tensors."""
+    return storage._cdata
