@@ -201,6 +201,12 @@ JOB = {"step_alone": ["1s"], "link": "1gbit"}
         ({"params": 1e9, "step": "0s", "link": "1gbit", "ranks": 2}, "--step", "'0s'", "--step 2.5s"),
         ({"params": 1e9, "step": "1s", "link": "0mbit", "ranks": 2}, "--link", "'0mbit'", "Raise it"),
         ({"params": 1e9, "step": "1s", "link": "1gbit", "ranks": 1}, "--ranks", "1", "One rank sends nothing"),
+        (
+            {"params": 1e9, "step": "1s", "link": "1gbit", "ranks": 2, "backward_share": 1.0},
+            "--backward-share",
+            "1",
+            "",
+        ),
         ({"step": "1s"}, "--ranks", "--step without it", "--ranks 8"),
         ({"params": 1e9, "step_alone": ["1s"]}, "--link", "no --link", "--link 25mbit"),
         (JOB | {"gpu": ["h100"]}, "--step-alone", "--gpu, too", "Remove --gpu"),

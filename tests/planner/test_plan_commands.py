@@ -17,7 +17,7 @@ from support.planner_rows import GPT, write
 
 def test_plan_command_writes_a_table_report_and_plan_file(tmp_path: Path) -> None:
     words = "plan --model gpt3-175b --cluster a100-80g:16x8 --target-tokens 300bn --top 3 --page p.html -o plan.toml"
-    done = run_cli([*words.split(), "--explain"], cwd=tmp_path, deadline_s=300)
+    done = run_cli([*words.split(), "--objective", "Time", "--explain"], cwd=tmp_path, deadline_s=300)
     assert done.code == 0, done.stderr
     assert "gpt3-175b (175 B parameters) on 16 x 8 a100-80g" in done.stdout
     assert "Layouts that differ from the best in one setting" in done.stdout

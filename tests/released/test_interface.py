@@ -18,10 +18,6 @@ INTENDED: dict[str, str] = {
     "commands / trainingkit advise / --workers": "advise times no workers, so it also forecasts recipes for GPUs",
     "commands / trainingkit advise / --lab": "advise times no workers, so it also forecasts recipes for GPUs",
     "commands / trainingkit advise / --time-codecs": "it timed only a CPU, which the lab's `bench codec` does",
-    "commands / trainingkit advise / --backward-share": "it was in no page of the manual; two thirds are assumed",
-    "commands / trainingkit plan / --objective": "it was in no page of the manual; the alternatives show fewer hosts",
-    "imports / trainingkit:plan / objective": "it was in no page of the manual; the alternatives show fewer hosts",
-    "python / plan / objective": "it was in no page of the manual; the alternatives show fewer hosts",
     "recipe / data kind=hf / seq_len / default": "rows stay whole; running text still has windows of 256",
     "recipe / data kind=text / seq_len / default": "rows stay whole; running text still has windows of 256",
 }

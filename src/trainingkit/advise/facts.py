@@ -42,6 +42,7 @@ class StatedWorkload:
     Args:
         params: The number of trainable parameters.
         step_s: The step time without communication.
+        backward_share: The fraction of the step during which gradients become ready.
         bucket_mb: The fp32 bucket size, or None for the trainer's default.
         is_lora: Whether the matrices are adapters, which are too thin for low-rank codecs.
         alone_s: See `JobProfile`.
@@ -51,6 +52,7 @@ class StatedWorkload:
     step_s: float
     ranks: int
     link: Link
+    backward_share: float = BACKWARD_SHARE
     bucket_mb: float | None = None
     is_lora: bool = False
     alone_s: tuple[float, ...] = ()
@@ -95,7 +97,7 @@ def combine_inputs(
         replace(load, apply_s=estimate_apply_s(level, workload.params, on_gpu=True))
         for level, load in zip(levels, loads, strict=True)
     ]
-    window = ComputeWindow(workload.step_s, workload.step_s * BACKWARD_SHARE, shared=0.0)
+    window = ComputeWindow(workload.step_s, workload.step_s * workload.backward_share, shared=0.0)
     profile = JobProfile(
         workload.ranks, workload.link, window, 0.0, tuple(loads), tuple(levels), alone_s=workload.alone_s
     )

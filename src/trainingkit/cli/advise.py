@@ -67,6 +67,7 @@ def advise(
     gpu: Several = None,
     step: str | None = None,
     steps: int | None = None,
+    backward_share: float = 2 / 3,
     lora: Flag = False,
     set_: Settings = None,
     json_: Annotated[Path | None, Parameter(name="--json")] = None,
@@ -122,6 +123,8 @@ def advise(
         Length of the job. The gain then counts the join and the final merge too. Default: a very long job.
     lora
         With --params: the parameters are LoRA adapters, which low-rank codecs cannot shrink.
+    backward_share
+        Share of the step that the backward pass takes.
     set_
         Override a setting of the recipe, as section.key=value. May be repeated.
     json_
@@ -137,6 +140,7 @@ def advise(
         delay=delay,
         params=params,
         step=step,
+        backward_share=backward_share,
         lora=lora,
         ping=ping,
         network=network,
@@ -221,6 +225,7 @@ class AdviseOptions:
     delay: str
     params: float | None
     step: str | None
+    backward_share: float
     lora: bool
     ping: str | None
     step_alone: tuple[str, ...]
@@ -237,6 +242,10 @@ class AdviseOptions:
         if self.ranks is not None and self.ranks < 2:
             raise _option_error(
                 "ranks", self.ranks, "2 or more", "One rank sends nothing; leave --ranks out, or raise it."
+            )
+        if not 0 < self.backward_share < 1:
+            raise _option_error(
+                "backward-share", self.backward_share, "between 0 and 1", "Leave it out for two thirds."
             )
         if self.ping is not None and parse_seconds(self.delay, field="--delay"):
             raise _option_error("ping", "--delay, too", "one of the two", "Remove --delay, which is half of the ping.")
@@ -263,6 +272,7 @@ class AdviseOptions:
             step_s=step_s,
             ranks=self.rank_count,
             link=self._stated_link(),
+            backward_share=self.backward_share,
             is_lora=self.lora,
             alone_s=tuple(alone_s),
         )

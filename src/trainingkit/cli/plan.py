@@ -64,6 +64,7 @@ def plan(
     global_batch: int | None = None,
     precision: str = _DEFAULT_PRECISION,
     target_tokens: str | None = None,
+    objective: Literal["time", "cost"] = "time",
     fix: str = "",
     codecs: str = "none",
     every: str = "1",
@@ -111,6 +112,8 @@ def plan(
         bf16, fp8, fp16, tf32 or fp32. CPU clusters use the precision that `trainingkit probe` measured.
     target_tokens
         Also predict the days (and the cost) of training on this many tokens, for example 300B or 1T.
+    objective
+        "time": the fastest layout. "cost": the cheapest, also on fewer hosts; the cluster file must have a price.
     fix
         Layout settings to hold fixed, for example tp=8,recompute=full.
     codecs
@@ -170,6 +173,7 @@ def plan(
             seq=seq,
             global_batch=global_batch,
             top=top,
+            objective=objective,
             fix=fix,
             space=_search_space(codecs, every),
             show=lambda done: show(Status("searching", done)),

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
@@ -15,7 +15,7 @@ from trainingkit.core.registry import unknown_name_error
 from trainingkit.core.units import parse_rate, report_reading
 from trainingkit.planner.cluster import Cluster, cluster_of, load_cluster
 from trainingkit.planner.cluster.loading import SHORTHAND_FORM, from_shorthand
-from trainingkit.planner.cluster.spec import with_link
+from trainingkit.planner.cluster.spec import fastest_hosts, with_link
 from trainingkit.planner.explain import Alternative, Neighbor, alternatives, neighbors, reasons
 from trainingkit.planner.failures import FailureEstimate, estimate_failures
 from trainingkit.planner.layout import Stack, TrainingJob, lora_trainable
@@ -25,6 +25,7 @@ from trainingkit.planner.search.space import parse_fixed
 
 MAX_COUNT = 10_000_000
 PRECISIONS = ("bf16", "fp8", "fp16", "tf32", "fp32")
+Objective = Literal["time", "cost"]
 LARGE_PARAMS, LARGE_BATCH_TOKENS, SMALL_BATCH_TOKENS, IMAGE_BATCH = 1e10, 4_194_304, 1_048_576, 4096
 
 
@@ -81,6 +82,7 @@ def plan(
     global_batch: int | None = None,
     precision: str = "bf16",
     top: int = 10,
+    objective: Objective = "time",
     fix: str = "",
     space: Space | None = None,
     stack: Stack | None = None,
@@ -100,6 +102,7 @@ def plan(
             parameters.
         precision: "bf16", "fp8", "fp16", "tf32" or "fp32".
         top: The number of plans to return.
+        objective: "time" finds the fastest plan on all devices. "cost" also tries fewer hosts and finds the cheapest.
         fix: Layout settings to hold fixed, for example "tp=8, recompute=full".
         space: The options that the search may vary.
         stack: The features of the training software, such as `Stack(tp_overlap=False)`.
@@ -133,8 +136,11 @@ def plan(
     job = TrainingJob(shape, length, global_batch or default_batch(shape, length, cluster.devices), precision, software)
     job = replace(job, trainable=lora_trainable(shape, lora) if lora else None, compress_embeddings=compress_embeddings)
     job, space = adapt(job) if adapt else job, space or Space()
-    found = search(job, cluster, space=space, top=top, fixed=parse_fixed(fix) if fix else (), show=show)
-    return Answer(job, cluster, found, space)
+    run_search = partial(search, job, space=space, top=top, fixed=parse_fixed(fix) if fix else (), show=show)
+    answer = (
+        Answer(job, cluster, run_search(cluster)) if objective == "time" else _find_cheapest(job, cluster, run_search)
+    )
+    return replace(answer, space=space)
 
 
 def _parse_link_gbit(text: str) -> float:
@@ -211,3 +217,34 @@ def _check_seq_length(shape: Model, seq: int | None) -> None:
         expected=f"at most {positions}, the number of learned positions",
         next_step=f"Use --seq {positions}, or a configuration with more positions.",
     )
+
+
+def _find_cheapest(job: TrainingJob, cluster: Cluster, run_search: Callable[[Cluster], SearchResult]) -> Answer:
+    """Find the plan with the fewest device-seconds per sample, repeatedly halving the number of hosts."""
+    if cluster.price_per_gpu_hour is None:
+        raise ConfigError(
+            "To compare costs, the cluster needs a price.",
+            field="cluster.price_per_gpu_hour",
+            found="nothing",
+            expected="the price of one device for an hour",
+            next_step="Add price_per_gpu_hour to the cluster file, or use --objective time.",
+        )
+    best: Answer | None = None
+    nodes = cluster.host_count
+    while nodes >= 1:
+        fewer = fastest_hosts(cluster, nodes)
+        try:
+            answer = Answer(job, fewer, run_search(fewer))
+        except ConfigError:
+            if best is None and nodes == 1:
+                raise
+            answer = best
+        if answer is not None and (best is None or _device_seconds(answer) < _device_seconds(best)):
+            best = answer
+        nodes //= 2
+    assert best is not None
+    return best
+
+
+def _device_seconds(answer: Answer) -> float:
+    return answer.best.step_s * answer.cluster.devices

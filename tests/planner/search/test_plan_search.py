@@ -123,6 +123,7 @@ def test_invalid_global_batch_error_suggests_a_valid_size() -> None:
         ({"precision": "bf61"}, "Did you mean 'bf16'?"),
         ({"precision": "fp8"}, "does not support fp8"),
         ({"global_batch": 0}, "--global-batch"),
+        ({"objective": "cost"}, "needs a price"),
     ],
 )
 def test_invalid_constraints_are_refused(more: dict[str, object], words: str) -> None:
