@@ -185,7 +185,6 @@ def test_compressed_loop_saves_what_it_has_restored_or_evaluated(pool, ending):
 
 
 @pytest.mark.long
-@pytest.mark.always
 @pytest.mark.parametrize("is_auto", [False, True])
 @pytest.mark.parametrize("way", SEEDS)
 def test_streaming_ends_if_ranks_have_separate_data(pool, way, is_auto):
@@ -195,7 +194,7 @@ def test_streaming_ends_if_ranks_have_separate_data(pool, way, is_auto):
 @pytest.mark.parametrize(
     ("way", "first"),
     [
-        pytest.param(way, first, marks=pytest.mark.slow if first else [pytest.mark.long, pytest.mark.always])
+        pytest.param(way, first, marks=pytest.mark.slow if first else pytest.mark.long)
         for way, seeds in SEEDS.items()
         for first in range(0, seeds, SEEDS_PER_TEST)
     ],

@@ -24,7 +24,7 @@ def test_script_matches_its_plain_run(pool, name):
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(8, marks=[pytest.mark.long, pytest.mark.always]),
+        pytest.param(8, marks=pytest.mark.long),
         pytest.param(SEEDS, marks=[pytest.mark.slow, pytest.mark.timeout(1800)]),
     ],
 )

@@ -18,7 +18,7 @@ STEPS = 320
 SCRIPT = "modes_job.py"
 MODES = {"synchronous": "all|int8", "hidden": "hidden|all|int8", "local": "stream(3)|all|int8"}
 ENTRIES = ("recipe", "attach", "trainer", "compress", "launch")
-IN_CI = {("recipe", "local"), ("trainer", "local"), ("launch", "local"), ("launch", "hidden")}
+LONG_CASES = {("recipe", "local"), ("trainer", "local"), ("launch", "local"), ("launch", "hidden")}
 RECIPE = f"""
 workers = 1
 run = {{ steps = {STEPS}, threads = 1, device = "cpu" }}
@@ -104,9 +104,7 @@ def save_and_resume(job, entry, codec):
 @pytest.mark.parametrize(
     ("entry", "mode"),
     [
-        pytest.param(
-            entry, mode, marks=[pytest.mark.long, pytest.mark.always] if (entry, mode) in IN_CI else pytest.mark.slow
-        )
+        pytest.param(entry, mode, marks=pytest.mark.long if (entry, mode) in LONG_CASES else pytest.mark.slow)
         for entry in ENTRIES
         for mode in MODES
     ],

@@ -245,7 +245,7 @@ def test_composed_script_matches_plain_python(start, seed):
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, marks=(pytest.mark.long, pytest.mark.always) if seed in (7, 25) else pytest.mark.slow)
+        pytest.param(seed, marks=pytest.mark.long if seed in (7, 25) else pytest.mark.slow)
         for seed in range(len(HABITS))
     ],
 )

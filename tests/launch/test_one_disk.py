@@ -407,7 +407,7 @@ def run_sequence(seed):
 
 
 SAMPLES = [
-    pytest.param(0, 20, marks=[pytest.mark.long, pytest.mark.always]),
+    pytest.param(0, 20, marks=pytest.mark.long),
     *(pytest.param(number, 250, marks=pytest.mark.slow) for number in range(1, 9)),
 ]
 

@@ -163,7 +163,7 @@ SCENARIOS = {
     "script.returned": at_the_end,
 }
 MISHAPS = {"kill": ("kill", "crash"), "signal": ("SIGTERM", "SIGINT"), "freeze": ("freeze", "freeze")}
-IN_CI = {
+LONG_CASES = {
     ("worker.spawn", "hub", "signal"),
     ("worker.loaded", "hub", "signal"),
     ("best.copy", "joiner", "kill"),
@@ -194,7 +194,7 @@ def list_cases():
         words = [name, role, mishap, "script" if job.is_script else "recipe", *filter(options.get, options)]
         if job.streams:
             words.append("streams")
-        marks = (pytest.mark.long, pytest.mark.always) if (name, role, kind) in IN_CI else pytest.mark.slow
+        marks = pytest.mark.long if (name, role, kind) in LONG_CASES else pytest.mark.slow
         yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=marks)
         # With a delay, the shared weights may make another step the best, and that would have no snapshot to strike.
         if job.streams and (row // 2 + column) % 2 and not name.startswith("snapshot."):

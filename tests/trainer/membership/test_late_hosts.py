@@ -130,7 +130,7 @@ class Homes:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("preloaded_trainer")
-@pytest.mark.parametrize("is_script", [pytest.param(False, marks=pytest.mark.always), True], ids=["recipe", "script"])
+@pytest.mark.parametrize("is_script", [False, True], ids=["recipe", "script"])
 def test_others_take_over_the_samples_of_a_late_host_until_it_has_caught_up(hosts, is_script):
     homes = Homes(hosts, is_script=is_script)
     homes.begin_mishap()

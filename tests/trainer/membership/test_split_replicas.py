@@ -21,7 +21,7 @@ def lose_and_replace(run, victim, name="step.begin", mishap="crash"):
 @pytest.mark.parametrize(
     ("layout", "victim", "name"),
     [
-        pytest.param("shard", 0, "step.exchanged", marks=pytest.mark.always),
+        ("shard", 0, "step.exchanged"),
         ("pipeline", 1, "step.applied"),
         ("tensor", 0, "step.begin"),
     ],

@@ -59,7 +59,7 @@ def measure_update_error(run: SplitRun, host: int) -> float:
 @pytest.mark.parametrize(
     ("axis", "codec", "victim", "failpoint"),
     [
-        pytest.param("shard", "auto", 1, "step.applied", marks=pytest.mark.always),
+        ("shard", "auto", 1, "step.applied"),
         ("pipeline", "stream(3, tau=2)|all|int8", 0, "step.applied"),
         ("tensor", "stream(3, tau=2, keep=0.5)|topk(0.5)|int4", 1, "step.begin"),
         ("pipeline", "auto", 0, "step.begin"),

@@ -76,7 +76,6 @@ def exceeding(values: dict[str, float], limit: float, **limits: float) -> dict[s
 
 
 @pytest.mark.long
-@pytest.mark.always
 @pytest.mark.parametrize("axis", ["shards", "replicas"])
 def test_a_further_rank_adds_little_to_each_ranks_work(axis: str, rehearse: Rehearse) -> None:
     job = SHARDED if axis == "shards" else REPLICATED
@@ -104,7 +103,6 @@ def test_a_further_rank_adds_little_to_each_ranks_work(axis: str, rehearse: Rehe
 
 
 @pytest.mark.long
-@pytest.mark.always
 def test_further_parameters_cost_a_rank_only_its_own_shards(rehearse: Rehearse) -> None:
     larger = replace(SHARDED, model=replace(SMALL, layers=4, hidden=4096, feed_forward=4096))
     more_tensors = 2 * 9
@@ -124,7 +122,6 @@ def test_further_parameters_cost_a_rank_only_its_own_shards(rehearse: Rehearse) 
 
 
 @pytest.mark.long
-@pytest.mark.always
 def test_a_long_history_adds_only_a_sample_of_it_to_the_report(rehearse: Rehearse) -> None:
     longer = replace(SHARDED, history=100_000)
     records = SHARDED.ranks * longer.history
