@@ -46,7 +46,7 @@ RECIPES = {
     "tensor-parallel": (2, None, "parallel.tensor=2"),
     "pipeline": (2, None, "parallel.pipeline=2 batch.size=4"),
     "lora-packed": (2, ("llama", "chats"), "sync.codec=all|int4 batch.size=2 run.fused_kernels=on"),
-    "all-weights": (2, ("llama-bf16", "tools"), "lora.rank=0 memory.chunked_loss=on run.fused_kernels=off"),
+    "all-weights": (2, ("llama-bf16", "chats"), "lora.rank=0 memory.chunked_loss=on run.fused_kernels=off"),
     "classification": (1, ("bert", "labels"), "run.fused_kernels=off"),
     "seq2seq": (1, ("t5", "pairs"), "lora.rank=2 run.fused_kernels=off"),
 }
