@@ -10,9 +10,10 @@ import torch
 from torch import nn
 
 from parallel import combinations, tiny_models
-from trainingkit.core.errors import ConfigError
+from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.parallel.blocks import check_pipeline_cuts, check_side_paths, model_blocks, outline_model
+from trainingkit.parallel.stubs import OutputForm
 
 
 class TupleOutputBlock(nn.Module):
@@ -20,8 +21,8 @@ class TupleOutputBlock(nn.Module):
         super().__init__()
         self.linear = nn.Linear(4, 4)
 
-    def forward(self, hidden: torch.Tensor) -> tuple[torch.Tensor]:
-        return (self.linear(hidden),)
+    def forward(self, hidden: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        return self.linear(hidden), hidden.sum()
 
 
 class BlockModel(nn.Module):
@@ -31,15 +32,19 @@ class BlockModel(nn.Module):
         super().__init__()
         self.how = how
         self.embed = nn.Linear(4, 4)
-        self.blocks = nn.ModuleList(TupleOutputBlock() if how == "tuples" else nn.Linear(4, 4) for _ in range(4))
+        self.has_tuples = how in ("tuples", "second item")
+        self.blocks = nn.ModuleList(TupleOutputBlock() if self.has_tuples else nn.Linear(4, 4) for _ in range(4))
         self.head = nn.Linear(4, 1)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         hidden = first = self.embed(inputs)
         order: Any = reversed(self.blocks) if self.how == "reversed" else self.blocks
         for block in order:
-            hidden = block(hidden)[0] if self.how == "tuples" else block(hidden)
-        return self.head(hidden + first if self.how == "skip" else hidden).mean()
+            hidden = block(2 * hidden if self.how == "scaled" else hidden)
+            if self.has_tuples:
+                hidden, second = hidden
+                first = first + second if self.how == "second item" else first
+        return self.head(hidden + first if self.how in ("skip", "second item") else hidden).mean()
 
 
 def check_block_chain(how: str) -> None:
@@ -50,14 +55,31 @@ def check_block_chain(how: str) -> None:
     check_pipeline_cuts(model, found, [2], lambda: model(inputs))
 
 
-def test_sequential_blocks_can_be_pipelined() -> None:
-    check_block_chain("chain")
+@pytest.mark.parametrize("how", ["chain", "tuples"])
+def test_sequential_blocks_can_be_pipelined(how: str) -> None:
+    check_block_chain(how)
+
+
+def test_model_that_fails_on_its_sample_is_reported_as_a_model_error() -> None:
+    model = BlockModel("chain")
+    with pytest.raises(ModelError) as refused:
+        check_pipeline_cuts(model, outline_model(model), [2], lambda: model(torch.ones(2, 5)))
+    assert refused.value.field == "model"
+
+
+def test_stub_refuses_to_repeat_sizes_that_belong_to_another_input() -> None:
+    hidden = torch.ones(1, 4, 8)
+    form = OutputForm.of((hidden, (2, 2), hidden), torch.ones(1, 3, 8, 8))
+    assert form.wrap(hidden, torch.ones(5, 3, 8, 8))[1:] == ((2, 2), None)
+    with pytest.raises(ConfigError):
+        form.wrap(hidden, torch.ones(1, 3, 4, 16))
 
 
 @pytest.mark.parametrize(
     ("how", "why"),
     [
-        ("tuples", "does not take one tensor"),
+        ("second item", "more than one tensor is needed"),
+        ("scaled", "does not take one tensor"),
         ("reversed", "in order"),
         ("skip", r"more than one tensor is needed after blocks\[1\]"),
     ],

@@ -50,6 +50,9 @@ COVER = (
     ("vit", "shard2", "1f1b"),
     ("resnet", "pipeline2", "1f1b"),
     ("resnet", "shard2", "1f1b"),
+    ("default resnet", "pipeline2", "1f1b"),
+    ("bottleneck resnet", "pipeline2", "interleaved"),
+    ("swin", "pipeline2", "interleaved"),
     ("gpt2", "shard2-tensor2", "1f1b"),
     ("gpt2", "pipeline2-tensor2", "1f1b"),
     ("gpt2 adapters", "tensor2", "1f1b"),
@@ -78,7 +81,7 @@ def check(pool: Pool, family: str, mesh: str, schedule: str) -> None:
     ranks = degrees.get("pipeline", 1) * degrees.get("shard", 1) * degrees.get("tensor", 1)
     options: dict[str, Any] = {}
     if degrees.get("pipeline", 1) > 1:
-        options = {"schedule": schedule, "micro_batches": 2 if family == "resnet" else 4}
+        options = {"schedule": schedule, "micro_batches": 2 if "resnet" in family else 4}
     found = pool.run(worst_difference, ranks, family, degrees, options)
     assert max(found) < WORST
 
@@ -87,6 +90,13 @@ def check(pool: Pool, family: str, mesh: str, schedule: str) -> None:
 @pytest.mark.long_variants
 def test_mesh_training_matches_one_process(pool: Pool, family: str, mesh: str, schedule: str) -> None:
     check(pool, family, mesh, schedule)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("mesh", "ranks", "chunks"), [("pipeline2", 2, 3), ("pipeline2-shard2", 4, 4)])
+def test_many_stages_per_rank_match_one_process(pool: Pool, mesh: str, ranks: int, chunks: int) -> None:
+    options = {"schedule": "interleaved", "chunks": chunks, "micro_batches": 4}
+    assert max(pool.run(worst_difference, ranks, "eight layers", MESHES[mesh], options)) < WORST
 
 
 @pytest.mark.slow

@@ -42,6 +42,13 @@ def test_micro_batch_count_must_suit_the_schedule(schedule: str, micro_batches: 
         section.degrees(4)
 
 
+@pytest.mark.parametrize(("schedule", "chunks"), [("1f1b", 2), ("interleaved", 1), ("zbv", 3)])
+def test_chunks_must_suit_the_schedule(schedule: str, chunks: int) -> None:
+    with pytest.raises(ConfigError) as refused:
+        ParallelSection(pipeline=2, schedule=schedule, chunks=chunks).degrees(2)
+    assert refused.value.field == "parallel.chunks"
+
+
 def test_batch_size_must_be_divisible_by_micro_batches() -> None:
     with pytest.raises(ConfigError, match=r"a multiple of parallel\.micro_batches, which is 4"):
         ParallelSection(pipeline=2).check_batch(6)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch import nn
+
+from trainingkit.config.pretrain_images import resnet_config
 
 
 class Plain(nn.Module):
@@ -143,6 +146,36 @@ def resnet() -> nn.Module:
     return ResNetForImageClassification(ResNetConfig(**sizes, num_labels=5))
 
 
+def default_resnet() -> nn.Module:
+    """Return the ResNet that `pretrain` builds for small images. Its width doubles from stage to stage."""
+    from transformers import ResNetConfig, ResNetForImageClassification
+
+    config = resnet_config(40_000, SimpleNamespace(image_shape=(3, 32, 32)))
+    return ResNetForImageClassification(ResNetConfig(**config, num_labels=5))
+
+
+def bottleneck_resnet() -> nn.Module:
+    """Return a narrow ResNet-50, whose first stage is already wider than its stem."""
+    from transformers import ResNetConfig, ResNetForImageClassification
+
+    sizes = {"embedding_size": 8, "hidden_sizes": [16, 32, 48, 64], "depths": [1, 1, 1, 1]}
+    return ResNetForImageClassification(ResNetConfig(**sizes, layer_type="bottleneck", num_labels=5))
+
+
+def swin() -> nn.Module:
+    """Return a Swin, whose embedding and stages return tuples, and whose stages merge patches."""
+    from transformers import SwinConfig, SwinForImageClassification
+
+    sizes = {"embed_dim": 4, "depths": [2, 1, 1, 1], "num_heads": [1, 2, 2, 2], "window_size": 2, "patch_size": 2}
+    return SwinForImageClassification(SwinConfig(**sizes, image_size=32, drop_path_rate=0.0, num_labels=5))
+
+
+def eight_layers() -> nn.Module:
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    return LlamaForCausalLM(LlamaConfig(**_decoder() | {"num_hidden_layers": 8}, tie_word_embeddings=True))
+
+
 def _decoder() -> dict[str, Any]:
     """Return the config sizes that the tiny text models share."""
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 4, "num_attention_heads": 4}
@@ -150,6 +183,7 @@ def _decoder() -> dict[str, Any]:
 
 
 OWN = ("plain", "one element", "adapters", "frozen start")
+IMAGE_SIZES = {"vit": 16, "resnet": 32, "default resnet": 32, "bottleneck resnet": 64, "swin": 32}
 
 
 def batch(family: str, rows: int) -> dict[str, torch.Tensor]:
@@ -160,8 +194,8 @@ def batch(family: str, rows: int) -> dict[str, torch.Tensor]:
             "inputs": torch.randn(rows, 6, generator=generator),
             "labels": torch.randint(0, 3, (rows,), generator=generator),
         }
-    if family in ("vit", "resnet"):
-        size = 16 if family == "vit" else 32
+    if family in IMAGE_SIZES:
+        size = IMAGE_SIZES[family]
         return {
             "pixel_values": torch.randn(rows, 3, size, size, generator=generator),
             "labels": torch.randint(0, 5, (rows,), generator=generator),
@@ -187,4 +221,8 @@ MODELS: dict[str, Callable[[], nn.Module]] = {
     "bert": bert,
     "vit": vit,
     "resnet": resnet,
+    "default resnet": default_resnet,
+    "bottleneck resnet": bottleneck_resnet,
+    "swin": swin,
+    "eight layers": eight_layers,
 }

@@ -302,7 +302,10 @@ def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_
     with torch.device("meta"):
         model = recipe.build_model(info, weights=False)
     speeds = read_shares(recipe.balance, degrees).stages
-    shares = preview_stages(model, degrees, recipe.parallel.schedule, tokens=info.seq_len or 0, speeds=speeds)
+    section = recipe.parallel
+    shares = preview_stages(
+        model, degrees, section.schedule, chunks=section.chunks, tokens=info.seq_len or 0, speeds=speeds
+    )
     bounds = minimum_memory(recipe, info, hosts=hosts)
     stage_ranks = degrees.shard * degrees.tensor
     lines = [f"# mesh:     {degrees}"]

@@ -84,7 +84,9 @@ def _check_pipeline(recipe: Recipe, corpus: Corpus, meta_model: nn.Module) -> No
     """Check the cuts with a forward pass, which needs values. Placeholders replace the large matrices."""
     section = recipe.parallel
     tokens = corpus.info.seq_len or 0
-    stages = plan_stages(meta_model, outline_model(meta_model), section.schedule, section.pipeline, tokens=tokens)
+    stages = plan_stages(
+        meta_model, outline_model(meta_model), section.schedule, section.pipeline, chunks=section.chunks, tokens=tokens
+    )
     starts = [part.start for part in stages.ranges[1:]]
     model = recipe.build_model(corpus.info, weights=False, deferred=True)
     outline = outline_model(model)

@@ -22,10 +22,11 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.compat.modules import buffer_table, child_table
-from trainingkit.core.errors import ConfigError
+from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
 from trainingkit.models.deferred import materialize_parameter
 from trainingkit.models.parameters import eval_mode
 from trainingkit.parallel.activation_checkpointing import ModuleState
+from trainingkit.parallel.stubs import OutputForm, hidden_states, stubbed, with_hidden_states
 from trainingkit.precision.override import weights_in_fp32
 
 BLOCK_CONTAINERS = (nn.ModuleList, nn.Sequential)
@@ -69,6 +70,12 @@ def model_blocks(model: nn.Module, outline: ModelOutline | None) -> list[nn.Modu
     return list(model.get_submodule(outline.blocks).children()) if outline is not None else []
 
 
+def block_names(model: nn.Module, outline: ModelOutline) -> list[str]:
+    """Return the full names of the model's blocks in order."""
+    prefix = f"{outline.blocks}." if outline.blocks else ""
+    return [prefix + name for name in child_table(model.get_submodule(outline.blocks))]
+
+
 def count_parameters(module: nn.Module) -> int:
     """Count a module's parameters."""
     return sum(parameter.numel() for parameter in module.parameters())
@@ -91,16 +98,18 @@ def check_pipeline_cuts(
 
     Raises:
         ConfigError: If the model cannot be cut at these blocks.
+        ModelError: If the whole model fails on the sample.
     """
-    blocks, early = model_blocks(model, outline), [model.get_submodule(name) for name in outline.before]
+    blocks = model_blocks(model, outline)
+    names = block_names(model, outline)
     calls: list[_ModuleCall] = []
 
     def record_call(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
-        calls.append(_ModuleCall(module, args[0] if args else None, output))
+        calls.append(_ModuleCall(module, args[0] if args else None, hidden_states(output)))
 
     with without_side_effects(model):
-        with forward_hooks(blocks, record_call):
-            loss = run()
+        with forward_hooks(blocks, record_call), record_output_forms(model, outline) as forms:
+            loss = _run_whole_model(model, run)
         if [call.module for call in calls] != blocks:
             raise _cannot_partition_error(model, f"{outline.blocks} does not run its blocks once each, in order")
         for index, (call, following) in enumerate(itertools.pairwise(calls)):
@@ -108,23 +117,59 @@ def check_pipeline_cuts(
                 reason = f"{outline.blocks}[{index + 1}] does not take one tensor from the previous block"
                 raise _cannot_partition_error(model, reason)
         for start in starts:
-            sent = calls[start].input
-            with forward_hooks([*early, *blocks[:start]], lambda _module, _args, _output, sent=sent: sent):
-                loss_after_cut = run()
+            reason = f"more than one tensor is needed after {outline.blocks}[{start - 1}]"
+            # As on a stage, the earlier modules do not run. They may not even accept the shape of what is sent.
+            earlier = {name: forms.get(name) for name in (*outline.before, *names[:start])}
+            try:
+                with stubbed(model, earlier, calls[start].input):
+                    loss_after_cut = run()
+            except Exception as error:
+                raise _cannot_partition_error(model, f"{reason} ({type(error).__name__}: {error})") from error
             if not torch.allclose(loss, loss_after_cut, rtol=1e-4, atol=1e-6, equal_nan=True):
-                reason = f"more than one tensor is needed after {outline.blocks}[{start - 1}]"
                 raise _cannot_partition_error(model, reason)
+
+
+def _run_whole_model(model: nn.Module, run: Callable[[], Tensor]) -> Tensor:
+    try:
+        return run()
+    except TrainingKitError:
+        raise
+    except Exception as error:
+        raise ModelError(
+            "The model's forward pass fails on a training sample.",
+            field="model",
+            found=f"{type(model).__name__}: {type(error).__name__}: {error}",
+            expected="a model that returns the loss of a batch of this data",
+            next_step="Check that the model suits the data, for example in its image size or its number of positions.",
+        ) from error
+
+
+@contextlib.contextmanager
+def record_output_forms(model: nn.Module, outline: ModelOutline) -> Iterator[dict[str, OutputForm]]:
+    """Yield a table that a forward pass fills with the output form of each block and earlier module, by name."""
+    names = {model.get_submodule(name): name for name in (*outline.before, *block_names(model, outline))}
+    forms: dict[str, OutputForm] = {}
+
+    def record(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
+        # Every stage has the batch, so only an early module's stub gets the input that its module would get.
+        has_true_input = bool(args) and names[module] in outline.before
+        forms[names[module]] = OutputForm.of(output, args[0] if has_true_input else None)
+
+    with forward_hooks(names, record):
+        yield forms
 
 
 def trace_loss(model: nn.Module, outline: ModelOutline, run: Callable[[], torch.Tensor]) -> torch.Tensor:
     """Compute the loss without saving activations, keeping enough of its autograd graph to read its denominator."""
+
+    def cut(_module: nn.Module, _args: Any, output: Any) -> Any:
+        return with_hidden_states(output, hidden_states(output).detach().requires_grad_().clone())
+
     with (
         without_side_effects(model, grad=True),
         ModuleState(model),
         torch.autograd.graph.saved_tensors_hooks(lambda x: None if x.dim() else x.detach(), lambda x: x),
-        forward_hooks(
-            model_blocks(model, outline)[-2:-1], lambda _module, _args, output: output.detach().requires_grad_().clone()
-        ),
+        forward_hooks(model_blocks(model, outline)[-2:-1], cut),
     ):
         return run()
 
@@ -222,11 +267,13 @@ def _side_paths(
     leaves: dict[Tensor, nn.Module] = {}
 
     def cut(module: nn.Module, _args: Any, output: Any) -> Any:
-        if not (isinstance(output, Tensor) and output.is_floating_point()):
+        hidden = hidden_states(output)
+        if not (isinstance(hidden, Tensor) and hidden.is_floating_point()):
             return output
-        leaf = output.detach().requires_grad_()
-        outputs[module], leaves[leaf] = output, module
-        return leaf.clone()  # the model may modify it in place
+        leaf = hidden.detach().requires_grad_()
+        outputs[module] = hidden
+        leaves[leaf] = module
+        return with_hidden_states(output, leaf.clone())  # the model may modify it in place
 
     with forward_hooks([*early, *(blocks[start - 1] for start in starts)], cut):
         outputs[blocks[-1]] = run()

@@ -99,7 +99,13 @@ class ParallelSection(Section):
     expert: int = Field(default=1, ge=1, description="expert-parallel ranks, taken from shard x tensor")
     schedule: str = Field(
         default="1f1b",
-        description="pipeline schedule: '1f1b', 'interleaved' or 'zbv'; the last two put two stages on each rank",
+        description="pipeline schedule: '1f1b', 'interleaved' or 'zbv'; the last two put several stages on each rank",
+    )
+    chunks: int | None = Field(
+        default=None,
+        ge=1,
+        description="pipeline stages per rank; more of them shorten the idle time and send more; default: 1 for "
+        "'1f1b', 2 for the others; only 'interleaved' takes more",
     )
     micro_batches: int = Field(
         default=4, ge=1, description="micro-batches per batch of a pipeline; with packing, their least number"
@@ -175,6 +181,14 @@ class ParallelSection(Section):
                 _experts_fit,
             )
         trained = trained_schedules()[self.schedule].trained if self.pipeline > 1 else None
+        if trained and self.chunks is not None and not trained.runs_chunks(self.chunks):
+            raise ConfigError(
+                f"The schedule {self.schedule!r} does not support this number of stages per rank.",
+                field="parallel.chunks",
+                found=self.chunks,
+                expected=f"{'at least ' if trained.takes_more_chunks else ''}{trained.chunks}",
+                next_step=f"Set parallel.schedule = '{'interleaved' if self.chunks > 1 else '1f1b'}'.",
+            )
         if trained and (needed := trained.lacking(self.pipeline, self.micro_batches)):
             raise ConfigError(
                 f"The schedule {self.schedule!r} does not support this number of micro-batches.",

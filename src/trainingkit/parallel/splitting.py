@@ -24,6 +24,7 @@ from trainingkit.parallel.blocks import (
     count_parameters,
     model_blocks,
     outline_model,
+    record_output_forms,
     trace_loss,
 )
 from trainingkit.parallel.local_shards import embedding_and_head_names
@@ -32,7 +33,7 @@ from trainingkit.parallel.micro_batches import BatchDivider
 from trainingkit.parallel.pipeline import CountLabels, Denominator, Pipeline, Weighting
 from trainingkit.parallel.stage import Stage, has_router_loss
 from trainingkit.parallel.stage_partition import StagePartition
-from trainingkit.parallel.stage_planning import SCHEDULES, plan_stages
+from trainingkit.parallel.stage_planning import plan_stages, schedule_spec
 from trainingkit.parallel.tensor import apply_parallel_plans
 from trainingkit.parallel.tied_rows import TiedRows, can_lend_rows
 from trainingkit.planner.models.training_flops import count_training_flops
@@ -93,6 +94,7 @@ def split_model(
     denominator: Denominator | None = None,
     sample: Mapping[str, Any] | None = None,
     schedule: str = "1f1b",
+    chunks: int | None = None,
     micro_batches: int = 1,
     boundary: str = "none",
     speeds: Sequence[float] | None = None,
@@ -110,7 +112,7 @@ def split_model(
         sample: One batch, required for a pipeline to check the order in which modules run.
         boundary: The format of activations between stages; see `parallel.boundary`.
         speeds: Relative speeds of a pipeline's ranks. Faster ranks get more blocks.
-        max_blocks, head_share: See `plan_stages`.
+        chunks, max_blocks, head_share: See `plan_stages`.
         tied_rows: Keep a trainable tied embedding on the last stage only, if possible; see `parallel.tied_rows`.
         divider: See `Pipeline`.
 
@@ -136,6 +138,7 @@ def split_model(
         outline,
         schedule,
         mesh.degrees.pipeline,
+        chunks=chunks,
         micro_batches=micro_batches,
         tokens=sample["input_ids"].shape[-1] if "input_ids" in sample else 0,
         speeds=speeds,
@@ -149,7 +152,7 @@ def split_model(
     has_side_paths = _check_cuts_together(partial(check_cuts, model, outline, starts, sample, loss), own_starts, mesh)
     # A long sample would take a large model minutes. The counts affect rounding, so other models keep the whole sample.
     counted = _excerpt(sample, model) if has_regions(model) else sample
-    with stand_in_weights(model):
+    with stand_in_weights(model), record_output_forms(model, outline) as forms:
         traced = trace_loss(model, outline, lambda: loss(model(**_without_router_loss(model, outline, counted))))
     counts = [weigh(counted), denominator(traced, counted) if denominator else 0.0]
     labels, terms = broadcast_json(counts, torch.distributed.group.WORLD)
@@ -160,14 +163,16 @@ def split_model(
     is_unsharded = mesh.degrees.shard == mesh.degrees.tensor == 1
     lends_rows = tied_rows and is_unsharded and "input_ids" in sample and can_lend_rows(model, outline)
     local_stages, experts = {}, []
-    for number, each in zip(stage_indices, [*(copy.deepcopy(model) for _ in stage_indices[1:]), model], strict=True):
+    for number in stage_indices:
+        # A stage drops the other blocks of its copy before the next copy is made.
+        each = model if number == stage_indices[-1] else copy.deepcopy(model)
         experts = apply_parallel_plans(each, mesh)
-        local_stages[number] = Stage(each, outline, stages.ranges[number], loss)
+        local_stages[number] = Stage(each, outline, stages.ranges[number], loss, forms)
     ends = [stage.model for number, stage in local_stages.items() if number == 0 or stage.is_last]
     pipeline = Pipeline(
         local_stages,
         len(stages.blocks),
-        spec=SCHEDULES[schedule],
+        spec=schedule_spec(schedule, chunks),
         mesh=mesh,
         micro_batches=micro_batches,
         weighting=Weighting(weigh, denominator, (labels, terms) if labels and terms else (1.0, 1.0)),
@@ -176,8 +181,8 @@ def split_model(
         divider=divider,
         tied_rows=TiedRows(ends[0], mesh) if lends_rows and ends else None,
     )
-    chunks = [chunk(part, part.model) for part in local_stages.values()]
-    return SplitModel(pipeline, mesh, chunks, experts, names, embedding_and_head, summary, stages, has_side_paths)
+    parts = [chunk(part, part.model) for part in local_stages.values()]
+    return SplitModel(pipeline, mesh, parts, experts, names, embedding_and_head, summary, stages, has_side_paths)
 
 
 def check_cuts(

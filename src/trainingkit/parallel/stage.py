@@ -12,19 +12,18 @@ blocks then use a different seed on each stage.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import nn
 
-from trainingkit.compat.modules import child_table, parameter_table
-from trainingkit.parallel.blocks import ModelOutline, model_blocks, preserve_buffers
+from trainingkit.compat.modules import parameter_table
+from trainingkit.parallel.blocks import ModelOutline, block_names, preserve_buffers
+from trainingkit.parallel.stubs import OutputForm, RemoteModule, replace_module
 
 SEED_STRIDE = 1 << 40
 """The distance between the seeds of two blocks. It exceeds the number of micro-batches in any run."""
-_ORIGINAL = "_trainingkit_original"
-"""The attribute of a stub that holds the module which it replaces."""
 
 
 class Stage(nn.Module):
@@ -35,14 +34,20 @@ class Stage(nn.Module):
         outline: The model's outline.
         blocks: The indices of this stage's blocks.
         loss: Extracts the loss from the model's output.
+        forms: What the modules return beside their hidden states; see `blocks.record_output_forms`.
     """
 
     def __init__(
-        self, model: nn.Module, outline: ModelOutline, blocks: range, loss: Callable[[Any], torch.Tensor]
+        self,
+        model: nn.Module,
+        outline: ModelOutline,
+        blocks: range,
+        loss: Callable[[Any], torch.Tensor],
+        forms: Mapping[str, OutputForm],
     ) -> None:
         super().__init__()
-        all_blocks = model_blocks(model, outline)
-        self.is_last = blocks.stop == len(all_blocks)
+        names = block_names(model, outline)
+        self.is_last = blocks.stop == len(names)
         self._loss = loss
         self._received: list[torch.Tensor] = []
         self._first_block = blocks.start
@@ -54,15 +59,16 @@ class Stage(nn.Module):
         if has_router_loss(model, outline):
             end = self._save_output
             model.get_submodule(outline.blocks.rpartition(".")[0]).register_forward_hook(self._carry_router_logits)
-        names = list(child_table(model.get_submodule(outline.blocks)))
         handlers = {blocks.start - 1: self._received_activations, blocks.stop: end}
-        for index, block in enumerate(all_blocks):
-            if index not in blocks:
-                _replace(model, f"{outline.blocks}.{names[index]}", RemoteModule(block, handlers.get(index, _identity)))
-        for name in outline.before if blocks.start else ():
-            _replace(model, name, RemoteModule(model.get_submodule(name), self._received_activations))
-        for name in () if self.is_last else outline.after:
-            _replace(model, name, RemoteModule(model.get_submodule(name), _identity))
+        remote = {name: handlers.get(index, _identity) for index, name in enumerate(names) if index not in blocks}
+        if blocks.start:
+            remote |= dict.fromkeys(outline.before, self._received_activations)
+        if not self.is_last:
+            remote |= dict.fromkeys(outline.after, _identity)
+        for name, handler in remote.items():
+            module = model.get_submodule(name)
+            _drop_parameters(module)
+            replace_module(model, name, RemoteModule(module, handler, forms.get(name)))
         self.model = model
         model.register_forward_pre_hook(self._seed_blocks)
 
@@ -153,34 +159,13 @@ def has_router_loss(model: nn.Module, outline: ModelOutline) -> bool:
     return all(getattr(config, "output_router_logits", False) for config in configs)
 
 
-class RemoteModule(nn.Module):
-    """A stub for a module of another stage. Its attributes stay readable, with parameters on the meta device.
-
-    Args:
-        handler: The function to call instead of the module.
-    """
-
-    def __init__(self, module: nn.Module, handler: Callable[..., Any]) -> None:
-        super().__init__()
-        self._handler = handler
-        for inner in module.modules():
-            for name, parameter in parameter_table(inner).items():
-                if parameter is not None:  # replace it, because it may be tied to a parameter of this stage
-                    empty = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
-                    parameter_table(inner)[name] = nn.Parameter(empty, requires_grad=parameter.requires_grad)
-        self.__dict__[_ORIGINAL] = module  # not registered, so that its parameters stay hidden
-
-    def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """Pass the call to the handler."""
-        return self._handler(*args, **kwargs)
-
-    def __getattr__(self, name: str) -> Any:
-        try:
-            return super().__getattr__(name)
-        except AttributeError:
-            if _ORIGINAL not in self.__dict__:
-                raise
-            return getattr(self.__dict__[_ORIGINAL], name)
+def _drop_parameters(module: nn.Module) -> None:
+    """Put a module's parameters on the meta device."""
+    for inner in module.modules():
+        for name, parameter in parameter_table(inner).items():
+            if parameter is not None:  # replace it, because it may be tied to a parameter of this stage
+                empty = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
+                parameter_table(inner)[name] = nn.Parameter(empty, requires_grad=parameter.requires_grad)
 
 
 class _StageFinished(Exception):
@@ -197,8 +182,3 @@ def _finish_stage(hidden: torch.Tensor, *_args: Any, **_kwargs: Any) -> None:
 
 def _identity(hidden: Any = None, *_args: Any, **_kwargs: Any) -> Any:
     return hidden
-
-
-def _replace(model: nn.Module, name: str, other: nn.Module) -> None:
-    parent, _, child = name.rpartition(".")
-    child_table(model.get_submodule(parent))[child] = other

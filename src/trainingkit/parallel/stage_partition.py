@@ -24,6 +24,7 @@ class StagePartition:
         schedule: The schedule's name in recipes.
         micro_batches: The number of micro-batches per step.
         known: Whether the costs are accurate enough to distinguish a slow rank from expensive blocks.
+        chunks: The number of stages per rank. None is the schedule's usual one.
     """
 
     costs: tuple[float, ...]
@@ -31,6 +32,7 @@ class StagePartition:
     schedule: str
     micro_batches: int
     known: bool = True
+    chunks: int | None = None
 
     @staticmethod
     def from_table(table: Mapping[str, Any]) -> StagePartition:
@@ -56,8 +58,9 @@ class StagePartition:
         """The stage indices of each rank."""
         entry = trained_schedules()[self.schedule]
         assert entry.trained is not None
-        ranks = len(self.blocks) // entry.trained.chunks
-        return tuple(stages_of(rank, ranks, entry.trained.chunks, folded=entry.folded) for rank in range(ranks))
+        chunks = self.chunks or entry.trained.chunks
+        ranks = len(self.blocks) // chunks
+        return tuple(stages_of(rank, ranks, chunks, folded=entry.folded) for rank in range(ranks))
 
     @property
     def work(self) -> list[float]:

@@ -41,11 +41,11 @@ class ScheduleSpec:
         return stages_of(rank, ranks, self.chunks, folded=self.folded)
 
 
-SCHEDULES = {
-    name: ScheduleSpec(getattr(pytorch, entry.trained.pytorch), entry.trained.chunks, entry.folded)
-    for name, entry in trained_schedules().items()
-    if entry.trained is not None
-}
+def schedule_spec(name: str, chunks: int | None = None) -> ScheduleSpec:
+    """Return the schedule that recipes call `name`, with `chunks` stages per rank or else its usual number."""
+    entry = trained_schedules()[name]
+    assert entry.trained is not None
+    return ScheduleSpec(getattr(pytorch, entry.trained.pytorch), chunks or entry.trained.chunks, entry.folded)
 
 
 def plan_stages(
@@ -54,6 +54,7 @@ def plan_stages(
     schedule: str,
     ranks: int,
     *,
+    chunks: int | None = None,
     micro_batches: int = 1,
     tokens: int = 0,
     speeds: Sequence[float] | None = None,
@@ -64,6 +65,7 @@ def plan_stages(
 
     Args:
         ranks: The number of ranks in one pipeline.
+        chunks: The number of stages per rank. By default, the schedule's usual one.
         tokens: The sequence length, if any. Long sequences make layers more expensive relative to the head.
         speeds: Relative speeds of the ranks. None means equal speeds.
         max_blocks: The number of blocks that fit in each stage's memory, if known.
@@ -72,7 +74,7 @@ def plan_stages(
     Raises:
         ConfigError: If there are fewer blocks than stages, or the schedule does not support the model.
     """
-    spec = SCHEDULES[schedule]
+    spec = schedule_spec(schedule, chunks)
     stages, blocks = ranks * spec.chunks, model_blocks(model, outline)
     if outline is None or len(blocks) < stages:
         raise ConfigError(
@@ -80,7 +82,7 @@ def plan_stages(
             field="parallel.pipeline",
             found=f"{len(blocks)} blocks in {type(model).__name__}",
             expected=f"at least {stages}, one for each stage",
-            next_step="Lower parallel.pipeline, or use parallel.shard instead.",
+            next_step=f"Lower parallel.{'chunks' if spec.chunks > 2 else 'pipeline'}, or use parallel.shard instead.",
         )
     if spec.folded and has_tied_embedding(model, outline):
         raise ConfigError(
@@ -95,7 +97,7 @@ def plan_stages(
         after = sum(count_parameters(model.get_submodule(name)) for name in outline.after)
         sizes = [float(count_parameters(block)) for block in blocks]
         costs, known = [*sizes[:-1], sizes[-1] + after], len(set(sizes)) == 1
-    one_each = StagePartition(tuple(costs), (1,) * stages, schedule, micro_batches, known)
+    one_each = StagePartition(tuple(costs), (1,) * stages, schedule, micro_batches, known, spec.chunks)
     limits = max_blocks if max_blocks and len(max_blocks) == stages else None
     return one_each.with_speeds(speeds or [1.0] * ranks, limits)
 
@@ -141,6 +143,7 @@ def preview_stages(
     degrees: Degrees,
     schedule: str,
     *,
+    chunks: int | None = None,
     tokens: int = 0,
     speeds: Sequence[float] | None = None,
 ) -> list[StageShare]:
@@ -148,7 +151,7 @@ def preview_stages(
 
     Args:
         model: The full model, which may be on the meta device.
-        tokens, speeds: See `plan_stages`.
+        chunks, tokens, speeds: See `plan_stages`.
 
     Raises:
         ConfigError: If the model has fewer blocks than stages.
@@ -158,7 +161,7 @@ def preview_stages(
     if degrees.pipeline == 1:
         holds = "the whole model" if shard_ranks == 1 else f"1/{shard_ranks} of each matrix"
         return [StageShare(holds, count_parameters(model) // shard_ranks)]
-    stages = plan_stages(model, outline, schedule, degrees.pipeline, tokens=tokens, speeds=speeds)
+    stages = plan_stages(model, outline, schedule, degrees.pipeline, chunks=chunks, tokens=tokens, speeds=speeds)
     assert outline is not None
     blocks = model_blocks(model, outline)
     shares = []

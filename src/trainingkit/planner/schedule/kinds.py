@@ -62,7 +62,9 @@ class Interleaved:
     splits = False
     folded = False
     needs_chunks = True
-    trained = TrainerSchedule("interleaved", "ScheduleInterleaved1F1B", chunks=2, lacking=_require_equal_groups)
+    trained = TrainerSchedule(
+        "interleaved", "ScheduleInterleaved1F1B", chunks=2, takes_more_chunks=True, lacking=_require_equal_groups
+    )
 
     def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, alternating forward and backward, then cool-down."""

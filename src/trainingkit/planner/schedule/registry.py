@@ -33,14 +33,20 @@ class TrainerSchedule:
     Args:
         name: The schedule's name in recipes.
         pytorch: The class name in `torch.distributed.pipelining.schedules`.
-        chunks: The number of stages per rank.
+        chunks: The usual number of stages per rank.
+        takes_more_chunks: Whether any larger number works too.
         lacking: Given the stage and micro-batch counts, returns what PyTorch needs instead, or None.
     """
 
     name: str
     pytorch: str
     chunks: int = 1
+    takes_more_chunks: bool = False
     lacking: Callable[[int, int], str | None] = lambda _stages, _micros: None
+
+    def runs_chunks(self, chunks: int) -> bool:
+        """Return whether the schedule runs with this many stages per rank."""
+        return chunks >= self.chunks if self.takes_more_chunks else chunks == self.chunks
 
 
 class Schedule(Protocol):

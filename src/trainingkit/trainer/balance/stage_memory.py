@@ -24,7 +24,7 @@ from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, dis
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS, micro_batch_count
 from trainingkit.parallel.section import Degrees
-from trainingkit.parallel.stage_planning import SCHEDULES
+from trainingkit.parallel.stage_planning import schedule_spec
 from trainingkit.parallel.tied_rows import can_lend_rows
 from trainingkit.planner.schedule import trained_schedules
 from trainingkit.planner.schedule.registry import PipeShape
@@ -88,7 +88,8 @@ class StageMemory:
     def __init__(self, model: nn.Module, recipe: Recipe, memory: MemoryModel, degrees: Degrees, tokens: StepTokens):
         outline, sizes, section = outline_model(model), ParameterBytes(model, recipe), recipe.parallel
         assert outline is not None
-        schedule, blocks = SCHEDULES[section.schedule], model_blocks(model, outline)
+        schedule = schedule_spec(section.schedule, section.chunks)
+        blocks = model_blocks(model, outline)
         growth = memory.training_state / max(1, memory.trained) + (degrees.replicate > 1)
         growth += memory.activations.cached / max(1, memory.trained)
 

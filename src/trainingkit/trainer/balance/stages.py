@@ -32,7 +32,7 @@ from trainingkit.core.units import format_seconds
 from trainingkit.data.contract import Corpus
 from trainingkit.parallel.splitting import SplitModel
 from trainingkit.parallel.stage_partition import StagePartition, slowest_speed_per_stage
-from trainingkit.parallel.stage_planning import SCHEDULES
+from trainingkit.parallel.stage_planning import schedule_spec
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.balance.known_speeds import (
@@ -93,7 +93,7 @@ def stage_speeds(recipe: Recipe, session: Session) -> Sequence[float] | None:
     if len(known) != session.world_size:
         # Another number of replicas keeps the partition, on which the disks' shards and the journal depend.
         replicas, rest = divmod(len(known), degrees.ranks // degrees.replicate)
-        stages = degrees.pipeline * SCHEDULES[recipe.parallel.schedule].chunks
+        stages = degrees.pipeline * schedule_spec(recipe.parallel.schedule, recipe.parallel.chunks).chunks
         if rest or len(_read_last_decision(session, PARTITION_CHOICE) or ()) != stages:
             return None
         degrees = replace(degrees, replicate=replicas)

@@ -84,6 +84,7 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
         outline,
         section.schedule,
         degrees.pipeline,
+        chunks=section.chunks,
         micro_batches=section.micro_batches,
         tokens=tokens,
         speeds=speeds,

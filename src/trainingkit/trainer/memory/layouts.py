@@ -262,6 +262,7 @@ class LayoutComparison:
             outline_model(self._model),
             recipe.parallel.schedule,
             stages,
+            chunks=recipe.parallel.chunks,
             speeds=speeds,
             max_blocks=memory.block_limits(capacities),
             head_share=tokens.head_share,

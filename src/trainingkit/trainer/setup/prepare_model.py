@@ -446,6 +446,7 @@ def _parallelize(
         denominator=loss_weight,
         sample=max(eval_batches(corpus.train, 1, limit=SAMPLE_CANDIDATES), key=count_targets),
         schedule=section.schedule,
+        chunks=section.chunks,
         micro_batches=section.micro_batches,
         boundary=boundary,
         tied_rows=section.tied_rows and recipe.model["kind"] != "python",  # Custom code may change the tokens.
