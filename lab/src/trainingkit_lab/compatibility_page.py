@@ -24,8 +24,8 @@ One table, `config/rules.py`, decides this for recipes, `attach`, the planner an
 
 `attach` accepts [only some settings](recipes.md#settings-for-attach), and `compress` takes no recipe.
 
-"Model parallelism" is any of `parallel.shard`, `tensor`, `pipeline` and `expert`. The site that `make docs` builds also
-lists every pair of features.
+"Model parallelism" is any of `parallel.shard`, `context`, `tensor`, `pipeline` and `expert`. The site that `make docs`
+builds also lists every pair of features.
 """
 ROWS = (
     *(F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS, F.HIDDEN, F.JOURNAL, F.AUTO_BALANCE, F.FIXED_BALANCE, F.GLOBAL_BATCH),

@@ -307,7 +307,7 @@ def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_
         model, degrees, section.schedule, chunks=section.chunks, tokens=info.seq_len or 0, speeds=speeds
     )
     bounds = minimum_memory(recipe, info, hosts=hosts)
-    stage_ranks = degrees.shard * degrees.tensor
+    stage_ranks = degrees.stage_ranks
     lines = [f"# mesh:     {degrees}"]
     for stage, share in enumerate(shares):
         starts = [(replica * len(shares) + stage) * stage_ranks for replica in range(degrees.replicate)]

@@ -26,7 +26,7 @@ from trainingkit.parallel.section import ParallelSection
 def features_of(config: KitConfig, world_size: int) -> set[Feature]:
     """Return the features that `config` uses on this many ranks."""
     parallel = config.parallel if isinstance(config, Recipe) else None
-    data_ranks = world_size // (parallel.tensor * parallel.pipeline) if parallel else world_size
+    data_ranks = world_size // (parallel.context * parallel.tensor * parallel.pipeline) if parallel else world_size
     replicas = data_ranks // parallel.shard if parallel else data_ranks
     setting = config.sync.setting
     precision = config.precision
@@ -86,7 +86,7 @@ def allows_layout(recipe: Recipe, layout: Mapping[str, Any], observed: Collectio
     parallel = recipe.parallel.model_copy(update=layout)
     if any(each.rules_out(installed_version(each.package)) for each in _requirements(parallel)):
         return False
-    ranks = (parallel.replicate or 1) * parallel.shard * parallel.tensor * parallel.pipeline
+    ranks = (parallel.replicate or 1) * parallel.replica_ranks
     used = {*features_of(recipe.model_copy(update={"parallel": parallel}), ranks), *observed}
     return not any(rule.status is Status.REFUSED and rule.matches(used) for rule in RULES)
 
@@ -170,6 +170,7 @@ def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
     parallel = recipe.parallel
     return {
         Feature.SHARD: parallel.shard > 1,
+        Feature.CONTEXT: parallel.context > 1,
         Feature.TENSOR: parallel.tensor > 1,
         Feature.PIPELINE: parallel.pipeline > 1,
         Feature.EXPERT: parallel.expert > 1,

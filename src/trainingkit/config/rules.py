@@ -18,6 +18,7 @@ class Feature(enum.Enum):
     """A setting or circumstance of a run. The value is its label in messages and in the documentation."""
 
     SHARD = "parallel.shard"
+    CONTEXT = "parallel.context"
     TENSOR = "parallel.tensor"
     PIPELINE = "parallel.pipeline"
     EXPERT = "parallel.expert"
@@ -134,8 +135,8 @@ class Rule:
         return text + (f" without {self.unless.value}" if self.unless else "")
 
 
-MESH = (F.SHARD, F.TENSOR, F.PIPELINE, F.EXPERT)
-SPLIT_WEIGHTS = (F.SHARD, F.TENSOR, F.EXPERT)
+MESH = (F.SHARD, F.CONTEXT, F.TENSOR, F.PIPELINE, F.EXPERT)
+SPLIT_WEIGHTS = (F.SHARD, F.CONTEXT, F.TENSOR, F.EXPERT)
 
 BUDGET_OVERRIDES_RECOMPUTE = Rule(
     Status.DEGRADED,
@@ -200,8 +201,8 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.REFUSED,
         F.PER_HOST_DATA,
-        (F.TENSOR, F.PIPELINE),
-        "Tensor-parallel and pipeline-parallel ranks must read the same samples.",
+        (F.CONTEXT, F.TENSOR, F.PIPELINE),
+        "Context-parallel, tensor-parallel and pipeline-parallel ranks must read the same samples.",
         "Copy the same data to all hosts, or use parallel.shard.",
     ),
     Rule(

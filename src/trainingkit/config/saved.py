@@ -132,6 +132,7 @@ def _resumable_table(run: RunFolder | None) -> toml.Table:
 
 def _resumed_accumulation(recipe: Recipe, stored: Mapping[str, Any]) -> int:
     """Return `step.accumulate` for a resume. A model-parallel run has derived its own from `batch.global`."""
-    is_split = any(stored.get("parallel", {}).get(axis, 1) > 1 for axis in ("shard", "tensor", "pipeline", "expert"))
+    axes = ("shard", "context", "tensor", "pipeline", "expert")
+    is_split = any(stored.get("parallel", {}).get(axis, 1) > 1 for axis in axes)
     is_given = recipe.step.accumulate > 1
     return stored.get("step", {}).get("accumulate", 1) if is_split and not is_given else recipe.step.accumulate

@@ -39,7 +39,7 @@ def read_shares(balance: str | Sequence[float], degrees: Degrees) -> Shares:
         return Shares()
 
     # The ranks of a stage run in lockstep, so the slowest one sets their pace.
-    stage_ranks = degrees.shard * degrees.tensor
+    stage_ranks = degrees.stage_ranks
     paces = [min(balance[start : start + stage_ranks]) for start in range(0, len(balance), stage_ranks)]
     pipelines = [paces[start : start + degrees.pipeline] for start in range(0, len(paces), degrees.pipeline)]
     # All replicas have the same partition.

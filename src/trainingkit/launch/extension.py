@@ -124,7 +124,7 @@ def _tokens_per_step(run: RunFolder) -> int:
     replicas = 1
     if recipe.batch.global_size is None:  # A model-parallel run stores the batch of one replica.
         start = last_start(run.metrics(0))
-        replicas = start.world_size // (recipe.parallel.tensor * recipe.parallel.pipeline) if start else 0
+        replicas = start.world_size * recipe.parallel.shard // recipe.parallel.replica_ranks if start else 0
     return recipe.samples_per_step(replicas) * recipe.data["seq_len"]
 
 

@@ -86,14 +86,14 @@ def _shard_experts(model: nn.Module, names: Iterable[str], mesh: Mesh, policy: M
         model: The full model, or a stage that holds only some of the named modules.
     """
     degrees = mesh.degrees
-    if degrees.shard == 1:
+    if degrees.weight_shards == 1:
         return
     modules = dict(model.named_modules())
     for name in names:
         if name in modules:
             sharded = _shard_and_load(modules[name], mesh.axis("expert_shard"), mp_policy=policy)
-            sharded.set_gradient_divide_factor(float(degrees.shard))  # experts see the samples of all shard ranks
-            if degrees.shard * degrees.tensor > degrees.expert:
+            sharded.set_gradient_divide_factor(float(degrees.weight_shards))  # experts see the tokens of all shards
+            if degrees.stage_ranks > degrees.expert:
                 sharded.set_force_sum_reduction_for_comms(True)  # Gloo cannot scale by a custom factor
 
 

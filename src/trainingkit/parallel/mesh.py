@@ -15,18 +15,21 @@ from trainingkit.cluster.backends import GLOO, backends_in_use
 from trainingkit.cluster.groups import new_group, new_replica_group
 from trainingkit.compat.distributed import bind_mesh, forget_meshes
 from trainingkit.compat.versions import MODEL_PARALLELISM
-from trainingkit.parallel.section import AXES, Degrees
+from trainingkit.parallel.section import Degrees
 
 REPLICATE = "replicate"
-REPLICA_AXES = AXES[1:]
-"""The axes inside one replica."""
+REPLICA_AXES = ("pipeline", "shard", "tensor")
+"""The axes inside one replica, as the weights see it. FSDP's axis "shard" includes the context-parallel ranks."""
+MESH_AXES = (REPLICATE, *REPLICA_AXES)
+CONTEXT_AXES = ("pipeline", "data_shard", "context", "tensor")
+"""The same ranks as the data sees them. Ranks along "data_shard" read different samples."""
 EXPERT_AXES = ("pipeline", "expert_shard", "expert")
 """Another view of the same ranks, for the layers that have experts."""
 _MESH_NUMBERS = itertools.count()
 
 
 class Mesh:
-    """The ranks of all replicas, along the axes in `section.AXES`. Every rank must construct it.
+    """The ranks of all replicas, along `MESH_AXES`. Every rank must construct it.
 
     PyTorch's `DeviceMesh` covers only this rank's replica, so that DTensors stay valid when other replicas leave or
     join. All process groups are replaced then, so objects that outlive a change must ask for a group at each use.
@@ -60,6 +63,10 @@ class Mesh:
         self.devices = self._new_device_mesh(REPLICA_AXES)
         self._device_meshes = [self.devices]
         self._axes = {axis: self.devices[axis] for axis in REPLICA_AXES}
+        if degrees.context > 1:
+            contexts = self._new_device_mesh(CONTEXT_AXES)
+            self._device_meshes.append(contexts)
+            self._axes["context"] = contexts["context"]
         if degrees.expert > 1:
             experts = self._new_device_mesh(EXPERT_AXES)
             self._device_meshes.append(experts)
@@ -129,6 +136,10 @@ class Mesh:
         job = backends_in_use()
         return job is not None and job.spans_hosts(self._ranks_along(axis))
 
+    def size(self, axis: str) -> int:
+        """Return the number of ranks along an axis."""
+        return self._sizes(axis)[axis]
+
     def coordinate(self, axis: str) -> int:
         """Return this rank's index along an axis."""
         sizes = self._sizes(axis)
@@ -136,17 +147,17 @@ class Mesh:
 
     def coordinates(self) -> dict[str, int]:
         """Return this rank's index along each axis in use."""
-        return {axis: self.coordinate(axis) for axis in AXES if getattr(self.degrees, axis) > 1}
+        return {axis: self.coordinate(axis) for axis in MESH_AXES if self.size(axis) > 1}
 
     @property
     def data_rank(self) -> int:
-        """The data-parallel rank. Tensor-parallel and pipeline-parallel peers share it."""
-        return self.coordinate("replicate") * self.degrees.shard + self.coordinate("shard")
+        """The data-parallel rank. Context-parallel, tensor-parallel and pipeline-parallel peers share it."""
+        return self.coordinate("replicate") * self.degrees.shard + self.coordinate("data_shard")
 
     @property
     def counts_samples(self) -> bool:
-        """Whether this is the one rank that counts samples among the tensor and pipeline peers that share a batch."""
-        return self.coordinate("tensor") == self.coordinate("pipeline") == 0
+        """Whether this is the one rank that counts samples among the peers that share a batch."""
+        return self.coordinate("context") == self.coordinate("tensor") == self.coordinate("pipeline") == 0
 
     def new_buffer_group(self) -> dist.ProcessGroup | None:
         """Create a group of the ranks that hold the same buffers, or return None if there is only one.
@@ -175,7 +186,7 @@ class Mesh:
     def sum_over(self, value: torch.Tensor, *axes: str) -> torch.Tensor:
         """Sum a tensor in place over the ranks along these axes, and return it."""
         for axis in axes:
-            if getattr(self.degrees, axis) > 1:
+            if self.size(axis) > 1:
                 dist.all_reduce(value, group=self.host_group(axis) if value.is_cpu else self.group(axis))
         return value
 
@@ -186,6 +197,8 @@ class Mesh:
     def _connect_axes(self) -> None:
         """Create this rank's group along each axis. Only a group's own ranks take part in creating it."""
         backends = self._choose_backends(self._sizes())
+        if self.degrees.context > 1:
+            backends = self._choose_backends(self._sizes("context")) | backends
         if self.degrees.expert > 1:
             backends = self._choose_backends(self._sizes("expert")) | backends
         self._host_groups = {}
@@ -193,7 +206,7 @@ class Mesh:
             create = new_group if axis == REPLICATE else new_replica_group
             ranks = self._ranks_along(axis)
             self._groups[axis] = create(ranks, self._timeout_s, backend=backend)
-            if self._device_type == "cuda" and axis in AXES and len(ranks) > 1:
+            if self._device_type == "cuda" and axis in MESH_AXES and len(ranks) > 1:
                 self._host_groups[axis] = create(ranks, self._timeout_s)
 
     def _choose_backends(self, sizes: Mapping[str, int]) -> dict[str, str]:
@@ -216,11 +229,12 @@ class Mesh:
     def _sizes(self, *axes: str) -> dict[str, int]:
         """Return the size of each axis, outermost first, in the view of the ranks that has these axes."""
         degrees = self.degrees
-        if set(axes) <= set(AXES):
-            return {axis: getattr(degrees, axis) for axis in AXES}
-        expert_shards = degrees.shard * degrees.tensor // degrees.expert
-        sizes = (degrees.replicate, degrees.pipeline, expert_shards, degrees.expert)
-        return dict(zip((REPLICATE, *EXPERT_AXES), sizes, strict=True))
+        outer = {REPLICATE: degrees.replicate, "pipeline": degrees.pipeline}
+        if set(axes) <= set(MESH_AXES):
+            return outer | {"shard": degrees.weight_shards, "tensor": degrees.tensor}
+        if set(axes) <= set(CONTEXT_AXES):
+            return outer | {"data_shard": degrees.shard, "context": degrees.context, "tensor": degrees.tensor}
+        return outer | {"expert_shard": degrees.stage_ranks // degrees.expert, "expert": degrees.expert}
 
     def _ranks_along(self, *axes: str) -> list[int]:
         """Return the ranks whose position differs from this rank's only along these axes."""

@@ -27,7 +27,7 @@ class MeshReplica(SplitReplica):
 
     def __init__(self, model: ParallelModel) -> None:
         mesh = model.mesh
-        super().__init__(mesh.host_group(axis) for axis in REPLICA_AXES if getattr(mesh.degrees, axis) > 1)
+        super().__init__(mesh.host_group(axis) for axis in REPLICA_AXES if mesh.size(axis) > 1)
         self._model = model
         self._holder_counts: dict[Tensor, int] = {
             shard: model.holder_counts[name] for name, shard in model.shards.by_name.items()

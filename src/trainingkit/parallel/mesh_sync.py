@@ -54,7 +54,7 @@ class MeshSync(ReplicaSync):
         self._latest_weight = self._weight_correction = 0.0
         self._exchange: EarlyExchange | None = None
         degrees = model.mesh.degrees
-        if isinstance(inner.module, StepDDP) and degrees.shard > 1 == degrees.pipeline == degrees.tensor:
+        if isinstance(inner.module, StepDDP) and degrees.weight_shards > 1 == degrees.pipeline == degrees.tensor:
             self._exchange = EarlyExchange(model.shards, inner.module, self._early_factor, late=model.replicated)
 
     @property
@@ -75,7 +75,7 @@ class MeshSync(ReplicaSync):
         """Return the loss multiplier for a micro-batch: its `weight` divided by `reference_weight`."""
         if not self._reference_weight:
             self._reference_weight = (
-                self._model.mesh.sum_number(weight, "shard") / self._model.mesh.degrees.shard or 1.0
+                self._model.mesh.sum_number(weight, "shard") / self._model.mesh.size("shard") or 1.0
             )
         self._latest_weight = weight
         return weight / self._reference_weight
@@ -179,7 +179,10 @@ class MeshSync(ReplicaSync):
         return replace(stats, wire_bytes=stats.wire_bytes + sent, stage_bytes=sent)
 
     def _sum_replica_weight(self) -> float:
-        """Return the weight of this replica's samples, and pass it to the exchange."""
+        """Return the weight of this replica's samples, and pass it to the exchange.
+
+        Each context rank has the loss of its whole batch, so it counts like a shard rank with the same samples.
+        """
         self._inner.weight = self._model.mesh.sum_number(self.weight + self._weight_correction, "shard")
         return self._inner.weight
 
@@ -189,13 +192,13 @@ class MeshSync(ReplicaSync):
             weight = self._mean_over_replicas(weight)
         if not self._reference_weight or not weight:
             return 1.0
-        return self._reference_weight * self._model.mesh.degrees.shard / weight
+        return self._reference_weight * self._model.mesh.size("shard") / weight
 
     def _early_factor(self) -> float:
         """Return the factor for the gradients that are exchanged during the last backward pass."""
         weight = self._sum_replica_weight()
         if self._normalizes_late():
-            return self._reference_weight * self._model.mesh.degrees.shard
+            return self._reference_weight * self._model.mesh.size("shard")
         with self._stall_in_backward():
             return self._gradient_factor(weight)
 

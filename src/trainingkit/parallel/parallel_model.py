@@ -156,7 +156,7 @@ def shard_model(
     mesh = split.mesh
     ignored: set[nn.Parameter] = set()
     for chunk in split.chunks:
-        if mesh.degrees.shard > 1:
+        if mesh.size("shard") > 1:
             ignored |= apply_fsdp(chunk, split.experts, mesh, precision or ShardPrecision())
         if weight_stream(chunk.model) is None:  # Otherwise it is loaded, except for the weights that int8 replaces.
             materialize(chunk.root, device)

@@ -257,7 +257,7 @@ class Pipeline(nn.Module):
 
     def _schedulable(self, count: int) -> int:
         """Round a number of micro-batches up to one that the schedule supports and that all shard ranks share."""
-        if self._mesh.degrees.shard > 1:
+        if self._mesh.size("shard") > 1:
             largest = torch.tensor(count, device="cpu")
             dist.all_reduce(largest, dist.ReduceOp.MAX, self._mesh.host_group("shard"))
             count = int(largest)

@@ -18,7 +18,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
 from trainingkit.planner.schedule import trained_schedules
 
-AXES = ("replicate", "pipeline", "shard", "tensor")
+AXES = ("replicate", "pipeline", "shard", "context", "tensor")
 """Ordered from the slowest links to the fastest. Tensor-parallel ranks have consecutive numbers."""
 
 
@@ -31,7 +31,8 @@ class Degrees:
         shard: Data-parallel ranks over which FSDP2 shards parameters, gradients and optimizer states.
         tensor: Tensor-parallel ranks, which split each matmul.
         pipeline: Pipeline-parallel ranks, which split the layers.
-        expert: Expert-parallel ranks. This axis reuses the ranks of `shard` and `tensor`.
+        expert: Expert-parallel ranks. This axis reuses the ranks of `shard`, `context` and `tensor`.
+        context: Context-parallel ranks, which split the tokens of a batch. FSDP2 also shards over them.
     """
 
     replicate: int = 1
@@ -39,11 +40,22 @@ class Degrees:
     tensor: int = 1
     pipeline: int = 1
     expert: int = 1
+    context: int = 1
 
     @property
     def ranks(self) -> int:
         """The total number of ranks."""
-        return self.replicate * self.pipeline * self.shard * self.tensor
+        return self.replicate * self.pipeline * self.stage_ranks
+
+    @property
+    def weight_shards(self) -> int:
+        """The number of ranks over which FSDP2 shards parameters, gradients and optimizer states."""
+        return self.shard * self.context
+
+    @property
+    def stage_ranks(self) -> int:
+        """The number of ranks that share the layers at one position of one replica's pipeline."""
+        return self.weight_shards * self.tensor
 
     @property
     def data_ranks(self) -> int:
@@ -53,7 +65,7 @@ class Degrees:
     @property
     def pipeline_places(self) -> list[int]:
         """The position of each rank in its pipeline."""
-        return [rank // (self.shard * self.tensor) % self.pipeline for rank in range(self.ranks)]
+        return [rank // self.stage_ranks % self.pipeline for rank in range(self.ranks)]
 
     def __str__(self) -> str:
         """List the axes in use, for example "2 x shard, 2 x tensor"."""
@@ -61,13 +73,13 @@ class Degrees:
         return ", ".join(used) or "one rank"
 
 
-def possible_meshes(ranks: int, *, expert: int = 1) -> Iterator[Degrees]:
-    """Yield every mesh with this number of ranks."""
+def possible_meshes(ranks: int, *, expert: int = 1, context: int = 1) -> Iterator[Degrees]:
+    """Yield every mesh with this number of ranks and these two degrees."""
     divisors = [degree for degree in range(1, ranks + 1) if ranks % degree == 0]
     for replicate, pipeline, shard in itertools.product(divisors, repeat=3):
-        tensor, rest = divmod(ranks, replicate * pipeline * shard)
+        tensor, rest = divmod(ranks, replicate * pipeline * shard * context)
         if not rest and tensor:
-            yield Degrees(replicate=replicate, pipeline=pipeline, shard=shard, tensor=tensor, expert=expert)
+            yield Degrees(replicate, shard, tensor, pipeline, expert, context)
 
 
 def mesh_distance(one: Degrees, other: Degrees) -> float:
@@ -96,7 +108,10 @@ class ParallelSection(Section):
     )
     tensor: int = Field(default=1, ge=1, description="tensor-parallel ranks, which split each matmul")
     pipeline: int = Field(default=1, ge=1, description="pipeline-parallel ranks, which split the layers")
-    expert: int = Field(default=1, ge=1, description="expert-parallel ranks, taken from shard x tensor")
+    context: int = Field(
+        default=1, ge=1, description="context-parallel ranks, which split each sequence and also shard the weights"
+    )
+    expert: int = Field(default=1, ge=1, description="expert-parallel ranks, taken from shard x context x tensor")
     schedule: str = Field(
         default="1f1b",
         description="pipeline schedule: '1f1b', 'interleaved' or 'zbv'; the last two put several stages on each rank",
@@ -142,12 +157,17 @@ class ParallelSection(Section):
     @property
     def replica_ranks(self) -> int:
         """The number of ranks in one replica."""
-        return self.shard * self.tensor * self.pipeline
+        return self.weight_shards * self.tensor * self.pipeline
+
+    @property
+    def weight_shards(self) -> int:
+        """The number of ranks over which FSDP2 shards parameters, gradients and optimizer states."""
+        return self.shard * self.context
 
     @property
     def spreads(self) -> bool:
         """Whether one replica spans several ranks."""
-        return max(self.shard, self.tensor, self.pipeline, self.expert) > 1
+        return max(self.replica_ranks, self.expert) > 1
 
     @property
     def fast_step_obstacle(self) -> str | None:
@@ -163,7 +183,7 @@ class ParallelSection(Section):
             ConfigError: If the degrees do not fit. The message suggests the nearest valid meshes.
         """
         replicate = self.replicate or max(1, ranks // self.replica_ranks)
-        requested = Degrees(replicate, self.shard, self.tensor, self.pipeline, self.expert)
+        requested = Degrees(replicate, self.shard, self.tensor, self.pipeline, self.expert, self.context)
         if requested.ranks != ranks:
             raise _invalid_mesh_error(
                 f"{requested}: {requested.ranks} rank{'s' if requested.ranks > 1 else ''}",
@@ -174,8 +194,8 @@ class ParallelSection(Section):
             )
         if not _experts_fit(requested):
             raise _invalid_mesh_error(
-                f"expert = {self.expert} with shard = {self.shard} and tensor = {self.tensor}",
-                "a multiple of tensor that divides shard x tensor",
+                f"expert = {self.expert} with shard x context = {self.weight_shards} and tensor = {self.tensor}",
+                "a multiple of tensor that divides shard x context x tensor",
                 requested,
                 ranks,
                 _experts_fit,
@@ -212,14 +232,14 @@ class ParallelSection(Section):
 
 
 def _experts_fit(degrees: Degrees) -> bool:
-    available_ranks = degrees.shard * degrees.tensor
-    return degrees.expert == 1 or (degrees.expert % degrees.tensor == 0 and available_ranks % degrees.expert == 0)
+    return degrees.expert == 1 or (degrees.expert % degrees.tensor == 0 and degrees.stage_ranks % degrees.expert == 0)
 
 
 def _invalid_mesh_error(
     found: str, expected: str, requested: Degrees, ranks: int, fits: Callable[[Degrees], bool]
 ) -> ConfigError:
-    meshes = [other for other in possible_meshes(ranks, expert=requested.expert) if fits(other)]
+    context = math.gcd(requested.context, ranks)
+    meshes = [other for other in possible_meshes(ranks, expert=requested.expert, context=context) if fits(other)]
     nearest = sorted(meshes, key=lambda other: mesh_distance(requested, other))[:MAX_SUGGESTIONS]
     advice = "Try one of: " + "; ".join(map(str, nearest)) + "." if nearest else "Change the number of workers."
     if requested.ranks > ranks and _experts_fit(requested):  # The degrees may be meant for a larger job.

@@ -160,7 +160,7 @@ def split_model(
     hidden_names = {name for name, parameter in model.named_parameters() if id(parameter) in hidden}
     hidden_names.update(hidden_linear_layers(model))
 
-    is_unsharded = mesh.degrees.shard == mesh.degrees.tensor == 1
+    is_unsharded = mesh.degrees.stage_ranks == 1
     lends_rows = tied_rows and is_unsharded and "input_ids" in sample and can_lend_rows(model, outline)
     local_stages, experts = {}, []
     for number in stage_indices:

@@ -156,7 +156,7 @@ def preview_stages(
     Raises:
         ConfigError: If the model has fewer blocks than stages.
     """
-    shard_ranks = degrees.shard * degrees.tensor
+    shard_ranks = degrees.stage_ranks
     outline = outline_model(model)
     if degrees.pipeline == 1:
         holds = "the whole model" if shard_ranks == 1 else f"1/{shard_ranks} of each matrix"

@@ -65,7 +65,7 @@ def find_parallel_plans(model: nn.Module, degrees: Degrees) -> ParallelPlans:
             plan = {name: style for name, style in _with_adapters(plan, modules).items() if name in modules}
             check_block_plan(model, plan, degrees.tensor)
             return ParallelPlans(plan, {}, is_own=True)
-        config = DistributedConfig(tp_size=degrees.tensor, fsdp_size=degrees.shard, ep_size=degrees.expert)
+        config = DistributedConfig(tp_size=degrees.tensor, fsdp_size=degrees.weight_shards, ep_size=degrees.expert)
         tensor_plan, expert_plan = parallel_plans(model, config)
         known = {*modules, *(name for name, _ in model.named_parameters())}
         plan = {name: style for name, style in tensor_plan.items() if name in known}  # tied weights appear once

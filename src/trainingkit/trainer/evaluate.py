@@ -189,7 +189,7 @@ def _synchronized_batches(batches: Iterable[Any], mesh: Mesh | None) -> Iterator
         yield from ((batch, True) for batch in batches)
         return
     for batch, own in repeat_last_batch(batches, mesh.group("shard")):
-        yield batch, own and mesh.coordinate("tensor") == 0
+        yield batch, own and mesh.coordinate("context") == mesh.coordinate("tensor") == 0
 
 
 def _on_user_default_device(batches: Iterable[Any]) -> Iterator[Any]:

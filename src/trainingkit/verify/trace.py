@@ -65,7 +65,8 @@ class TraceRecorder(Callback):
         if not self._tensors:
             return
         session = cast(Kit, kit).session
-        writes = session.data_rank == 0 and (session.mesh is None or session.mesh.coordinate("tensor") == 0)
+        mesh = session.mesh
+        writes = session.data_rank == 0 and (mesh is None or mesh.coordinate("shard") == mesh.coordinate("tensor") == 0)
         tensors = {name: tensor for name, tensor in _full_tensors(kit, kind) if writes}
         if tensors:
             save_file(tensors, kit.folder / f"{kind}-{step}-{kit.rank}.safetensors")

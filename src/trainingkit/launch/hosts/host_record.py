@@ -209,4 +209,5 @@ class ScriptRecord:
 def is_model_parallel(run: RunFolder) -> bool:
     """Return whether a run's stored recipe uses sharding, tensor parallelism or pipeline parallelism."""
     section = toml.read(run.recipe).get("parallel", {}) if run.recipe.is_file() else {}
-    return isinstance(section, dict) and any(section.get(axis, 1) != 1 for axis in ("shard", "tensor", "pipeline"))
+    axes = ("shard", "context", "tensor", "pipeline")
+    return isinstance(section, dict) and any(section.get(axis, 1) != 1 for axis in axes)

@@ -95,13 +95,13 @@ class StageMemory:
 
         def state(parameters: set[nn.Parameter]) -> float:
             total = sum(sizes.weights([each]) * (growth if each.requires_grad else 1) for each in parameters)
-            return total / degrees.shard / degrees.tensor
+            return total / degrees.stage_ranks
 
         first, last = (
             {each for name in names for each in model.get_submodule(name).parameters()}
             for names in (outline.before, outline.after)
         )
-        may_lend = section.tied_rows and recipe.model["kind"] != "python" and degrees.shard * degrees.tensor == 1
+        may_lend = section.tied_rows and recipe.model["kind"] != "python" and degrees.stage_ranks == 1
         if may_lend and can_lend_rows(model, outline):
             first -= {each for each in last if each.requires_grad}
         self._first, self._last = state(first), state(last)

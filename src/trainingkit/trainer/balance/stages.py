@@ -136,7 +136,7 @@ class StageFit:
             lowest = min([lowest, *limits])
             if has_budget or lowest < 2 * self._tokens.longest:
                 checkpoint_by_length(chunk.model, chunk.blocks, limits)
-        is_unsharded = split.mesh.degrees.shard == split.mesh.degrees.tensor == 1
+        is_unsharded = split.mesh.degrees.stage_ranks == 1
         if (
             is_unsharded
             and not (has_budget or self._on_gpu)

@@ -37,7 +37,7 @@ MIN_REPORTED_SPEEDUP = 1.5
 """The speedup from which an alternative, such as using fewer hosts, is named."""
 STREAMING_SLOWDOWN = 1.7
 """The assumed cost of streaming frozen weights, including the activation checkpointing that comes with it."""
-WHOLE_REPLICAS = {"replicate": None, "shard": 1, "tensor": 1, "pipeline": 1, "expert": 1}
+WHOLE_REPLICAS = {"replicate": None, "shard": 1, "context": 1, "tensor": 1, "pipeline": 1, "expert": 1}
 
 
 @dataclass(frozen=True)

@@ -158,7 +158,7 @@ class SpikeGuard(StepGuard):
         if attempt.is_local:
             loss = attempt.loss
             if self._mesh is not None:  # The shards of a replica have different samples, but must decide alike.
-                loss = self._mesh.sum_number(loss, "shard") / self._mesh.degrees.shard
+                loss = self._mesh.sum_number(loss, "shard") / self._mesh.size("shard")
             spike = self._detector.observe(loss, attempt.grad_norm)
         else:  # the norm is averaged because different CPUs may round it differently
             spike = self._detector.observe(attempt.global_loss, self._collectives.mean(attempt.grad_norm))

@@ -73,7 +73,7 @@ class FrozenBytes:
         total, weights, ranks = sizes.weights(frozen), [], 1
         in_fp32 = sizes.weights(each for each in frozen if each.dtype == torch.float32 and each not in sizes.quantized)
         if isinstance(config, Recipe):
-            ranks = config.parallel.shard * config.parallel.tensor * config.parallel.pipeline
+            ranks = config.parallel.replica_ranks
             if config.lora.rank and not config.quantization and config.model_section().is_pretrained():
                 weights = [model.get_parameter(f"{name}.weight") for name in quantizable_layers(model)]
         dequantized = 6 * max((each.numel() for each in weights), default=0)
@@ -306,7 +306,7 @@ def _result_changing_remedies(
     parts: Mapping[str, int], recipe: Recipe, frozen: FrozenBytes, tokens: int, missing: int
 ) -> Iterator[Remedy]:
     """Yield a 4-bit base, LoRA and shorter samples, where they apply."""
-    if recipe.parallel.shard * recipe.parallel.tensor == 1:
+    if recipe.parallel.weight_shards * recipe.parallel.tensor == 1:
         saved = round(frozen.nf4_share * (frozen.total - frozen.streamable)) - frozen.dequantized
         yield Remedy(("model.quantization=nf4",), saved, "the frozen base is rounded to 4 bits")
     if not recipe.lora.rank and recipe.parallel.tensor == 1 and recipe.model_section().is_pretrained():

@@ -70,7 +70,9 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
     def local(modules: list[nn.Module]) -> dict[str, int]:
         own = {id(parameter) for module in modules for parameter in module.parameters()}
         return {
-            name: -(-p.numel() // (degrees.shard * (degrees.tensor if p.dim() > 1 and id(p) not in unsplit else 1)))
+            name: -(
+                -p.numel() // (degrees.stage_ranks if p.dim() > 1 and id(p) not in unsplit else degrees.weight_shards)
+            )
             for name, p in model.named_parameters()
             if id(p) in own
         }
@@ -175,7 +177,8 @@ class _FootprintCounter:
             residuals[phase][EXCHANGE] += sync.state
             device[phase][EXCHANGE] += sync.beside_model
         residuals[EVALUATION][EXCHANGE] += sync.evaluation
-        exchanges_late = degrees.tensor * degrees.pipeline > 1 or (degrees.shard > 1 and recipe.step.accumulate > 1)
+        is_sharded = degrees.weight_shards > 1
+        exchanges_late = degrees.tensor * degrees.pipeline > 1 or (is_sharded and recipe.step.accumulate > 1)
         if degrees.replicate > 1 and exchanges_late and recipe.sync.setting.local_steps is None:
             device[STEP][EXCHANGE] += gradients
         after_backward = 0
@@ -189,7 +192,7 @@ class _FootprintCounter:
         self._add_loading_memory(weights, eager_bytes)
         saved = (gradients if recipe.model_section().is_pretrained() else weights) + sum(states.values())
         self._add_staging_memory(saved // max(1, degrees.replicate // self._hosts) + sync.saved)
-        gathers_cast = degrees.shard > 1 and self._add_gathered().blocks is not None
+        gathers_cast = is_sharded and self._add_gathered().blocks is not None
         return Footprint(self._share, device, host, after_backward, gathers_cast)
 
     def _add_loading_memory(self, weight_bytes: int, eager_bytes: int) -> None:
@@ -217,7 +220,8 @@ class _FootprintCounter:
         compute = predicted_compute(self._recipe, on_gpu=self._on_gpu, model=model)
         may_round = self._on_gpu and section.compute in ("bf16", "auto")
         precision = choose_shard_precision(model, section.weights, [compute], may_round=may_round)
-        sizes = {p: self._share.elements[name] * self._share.degrees.shard for name, p in self._parameters.items()}
+        shards = self._share.degrees.weight_shards
+        sizes = {p: self._share.elements[name] * shards for name, p in self._parameters.items()}
         blocks = [set(block.parameters()) & sizes.keys() for block in model_blocks(model, outline_model(model))]
 
         def unit(parameters: set[nn.Parameter], dtype: torch.dtype | None) -> tuple[int, int, int]:

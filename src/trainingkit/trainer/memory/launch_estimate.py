@@ -202,8 +202,8 @@ class LaunchEstimator:
         """Estimate a recipe's memory. `parallel = "auto"` is assumed to shard over all ranks, except with LoRA."""
         host = self._host._replace(gpus=()) if recipe.run.device == "cpu" else self._host
         info, section, ranks, on_gpu = self._info, recipe.parallel, host.workers * host.hosts, bool(host.gpus)
-        replicas = section.replicate or max(1, ranks // (section.shard * section.tensor * section.pipeline))
-        degrees = Degrees(replicas, section.shard, section.tensor, section.pipeline)
+        replicas = section.replicate or max(1, ranks // section.replica_ranks)
+        degrees = Degrees(replicas, section.shard, section.tensor, section.pipeline, context=section.context)
         if section.auto and not recipe.lora.rank:
             degrees = Degrees(shard=ranks)
         model = self.meta_model(recipe)
@@ -295,7 +295,9 @@ def explain_kill(recipe: Recipe, recorded: Mapping[str, int], worker_bytes: int)
     info, blocks, frozen = open_data(recipe).info, 0, NOTHING_FROZEN
     if recipe.model_section().parameter_count(info) is not None:  # Otherwise, building would run the user's code.
         model, mesh = build_on_meta(lambda: recipe.build_model(info, weights=False)), recipe.parallel
-        share = footprints(model, recipe, info, Degrees(1, mesh.shard, mesh.tensor, mesh.pipeline), on_gpu=False)[0]
+        share = footprints(
+            model, recipe, info, Degrees(1, mesh.weight_shards, mesh.tensor, mesh.pipeline), on_gpu=False
+        )[0]
         sizes = sizes or {name: share.device[STEP][name] for name in (PARAMETERS, GRADIENTS, STATES)}
         blocks, frozen = len(share.share.blocks), replace(FrozenBytes.of(model, recipe), streamable=0)
     sizes[PROCESS] = PROCESS_BYTES

@@ -41,7 +41,7 @@ class FlopCounter:
         if parallel is not None:
             costs = parallel.summary.get("flops")
             degrees = parallel.mesh.degrees
-            return FlopCounter(TrainingFlops(**costs), None, degrees.tensor * degrees.pipeline) if costs else None
+            return FlopCounter(TrainingFlops(**costs), None, degrees.ranks // degrees.data_ranks) if costs else None
         costs = _inspect(model)
         return FlopCounter(costs, model) if costs else None
 
