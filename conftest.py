@@ -13,6 +13,7 @@ from ranks import Pool, cli
 from ranks.cli import explain_hang
 from ranks.collector import leave_out_imports
 from ranks.processes import PRELOAD, TRAINER_PRELOAD
+from support.buckets import Bucket, hide_credentials, new_bucket
 from support.system import require_lab
 
 pytest_plugins = ["determinism", "kernel_cache", "passed_cases", "processor_time", "scheduling", "tiers"]
@@ -28,6 +29,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["HF_HUB_OFFLINE"] = "1"
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             del os.environ[name]  # A joining host would dial the developer's proxy.
+    hide_credentials()
     # A shell ignores SIGINT in background jobs, and child processes would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -69,6 +71,13 @@ def preloaded_trainer(request: pytest.FixtureRequest, monkeypatch: pytest.Monkey
 def _freeze_gc() -> None:
     """Exclude the imports and caches of earlier test files from garbage collection, which each training run calls."""
     leave_out_imports()
+
+
+@pytest.fixture
+def bucket() -> Iterator[Bucket]:
+    """Yield an empty S3 bucket on loopback. See `support.buckets`."""
+    with new_bucket() as created:
+        yield created
 
 
 @pytest.fixture(scope="session")

@@ -48,9 +48,9 @@ def conclude(*_: object) -> int:
     raise AssertionError("the run has started")
 
 
-@pytest.mark.parametrize("path", ["s3://b/run", Path("gs://b/run"), "simplecache::abfs://b", "git+ssh://host/x"])
+@pytest.mark.parametrize("path", ["s3://b/run", Path("gs://b/run"), "git+ssh://host/x"])
 def test_error_shows_the_url_and_what_works(path: str | Path) -> None:
-    with pytest.raises(ConfigError, match="Mount the storage") as caught:
+    with pytest.raises(ConfigError, match="Name a local path") as caught:
         check_local_path(path, field="output")
     assert caught.value.found == re.sub(":/+", "://", str(path))
 

@@ -107,6 +107,10 @@ class RunFolderError(TrainingKitError):
     exit_code = BAD_INPUT
 
 
+class StorageError(TrainingKitError):
+    """A bucket is missing or unreachable, or has refused a request."""
+
+
 class CheckpointError(TrainingKitError):
     """A snapshot cannot be written, or no complete snapshot can be read."""
 

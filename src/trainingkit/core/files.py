@@ -6,7 +6,6 @@ import contextlib
 import errno
 import functools
 import os
-import re
 import shutil
 import tempfile
 import zlib
@@ -16,10 +15,9 @@ from typing import BinaryIO
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
+from trainingkit.core.urls import check_url, is_url
 
 CRC_BLOCK_BYTES = 1 << 20
-_URL = re.compile(r"((?:\w+::)*[A-Za-z][\w+.-]+):/+")
-"""Matches the scheme of a URL, also after `Path` has merged its slashes. fsspec chains schemes with `::`."""
 
 
 def user_path(path: str | Path) -> Path:
@@ -177,21 +175,14 @@ def crc32_of(path: Path, after_block: Callable[[], object] = bool) -> int:
 
 def check_local_path(path: str | os.PathLike[str], *, field: str) -> None:
     """Raise `ConfigError` if a path is a URL, which would silently become a local folder such as `s3:/bucket`."""
-    text = os.fspath(path)
-    scheme = _URL.match(text)
-    if scheme is None:
-        return
-    rest = text[scheme.end() :]
-    is_file_url = scheme[1].lower() == "file"
-    url = f"{scheme[1]}://{'/' if is_file_url else ''}{rest}"
-    advice = "Mount the storage and name its mount point, or write to a local disk and upload the result afterward."
-    raise ConfigError(
-        "URLs are not supported as paths.",
-        field=field,
-        found=url,
-        expected="a path on a local disk or a mounted file system, such as NFS or Lustre",
-        next_step=f"Write the path itself: /{rest}" if is_file_url else advice,
-    )
+    if is_url(path):
+        raise ConfigError(
+            "URLs are not supported for this path.",
+            field=field,
+            found=check_url(path, field=field),
+            expected="a local path",
+            next_step="Name a local path. A URL works for a run, its data, its model and an export.",
+        )
 
 
 def check_json_path(path: Path | None) -> None:
