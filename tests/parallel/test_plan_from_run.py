@@ -96,7 +96,7 @@ def test_printed_options_and_plan_files_give_the_planned_recipe(run: RunFolder, 
         recipe = read_recipe(str(run.recipe), [f"workers={words[words.index('--workers') + 1]}", *printed])
         assert recipe == read_recipe(str(run.recipe), stored)
         mesh, level = recipe.degrees(recipe.workers * each.plan.cluster.host_count), fixed_level(recipe.sync.codec)
-        assert mesh.data_ranks * recipe.batch.size * recipe.step.accumulate == 64
+        assert recipe.batch.global_size == recipe.samples_per_step(mesh.data_ranks) == 64
         assert recipe.lora.rank == each.plan.job.lora_rank
         assert layout.codec == "none" or recipe.sync.compresses_embeddings == ("embeddings" in each.name)
         assert mesh.replicate == 1 or (level.codec, level.every, level.tau) == (layout.codec, layout.every, layout.tau)

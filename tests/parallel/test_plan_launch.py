@@ -49,6 +49,7 @@ def test_train_runs_a_plan_file(tmp_path: Path, layout: str) -> None:
     assert trained.code == 0, trained.stderr
     kept = tomllib.loads((tmp_path / "run" / "recipe.toml").read_text())
     assert kept["workers"] == 4
+    assert kept["batch"]["global"] == 8
     assert kept["parallel"]["pipeline"] == 2
     assert (tmp_path / "run" / "report.html").exists()
 

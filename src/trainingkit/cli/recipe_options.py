@@ -159,7 +159,7 @@ def plan_overrides(path: str | None, hosts: int = 1) -> list[str]:
     from trainingkit.planner import launch
 
     table = _read_plan(path)
-    settings = launch.recipe_settings(table)
+    settings = launch.train_settings(table)
     if hosts > 1:  # `workers` counts only this host's ranks
         listed = table.get("cluster", {}).get("hosts", [])
         settings["workers"] = listed[0]["devices"] if len(listed) == hosts else max(1, settings["workers"] // hosts)

@@ -25,6 +25,7 @@ from trainingkit.config.recipe import (
 from trainingkit.config.saved import read_upgraded_table
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.records import last_start
 from trainingkit.core.runfolder import RunFolder
 
 NEUTRAL = (
@@ -80,7 +81,7 @@ REPORTED = {
     "step.rollbacks": "consecutive loss spikes may be handled differently",
     "step.max_aborts": "consecutive aborted steps may end training at another step",
     "batch.size": "the global batch size changes",
-    "batch.global": "the global batch size changes",
+    "batch.global": "each step has this many samples on any layout",
     "schedule": "the learning rate follows another schedule from here on",
     "snapshot.keep_stable": "an extended run may continue at another step",
     "eval.every": "eval.patience counts evaluations, so training may end at another step",
@@ -149,12 +150,26 @@ def resumed_recipe(run: RunFolder, overrides: Iterable[str]) -> tuple[Recipe, li
         RunFolderError, ConfigError: If there is no recipe, or an override is invalid or not allowed.
     """
     old = load_run_recipe(run)
-    new = load_run_recipe(run, overrides)
+    new = _with_same_batch(load_run_recipe(run, overrides), old, run)
     before, after = _flatten_settings(old), _flatten_settings(new)
     new_run_advice = f"trainingkit train {shlex.quote(str(run.recipe))} --set run.folder=NEW"
     return new, _check_changes(
         before, after, lambda setting: new_run_advice + f" --set {setting}=..." * (setting != "run.folder")
     )
+
+
+def _with_same_batch(new: Recipe, old: Recipe, run: RunFolder) -> Recipe:
+    """Set `batch.global` if a new layout would otherwise change the samples per step of a run with `batch.size`."""
+    has_same_settings = (new.batch.size, new.step.accumulate) == (old.batch.size, old.step.accumulate)
+    if new.batch.global_size or not (old.batch.has_size and has_same_settings):
+        return new
+    # A repeated command names `batch.size` again, after an earlier resume has set this.
+    samples = old.batch.global_size
+    # The ranks of a tensor group or a pipeline share one batch, whereas each shard adds its own.
+    old_sharing, new_sharing = (each.parallel.replica_ranks // each.parallel.shard for each in (old, new))
+    if samples is None and new_sharing != old_sharing and (start := last_start(run.metrics(0))):
+        samples = old.samples_per_step(max(1, start.world_size // old_sharing))
+    return new.model_copy(update={"batch": new.batch.model_copy(update={"global": samples})})
 
 
 def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingChange]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import zlib
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from trainingkit.core.files import user_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, choose
 from trainingkit.core.units import report_reading
+from trainingkit.upgrade.batches import upgrade_batch
 from trainingkit.upgrade.data_position import keep_earlier_data, upgrade_skipping
 from trainingkit.upgrade.inputs import upgrade_inputs
 from trainingkit.upgrade.recipes import defining_settings, upgrade_recipe
@@ -85,7 +85,7 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
 
 def read_upgraded_table(run: RunFolder) -> toml.Table:
     """Return a run's recipe in today's format."""
-    stored = upgrade_skipping(toml.load(run.recipe), run)
+    stored = upgrade_batch(upgrade_skipping(toml.load(run.recipe), run), run)
     return upgrade_recipe(upgrade_inputs(stored, run))
 
 
@@ -109,7 +109,7 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherits_batc
         return recipe
     batch = stored.get("batch", {})
     if inherits_batch and recipe.batch.global_size and "size" in batch and "global" not in batch:
-        recipe = recipe.with_batch_size(batch["size"], accumulate=_resumed_accumulation(recipe, stored))
+        recipe = recipe.with_batch_size(batch["size"], accumulate=recipe.step.accumulate)
     for name, values in defining_settings(stored).items():
         given = getattr(recipe, name)
         if isinstance(given, Section):
@@ -128,11 +128,3 @@ def _resumable_table(run: RunFolder | None) -> toml.Table:
         return read_upgraded_table(run)
     except ConfigError:  # Resuming reports a damaged recipe.
         return {}
-
-
-def _resumed_accumulation(recipe: Recipe, stored: Mapping[str, Any]) -> int:
-    """Return `step.accumulate` for a resume. A model-parallel run has derived its own from `batch.global`."""
-    axes = ("shard", "context", "tensor", "pipeline", "expert")
-    is_split = any(stored.get("parallel", {}).get(axis, 1) > 1 for axis in axes)
-    is_given = recipe.step.accumulate > 1
-    return stored.get("step", {}).get("accumulate", 1) if is_split and not is_given else recipe.step.accumulate

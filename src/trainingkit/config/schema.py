@@ -220,6 +220,8 @@ class Recipe(KitConfig):
         if self.batch.global_size is None:
             return self
         unit = self.parallel.micro_batches if self.parallel.pipeline > 1 else 1  # A pipeline divides each batch.
+        if self.has_flexible_stages and self.batch.has_size:
+            unit = 1
         units = max(1, round(self.batch.global_size / (replicas * unit)))
         most = max(1, min(self.batch.micro_size // unit, units // self.step.accumulate))
         size = next(each for each in range(most, 0, -1) if units % each == 0)

@@ -14,6 +14,7 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.config.pretrain import PretrainSection
 from trainingkit.config.recipe import Recipe, load_run_recipe
+from trainingkit.config.saved import read_upgraded_table
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import short_path
@@ -60,7 +61,7 @@ def repeated_overrides(table: toml.Table, run: RunFolder, chosen: Sequence[str] 
     """
     kept = ("pretrain", "name", "run.folder", "workers", "model.path", "model.config", "data.kind", *chosen)
     settings = {k: v for k, v in flatten(table).items() if not covered_by(k, kept) and not k.endswith("revision")}
-    batch = toml.read(run.recipe).get("batch", {})
+    batch = read_upgraded_table(run).get("batch", {})
     if batch.get("global"):
         settings.setdefault("batch.global", batch["global"])
     if "batch.size" in chosen and "size" in batch:  # An override of `batch.global` alone would discard it.
@@ -117,12 +118,12 @@ def rewind_if_extended(run: RunFolder, recipe: Recipe, *, has_peers: bool = Fals
 
 def _tokens_per_step(run: RunFolder) -> int:
     """Return the tokens in a step of a pretraining run that has started, or 0 for any other run."""
-    table = toml.read(run.recipe) if run.recipe.is_file() else {}
+    table = read_upgraded_table(run) if run.recipe.is_file() else {}
     if table.get("data", {}).get("kind") != "corpus":
         return 0
     recipe = check(Recipe, table)
     replicas = 1
-    if recipe.batch.global_size is None:  # A model-parallel run stores the batch of one replica.
+    if recipe.batch.global_size is None:
         start = last_start(run.metrics(0))
         replicas = start.world_size * recipe.parallel.shard // recipe.parallel.replica_ranks if start else 0
     return recipe.samples_per_step(replicas) * recipe.data["seq_len"]

@@ -43,6 +43,13 @@ def recipe_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     return settings
 
 
+def train_settings(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `recipe_settings` for a run that keeps the plan's global batch, also if it resumes in another layout."""
+    settings = recipe_settings(table)
+    batch = {"global": table["job"]["global_batch"], **settings["batch"]}
+    return settings | {"batch": batch, "step": {"accumulate": 1}}
+
+
 def as_overrides(settings: Mapping[str, Any]) -> list[str]:
     """Format the result of `recipe_settings` as `section.key=value` overrides."""
     nested = {key: values for key, values in settings.items() if isinstance(values, Mapping)}

@@ -18,7 +18,7 @@ from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost.stages import layer_counts
 from trainingkit.planner.failures import MODEL_NOTE
 from trainingkit.planner.interface import Answer
-from trainingkit.planner.launch import as_overrides, obstacle, recipe_settings
+from trainingkit.planner.launch import as_overrides, obstacle, recipe_settings, train_settings
 from trainingkit.planner.layout import TrainingJob, stack_table
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.search.plan import Plan
@@ -89,7 +89,7 @@ def _recipe_tables(plan: Plan) -> dict[str, Any]:
 
 def train_options(plan: Plan) -> str:
     """Return the command-line options with which `trainingkit train RECIPE` runs this plan on the first host."""
-    cluster, settings = plan.cluster, recipe_settings(plan_table(plan))
+    cluster, settings = plan.cluster, train_settings(plan_table(plan))
     words = ["--hosts", str(cluster.host_count)] if cluster.host_count > 1 else []
     words += ["--workers", str(cluster.hosts[0].devices if cluster.hosts else cluster.per_node)]
     mesh = ",".join(f"{key}={json.dumps(value)}" for key, value in settings["parallel"].items())

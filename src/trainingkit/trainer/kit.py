@@ -66,6 +66,7 @@ class Kit:
         model: The model, on the session's device.
         rate: A learning-rate scheduler, stepped once per committed step.
         data: A description of the data, for the HTML report and for bits per byte.
+        given: The settings to store in the run folder, if `config` has values that suit only the present layout.
         callbacks: Observers of the run. They are called after the built-in ones.
         on_close: Called with the run folder after a normal end, on one rank per folder.
         notes: (event, text) pairs to report at the start.
@@ -88,6 +89,7 @@ class Kit:
         *,
         rate: LrSchedule | None = None,
         data: DataInfo | None = None,
+        given: KitConfig | None = None,
         callbacks: Iterable[Callback] = (),
         on_close: Callable[[RunFolder], object] | None = None,
         notes: Iterable[tuple[str, str]] = (),
@@ -113,7 +115,16 @@ class Kit:
             is_detail = event in REPLACED_EVENTS and not text.startswith("Note:")
             self._events.defer(event, Detail(text) if is_detail else text, show=driver.runs_user_code or not is_detail)
         build = partial(
-            build_state, session, model, optimizer, config, rate=rate, data=data, parallel=placed, driver=driver
+            build_state,
+            session,
+            model,
+            optimizer,
+            config,
+            given=given or config,
+            rate=rate,
+            data=data,
+            parallel=placed,
+            driver=driver,
         )
         self._loop = Loop(session, self._events, self._stop, build)
         self._state = self._loop.state
@@ -141,7 +152,7 @@ class Kit:
             changes.join()
             if self.session.disks.is_leader and not self.session.run.recipe.exists():
                 with self.session.run.written():
-                    save_recipe(self.session.run, state.config)
+                    save_recipe(self.session.run, state.given)
         else:
             start = loop.restore(changes.backlog if changes else None)
         runtime = loop.runtime

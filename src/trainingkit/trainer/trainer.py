@@ -258,6 +258,7 @@ class Trainer:
             recipe if parallel is None or shares_vary else recipe.with_mesh_batches(session.data_ranks),
             rate=rate,
             data=corpus.info,
+            given=recipe,
             placed=parallel,
             stop=stop,
             callbacks=callbacks,

@@ -399,10 +399,10 @@ class Checkpointer:
         self._sync.load_state_dict(run_together(session.snapshot_group, load_sync, doing="reading a snapshot"))
         if isinstance(self._sync, MeshSync):
             self._sync.restore_reference_weight(state[REFERENCE_WEIGHT])
-        if session.rank < old:
+        if rank_state.keeps_place(session, state, old):
             set_random_state(state["random"])
         else:
-            seed_new_rank(self._config.run.seed, session.rank, snapshot.step)
+            seed_new_rank(self._config.run.seed, session.data_rank, snapshot.step)
         self.saved_step = snapshot.step
         kept = materialize(attach_tensors(state.get(TENSORS) or {}, tensors))
         if self._collector is not None:

@@ -212,9 +212,18 @@ def describe_lost(snapshot: LocatedSnapshot) -> str:
     )
 
 
-def seed_new_rank(seed: int, rank: int, step: int) -> None:
-    """Seed a rank that the snapshot does not include, with a seed that no rank has used before."""
-    seed_all((seed + 1 + rank + (step + 1) * SEED_STRIDE) % 2**63)
+def keeps_place(session: Session, state: Mapping[str, Any], old_world_size: int) -> bool:
+    """Return whether this rank has the place in the mesh that the rank with its number had when it saved `state`."""
+    mesh = str(session.mesh.degrees) if session.mesh else ""
+    return state.get(MESH, "") == mesh and session.rank < old_world_size
+
+
+def seed_new_rank(seed: int, data_rank: int, step: int) -> None:
+    """Seed a rank that has a new place in the mesh, with a seed that no rank has used before.
+
+    Ranks that compute the same samples get the same seed. A pipeline derives each stage's own seed from it.
+    """
+    seed_all((seed + 1 + data_rank + (step + 1) * SEED_STRIDE) % 2**63)
 
 
 def describe_resize(old: int, ranks: int, *, scales_batch: bool = True) -> str:

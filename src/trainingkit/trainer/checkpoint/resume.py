@@ -72,7 +72,8 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
         ConfigError: If a setting has changed that must stay the same on resume.
         CheckpointError: If all snapshots are damaged, or the replay does not reproduce the recorded steps.
     """
-    config, data = target.state.config, target.state.data
+    config = target.state.given
+    data = target.state.data
     with detect_lost_peers():
         restored = checkpointer.restore()
     if restored is None:

@@ -77,6 +77,7 @@ def build_state(
     collectives: Collectives,
     events: Dispatcher,
     *,
+    given: KitConfig,
     rate: LrSchedule | None,
     data: DataInfo | None,
     parallel: ParallelModel | None,
@@ -117,6 +118,7 @@ def build_state(
     paced_ranks = session.data_ranks if config.run.steps is None and config.batch.global_size is None else None
     return TrainState(
         config=config,
+        given=given,
         model=model,
         local_model=local_model,
         parallel=parallel,

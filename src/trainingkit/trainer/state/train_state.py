@@ -93,6 +93,8 @@ class TrainState:
     through `Collectives`. The exception is model parallelism, which ties the model to its device mesh.
 
     Attributes:
+        config: The settings with the values that were derived at this start, such as the micro-batches of a mesh.
+        given: The settings without those values. The run folder stores these, so that any layout can resume.
         model: The model without the data-parallel wrapper.
         local_model: The module that holds this rank's parameters. Without model parallelism this is `model`.
         parallel: The model's placement on a device mesh, or None.
@@ -125,6 +127,7 @@ class TrainState:
     """
 
     config: KitConfig
+    given: KitConfig
     model: nn.Module
     local_model: nn.Module
     parallel: ParallelModel | None
