@@ -57,6 +57,7 @@ class DataInfo:
         label_names: Class names, indexed by label.
         pad_token_id: The token that batches are padded with.
         end_of_turn_id: The token that ends an answer, at which generation should stop.
+        document_end_id: The token that ends a document, if attention is to stay within the documents of a sample.
         added_token_ids: The tokens that the recipe added to the tokenizer, whose embeddings must be trained.
         tokenizer_sha256: Hex digest of the tokenizer and its chat template, or of the image processor.
         variable_length: Whether the sequence length can differ between batches.
@@ -102,6 +103,7 @@ class DataInfo:
     rows_read: int | None = None
     rows_dropped: int | None = None
     loss: DataLoss = DataLoss()
+    document_end_id: int | None = None
 
     def summary(self, *, for_export: bool = False) -> dict[str, Any]:
         """Return the fields that are set, for the run's records.

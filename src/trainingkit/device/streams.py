@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from trainingkit.compat.tensors import version
+from trainingkit.compat.tensors import version, view_base
 
 _HOST_VALUES = "_trainingkit_host_values"
 
@@ -147,7 +147,14 @@ def known_host_values(tensor: Tensor) -> Tensor | None:
     if tensor.is_cpu:
         return tensor
     values, kept_version = getattr(tensor, _HOST_VALUES, (None, None))
-    return None if values is None or kept_version != version(tensor) else values
+    if values is not None:
+        return values if kept_version == version(tensor) else None
+    # A pipeline's micro-batches are views of the batch.
+    base = view_base(tensor)
+    values = None if base is None or base.dtype != tensor.dtype else known_host_values(base)
+    if base is None or values is None or values.stride() != base.stride():
+        return None
+    return values.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset() - base.storage_offset())
 
 
 class HostCopy:

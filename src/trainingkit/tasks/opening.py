@@ -108,7 +108,8 @@ def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, p
         tokenizer.eos_token = find_separator(load_tokenizer(path), path, None)[0]
     if model is not None and model.family == "encoder":
         add_missing_tokens(tokenizer)
-        corpus = mask_corpus(corpus, tokenizer)
+        # Like RoBERTa, an encoder sees the whole of each window.
+        corpus = mask_corpus(corpus, tokenizer).with_info(document_end_id=None)
         corpus = corpus.with_info(objective="masked_lm", model_class=MaskedLM.model_class, vocab_size=len(tokenizer))
     else:
         corpus = corpus.with_info(objective="causal_lm", model_class="AutoModelForCausalLM", is_chat=False)

@@ -57,7 +57,8 @@ class FramedWindows:
 def window_corpus(data: TaskInput, prefix: Sequence[int], suffix: Sequence[int]) -> Corpus:
     """Build windows from text files, a text column or a token folder, each between `prefix` and `suffix`."""
     if isinstance(data.source, TokensData):
-        stored = _open_token_folder(data, data.source)
+        # A fine-tune frames its windows, and attends across documents as it does on other running text.
+        stored = _open_token_folder(data, data.source).with_info(document_end_id=None)
         if not prefix and not suffix:
             return stored
         assert isinstance(stored.train, Windows) and isinstance(stored.validation, Windows)

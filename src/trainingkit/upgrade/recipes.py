@@ -26,9 +26,10 @@ RETIRED_KEYS: tuple[str, ...] = (
 _IMPLIED_VALUES: dict[tuple[str, str | None], Table] = {
     ("data", None): {"preprocessing": "plain"},
     ("data", "text"): {"raw": True, "truncate": True, "skip_unusable": True},
-    ("data", "auto"): {"truncate": True, "skip_unusable": True},
+    ("data", "auto"): {"truncate": True, "skip_unusable": True, "document_attention": False},
     ("data", "hf"): {"truncate": True, "skip_unusable": True},
-    ("data", "corpus"): {"skip_unusable": True},
+    ("data", "corpus"): {"skip_unusable": True, "document_attention": False},
+    ("data", "tokens"): {"document_attention": False},
     ("data", "images"): {"skip_unusable": True},
     ("model", "hf"): {"whole_checkpoint": False, "balance_experts": False, "init": "eager"},
     ("model", "llama"): {"init": "eager"},

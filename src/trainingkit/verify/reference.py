@@ -24,6 +24,7 @@ from trainingkit.data.order import SampleOrder
 from trainingkit.models.quantization import round_to_4bit
 from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.setup.packing_and_fusion import separate_documents
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.verify.result import CannotVerify
 from trainingkit.verify.trace import Tensors
@@ -84,6 +85,7 @@ class Reference:
             self.model.float()
         if recipe.quantization:
             round_to_4bit(self.model, recipe.quantization)
+        separate_documents(self.model, recipe, corpus, torch.device("cpu"))
         self.parameters = {name: each for name, each in self.model.named_parameters() if each.requires_grad}
         self._optimizer = recipe.optimizer_section().build(self.model)
         self._buffers = self._copy_buffers()

@@ -71,6 +71,9 @@ class AutoData(HubDatasetSection):
     special_tokens: dict[SpecialToken, str] | None = Field(
         default=None, description="special tokens to set, such as {pad_token = '<pad>'}; new ones are added"
     )
+    document_attention: bool = Field(
+        default=True, description="as for kind = 'tokens', if a model without a tokenizer reads a token folder"
+    )
 
     @field_validator("added_tokens", mode="before")
     @classmethod
@@ -141,4 +144,4 @@ class AutoData(HubDatasetSection):
             label = self.label_column or files.find_column("label", "labels", "class")
             kind, values = "hf", values | {"image_column": files.image_column, "label_column": label}
         source = SOURCES.get(kind)
-        return source.model_validate({key: values[key] for key in source.model_fields if values.get(key)})
+        return source.model_validate({key: values[key] for key in source.model_fields if values.get(key) is not None})

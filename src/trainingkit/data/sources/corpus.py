@@ -18,7 +18,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import is_token_folder, without_metadata
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.registry import SOURCES, HubDatasetSection
-from trainingkit.data.sources.tokens import TokensData
+from trainingkit.data.sources.tokens import DocumentAttention, TokensData
 from trainingkit.data.splits import unused_test_notes
 from trainingkit.data.text.build import tokenization_notes
 from trainingkit.data.text.conversion import TextOptions, convert_files
@@ -68,6 +68,7 @@ class CorpusData(HubDatasetSection):
     vocab_digest: str | None = Field(
         default=None, pattern="^[0-9a-f]{32}$", description="identifies the tokenizer; `pretrain` records it"
     )
+    document_attention: DocumentAttention = True
 
     def pinned(self) -> Self:
         """Return these settings with the Hub revisions of the dataset and the tokenizer resolved to commits."""
@@ -121,6 +122,7 @@ class CorpusData(HubDatasetSection):
             notes=(*warnings, *without_excerpts(text.notes)),
             warnings=warnings,
             overview=(*text.notes, *overview),
+            document_end_id=separator_id if self.document_attention else None,
         )
         return language_corpus(train, validation, self.seq_len, info)
 
@@ -132,7 +134,12 @@ class CorpusData(HubDatasetSection):
             if getattr(self, name):
                 advice = "Remove this setting, or pass the original text as --data."
                 raise ConfigError(f"A token folder cannot use `data.{name}`.", field=f"data.{name}", next_step=advice)
-        return TokensData(path=path, validation_path=self.local_validation_path(), seq_len=self.seq_len)
+        return TokensData(
+            path=path,
+            validation_path=self.local_validation_path(),
+            seq_len=self.seq_len,
+            document_attention=self.document_attention,
+        )
 
     def tokenizer_path(self) -> Path:
         """Return the tokenizer's folder or file, after downloading or training it if necessary."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from pathlib import Path
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -20,6 +20,9 @@ from trainingkit.data.text.token_folder import MANIFEST_NAME, FileChecksum, Toke
 from trainingkit.data.text.tokenizer import load_tokenizer
 
 MAX_AUTO_CRC_BYTES = 256 * 10**6
+DocumentAttention = Annotated[
+    bool, Field(description="keep a decoder's attention within each document of a sample, and restart its positions")
+]
 
 
 @SOURCES.register("tokens")
@@ -31,6 +34,7 @@ class TokensData(FileSection):
     verify: Literal["auto", "full", "size"] = Field(
         default="auto", description="check CRCs always (full), up to 256 MB (auto) or never (size)"
     )
+    document_attention: DocumentAttention = True
 
     def open(self) -> Corpus:
         """Check the files against the manifest and memory-map them on first use.
@@ -53,6 +57,7 @@ class TokensData(FileSection):
             vocab_size=manifest.vocab_size,
             bytes_per_token=sum(each.text_bytes for each in evaluated) / max(sum(each.tokens for each in evaluated), 1),
             notes=without_excerpts(manifest.notes),
+            document_end_id=manifest.separator_id if self.document_attention else None,
         )
         streams = [MappedFiles(files, dtype=manifest.numpy_dtype) for files in (train, validation)]
         return language_corpus(streams[0], streams[1], self.seq_len, info)

@@ -80,10 +80,11 @@ class Segments:
     keys: PackedLayout
     varlen: VarlenSupport = field(default_factory=VarlenSupport)
 
-    def as_mask(self) -> Tensor:
+    def as_mask(self, rows: int = 1) -> Tensor:
         """Return an all-ones `attention_mask` with these sample boundaries attached, for the model's mask function."""
         with torch.inference_mode(False):  # A view of an inference tensor would not lead back to the boundaries.
-            mask = torch.ones((1, len(self.keys.batch_indices)), dtype=torch.bool, device=self.keys.device)
+            shape = (rows, len(self.keys.batch_indices) // rows)
+            mask = torch.ones(shape, dtype=torch.bool, device=self.keys.device)
         setattr(mask, _SEGMENTS, self)
         return mask
 
@@ -230,14 +231,15 @@ def _attend(
     *args: Any,
     **options: Any,
 ) -> tuple[Tensor, None]:
-    """Return the attention output [1, tokens, heads, dim] for inputs of shape [1, heads, tokens, dim]."""
+    """Return the attention output [rows, tokens, heads, dim] for inputs of shape [rows, heads, tokens, dim]."""
     mask, *rest = args or (options.pop("attention_mask", None),)
     attend = with_tiles(base, module) if base else sys.modules[type(module).__module__].eager_attention_forward
     if not isinstance(mask, PackedMask):
         return attend(module, query, key, value, mask, *rest, **options)
     if options.get("position_bias") is not None:
         raise NotPackableError("its relative position bias would grow with the square of the row's length")
-    rows = [tensor.squeeze(0).transpose(0, 1) for tensor in (query, key, value)]
+    rows = [tensor.transpose(1, 2).flatten(0, 1) for tensor in (query, key, value)]
+    shape = (len(query), -1)
     is_plain_call = base is not None and not rest and not options.get("dropout") and options.get("softcap") is None
     causal = options.get("is_causal")
     causal = getattr(module, "is_causal", True) if causal is None else causal
@@ -245,18 +247,19 @@ def _attend(
     suits_numba = can_use_numba(module, query, key, value, mask.segments.keys.lengths)
     if is_plain_call and is_causal_self_attention and suits_numba and mask.is_plain:
         keys, values = map(mask.segments.single_samples.keys.to_groups, rows[1:])
-        return attend_in_numba(rows[0], keys, values, mask.segments.spans, options.get("scaling"))[None], None
+        output = attend_in_numba(rows[0], keys, values, mask.segments.spans, options.get("scaling"))
+        return output.unflatten(0, shape), None
     if base is not None and not rest and _can_use_varlen(mask, rows, options):
         if TALLY.is_counting:
             TALLY.hit(VARLEN_ATTENTION)
-        return _varlen(mask.segments, *rows, causal=causal, scale=options.get("scaling"))[None], None
+        return _varlen(mask.segments, *rows, causal=causal, scale=options.get("scaling")).unflatten(0, shape), None
     if query.is_cuda:
         is_available = mask.segments.varlen.allows(_compute_dtype(query), query.shape[-1])
         TALLY.miss(VARLEN_ATTENTION, _UNUSUAL_ATTENTION if is_available else _NO_VARLEN_KERNEL)
     groups = mask.segments.padded_groups
     inputs = zip(groups.queries.split(rows[0]), *map(groups.keys.split, rows[1:]), mask.masks, strict=True)
     outputs = [attend(module, *group, *rest, **options)[0].flatten(0, 1) for group in inputs]
-    return groups.queries.to_row(torch.cat(outputs))[None], None
+    return groups.queries.to_row(torch.cat(outputs)).unflatten(0, shape), None
 
 
 def _can_use_varlen(mask: PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:

@@ -73,9 +73,8 @@ class PaddingRemover:
         self._has_dropout = any(map(dropout_rates, model.modules()))
         self._layouts: dict[bool, PackedLayout] = {}
         self._base_attention = attention_implementation(model.config.get_text_config())
-        configs = {id(each.config): each.config for each in model.modules() if hasattr(each, "config")}
-        self._configs = [c for c in configs.values() if attention_implementation(c) == self._base_attention]
-        self._max_width = min(map(_rotary_limit, model.modules()))
+        self._configs = attention_configs(model)
+        self._max_width = min(map(rotary_limit, model.modules()))
         self._running = False
         self._stacks = find_stacks(model)
         for stack, reads_labels in self._stacks:
@@ -91,8 +90,7 @@ class PaddingRemover:
         self.form, self.computed_tokens = form, 0
         packs = form in (Form.SHARED, Form.PACKED)
         name = register_packed_attention(self._base_attention) if packs else self._base_attention
-        for config in self._configs:
-            set_attention_implementation(config, name, nested=False)
+        set_attention(self._configs, name)
 
     def remove(self) -> None:
         """Restore the model."""
@@ -239,6 +237,19 @@ def find_stacks(model: Any) -> list[tuple[nn.Module, bool]]:
     return [(stack, False) for stack in inner if not stack.can_generate()]
 
 
+def attention_configs(model: Any) -> list[Any]:
+    """Return the configurations of the model's modules that have the attention implementation of its text model."""
+    name = attention_implementation(model.config.get_text_config())
+    configs = {id(each.config): each.config for each in model.modules() if hasattr(each, "config")}
+    return [config for config in configs.values() if attention_implementation(config) == name]
+
+
+def set_attention(configs: list[Any], name: str) -> None:
+    """Set the attention implementation of these configurations, but not of those that are nested in them."""
+    for config in configs:
+        set_attention_implementation(config, name, nested=False)
+
+
 def dropout_rates(module: nn.Module) -> dict[str, float]:
     """Return the module's own nonzero rates of dropout and router noise, by the name of their attribute."""
     names = ["p"] if isinstance(module, nn.Dropout) else []
@@ -250,7 +261,7 @@ def dropout_rates(module: nn.Module) -> dict[str, float]:
     return {name: rate for name in names if (rate := getattr(module, name))}
 
 
-def _rotary_limit(module: Any) -> float:
+def rotary_limit(module: Any) -> float:
     """Return the length above which RoPE's frequencies depend on the padded length, or infinity if they never do."""
     kinds = str(vars(module).get("rope_type"))
     if "longrope" not in kinds and "dynamic" not in kinds:

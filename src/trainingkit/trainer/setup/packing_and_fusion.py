@@ -11,7 +11,7 @@ import gc
 import importlib.util
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -32,6 +32,7 @@ from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions, random_tensor
 from trainingkit.models.packing import Form, PackingResult, is_token_batch, remove_padding
 from trainingkit.models.packing.attention import avoid_math_attention, use_packed_sdpa
+from trainingkit.models.packing.documents import attend_within_documents, document_attention
 from trainingkit.models.packing.tiled import find_tiled_attention
 from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.models.speedups import FP16_LINEAR, FUSED_KERNELS, GATED_MLP, LORA, MERGED, PACKING
@@ -107,7 +108,7 @@ def apply_packing(
     """
     unused = {} if unused is None else unused
     if (batch := _prepare_packing(model, recipe, corpus, device, unused)) is None:
-        return None
+        return separate_documents(model, recipe, corpus, device)
     result = _remove_padding(model, recipe, to_device(batch, device))
     if result.form is Form.PADDED:
         return _padding_note(result.reason, unused)
@@ -125,13 +126,15 @@ def pack_for_mesh(
     section, is_pipeline = recipe.parallel, recipe.parallel.pipeline > 1
     unused = session.unused
     batch = _prepare_packing(model, recipe, corpus, session.device, unused)
+    with stand_in_weights(model):
+        note = separate_documents(model, recipe, corpus, session.device)
     if section.fast_step_obstacle or (is_pipeline and not recipe.has_flexible_stages):
         reason = section.fast_step_obstacle or "a pipeline packs only with model.kind = 'hf'"
-        return None, None if batch is None else _padding_note(reason, unused)
+        return None, note if batch is None else _padding_note(reason, unused)
     count, outline = section.micro_batches, outline_model(model)
     divider = partial(BatchDivider, section.pipeline, count, max(1, MAX_ROW_TOKENS // (corpus.info.seq_len or 1)))
     if batch is None:
-        return divider(by_length=False), None
+        return divider(by_length=False), note
     routes = is_pipeline and outline is not None and has_router_loss(model, outline)
     with stand_in_weights(model):
         if is_pipeline and not _passes_token_states(model, batch):
@@ -149,6 +152,25 @@ def pack_for_mesh(
     if is_pipeline:
         return divider(by_length=True), _sorting_note(reason, unused)
     return divider(by_length=True), _padding_note(reason or "a sharded model cannot sort samples", unused)
+
+
+def separate_documents(model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device) -> str | None:
+    """Keep attention within documents if the data asks for that. Return a line for the user if the model cannot."""
+    end_id = corpus.info.document_end_id
+    if end_id is None or document_attention(model):
+        return None
+    attention = getattr(recipe.model_section(), "attn_implementation", None)
+    if not _is_transformers_model(model) or not cast(Any, model).can_generate():
+        reason = "it is not a causal model of transformers"
+    elif attention not in (None, *PORTABLE_ATTENTION):
+        reason = f"model.attn_implementation is {attention}"
+    else:
+        reason = attend_within_documents(model, end_id, corpus.info.seq_len or 0, in_fp32=partial(_in_fp32, model))
+    if (documents := document_attention(model)) is None:
+        return f"Note: the model sees across the documents of a sample, despite data.document_attention: {reason}."
+    select_attention_kernels(device, skips_padding=True)
+    documents.varlen.verify(device)
+    return None
 
 
 def _prepare_packing(
