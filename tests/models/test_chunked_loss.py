@@ -148,7 +148,6 @@ def test_chunked_loss_supports_lora_except_on_the_lm_head() -> None:
     add_adapters(adapted_head, LoraSection(rank=2, targets=["lm_head"]))
     assert compare(model).call.full is None
     assert "has an adapter" in str(chunk_loss(adapted_head, "on"))
-    assert "parallel.tensor" in str(chunk_loss(model, "on", tensor_parallel=True))
     assert "get_output_embeddings" in str(chunk_loss(nn.Linear(2, 2), "on"))
 
 

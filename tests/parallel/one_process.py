@@ -52,6 +52,7 @@ def differences(context: Context, family: str, degrees: dict[str, int], options:
         placed.shards.clear_model_gradients()
         find_loss(placed.module(**own)).backward()
         placed.shards.take_gradients()
+        placed.sum_partial_gradients()
         placed.all_reduce_tied_gradients()
         optimizer.step()
     norms, norm = placed.norms()

@@ -50,6 +50,7 @@ def train_on_mesh(context: Context, family: str, degrees: dict[str, int], form: 
         placed.shards.clear_model_gradients()
         find_loss(placed.module(**samples)).backward()
         placed.shards.take_gradients()
+        placed.sum_partial_gradients()
         gradients.append(
             {name: gather_full_tensor(part.grad, whole) for name, part, whole in placed.shards.named_shards()}
         )

@@ -29,6 +29,7 @@ _ATTRIBUTE = "_trainingkit_forward"
 class Slot(enum.IntEnum):
     """The position of a wrapper, from innermost to outermost. A slot holds one wrapper."""
 
+    LOCAL_SHARD = -8
     TOKEN_ROWS = -7
     MERGED_PROJECTIONS = -6
     FROZEN_MATMUL = -5
@@ -40,6 +41,7 @@ class Slot(enum.IntEnum):
     CHECKPOINTING = 1
     COMPILE = 2
     DEVICE = 3
+    TENSOR_PARALLEL = 4
 
 
 class FrozenMatmul(Protocol):

@@ -29,10 +29,20 @@ from torch.autograd.function import once_differentiable
 
 from trainingkit.compat.hub_kernels import function_layers
 from trainingkit.compat.modules import child_table
+from trainingkit.compat.tensors import local_tensor
 from trainingkit.compat.transformers import undecorated_function
 from trainingkit.kernels import layers as kernels
 from trainingkit.models.deferred import values_of
-from trainingkit.models.forward_wrappers import Forward, Slot, Wrapper, is_patched, unwrap_forward, wrap_forward
+from trainingkit.models.forward_wrappers import (
+    Forward,
+    Slot,
+    Wrapper,
+    get_wrapper,
+    is_patched,
+    is_wrapped,
+    unwrap_forward,
+    wrap_forward,
+)
 from trainingkit.models.fused_linear import (
     Operands,
     can_bypass,
@@ -44,6 +54,7 @@ from trainingkit.models.fused_linear import (
 )
 from trainingkit.models.quantization import QuantizedLinear
 from trainingkit.models.speedups import FP16_LINEAR, GATED_MLP, LORA, MERGED, RMS_NORM, ROTARY, TALLY
+from trainingkit.models.split_linear import local_features
 
 __all__ = ["COMPILED", "FUSED", "Fusion", "REFERENCE", "find_fusions"]
 
@@ -110,18 +121,26 @@ class Fusion:
             self._install_on(module, implementation)
 
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
-        """Return a test case that runs `implementation` on a copy of the first layer. Large weights are shared."""
+        """Return a test case that runs `implementation` on a copy of the first layer. Large weights are shared.
+
+        Of a tensor-parallel layer, the copy computes only this rank's part, and needs no other rank.
+        """
         original, shared = self._trial_layer(), {}
         for scales in (each.scales for each in original.modules() if isinstance(each, QuantizedLinear)):
             shared[id(scales)] = scales if scales.device.type == device.type else values_of(scales).to(device)
         for name, parameter in original.named_parameters():
             shared[id(parameter)] = parameter
+            local = local_tensor(parameter)
             if parameter.dim() == 1 or "lora_B" in name:  # Initial values of 0 or 1 would hide errors.
-                values = 0.1 * random_tensor(parameter.shape, device).to(parameter.dtype)
+                values = 0.1 * random_tensor(local.shape, device).to(parameter.dtype)
                 shared[id(parameter)] = nn.Parameter(values, parameter.requires_grad)
-            elif parameter.device.type != device.type:
-                shared[id(parameter)] = nn.Parameter(values_of(parameter).to(device), parameter.requires_grad)
+            elif local is not parameter or parameter.device.type != device.type:
+                shared[id(parameter)] = nn.Parameter(values_of(local).detach().to(device), parameter.requires_grad)
+        for collectives in filter(None, (get_wrapper(each, Slot.TENSOR_PARALLEL) for each in original.modules())):
+            shared[id(collectives)] = collectives
         module = copy.deepcopy(original, shared)
+        for each in module.modules():
+            unwrap_forward(each, Slot.TENSOR_PARALLEL)
         if self.covers_dropout:
             module.eval()
         self._install_on(module, implementation)
@@ -189,14 +208,16 @@ def _find_cast_layers(modules: Sequence[Any], dtype: torch.dtype) -> list[Fusion
     """Return the frozen linear layers in `dtype`. Unfused, autocast to another dtype saves a copy of their weights."""
     layers: list[Any] = [each for each in modules if type(each) is nn.Linear and operands_of(each)]
     layers = [each for each in layers if each.weight.dtype == dtype and not each.weight.requires_grad]
-    return [Fusion(FP16_LINEAR, layers, _lora_forward, layers[0].in_features, can_compile=False)] if layers else []
+    return (
+        [Fusion(FP16_LINEAR, layers, _lora_forward, local_features(layers[0])[1], can_compile=False)] if layers else []
+    )
 
 
 def _find_lora_layers(modules: Sequence[Any]) -> list[Fusion]:
     """Return the LoRA layers, with those on a 4-bit base in a group of their own. DoRA keeps peft's code."""
     layers = [module for module in modules if hasattr(module, "lora_A") and operands_of(module)]
     return [
-        Fusion(LORA, group, _lora_forward, group[0].in_features, can_compile=False, covers_dropout=True)
+        Fusion(LORA, group, _lora_forward, local_features(group[0])[1], can_compile=False, covers_dropout=True)
         for group in _group_modules(layers, lambda layer: (type(layer), type(layer.base_layer) is QuantizedLinear))
     ]
 
@@ -205,6 +226,9 @@ def _find_gated_mlps(modules: Sequence[Any]) -> list[Fusion]:
     """Return the MLPs whose forward uses nothing but three projections and a known activation."""
     mlps: list[Any] = [module for module in modules if set(_forward_code(module).co_names) == MLP_NAMES]
     mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and operands_of(mlp.down_proj)]
+    mlps = [
+        mlp for mlp in mlps if not is_wrapped(mlp.down_proj, Slot.TENSOR_PARALLEL)
+    ]  # Its collective would be skipped.
     mlps = [mlp for mlp in mlps if all(map(_runs_own_code, mlp.children()))]
     return [
         Fusion(GATED_MLP, group, _mlp_forward, group[0].gate_proj.in_features, covers_dropout=True)

@@ -22,10 +22,12 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.functional import gelu, linear, silu
 
+from trainingkit.compat.autograd import is_saving_outputs, needed_gradients
 from trainingkit.compat.modules import child_table, has_call_hooks, parameter_table
 from trainingkit.kernels import layers as kernels
 from trainingkit.models.forward_wrappers import Addends, FrozenMatmul, Slot, frozen_matmul, get_wrapper, wrapped_slots
 from trainingkit.models.speedups import LORA, TALLY
+from trainingkit.models.split_linear import LinearWeights, split_linear
 
 F = TypeVar("F", bound=Callable[..., Any])
 Observer = Callable[[Tensor, Tensor, Tensor], None]
@@ -33,7 +35,7 @@ Observer = Callable[[Tensor, Tensor, Tensor], None]
 
 _DTYPES = frozenset((torch.float32, torch.bfloat16, torch.float16))
 _TENSOR_CLASSES = frozenset(("Tensor", "Parameter", "FakeTensor", "StreamedTensor"))
-_BYPASSED_SLOTS = frozenset((Slot.FUSED_KERNEL, Slot.FROZEN_MATMUL))
+_BYPASSED_SLOTS = frozenset((Slot.FUSED_KERNEL, Slot.FROZEN_MATMUL, Slot.LOCAL_SHARD))
 _NO_CONTEXT = contextlib.nullcontext()
 SLOW_TRANSPOSE_DEVICES = ("cpu",)
 """Device types whose matmul is slow with a transposed gradient."""
@@ -143,27 +145,37 @@ def _lora_operands(layer: Any) -> Operands | None:
         return None
     if not (can_bypass(children["base_layer"]) and can_bypass(a) and can_bypass(b)):
         return None
-    base, a_weight = _base_operands(children["base_layer"]), _parameter(a, "weight")
-    if base is None or _parameter(b, "bias") is not None or not is_plain(a_weight):
+    base, a_weight = _base_operands(children["base_layer"]), _linear_weights(a).weight
+    b_weight, b_bias = _linear_weights(b)
+    if base is None or b_bias is not None or not is_plain(a_weight):
         return None
     observers = (*base.options.observers, _observer(a), _observer(b))
     options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate)
-    return Operands(base.weight, base.bias, a_weight, _parameter(b, "weight"), options)
+    return Operands(base.weight, base.bias, a_weight, b_weight, options)
 
 
 def _base_operands(layer: Any) -> Operands | None:
     kind: Any = type(layer)
     if kind is nn.Linear or kind.__name__ == "Conv1D":
-        weight, matmul = _parameter(layer, "weight"), frozen_matmul(layer)
+        weight, bias = _linear_weights(layer)
+        matmul = frozen_matmul(layer)
         if not is_plain(weight):
             return None
-        weight = weight if kind is nn.Linear else weight.t()
     elif hasattr(kind, "packed_matmul"):
-        weight, matmul = _parameter(layer, "weight"), layer.packed_matmul()
+        weight, bias = _parameter(layer, "weight"), _parameter(layer, "bias")
+        matmul = layer.packed_matmul()
     else:
         return None
-    options = LayerOptions(matmul, (_observer(layer),))
-    return Operands(weight, _parameter(layer, "bias"), None, None, options)
+    return Operands(weight, bias, None, None, LayerOptions(matmul, (_observer(layer),)))
+
+
+def _linear_weights(layer: nn.Module) -> LinearWeights:
+    """Return the operands of an `nn.Linear` or a transposed `Conv1D`, or this rank's part of them if it is split."""
+    if (split := split_linear(layer)) is not None:
+        return split.weights()
+    weight = _parameter(layer, "weight")
+    is_transposed = type(layer).__name__ == "Conv1D" and is_plain(weight)
+    return LinearWeights(weight.t() if is_transposed else weight, _parameter(layer, "bias"))
 
 
 def _parameter(module: nn.Module, name: str) -> Any:
@@ -208,6 +220,8 @@ class _FusedLinear(torch.autograd.Function):
                         addends = Addends((part, _cast(b[index], dtype).t() * scale))
                         output = options[index].matmul.forward_adding(inputs, addends)
                         outputs.append(output if biases[index] is None else output.add_(biases[index]))
+                    elif is_saving_outputs():
+                        outputs[index] = outputs[index].addmm(part, _cast(b[index], dtype).t(), alpha=scale)
                     else:
                         outputs[index].addmm_(part, _cast(b[index], dtype).t(), alpha=scale)
                 saved += low_rank, mask
@@ -224,13 +238,14 @@ class _FusedLinear(torch.autograd.Function):
         x, up, *saved = ctx.saved_tensors
         weights, a, b = saved[:count], saved[count : 2 * count], saved[2 * count : 3 * count]
         low_ranks, masks = saved[3 * count :: 2], saved[3 * count + 1 :: 2]
-        _, needs_x, needs_up, *needed = ctx.needs_input_grad
+        # A zero-bubble pipeline asks for the gradients of the inputs and of the weights in separate passes.
+        _, needs_x, needs_up, *needed = needed_gradients(ctx)
         rows = [each.flatten(0, -2) for each in gradients]
         unset: list[Any] = [None] * count
         grad_weights, grad_biases, grad_a, grad_b = unset[:], unset[:], unset[:], unset[:]
         grad_up, grad_low_ranks = None, []
         with without_autocast(rows[0].device.type):
-            needs_input = needs_x or up is not None
+            needs_input = needs_x or needs_up
             grad_x = _input_gradient(rows, weights, options) if needs_input and not ctx.adds_in_matmul else None
             for group, low_rank, mask in zip(ctx.groups, low_ranks, masks, strict=True):
                 parts = []
@@ -248,6 +263,8 @@ class _FusedLinear(torch.autograd.Function):
             if up is not None and grad_x is not None:
                 gate_backward = kernels.gate_backward if ctx.uses_numba else maybe_compiled(_gate_backward, compiled)
                 x, grad_x, grad_up = gate_backward(grad_x, x, up, activation)
+            elif up is not None:
+                x = _gated_product(x, up, activation)
             for index, gradient in enumerate(rows):
                 if ctx.has_input and (observe := options[index].observers[0]):
                     observe(x, weights[index], gradient)
@@ -281,6 +298,8 @@ def _numba_supports(x: Tensor, others: Sequence[Tensor | None]) -> bool:
 
 def _can_add_in_matmul(options: Sequence[LayerOptions], groups: Sequence[range]) -> bool:
     """Return whether every layer has an adapter without dropout, and a frozen matmul that can add its result."""
+    if is_saving_outputs():
+        return False
     has_adapters = sum(map(len, groups)) == len(options)
     return has_adapters and all(hasattr(each.matmul, "forward_adding") and not each.dropout for each in options)
 
@@ -289,7 +308,9 @@ def _project(x: Tensor, weight: Tensor, bias: Tensor | None, options: LayerOptio
     if options.matmul is None:
         return linear(x, _cast(weight, x.dtype), None if bias is None else _cast(bias, x.dtype))
     output = options.matmul.forward(x)
-    return output if bias is None else output.add_(bias)
+    if bias is None:
+        return output
+    return (output.clone() if is_saving_outputs() else output).add_(bias)
 
 
 def _input_gradient(gradients: Sequence[Tensor], weights: Sequence[Tensor], options: Sequence[LayerOptions]) -> Tensor:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.compat.modules import parameter_table
-from trainingkit.compat.tensors import TO_COPY
+from trainingkit.compat.tensors import TO_COPY, local_tensor
 from trainingkit.models.deferred import Box, DeferredTensor, Region, region_of, replace_data, values_of
 
 RANK = 32
@@ -27,12 +27,15 @@ _aten: Any = torch.ops.aten
 def stand_in_weights(model: nn.Module, *, dense: bool = False) -> Iterator[None]:
     """Temporarily replace deferred parameters with random placeholders. Tied weights stay tied.
 
+    A tensor-parallel parameter is replaced with a placeholder for this rank's part.
+
     Args:
         dense: Use plain random tensors. They share memory, so all blocks take about as much as their largest matrix.
     """
-    deferred = [each for each in model.parameters() if type(each) is DeferredTensor]
+    parts = {each: local_tensor(each) for each in model.parameters() if type(local_tensor(each)) is DeferredTensor}
+    deferred = list(parts.values())
     values = _dense_stand_ins(deferred) if dense else {each: _stand_in(each, each.device) for each in deferred}
-    stand_ins = {each: nn.Parameter(values[each], each.requires_grad) for each in deferred}
+    stand_ins = {each: nn.Parameter(values[part], each.requires_grad) for each, part in parts.items()}
     with contextlib.ExitStack() as undo:
         for table in map(parameter_table, model.modules()):
             replaced = {name: each for name, each in table.items() if each is not None and each in stand_ins}

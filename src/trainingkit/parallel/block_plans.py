@@ -2,8 +2,6 @@
 
 Each block is split as in Megatron-LM (Shoeybi et al., 2019): the query, key, value and first feed-forward projections
 by their outputs, and the two projections that follow them by their inputs. A rank then computes whole attention heads.
-PyTorch's `ColwiseParallel` and `RowwiseParallel` split an `nn.Linear`. They support neither GPT-2's transposed `Conv1D`
-nor its fused query-key-value projection, so those get the same DTensor placements here.
 
 The other trainable matrices, such as embeddings and the head, are stored in shards and gathered for each use. Copies of
 them could drift apart, because each rank compresses its own exchange with the other replicas.
@@ -19,17 +17,20 @@ from typing import Any
 
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Shard, distribute_tensor
-from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.distributed.tensor import DTensor, Partial, Shard
 from torch.nn.functional import linear
 
 from trainingkit.compat.modules import parameter_table
-from trainingkit.compat.parallel import packed_shard
-
-COLWISE = "colwise"
-ROWWISE = "rowwise"
-FUSED_QKV = "colwise_qkv"
-QKV_PROJECTIONS = 3
+from trainingkit.parallel.tensor_styles import (
+    COLWISE,
+    FUSED_QKV,
+    ROWWISE,
+    base_layer,
+    distribute,
+    has_partial_gradients,
+    is_linear,
+    split_dim,
+)
 
 BLOCK_PLANS: Mapping[str, Mapping[str, str]] = {
     "GPT2Block": {"attn.c_attn": FUSED_QKV, "attn.c_proj": ROWWISE, "mlp.c_fc": COLWISE, "mlp.c_proj": ROWWISE},
@@ -70,80 +71,21 @@ def find_block_plan(model: nn.Module) -> dict[str, str]:
 def check_block_plan(model: nn.Module, plan: Mapping[str, str], degree: int) -> None:
     """Raise ValueError unless every projection of the plan can be split into `degree` equal parts."""
     for name, style in plan.items():
-        layer: Any = model.get_submodule(name)
-        if not (isinstance(layer, nn.Linear) or _is_conv1d(layer)):
+        layer = base_layer(model.get_submodule(name))
+        if not is_linear(layer):
             raise ValueError(f"{name} is a {type(layer).__name__}, and not a linear layer")
-        width = layer.weight.shape[_split_dim(layer, style)]
+        width = layer.weight.shape[split_dim(layer, style)]
         if width % degree:
             raise ValueError(f"{degree} does not divide the width {width} of {name}")
 
 
-def apply_block_plan(model: nn.Module, plan: Mapping[str, str], mesh: DeviceMesh) -> None:
-    """Split the model over a one-dimensional mesh, in place. Every rank must pass the same weights."""
-    for name, style in plan.items():
-        layer = model.get_submodule(name)
-        if style == FUSED_QKV or _is_conv1d(layer):
-            _split_projection(layer, style, mesh)
-        else:
-            parallel_style = RowwiseParallel() if style == ROWWISE else ColwiseParallel()
-            parallelize_module(layer, mesh, parallel_style, src_data_rank=None)
-
+def finish_block_plan(model: nn.Module, mesh: DeviceMesh) -> None:
+    """Adapt the rest of the model, in place, once the projections of its plan are split."""
     modules: list[Any] = list(model.modules())
     for module in modules:
         if type(module).__name__ == "GPT2Attention" and not module.is_cross_attention:
             module.split_size //= mesh.size()  # It cuts the fused projection's output at this width.
     _shard_other_matrices(model, mesh)
-
-
-def _is_conv1d(layer: nn.Module) -> bool:
-    return type(layer).__name__ == "Conv1D"
-
-
-def _split_dim(layer: nn.Module, style: str) -> int:
-    """Return the dimension of the weight to split. `Conv1D` stores [in, out], and `nn.Linear` [out, in]."""
-    outputs = 1 if _is_conv1d(layer) else 0
-    return 1 - outputs if style == ROWWISE else outputs
-
-
-def _distribute(parameter: Tensor, mesh: DeviceMesh, placement: Placement) -> nn.Parameter:
-    return nn.Parameter(distribute_tensor(parameter, mesh, [placement], src_data_rank=None), parameter.requires_grad)
-
-
-def _split_projection(layer: Any, style: str, mesh: DeviceMesh) -> None:
-    dim = _split_dim(layer, style)
-    placement = packed_shard(dim, QKV_PROJECTIONS) if style == FUSED_QKV else Shard(dim)
-    layer.weight = _distribute(layer.weight, mesh, placement)
-    # A fused bias stays whole, because FSDP would have to shard its only dimension a second time.
-    if style == COLWISE and layer.bias is not None:
-        layer.bias = _distribute(layer.bias, mesh, Shard(0))
-    layer.forward = partial(_rowwise_forward if style == ROWWISE else _colwise_forward, layer, mesh)
-
-
-def _local_weight(layer: Any) -> Tensor:
-    """Return this rank's part of the weight as [out, in]."""
-    weight = layer.weight.to_local()
-    return weight.T if _is_conv1d(layer) else weight
-
-
-def _with_summed_gradient(tensor: Tensor, mesh: DeviceMesh) -> Tensor:
-    """Return a tensor that all ranks have, such that backward sums their gradients."""
-    return DTensor.from_local(tensor, mesh, [Replicate()], run_check=False).to_local(grad_placements=[Partial()])
-
-
-def _colwise_forward(layer: Any, mesh: DeviceMesh, inputs: Tensor) -> Tensor:
-    bias = layer.bias
-    if isinstance(bias, DTensor):
-        bias = bias.to_local()
-    elif bias is not None:
-        by_rank = _with_summed_gradient(bias, mesh).view(QKV_PROJECTIONS, mesh.size(), -1)
-        bias = by_rank[:, mesh.get_local_rank()].flatten()
-    return linear(_with_summed_gradient(inputs, mesh), _local_weight(layer), bias)
-
-
-def _rowwise_forward(layer: Any, mesh: DeviceMesh, inputs: Tensor) -> Tensor:
-    part = linear(inputs, _local_weight(layer))
-    total = DTensor.from_local(part, mesh, [Partial()], run_check=False).full_tensor()
-    return total if layer.bias is None else total + layer.bias.to(total.dtype)
 
 
 def _shard_other_matrices(model: nn.Module, mesh: DeviceMesh) -> None:
@@ -159,12 +101,20 @@ def _shard_other_matrices(model: nn.Module, mesh: DeviceMesh) -> None:
         dims = [dim for dim, size in enumerate(parameter.shape) if size % mesh.size() == 0]
         if not dims or any(type(module).__name__ not in GATHERING_MODULES for module, _ in places):
             continue
-        sharded = _distribute(parameter, mesh, Shard(dims[-1]))  # FSDP takes the first dimension.
+        sharded = distribute(parameter, mesh, Shard(dims[-1]))  # FSDP takes the first dimension.
         for module, name in places:
             module.register_parameter(name, sharded)
             gathered.setdefault(module, []).append(name)
     for module, names in gathered.items():
-        module.forward = partial(_gathered_forward, module, names, module.forward)
+        if has_partial_gradients(module):
+            module.forward = partial(_gathered_adapter, module)
+        else:
+            module.forward = partial(_gathered_forward, module, names, module.forward)
+
+
+def _gathered_adapter(matrix: Any, x: Tensor) -> Tensor:
+    """Multiply by the LoRA matrix of a split layer that every rank needs whole, for a term of its gradient."""
+    return linear(x, matrix.weight.full_tensor(grad_placements=[Partial()]))
 
 
 def _gathered_forward(

@@ -102,6 +102,7 @@ class MeshSync(ReplicaSync):
             return
         self._model.shards.take_gradients()
         self._model.average_replicated_gradients()
+        self._model.sum_partial_gradients()
         self._model.all_reduce_tied_gradients(self._tied_codec)
         self._scale_gradients(self._gradient_factor(self._sum_replica_weight()))
         if self.local_steps:

@@ -20,15 +20,16 @@ from trainingkit.core.errors import ClusterError
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import to_device
 from trainingkit.models.deferred import materialize
-from trainingkit.models.parameters import mark_replicated, mark_tied
+from trainingkit.models.parameters import mark_replicated, mark_tied, replicated_axes
 from trainingkit.models.streaming import weight_stream
 from trainingkit.parallel.boundary import all_reduce_compressed
-from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp, average_gradients
+from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.splitting import SplitModel
 from trainingkit.parallel.stage_partition import StagePartition
+from trainingkit.parallel.tensor_styles import marked_parameters
 
 NORM_CHUNK = 1 << 22
 """Elements of a gradient that are converted to fp64 at a time."""
@@ -47,6 +48,7 @@ class ParallelModel:
         summary: A description of the full model, for the report.
         stages: The assignment of blocks to stages, or None without a pipeline.
         replicated: The members of `shards` that FSDP ignores, although the mesh has a shard axis.
+        partial: The members of `shards` of whose gradients each tensor-parallel rank computes only a term.
     """
 
     module: nn.Module
@@ -57,6 +59,7 @@ class ParallelModel:
     summary: dict[str, Any]
     stages: StagePartition | None = None
     replicated: tuple[nn.Parameter, ...] = ()
+    partial: tuple[nn.Parameter, ...] = ()
 
     @property
     def device(self) -> torch.device:
@@ -99,7 +102,12 @@ class ParallelModel:
     def average_replicated_gradients(self) -> None:
         """Average the gradients that FSDP has not reduced over the shard axis."""
         if self.replicated:
-            average_gradients(self.replicated, self.mesh.group("shard"))
+            _reduce_gradients(self.replicated, self.mesh.group("shard"), average=True)
+
+    def sum_partial_gradients(self) -> None:
+        """Add up the tensor-parallel ranks' terms of the gradients. Call this once, after a step's last backward."""
+        if self.partial:
+            _reduce_gradients(self.partial, self.mesh.group("tensor"), average=False)
 
     def all_reduce_tied_gradients(self, codec: Codec | None = None) -> None:
         """Sum the gradients of trainable parameters that several stages share, such as a tied embedding.
@@ -180,7 +188,26 @@ def shard_model(
     for name in tied_stages:
         mark_tied(shards.get_parameter(name))
     replicated = tuple(shard for shard, parameter in shards.pairs() if parameter in ignored)
-    return ParallelModel(split.module, shards, mesh, holders, tied_stages, split.summary, split.stages, replicated)
+    marked = {parameter for model in models for parameter in marked_parameters(model)}
+    partial = tuple(
+        shard for shard, parameter in shards.pairs() if parameter in marked and "tensor" in replicated_axes(shard)
+    )
+    return ParallelModel(
+        split.module, shards, mesh, holders, tied_stages, split.summary, split.stages, replicated, partial
+    )
+
+
+def _reduce_gradients(parameters: Iterable[nn.Parameter], group: dist.ProcessGroup, *, average: bool) -> None:
+    """Sum or average gradients in place, with one all-reduce. All ranks must have used the same parameters."""
+    gradients = [each.grad for each in parameters if each.grad is not None]
+    if not gradients:
+        return
+    flat = torch.cat([each.reshape(-1) for each in gradients])
+    dist.all_reduce(flat, group=group)
+    if average:
+        flat.div_(dist.get_world_size(group))
+    for gradient, total in zip(gradients, flat.split([each.numel() for each in gradients]), strict=True):
+        gradient.copy_(total.view_as(gradient))
 
 
 def _sum_of_squares(gradient: torch.Tensor) -> torch.Tensor:

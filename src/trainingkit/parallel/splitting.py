@@ -166,7 +166,7 @@ def split_model(
     for number in stage_indices:
         # A stage drops the other blocks of its copy before the next copy is made.
         each = model if number == stage_indices[-1] else copy.deepcopy(model)
-        experts = apply_parallel_plans(each, mesh)
+        experts = apply_parallel_plans(each, mesh, stages.ranges[number])
         local_stages[number] = Stage(each, outline, stages.ranges[number], loss, forms)
     ends = [stage.model for number, stage in local_stages.items() if number == 0 or stage.is_last]
     pipeline = Pipeline(

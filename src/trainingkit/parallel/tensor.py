@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -20,24 +19,51 @@ from trainingkit.compat.transformers import parallel_plans
 from trainingkit.compat.versions import PARALLEL_PLANS
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
-from trainingkit.parallel.block_plans import apply_block_plan, check_block_plan, find_block_plan
+from trainingkit.models.chunked_loss import chunked_heads
+from trainingkit.models.chunked_loss.vocabulary import can_split_vocabulary
+from trainingkit.parallel.block_plans import check_block_plan, find_block_plan, finish_block_plan
+from trainingkit.parallel.blocks import count_parameters
+from trainingkit.parallel.dropout import SplitMasks, has_dropout
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.section import Degrees
-
-SHARED_NORM_STYLE = "replicated_with_grad_allreduce"
-"""The plan style of per-head norms, which are replicated although each rank sees only its own heads."""
+from trainingkit.parallel.sequence_parallel import find_sequence_blocks, split_sequence
+from trainingkit.parallel.tensor_styles import (
+    COLWISE,
+    FUSED_QKV,
+    LINEAR_STYLES,
+    ROWWISE,
+    SHARED_NORM,
+    VOCABULARY,
+    add_collectives,
+    base_layer,
+    is_linear,
+    is_plain_embedding,
+    mark_partial_gradients,
+    split_embedding,
+    split_layer,
+)
 
 
 class ParallelPlans(NamedTuple):
-    """The style of each module or parameter, by its name.
+    """How to split a model. A plan gives the style of each module or parameter, by its name.
 
     Args:
-        is_own: Whether the styles are those of `block_plans`, and not transformers'.
+        layers: The linear layers, per-head norms and embeddings, which `tensor_styles` splits.
+        rest: The other entries of transformers' tensor-parallel plan, such as the head.
+        sequence_blocks: The names of the sequence-parallel blocks: all of the model's blocks, or none.
+        is_own: Whether `layers` comes from `block_plans`, and not from transformers.
     """
 
-    tensor: dict[str, str]
+    layers: dict[str, str]
+    rest: dict[str, str]
     expert: dict[str, str]
+    sequence_blocks: Sequence[str] = ()
     is_own: bool = False
+
+    @property
+    def splits_sequence(self) -> bool:
+        """Whether the tensor-parallel ranks also divide the tokens of the norms and the residual stream."""
+        return bool(self.sequence_blocks)
 
 
 def has_parallel_plan(model: nn.Module) -> bool:
@@ -52,7 +78,7 @@ def find_parallel_plans(model: nn.Module, degrees: Degrees) -> ParallelPlans:
         ConfigError: If the model has no plan, or the degrees do not divide its sizes.
     """
     if degrees.tensor == degrees.expert == 1:
-        return ParallelPlans({}, {})
+        return ParallelPlans({}, {}, {})
     PARALLEL_PLANS.check()
     from transformers.distributed.configuration_utils import DistributedConfig
 
@@ -60,20 +86,26 @@ def find_parallel_plans(model: nn.Module, degrees: Degrees) -> ParallelPlans:
     modules = dict(model.named_modules())
     with _refusing_unsupported(model, degrees):
         if degrees.expert == 1 and (plan := find_block_plan(model)):
-            if any(getattr(modules[name], "lora_magnitude_vector", None) for name in plan):
-                raise ValueError("DoRA needs the whole weight of a layer")
-            plan = {name: style for name, style in _with_adapters(plan, modules).items() if name in modules}
+            _check_adapters(plan, modules)
             check_block_plan(model, plan, degrees.tensor)
-            return ParallelPlans(plan, {}, is_own=True)
+            return ParallelPlans(plan, {}, {}, find_sequence_blocks(model, plan), is_own=True)
         config = DistributedConfig(tp_size=degrees.tensor, fsdp_size=degrees.weight_shards, ep_size=degrees.expert)
         tensor_plan, expert_plan = parallel_plans(model, config)
         known = {*modules, *(name for name, _ in model.named_parameters())}
         plan = {name: style for name, style in tensor_plan.items() if name in known}  # tied weights appear once
-        return ParallelPlans(_with_adapters(plan, modules), expert_plan)
+        layers = _own_layers(model, plan, modules, degrees.tensor)
+        _check_adapters(layers, modules)
+        rest = {name: style for name, style in plan.items() if layers.keys().isdisjoint(_with_parents(name))}
+        return ParallelPlans(
+            layers, _with_adapters(rest, modules), expert_plan, find_sequence_blocks(model, layers, rest)
+        )
 
 
-def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
+def apply_parallel_plans(model: nn.Module, mesh: Mesh, stage: range | None = None) -> list[str]:
     """Apply tensor and expert parallelism in place. Every rank must pass the full model.
+
+    Args:
+        stage: The indices of the blocks that will remain in this pipeline stage. By default, all of them.
 
     Returns:
         The names of the expert modules, which FSDP must shard over a different mesh.
@@ -85,31 +117,103 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
     if degrees.tensor == degrees.expert == 1:
         return []
     plans = find_parallel_plans(model, degrees)
-    if plans.is_own:
-        apply_block_plan(model, plans.tensor, mesh.axis("tensor"))
-        return []
-    from transformers.distributed.expert_parallel import apply_expert_parallelism
-    from transformers.distributed.tensor_parallel import apply_tensor_parallelism
-
-    pretrained: Any = model
     with _refusing_unsupported(model, degrees):
         if degrees.tensor > 1:
-            modules = dict(model.named_modules())
-            shared = [name for name, style in plans.tensor.items() if style == SHARED_NORM_STYLE and name in modules]
-            rest = {name: style for name, style in plans.tensor.items() if name not in shared}
-            apply_tensor_parallelism(model, mesh.axis("tensor"), rest)
-            for name in shared:
-                sum_gradients(modules[name], mesh.axis("tensor"))
-            pretrained.tie_weights()
+            _split_layers(model, plans, mesh.axis("tensor"), stage)
+            _split_rest(model, plans, mesh.axis("tensor"))
         if degrees.expert > 1:
+            from transformers.distributed.expert_parallel import apply_expert_parallelism
+
             apply_expert_parallelism(model, mesh.axis("expert"), mesh.axis("tensor"), plans.expert)
-    splits_experts = degrees.expert > 1 or any("experts" in name.split(".") for name in plans.tensor)
+    splits_experts = degrees.expert > 1 or any("experts" in name.split(".") for name in (*plans.layers, *plans.rest))
     if getattr(model, "ep_plan", None) and not splits_experts and dist.get_rank() == 0:
         print_line(
             "Warning: parallel.tensor does not split this model's experts, so it saves little memory. "
             f"To split them, add --set parallel.expert={degrees.tensor}."
         )
     return [name for name, style in plans.expert.items() if style == "ep_dispatch_experts"]
+
+
+def _split_layers(model: nn.Module, plans: ParallelPlans, mesh: DeviceMesh, stage: range | None) -> None:
+    """Split the linear layers, and put collectives around the regions of their blocks, or else around each layer."""
+    blocks = plans.sequence_blocks
+    in_regions = set(blocks)
+    for name, style in plans.layers.items():
+        layer = model.get_submodule(name)
+        if style == SHARED_NORM:
+            mark_partial_gradients(layer)
+            continue
+        if style == VOCABULARY:
+            split_embedding(layer, mesh)
+            continue
+        split_layer(layer, style, mesh)
+        if in_regions.isdisjoint(_with_parents(name)):
+            add_collectives(layer, style, mesh)
+    if blocks:
+        split_sequence(model, blocks if stage is None else blocks[stage.start : stage.stop], plans.layers, mesh)
+    else:
+        _split_dropout_masks(model, plans.layers, mesh)
+
+
+def _split_dropout_masks(model: nn.Module, plan: dict[str, str], mesh: DeviceMesh) -> None:
+    """Give each rank its own masks inside the modules that consist of column-wise layers and one row-wise layer."""
+    for name in [name for name, style in plan.items() if style == ROWWISE]:
+        path = name.rpartition(".")[0]
+        module, rowwise = model.get_submodule(path), model.get_submodule(name)
+        others = {
+            child: plan.get(f"{path}.{child_name}")
+            for child_name, child in module.named_children()
+            if child is not rowwise and count_parameters(child)
+        }
+        if has_dropout(module) and set(others.values()) <= {COLWISE, FUSED_QKV, SHARED_NORM}:
+            colwise = [child for child, style in others.items() if style != SHARED_NORM]
+            SplitMasks(module, colwise, rowwise, mesh.get_local_rank())
+
+
+def _split_rest(model: Any, plans: ParallelPlans, mesh: DeviceMesh) -> None:
+    """Split the head and any other modules, and let a chunked loss divide the vocabulary."""
+    from transformers.distributed.tensor_parallel import apply_tensor_parallelism
+
+    with contextlib.ExitStack() as heads:
+        for head in chunked_heads(model):
+            heads.enter_context(head.splitting(mesh))
+        if plans.is_own:
+            finish_block_plan(model, mesh)
+        else:
+            apply_tensor_parallelism(model, mesh, plans.rest)
+            model.tie_weights()
+
+
+def _own_layers(model: Any, plan: dict[str, str], modules: dict[str, Any], degree: int) -> dict[str, str]:
+    """Return the entries of transformers' plan that `tensor_styles` supports."""
+    head = model.get_output_embeddings()
+    layers = {}
+    for name, style in plan.items():
+        module = modules.get(name)
+        if module is None or (module is head and is_linear(head)):  # The head's weight may be the embedding's.
+            continue
+        if style == VOCABULARY:
+            is_supported = is_plain_embedding(module) and can_split_vocabulary(module.num_embeddings, degree)
+        else:
+            is_supported = style == SHARED_NORM or (style in LINEAR_STYLES and is_linear(base_layer(module)))
+        if is_supported:
+            layers[name] = style
+    return layers
+
+
+def _with_parents(name: str) -> list[str]:
+    """Return a module's or parameter's name, and the names of the modules that contain it."""
+    parts = name.split(".")
+    return [".".join(parts[:end]) for end in range(1, len(parts) + 1)]
+
+
+def _check_adapters(plan: dict[str, str], modules: dict[str, Any]) -> None:
+    """Raise ValueError if a layer of the plan has an adapter that is more than a product of two matrices."""
+    for layer in map(modules.get, plan):
+        if getattr(layer, "lora_magnitude_vector", None):
+            raise ValueError("DoRA needs the whole weight of a layer")
+        if any(matrix.bias is not None for matrix in getattr(layer, "lora_B", {}).values()):
+            raise ValueError("an adapter has its own bias")
 
 
 @contextlib.contextmanager
@@ -127,7 +231,7 @@ def _refusing_unsupported(model: nn.Module, degrees: Degrees) -> Iterator[None]:
 
 
 def _with_adapters(plan: dict[str, str], modules: dict[str, Any]) -> dict[str, str]:
-    """Extend a tensor-parallel plan to peft's LoRA layers.
+    """Extend the plan that transformers applies to peft's LoRA layers.
 
     The base layer keeps its style, and so does the adapter matrix that shares its sharded dimension: B in a column-wise
     layer, A in a row-wise layer. The other matrix is replicated and gets the same gradient on all ranks.
@@ -146,27 +250,6 @@ def _with_adapters(plan: dict[str, str], modules: dict[str, Any]) -> dict[str, s
         for path in (f"{name}.base_layer", *(f"{name}.{side}.{adapter}" for adapter in modules[name].lora_A)):
             extended |= {each: style for each, _ in modules[path].named_parameters(prefix=path)} | {path: style}
     return extended
-
-
-def sum_gradients(module: nn.Module, mesh: DeviceMesh) -> None:
-    """All-reduce each new gradient of a module's parameters before it is accumulated.
-
-    transformers all-reduces the accumulated gradient instead, which counts earlier micro-batches repeatedly.
-    """
-    hooked_parameters: dict[str, nn.Parameter] = {}
-
-    def all_reduce(gradient: torch.Tensor) -> torch.Tensor:
-        total = gradient.clone()
-        dist.all_reduce(total, group=mesh.get_group())  # An elastic run replaces its groups.
-        return total
-
-    def hook_new_parameters(_module: nn.Module, _args: Any) -> None:
-        for name, parameter in module.named_parameters(recurse=False) if torch.is_grad_enabled() else ():
-            if parameter.requires_grad and hooked_parameters.get(name) is not parameter:
-                parameter.register_hook(all_reduce)
-                hooked_parameters[name] = parameter
-
-    module.register_forward_pre_hook(hook_new_parameters)
 
 
 def check_heads(config: Any, tensor: int) -> None:

@@ -12,6 +12,8 @@ loss. Their cross-entropy is computed from the hidden states [N, d] and the head
 LoRA may train a few rows of a frozen head. Their logits [N, rows] are computed by plain autograd, and overwrite those
 columns of each chunk, so the weight is not copied and gets no gradient.
 
+Under tensor parallelism, each rank does all this for its part of the vocabulary (`vocabulary.py`).
+
 PyTorch's `linear_cross_entropy` is not used: version 2.11 lacks it, and it cannot soft-cap logits.
 """
 
@@ -19,21 +21,25 @@ from __future__ import annotations
 
 import contextlib
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
+from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.functional import cross_entropy, linear, nll_loss
 
+from trainingkit.compat.autograd import needed_gradients
 from trainingkit.compat.modules import has_output_hooks, parameter_table
 from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
 from trainingkit.kernels import layers as kernels
+from trainingkit.models.chunked_loss.vocabulary import VocabularySplit, can_split_vocabulary
+from trainingkit.models.collectives import with_summed_gradient
 from trainingkit.models.deferred import stored_values
-from trainingkit.models.forward_wrappers import Forward, FrozenMatmul, Slot, frozen_matmul, wrap_forward
+from trainingkit.models.forward_wrappers import Forward, FrozenMatmul, Slot, frozen_matmul, unwrap_forward, wrap_forward
 from trainingkit.models.speedups import CHUNKED_LOSS, FUSED_LOSS, TALLY
 from trainingkit.models.token_rows import overwrite_logits, token_index, trained_rows
 
@@ -65,8 +71,8 @@ def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: b
         return _full_logits_notice("the model does not return an output head from `get_output_embeddings`")
     if type(_linear(head)) is not nn.Linear or "weight" not in parameter_table(_linear(head)):
         return _full_logits_notice("the output head has an adapter or is not a plain linear layer")
-    if tensor_parallel:
-        return _full_logits_notice("it does not support parallel.tensor")
+    if tensor_parallel and _linear(head) is not head:
+        return _full_logits_notice("parallel.tensor cannot split an output head of which only some rows are trained")
     if not hasattr(head, _ATTRIBUTE):
         min_logits = LARGE_LOGITS if mode == "auto" and not fused else 0  # The fused loss has no extra matmul.
         setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused))
@@ -84,6 +90,7 @@ class ChunkedHead:
     # A pickled model may lack these.
     _fused = False
     _may_use_numba = False
+    _split: VocabularySplit | None = None
 
     def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False) -> None:
         self._head = head
@@ -118,6 +125,8 @@ class ChunkedHead:
             matmul=frozen_matmul(head),
             may_use_numba=self._may_use_numba,
         )
+        if self._split is not None:
+            call.split_over(self._split)
         if _linear(head) is not head and (rows := trained_rows(head.token_adapter)) is not None:
             call.trained_tokens = rows.tokens
             call.trained_logits = Projection(dtype)(hidden, rows.weight, rows.select_bias(call.bias))
@@ -125,6 +134,18 @@ class ChunkedHead:
             call.weight = head.weight
         self._calls.append(call)
         return LazyLogits(call, shape, dtype)
+
+    @contextlib.contextmanager
+    def splitting(self, mesh: DeviceMesh) -> Iterator[None]:
+        """Let the enclosed code apply tensor parallelism to the head, and then divide the vocabulary over `mesh`.
+
+        That code replaces the head's forward with one that gathers, so this wrapper must move outside of it.
+        """
+        unwrap_forward(self._head, Slot.CHUNKED_LOSS)
+        yield
+        if can_split_vocabulary(self._head.out_features, mesh.size()):
+            self._split = VocabularySplit(mesh, self._head.out_features)
+            wrap_forward(self._head, Slot.CHUNKED_LOSS, self)
 
     def expire(self) -> None:
         """Invalidate the lazy logits of earlier calls, because the weight may now change or be resharded."""
@@ -170,6 +191,7 @@ class HeadCall:
         matmul: Replaces the fused loss's matmuls with a frozen weight.
         may_use_numba: Whether a CPU may compute the fused loss's softmax with a Numba kernel.
         trained_tokens, trained_logits: The tokens whose rows LoRA trains, and their logits, which replace the weight's.
+        split: The part of the vocabulary that `weight` and `bias` hold, if that is not all of it.
     """
 
     hidden: Tensor
@@ -187,6 +209,14 @@ class HeadCall:
     may_use_numba: bool = False
     trained_tokens: Sequence[int] = ()
     trained_logits: Tensor | None = None
+    split: VocabularySplit | None = None
+
+    def split_over(self, split: VocabularySplit) -> None:
+        """Keep only this rank's part of the vocabulary."""
+        self.split = split
+        self.hidden = with_summed_gradient(self.hidden.to(self.dtype), split.mesh)
+        self.weight = split.own_rows(self.weight)
+        self.bias = None if self.bias is None else split.own_rows(self.bias)
 
 
 def _materializing_method(name: str) -> Callable[..., Any]:
@@ -272,7 +302,9 @@ class LazyLogits:
         with torch.set_grad_enabled(call.grad_enabled):
             if call.full is None:
                 project = Projection(call.dtype, trained_tokens=call.trained_tokens)
-                call.full, call.needed_by = project(call.hidden, call.weight, call.bias, call.trained_logits), needed_by
+                logits = project(call.hidden, call.weight, call.bias, call.trained_logits)
+                call.full = logits if call.split is None else call.split.gather_logits(logits)
+                call.needed_by = needed_by
             if self._value is None:
                 value = call.full.view(self.shape)
                 for operation in self.operations:
@@ -312,10 +344,10 @@ class LazyLogits:
         """Return `cross_entropy(self.float(), target)` for a negative `ignore_index`, and count the top-1 hits."""
         call, weight = self.call, self.call.weight
         call.counted = target != ignore_index
-        project = Projection(call.dtype, self.operations, call.trained_tokens, call.may_use_numba)
+        project = Projection(call.dtype, self.operations, call.trained_tokens, call.may_use_numba, call.split)
         trained = None if call.trained_logits is None else call.trained_logits.flatten(0, -2)
         hidden = call.hidden.flatten(0, -2).to(call.dtype)
-        labeled = (target >= 0) & (target < len(weight))
+        labeled = (target >= 0) & (target < self.shape[-1])
         upcasts_weight = project.dtype.itemsize > weight.element_size() and call.matmul is None
         in_one_pass = call.fused and reduction != "none" and project.dtype != torch.float16 and not upcasts_weight
         for name in (CHUNKED_LOSS, FUSED_LOSS)[: 1 + in_one_pass] if TALLY.is_counting else ():
@@ -348,6 +380,12 @@ class Projection:
     operations: tuple[Callable[[Tensor], Tensor], ...] = ()
     trained_tokens: Sequence[int] = ()
     may_use_numba: bool = False
+    split: VocabularySplit | None = None
+
+    @property
+    def first_token(self) -> int:
+        """The token of the weight's first row."""
+        return 0 if self.split is None else self.split.start
 
     def __call__(
         self, hidden: Tensor, weight: Tensor, bias: Tensor | None, trained: Tensor | None = None, start: int = 0
@@ -380,7 +418,10 @@ class _OnePassLogProbabilities(torch.autograd.Function):
         values, correct = hidden.new_empty(len(hidden), dtype=torch.float32), target.new_zeros(())
         weight = weight if matmul else weight.to(project.dtype)
         bias = None if bias is None else bias.to(project.dtype)
-        chunks = max(1, -(-len(hidden) // (MAX_CPU_ROWS if hidden.is_cpu else MAX_GPU_ROWS)))
+        max_rows = MAX_CPU_ROWS if hidden.is_cpu else MAX_GPU_ROWS
+        if project.split is not None:  # The rows are shorter, and each chunk costs a collective.
+            max_rows *= project.split.mesh.size()
+        chunks = max(1, -(-len(hidden) // max_rows))
         buffer = hidden.new_empty((0 if matmul else -(-len(hidden) // chunks), len(weight)))  # Reuse saves page faults.
         columns = None if trained is None else token_index(project.trained_tokens, hidden.device)
         cached_weight = getattr(matmul, "cached_weight", contextlib.nullcontext)
@@ -404,11 +445,19 @@ class _OnePassLogProbabilities(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Scale the stored gradients. A mean or a sum gives every token the same factor."""
-        if ctx.totals is None:
-            raise RuntimeError("The fused loss supports one backward pass. Set run.fused_kernels = 'off' for several.")
-        totals, ctx.totals = ctx.totals, None
         factor = gradients[0][:1].sum().neg()
-        return None, None, *(None if total is None else total.mul_(factor) for total in totals), None, None
+        results: list[Tensor | None] = [None] * len(ctx.totals)
+        # A zero-bubble pipeline asks for the gradients of the hidden states and of the weight in separate passes.
+        for index, is_needed in enumerate(needed_gradients(ctx)[2:6]):
+            if not is_needed:
+                continue
+            if ctx.totals[index] is None:
+                raise RuntimeError(
+                    "The fused loss supports one backward pass. Set run.fused_kernels = 'off' for several."
+                )
+            results[index] = ctx.totals[index].mul_(factor)
+            ctx.totals[index] = None
+        return None, None, *results, None, None
 
 
 def _softmax_step(
@@ -418,26 +467,55 @@ def _softmax_step(
 
     `raw` [rows, V] may be overwritten.
     """
-    if raw.is_cpu and raw.dtype != torch.float32 and len(raw) > CPU_SOFTMAX_ROWS:
+    split = project.split
+    if raw.is_cpu and raw.dtype != torch.float32 and len(raw) > CPU_SOFTMAX_ROWS and split is None:
         return _softmax_in_blocks(project, raw, target, with_gradient)
     is_transformed = with_gradient and any(operation is not Tensor.float for operation in project.operations)
     with torch.set_grad_enabled(is_transformed):
         logits = project.transform(raw.requires_grad_(is_transformed)).float()
     shifted = logits.detach().clone() if is_transformed else logits
     uses_numba = project.may_use_numba and shifted.is_contiguous() and kernels.supports(shifted)
-    if uses_numba:
-        target_logits = shifted.gather(1, target)
-        maxima, sums = kernels.softmax_in_place(shifted)
-        target_logits -= maxima
+    if split is None:
+        values, hits = _softmax_gradient(shifted, target, uses_numba=uses_numba)
     else:
-        target_logits = shifted.sub_(shifted.amax(1, keepdim=True)).gather(1, target)
-        sums = shifted.exp_().sum(1, keepdim=True)
-    values, hits = (target_logits - sums.log()).squeeze(1), (target_logits == 0).sum()
+        values, hits = _split_softmax_gradient(shifted, target, split, uses_numba=uses_numba)
     if not with_gradient:
         return values, hits, None
-    probabilities = shifted if uses_numba else shifted.div_(sums)
-    gradient = probabilities.scatter_(1, target, target_logits.exp() / sums - 1)
-    return values, hits, torch.autograd.grad(logits, raw, gradient)[0] if is_transformed else gradient.to(raw.dtype)
+    return values, hits, torch.autograd.grad(logits, raw, shifted)[0] if is_transformed else shifted.to(raw.dtype)
+
+
+def _softmax_gradient(logits: Tensor, target: Tensor, *, uses_numba: bool) -> tuple[Tensor, Tensor]:
+    """Replace fp32 logits with the loss's gradient. Return the targets' log-probabilities and the top-1 hits."""
+    target_logits = logits.gather(1, target)
+    if uses_numba:
+        maxima, sums = kernels.softmax_in_place(logits)
+    else:
+        maxima, sums = _exponentiate(logits)
+        logits.div_(sums)
+    target_logits -= maxima
+    logits.scatter_(1, target, target_logits.exp() / sums - 1)
+    return (target_logits - sums.log()).squeeze(1), (target_logits == 0).sum()
+
+
+def _split_softmax_gradient(
+    logits: Tensor, target: Tensor, split: VocabularySplit, *, uses_numba: bool
+) -> tuple[Tensor, Tensor]:
+    """Do the work of `_softmax_gradient` on the logits of this rank's part of the vocabulary."""
+    column, inside = _locate_targets(target.squeeze(1) - split.start, slice(0, logits.shape[1]))
+    target_logits = logits.gather(1, column).masked_fill_(~inside, 0)
+    maxima, sums = kernels.softmax_in_place(logits) if uses_numba else _exponentiate(logits)
+    own_normalizer = maxima + sums.log()
+    normalizer, top, target_logits = split.combine(own_normalizer, maxima, target_logits)
+    subtracted = own_normalizer if uses_numba else maxima  # The kernel has also divided by this rank's sums.
+    logits.mul_((subtracted - normalizer).exp_())
+    logits.scatter_(1, column, logits.gather(1, column) - inside.float())
+    return (target_logits - normalizer).squeeze(1), (target_logits == top).sum()
+
+
+def _exponentiate(logits: Tensor) -> tuple[Tensor, Tensor]:
+    """Replace logits with exp(logit - the row's maximum). Return the maxima and the rows' new sums, both [rows, 1]."""
+    maxima = logits.amax(1, keepdim=True)
+    return maxima, logits.sub_(maxima).exp_().sum(1, keepdim=True)
 
 
 def _softmax_in_blocks(
@@ -491,13 +569,15 @@ class _TargetLogProbabilities(torch.autograd.Function):
         sums, tops = target_logits.new_empty((2, len(hidden), len(slices)))
         for index, rows in enumerate(slices):
             logits = project(hidden, weight[rows], None if bias is None else bias[rows], trained, rows.start).float()
-            column, inside = _locate_targets(target, rows)
+            column, inside = _locate_targets(target - project.first_token, rows)
             target_logits = torch.where(inside, logits.gather(1, column), target_logits)
             sums[:, index], tops[:, index] = logits.logsumexp(1), logits.amax(1)
-        normalizer = sums.logsumexp(1, keepdim=True)
+        normalizer, top = sums.logsumexp(1, keepdim=True), tops.amax(1, keepdim=True)
+        if project.split is not None:
+            normalizer, top, target_logits = project.split.combine(normalizer, top, target_logits)
         ctx.project = project
         ctx.save_for_backward(target, normalizer, hidden, weight, bias, trained)
-        correct = ((target_logits.squeeze(1) == tops.amax(1)) & (target >= 0)).sum()
+        correct = ((target_logits == top).squeeze(1) & (target >= 0)).sum()
         ctx.mark_non_differentiable(correct)
         return (target_logits - normalizer).squeeze(1), correct
 
@@ -506,7 +586,7 @@ class _TargetLogProbabilities(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return the gradients of the hidden states, the weight, the bias and the trained tokens' logits."""
         target, normalizer, hidden, weight, bias, trained = ctx.saved_tensors
-        needed = [index for index, wanted in enumerate(ctx.needs_input_grad[2:]) if wanted]
+        needed = [index for index, wanted in enumerate(needed_gradients(ctx)[2:]) if wanted]
         totals = {index: torch.zeros_like((hidden.float(), weight, bias, trained)[index]) for index in needed}
         for rows in _vocabulary_slices(hidden, weight):
             inputs: list[Any] = [hidden.detach(), weight[rows].detach(), None if bias is None else bias[rows].detach()]
@@ -514,7 +594,7 @@ class _TargetLogProbabilities(torch.autograd.Function):
             leaves = [inputs[index].requires_grad_() for index in needed]
             with torch.enable_grad():
                 logits = ctx.project(*inputs, rows.start).float()
-            column, inside = _locate_targets(target, rows)
+            column, inside = _locate_targets(target - ctx.project.first_token, rows)
             grad_logits = (logits - normalizer).exp_().neg_()
             grad_logits.scatter_(1, column, grad_logits.gather(1, column) + inside).mul_(gradients[0][:, None])
             for index, gradient in zip(needed, torch.autograd.grad(logits, leaves, grad_logits), strict=True):

@@ -309,6 +309,7 @@ def _error_on_mesh(info: DataInfo, degrees: Degrees, micro_batches: int, expecte
         output = model.module(**own)
         (output if isinstance(output, torch.Tensor) else output.loss).backward()
         model.shards.take_gradients()
+        model.sum_partial_gradients()
         model.all_reduce_tied_gradients()
         optimizer.step()
     worst = 0.0
