@@ -12,8 +12,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import P2POp
+from torch.distributed._functional_collectives import all_to_all_single_autograd
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Placement
 from torch.distributed.tensor.placement_types import _StridedShard
+
+
+def all_to_all(parts: Tensor, mesh: DeviceMesh) -> Tensor:
+    """Send `parts[i]` to rank i, and return what each rank has sent. Autograd and `torch.compile` support this."""
+    return all_to_all_single_autograd(parts.contiguous(), None, None, mesh)
 
 
 def local_shard(tensor: Tensor) -> Tensor:

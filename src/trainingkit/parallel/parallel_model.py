@@ -23,6 +23,7 @@ from trainingkit.models.deferred import materialize
 from trainingkit.models.parameters import mark_replicated, mark_tied, replicated_axes
 from trainingkit.models.streaming import weight_stream
 from trainingkit.parallel.boundary import all_reduce_compressed
+from trainingkit.parallel.context import MeshRanks, split_context
 from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.mesh import Mesh
@@ -156,14 +157,18 @@ class ParallelModel:
 def shard_model(
     split: SplitModel, device: torch.device | None = None, precision: ShardPrecision | None = None
 ) -> ParallelModel:
-    """Apply FSDP block by block if the mesh has a shard axis, and collect the local shards. Every rank must call this.
+    """Apply context parallelism and FSDP if the mesh has them, and collect the local shards. Every rank must call this.
 
     Args:
         device: The device for this rank's part. None leaves it where it is.
     """
     mesh = split.mesh
     ignored: set[nn.Parameter] = set()
+    if split.context is not None and device is not None:
+        split.context.varlen.verify(device)
     for chunk in split.chunks:
+        if split.context is not None:  # Only now, because each rank has run the trials of kernels on its own.
+            split_context(chunk.model, MeshRanks(mesh.axis("context")), split.context)
         if mesh.size("shard") > 1:
             ignored |= apply_fsdp(chunk, split.experts, mesh, precision or ShardPrecision())
         if weight_stream(chunk.model) is None:  # Otherwise it is loaded, except for the weights that int8 replaces.

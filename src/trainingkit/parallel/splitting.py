@@ -27,6 +27,7 @@ from trainingkit.parallel.blocks import (
     record_output_forms,
     trace_loss,
 )
+from trainingkit.parallel.context import ContextPlan, check_context_split
 from trainingkit.parallel.local_shards import embedding_and_head_names
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.micro_batches import BatchDivider
@@ -72,6 +73,7 @@ class SplitModel:
         summary: A description of the full model, for the report.
         stages: The assignment of blocks to stages, or None without a pipeline.
         drops_side_loss: Whether a stage uses a value that the pipeline does not pass on, so far without effect.
+        context: How `shard_model` divides the tokens, or None without context parallelism.
     """
 
     module: nn.Module
@@ -83,6 +85,7 @@ class SplitModel:
     summary: dict[str, Any]
     stages: StagePartition | None = None
     drops_side_loss: bool = False
+    context: ContextPlan | None = None
 
 
 def split_model(
@@ -109,7 +112,7 @@ def split_model(
         loss: Extracts the loss from the model's output.
         weigh: Counts the labels or samples of a batch.
         denominator: Returns the number of terms that a computed loss averages. Defaults to the count from `weigh`.
-        sample: One batch, required for a pipeline to check the order in which modules run.
+        sample: One batch, with which a pipeline and context parallelism check the model.
         boundary: The format of activations between stages; see `parallel.boundary`.
         speeds: Relative speeds of a pipeline's ranks. Faster ranks get more blocks.
         chunks, max_blocks, head_share: See `plan_stages`.
@@ -128,9 +131,16 @@ def split_model(
     def chunk(root: nn.Module, inner: nn.Module) -> Chunk:
         return Chunk(root, inner, [block for block in model_blocks(inner, outline) if count_parameters(block)])
 
+    context = None
+    if mesh.degrees.context > 1:
+        assert sample is not None
+        context = check_context_split(model, sample, mesh.degrees)
+
     if mesh.degrees.pipeline == 1:
         experts = apply_parallel_plans(model, mesh)
-        return SplitModel(model, mesh, [chunk(model, model)], experts, names, embedding_and_head, summary)
+        return SplitModel(
+            model, mesh, [chunk(model, model)], experts, names, embedding_and_head, summary, context=context
+        )
 
     assert sample is not None
     stages = plan_stages(
@@ -182,7 +192,9 @@ def split_model(
         tied_rows=TiedRows(ends[0], mesh) if lends_rows and ends else None,
     )
     parts = [chunk(part, part.model) for part in local_stages.values()]
-    return SplitModel(pipeline, mesh, parts, experts, names, embedding_and_head, summary, stages, has_side_paths)
+    return SplitModel(
+        pipeline, mesh, parts, experts, names, embedding_and_head, summary, stages, has_side_paths, context
+    )
 
 
 def check_cuts(

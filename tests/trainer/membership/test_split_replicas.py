@@ -37,6 +37,16 @@ def test_replica_is_replaced_after_a_rank_dies(hosts, layout, victim, name):
 
 
 @pytest.mark.long
+def test_replica_of_context_ranks_is_replaced_after_a_rank_dies(hosts):
+    run = SplitRun(hosts, {"parallel.context": 2})
+    run.start()
+    run.wait_for_steps(0, ranks=4)
+    lose_and_replace(run, 0)
+    run.finish(0, 1)
+    assert run.world_sizes(1) == [2, 4]
+
+
+@pytest.mark.long
 def test_one_host_continues_and_replaces_a_replica(hosts):
     run = SplitRun(hosts, LAYOUTS["shard"] | {"parallel.replicate": 2}, workers=4, count=1)
     run.start()

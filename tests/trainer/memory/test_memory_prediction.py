@@ -105,7 +105,8 @@ def test_data_dependent_model_is_counted_without_running_it(words: Path, tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("axis", "low", "high"), [("shard", 0.95, 1.05), ("tensor", 0.6, 1.05), ("pipeline", 0.1, 0.5)]
+    ("axis", "low", "high"),
+    [("shard", 0.95, 1.05), ("context", 0.5, 0.65), ("tensor", 0.6, 1.05), ("pipeline", 0.1, 0.5)],
 )
 def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
     words: Path, axis: str, low: float, high: float

@@ -72,7 +72,7 @@ def remove_padding(
         return PackingResult(Form.PADDED, "its batches hold more than token ids and labels")
     reason = "" if sort_only else packing_obstacle(model)
     forms = [Form.SORTED] if sort_only or reason else [Form.SHARED, Form.PACKED, Form.SORTED]
-    remover, trial = PaddingRemover(model), _trial_batch(model, batch)
+    remover, trial = PaddingRemover(model), trial_batch(model, batch)
     device = trial["input_ids"].device
     remover.call_cost = 0  # so that even short samples are sorted into several groups
     with eval_mode(model), torch.no_grad(), torch.random.fork_rng([device] if device.type == "cuda" else []):
@@ -102,7 +102,13 @@ def padding_remover(model: nn.Module, *, may_sort: bool = False) -> PaddingRemov
 
 
 def packing_obstacle(model: Any) -> str:
-    """Return why the model's architecture rules out packing, or "". A test on short samples would miss these cases."""
+    """Return why the model's architecture or attention kernel rules out packing, or ""."""
+    attention = attention_implementation(model.config.get_text_config())
+    return structure_obstacle(model) or ("" if attention in PORTABLE_ATTENTION else f"it uses {attention}")
+
+
+def structure_obstacle(model: Any) -> str:
+    """Return why a token's result depends on its place in the row, or "". A test on short samples would miss these."""
     config = model.config.get_text_config()
     stack = model.get_decoder() if config is not model.config else model
     for module in stack.modules():
@@ -110,8 +116,6 @@ def packing_obstacle(model: Any) -> str:
             return "it has recurrent or convolutional layers"
     if getattr(config, "attn_temperature_tuning", False):
         return "its attention temperature depends on the position in the row"
-    if (attention := attention_implementation(config)) not in PORTABLE_ATTENTION:
-        return f"it uses {attention}"
     return ""
 
 
@@ -148,7 +152,7 @@ def _first_exact_form(
 ) -> tuple[Form, str]:
     """Return the first packing mode that reproduces the padded batch's results, and why the previous one failed."""
     try:
-        expected = _loss_and_logits(model, trial)
+        expected = loss_and_logits(model, trial)
     except Exception as error:  # Training reports the error, unless only the trial's samples cause it.
         if is_out_of_memory(error):
             raise
@@ -158,7 +162,7 @@ def _first_exact_form(
     for form in forms:
         remover.set_form(form)
         try:
-            actual = _loss_and_logits(model, trial)
+            actual = loss_and_logits(model, trial)
         except NotPackableError as error:
             failure = str(error)
             continue
@@ -168,13 +172,13 @@ def _first_exact_form(
             LOG.info("The model cannot run %s batches.", form.value, exc_info=True)
             failure = f"its code cannot run {form.value} samples"
             continue
-        if remover.computed_tokens and all(map(_is_close, actual, expected)):
+        if remover.computed_tokens and all(map(is_close, actual, expected)):
             return form, failure
         failure = f"{form.value} samples give other results than separate ones"
     return Form.PADDED, failure
 
 
-def _loss_and_logits(model: Any, trial: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+def loss_and_logits(model: Any, trial: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
     """Return the loss, and the logits of each sample or of each token that the loss can depend on."""
     output, labels = model(**trial), trial["labels"]
     logits = output.logits.detach()
@@ -184,14 +188,15 @@ def _loss_and_logits(model: Any, trial: dict[str, Tensor]) -> tuple[Tensor, Tens
     return output.loss[None], logits
 
 
-def _is_close(actual: Tensor, expected: Tensor) -> bool:
+def is_close(actual: Tensor, expected: Tensor) -> bool:
+    """Return whether rounding explains the difference between two results of `loss_and_logits`."""
     actual, expected = actual.float(), expected.float()
     if torch.is_autocast_enabled(actual.device.type):
         return bool((actual - expected).norm() <= HALF_TOLERANCE * expected.norm())
     return bool(((actual - expected).norm(dim=-1) <= TOLERANCE * expected.norm(dim=-1).max()).all())
 
 
-def _trial_batch(model: Any, batch: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def trial_batch(model: Any, batch: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Build short samples of different lengths with a common prefix, from the tokens of a real sample."""
     sample = batch["input_ids"][0].cpu()
     if "attention_mask" in batch:

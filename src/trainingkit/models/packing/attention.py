@@ -34,6 +34,7 @@ from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.kernels.layers import attention_spans
 from trainingkit.models.packing.layout import PackedLayout, group_by_length
 from trainingkit.models.packing.tiled import attend_in_numba, can_use_numba, with_tiles
+from trainingkit.models.packing.windows import WindowBlocks, block_length
 from trainingkit.models.speedups import TALLY, VARLEN_ATTENTION
 
 CPU_ATTENTION_COST, GPU_ATTENTION_COST = 8, 1024
@@ -139,12 +140,19 @@ class _GroupedRow:
 
 
 class PackedMask:
-    """Replaces a model's 4D attention mask, and lazily builds one mask for each group of samples."""
+    """Replaces a model's 4D attention mask, and lazily builds one mask for each group of samples.
 
-    def __init__(self, segments: Segments, build: Callable[..., Tensor | None], *, is_causal: bool) -> None:
+    Args:
+        window: The number of tokens that a query can see, if the mask is causal and has such a limit.
+    """
+
+    def __init__(
+        self, segments: Segments, build: Callable[..., Tensor | None], *, is_causal: bool, window: int | None = None
+    ) -> None:
         self.segments = segments
         self._build = build
         self._is_causal = is_causal
+        self._window = window
 
     @property
     def device(self) -> torch.device:
@@ -156,24 +164,38 @@ class PackedMask:
         assert self.segments.keys is self.segments.queries
         layout = self.segments.queries.to(device)
         build = partial(self._build, device=device)
-        return PackedMask(Segments(layout, layout, self.segments.varlen), build, is_causal=self._is_causal)
+        segments = Segments(layout, layout, self.segments.varlen)
+        return PackedMask(segments, build, is_causal=self._is_causal, window=self._window)
 
     @cached_property
     def is_plain(self) -> bool:
         """Whether the `is_causal` flag alone describes the mask of every sample."""
         segments = self.segments
+        if self._window and segments.keys.lengths.max() > self._window:
+            return False
         longest = {"q_length": int(segments.queries.lengths.max()), "kv_length": int(segments.keys.lengths.max())}
         return self._build(batch_size=1, attention_mask=None, **longest) is None
 
     @cached_property
-    def masks(self) -> list[Tensor | None]:
+    def masks(self) -> list[Tensor | WindowBlocks | None]:
         """The masks of the padded groups. Causal attention never sees the padding on the right, and needs none."""
         groups, masks = self.segments.padded_groups, []
         for samples, queries, keys in zip(groups.samples, groups.queries.shapes, groups.keys.shapes, strict=True):
+            if self._window and queries[1] > 2 * block_length(self._window):
+                masks.append(self._window_blocks)
+                continue
             padding = None if self._is_causal else self.segments.keys.padding_mask(samples)
             sizes = {"batch_size": len(samples), "q_length": queries[1], "kv_length": keys[1]}
             masks.append(self._build(attention_mask=padding, **sizes))
         return masks
+
+    @cached_property
+    def _window_blocks(self) -> WindowBlocks:
+        assert self._window is not None
+        length = 2 * block_length(self._window)
+        mask = self._build(batch_size=1, attention_mask=None, q_length=length, kv_length=length)
+        assert mask is not None
+        return WindowBlocks(self._window, mask)
 
 
 def avoid_math_attention(device: torch.device) -> None:
@@ -210,15 +232,22 @@ def use_packed_sdpa(model: Any) -> None:
         set_attention_implementation(model.config, register_packed_attention("sdpa"), nested=False)
 
 
-def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None, **options: Any) -> Any:
+def segments_of(attention_mask: Tensor | None) -> Segments | None:
+    """Return the sample boundaries that `Segments.as_mask` has attached to a mask, if any."""
     viewed = view_base(attention_mask)  # GPT-2 passes a view of the mask.
-    segments = getattr(attention_mask if viewed is None else viewed, _SEGMENTS, None)
+    return getattr(attention_mask if viewed is None else viewed, _SEGMENTS, None)
+
+
+def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None, **options: Any) -> Any:
+    segments = segments_of(attention_mask)
     if segments is None:
         return base(attention_mask=attention_mask, **options)
     from transformers.masking_utils import causal_mask_function
 
     is_causal = options.get("mask_function") is causal_mask_function
-    return PackedMask(segments, partial(resized_mask, base, options), is_causal=is_causal)
+    # transformers forbids the skip if the mask is bidirectional, or has a further pattern that need not repeat.
+    window = options.get("local_size") if options.get("allow_is_causal_skip") else None
+    return PackedMask(segments, partial(resized_mask, base, options), is_causal=is_causal, window=window)
 
 
 @never_compiled
@@ -258,7 +287,13 @@ def _attend(
         TALLY.miss(VARLEN_ATTENTION, _UNUSUAL_ATTENTION if is_available else _NO_VARLEN_KERNEL)
     groups = mask.segments.padded_groups
     inputs = zip(groups.queries.split(rows[0]), *map(groups.keys.split, rows[1:]), mask.masks, strict=True)
-    outputs = [attend(module, *group, *rest, **options)[0].flatten(0, 1) for group in inputs]
+
+    def attend_group(query: Tensor, key: Tensor, value: Tensor, own_mask: Tensor | WindowBlocks | None) -> Tensor:
+        if isinstance(own_mask, WindowBlocks):
+            return own_mask.attend(attend_group, query, key, value, _compute_dtype(query))
+        return attend(module, query, key, value, own_mask, *rest, **options)[0]
+
+    outputs = [attend_group(*group).flatten(0, 1) for group in inputs]
     return groups.queries.to_row(torch.cat(outputs)).unflatten(0, shape), None
 
 

@@ -160,7 +160,7 @@ class PaddingRemover:
         if self._running:  # an inner stack of the one that is running
             return forward(*args, **kwargs)
         layout, inputs = self._layouts.get(reads_labels), {**dict(zip(names, args, strict=False)), **kwargs}
-        if layout is None or _wants_layer_outputs(stack, inputs):
+        if layout is None or wants_layer_outputs(stack, inputs):
             return forward(*args, **kwargs)
         memory = self._layouts[False] if inputs.get(_MEMORY) is not None else None
         if "use_cache" in names:
@@ -180,7 +180,7 @@ class PaddingRemover:
     ) -> Any:
         batch_indices = layout.index(layout.batch_indices)
         if inputs.get("position_ids") is None:
-            inputs = {**inputs, "position_ids": _default_positions(stack, inputs, layout)}
+            inputs = {**inputs, "position_ids": default_positions(stack, inputs["input_ids"])}
         packed = {
             name: _pack_into_row(value, layout, batch_indices) if name not in (_MEMORY, _MEMORY_MASK) else value
             for name, value in inputs.items()
@@ -271,17 +271,18 @@ def rotary_limit(module: Any) -> float:
     return min(each.get("original_max_position_embeddings", module.config.max_position_embeddings) for each in tables)
 
 
-def _wants_layer_outputs(stack: Any, inputs: Mapping[str, Any]) -> bool:
+def wants_layer_outputs(stack: Any, inputs: Mapping[str, Any]) -> bool:
+    """Return whether a call of the stack asks for the hidden states or attention weights of each layer."""
     names = ("output_attentions", "output_hidden_states")
     return any(inputs.get(name) or getattr(stack.config, name, False) for name in names)
 
 
-def _default_positions(stack: Any, inputs: Mapping[str, Any], layout: PackedLayout) -> Tensor:
+def default_positions(stack: Any, tokens: Tensor) -> Tensor:
     """Return the position ids of the padded batch. RoBERTa and its relatives do not start at 0."""
     embeddings: Any = getattr(stack, "embeddings", None)
     if hasattr(embeddings, "create_position_ids_from_input_ids"):
-        return embeddings.create_position_ids_from_input_ids(inputs["input_ids"], embeddings.padding_idx)
-    return torch.arange(layout.width, device=layout.device)[None]
+        return embeddings.create_position_ids_from_input_ids(tokens, embeddings.padding_idx)
+    return torch.arange(tokens.shape[1], device=tokens.device)[None]
 
 
 def _is_per_token(value: Any, layout: PackedLayout) -> bool:

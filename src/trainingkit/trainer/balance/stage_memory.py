@@ -44,7 +44,7 @@ class StepTokens:
 
     Args:
         sample: The tokens of a mean sample.
-        usual, longest: The tokens of a mean and of the largest micro-batch.
+        usual, longest: The tokens of a mean and of the largest micro-batch, on one context rank.
         head_share: The fraction of the tokens for which the output head runs.
     """
 
@@ -70,7 +70,8 @@ class StepTokens:
             longest = min(limit, longest * math.ceil(samples / count))
         elif recipe.has_flexible_stages:
             count = max(count, math.ceil(samples / max(1, MAX_ROW_TOKENS // (info.seq_len or 1))))
-        usual = math.ceil(tokens * samples / count)
+        usual = math.ceil(tokens * samples / count / recipe.parallel.context)
+        longest = math.ceil(longest / recipe.parallel.context)
         return cls(count, tokens, usual, max(usual, longest), labels / tokens if tokens and skips_unlabeled else 1.0)
 
 

@@ -123,7 +123,9 @@ class LaunchEstimate:
         if not self.is_replica:
             state = max(parts.total() for each in self.footprints for parts in each.device.values())
         activations, room = self.memory.activations, int(share * self.host.device_bytes) - state
-        return activations.max_tokens(room, activations.blocks) if self.memory.update <= room else 0
+        if self.memory.update > room:
+            return 0
+        return activations.max_tokens(room, activations.blocks) * self.recipe.parallel.context
 
     def describe_needs(self, tokens: int) -> str:
         """Describe the required device memory by category."""

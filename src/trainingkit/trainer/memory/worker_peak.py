@@ -123,11 +123,14 @@ def _count_phases(estimate: LaunchEstimate, tokens: int, *, is_checkpointed: boo
     parallel = estimate.recipe.parallel
     if parallel.pipeline > 1:
         tokens = math.ceil(tokens / parallel.micro_batches)
+    # Context ranks hold the whole output of the last block, and the message in which it is gathered.
+    gathered = 2 * tokens * estimate.memory.activations.boundary if parallel.context > 1 else 0
+    tokens = math.ceil(tokens / parallel.context)
 
     def with_activations(footprint: Footprint) -> Phases:
         activations = replace(estimate.memory.activations, blocks=len(footprint.share.blocks))
         checkpointed = activations.blocks if is_checkpointed else 0
-        in_passes = round(footprint.share.in_flight * activations.peak(tokens, checkpointed))
+        in_passes = round(footprint.share.in_flight * activations.peak(tokens, checkpointed) + gathered)
         # The exchange and the update allocate their temporaries after backward has freed the activations.
         temporaries = max(in_passes, footprint.after_backward, estimate.memory.update)
         return {**footprint.device, STEP: footprint.device[STEP] + Counter({ACTIVATIONS: temporaries})}
