@@ -62,9 +62,8 @@ def test_incompatible_settings_are_refused(settings: str, field: str) -> None:
     ("settings", "effect"),
     [
         ("parallel.tensor=2 precision.compute=fp8", "do not compute in fp8"),
-        ("parallel.tensor=2 run.tune=true", "not compiled"),
-        ("parallel.recompute=full run.tune=true run.steps=1", "not compiled"),
-        ("parallel.recompute=full run.compile=on", "not compiled"),
+        ("precision.frozen=int8 run.tune=true", "not compiled"),
+        ("precision.frozen=int8 run.compile=on", "not compiled"),
         ("parallel.shard=4 balance=auto", "equal batches"),
         ("parallel.boundary=int8", "no effect"),
     ],
@@ -72,6 +71,15 @@ def test_incompatible_settings_are_refused(settings: str, field: str) -> None:
 def test_degraded_settings_get_one_notice(settings: str, effect: str) -> None:
     (notice,) = check_compatibility(load_recipe("default", [*QUIET, *settings.split()]), world_size=4)
     assert effect in notice
+
+
+@pytest.mark.parametrize("setting", ["run.tune=true", "run.compile=on"])
+@pytest.mark.parametrize(
+    "other",
+    ["parallel.tensor=2", "parallel.pipeline=2", "parallel.recompute=full", "memory.budget=1GiB", "precision.fp8=true"],
+)
+def test_compiling_composes_without_a_notice(setting: str, other: str) -> None:
+    assert check_compatibility(load_recipe("default", [*QUIET, setting, other]), world_size=4) == []
 
 
 @pytest.mark.parametrize("codec", ["auto", "stream(4)"])

@@ -131,17 +131,28 @@ def identical() -> tuple[list[Any], list[Any]]:
     return row * len(LENGTHS), row
 
 
-def train(folder: Path, model: str, data: str, settings: dict[str, Any], *, workers: int = 2) -> Finished:
-    """Run two steps of SGD in `folder / "run"`, each on all samples."""
+def recipe(folder: Path, model: str, data: str, settings: dict[str, Any], *, workers: int) -> dict[str, Any]:
+    """Return the settings for two steps of SGD in `folder / "run"`, each on all samples."""
     per_sample = settings.get("parallel.tensor", 1) * settings.get("parallel.pipeline", 1)
-    recipe = {"model.kind": "python", "model.ref": f"{__file__}:{model}", "workers": workers, "balance": "off"}
-    recipe |= {"data.kind": "python", "data.ref": f"{__file__}:{data}", "schedule.kind": "constant"}
-    recipe |= {"optimizer.kind": "sgd", "optimizer.lr": LR, "optimizer.momentum": 0.5, "optimizer.weight_decay": 0.0}
-    recipe |= {"step.clip_norm": 0.0, "precision.compute": "fp32", "sync.codec": "none", "eval.every": 0}
-    recipe |= {"run.folder": str(folder / "run"), "run.steps": 2, "run.threads": 1, "run.tune": False}
-    recipe |= {"batch.size": len(LENGTHS) * per_sample // workers} | settings
-    (folder / "recipe.toml").write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in recipe.items()))
-    return command(folder, "train", "recipe.toml")
+    per_sample *= settings.get("parallel.context", 1)
+    usual = {"model.kind": "python", "model.ref": f"{__file__}:{model}", "workers": workers, "balance": "off"}
+    usual |= {"data.kind": "python", "data.ref": f"{__file__}:{data}", "schedule.kind": "constant"}
+    usual |= {"optimizer.kind": "sgd", "optimizer.lr": LR, "optimizer.momentum": 0.5, "optimizer.weight_decay": 0.0}
+    usual |= {"step.clip_norm": 0.0, "precision.compute": "fp32", "sync.codec": "none", "eval.every": 0}
+    usual |= {"run.folder": str(folder / "run"), "run.steps": 2, "run.threads": 1, "run.tune": False}
+    return usual | {"batch.size": len(LENGTHS) * per_sample // workers} | settings
+
+
+def write_recipe(folder: Path, model: str, data: str, settings: dict[str, Any], *, workers: int) -> Path:
+    """Write `recipe` into `folder`, and return the file."""
+    table = recipe(folder, model, data, settings, workers=workers)
+    (folder / "recipe.toml").write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in table.items()))
+    return folder / "recipe.toml"
+
+
+def train(folder: Path, model: str, data: str, settings: dict[str, Any], *, workers: int = 2) -> Finished:
+    """Run `recipe` from the command line."""
+    return command(folder, "train", write_recipe(folder, model, data, settings, workers=workers).name)
 
 
 def command(folder: Path, *words: str) -> Finished:

@@ -65,8 +65,8 @@ def test_sharded_resume_restores_a_reassigned_buffer(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_notice_is_printed_once_for_all_workers(tmp_path: Path) -> None:
-    done = runs.train(tmp_path, "llama", "padded", PIPELINE | {"run.tune": True})
-    assert done.stdout.count("run.tune with parallel.pipeline") == 1
+    done = runs.train(tmp_path, "llama", "padded", PIPELINE | {"precision.compute": "fp16"})
+    assert done.stdout.count("precision.compute = 'fp16' with parallel.pipeline") == 1
 
 
 def test_activation_checkpointing_works_without_model_parallelism(tmp_path: Path) -> None:

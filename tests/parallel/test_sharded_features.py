@@ -21,7 +21,7 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.recovery import newest_good
 from trainingkit.trainer.loop.guards import Commit, SpikeGuard
 from trainingkit.trainer.state.spikes import SpikeDetector
-from trainingkit.trainer.tuning import choose
+from trainingkit.trainer.tuning import choose, compiled_forward
 from trainingkit.trainer.tuning.kinds import compiled_blocks
 from trainingkit_lab.whole_snapshots import load_new
 
@@ -50,8 +50,7 @@ def compiled() -> nn.Module:
 
         return run
 
-    real = torch.compile
-    torch.compile = lambda function, **_: real(function, backend=backend)
+    compiled_forward.BACKEND = backend
     return wide()
 
 

@@ -16,7 +16,7 @@ from trainingkit.precision.build import build_compute
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.matmuls import shared_graph_limit
 from trainingkit.precision.section import PrecisionSection
-from trainingkit.trainer.tuning.compiling import CompiledForward
+from trainingkit.trainer.tuning.compiled_forward import compile_blocks
 
 CPU = torch.device("cpu")
 
@@ -34,14 +34,14 @@ class MatmulDtypes(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def counting_compiler(calls: list[Any]) -> Callable[..., Any]:
-    """Return a `torch.compile` whose backend runs each graph eagerly and records the run in `calls`."""
+def counting_backend(calls: list[Any]) -> Callable[..., Any]:
+    """Return a backend of `torch.compile` that runs each graph eagerly and records the run in `calls`."""
 
     def backend(graph: Any, _inputs: Any) -> Any:
         return lambda *inputs: calls.append(graph) or graph(*inputs)
 
     torch.compiler.reset()
-    return partial(torch.compile, backend=backend, dynamic=False)
+    return backend
 
 
 @pytest.mark.parametrize(("kind", "dtype"), [("bf16", torch.bfloat16), ("fp16", torch.float16)])
@@ -72,11 +72,7 @@ class Block(nn.Module):
 def test_auto_precision_runs_compiled_code_unless_a_layer_is_measured_or_pinned() -> None:
     torch.manual_seed(0)
     model, calls, per_step = nn.Sequential(nn.Linear(8, 8), Block(), nn.Linear(8, 1)), [], []
-    compiled = CompiledForward(model[1], counting_compiler(calls))
-    compiled.on = True
-    with ComputePrecision("bf16", CPU).forward():
-        model(torch.randn(32, 8))
-    compiled.settled = True
+    compile_blocks([model[1]], backend=counting_backend(calls))
     compute = build_compute(PrecisionSection(), "bf16", CPU, model, max_reduce=list, gather=lambda offer: [offer])
     for step in range(1, 8):
         calls.clear()
@@ -92,7 +88,7 @@ def test_auto_precision_runs_compiled_code_unless_a_layer_is_measured_or_pinned(
 @pytest.mark.slow
 def test_layers_of_many_shapes_all_stay_compiled() -> None:
     calls: list[Any] = []
-    compiler = counting_compiler(calls)
+    compiler = partial(torch.compile, backend=counting_backend(calls), dynamic=False)
     for width in range(2, 12):
         with shared_graph_limit():
             compiler(Block(width))(torch.ones(2, 8))

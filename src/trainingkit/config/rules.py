@@ -155,23 +155,23 @@ SELECTIVE_BECOMES_FULL = Rule(
 NO_TUNING = Rule(
     Status.DEGRADED,
     F.TUNE,
-    (F.TENSOR, F.PIPELINE, F.EXPERT, F.BUDGET, F.ATTACH),
+    (F.ATTACH,),
     "The model is not compiled and the thread count is not tuned.",
     "Set run.threads to choose the thread count.",
 )
 NO_AUTO_COMPILE = Rule(
     Status.DEGRADED,
     F.AUTO_COMPILE,
-    (F.RECOMPUTE, F.FP8, F.QUANTIZED, F.INT8, F.CHANGING_FORMATS),
+    (F.QUANTIZED, F.INT8),
     "The model is not compiled.",
-    "Use bf16 or fp32 without activation checkpointing, or set run.compile = 'off'.",
+    "Keep the frozen weights in 16 or 32 bits, or set run.compile = 'off'.",
 )
 NO_COMPILE = Rule(
     Status.DEGRADED,
     F.COMPILE,
     (*NO_TUNING.others, *NO_AUTO_COMPILE.others, F.NO_BLOCKS),
     "The model is not compiled.",
-    "Use replicas or parallel.shard, in bf16 or fp32 and without checkpointing. A script can call torch.compile.",
+    "Use a model with repeated blocks, whose weights have 16 or 32 bits. A script can call torch.compile.",
 )
 NO_INT8 = Rule(
     Status.DEGRADED,

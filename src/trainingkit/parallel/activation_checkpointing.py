@@ -63,27 +63,44 @@ class CheckpointedBlock:
         """Whether full activation checkpointing would safely reduce the module's memory further."""
         return self._selective
 
+    @property
+    def mode(self) -> str | None:
+        """How the next pass is checkpointed: "none", "selective" or "full". None means that the pass will decide."""
+        return "selective" if self._selective else "full"
+
     def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         """Run `forward` without saving its activations."""
         if not torch.is_grad_enabled():
             return forward(*args, **kwargs)
-        return self._checkpoint(forward, args, kwargs)
-
-    @never_compiled  # Dynamo cannot trace the contexts
-    def _checkpoint(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        return checkpoint(forward, *args, use_reentrant=False, context_fn=self._contexts, **kwargs)
+        return checkpoint_eagerly(self._module, forward, args, kwargs, selective=self._selective)
 
     def remove(self) -> None:
         """Stop checkpointing the module."""
         unwrap_forward(self._module, Slot.CHECKPOINTING)
 
-    def _contexts(self) -> tuple[Any, Any]:
-        """Return the contexts of the first forward pass and of the recomputation."""
-        state = ModuleState(self._module)
-        if not self._selective:
+
+@never_compiled  # Dynamo cannot trace `ModuleState`.
+def checkpoint_eagerly(
+    module: nn.Module, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any], *, selective: bool
+) -> Any:
+    """Checkpoint any forward pass of a module, including one with side effects."""
+
+    def contexts() -> tuple[Any, Any]:
+        state = ModuleState(module)
+        if not selective:
             return contextlib.nullcontext(), state
-        saving, reusing = create_selective_checkpoint_contexts(_selective_checkpoint_policy)
+        saving, reusing = _selective_contexts()
         return saving, _enter_both_contexts(state, reusing)
+
+    return checkpoint(forward, *args, use_reentrant=False, context_fn=contexts, **kwargs)
+
+
+def checkpoint_in_graph(forward: Forward, mode: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run `forward` under the checkpointing `mode`, in a form that Dynamo can trace."""
+    if mode == "none":
+        return forward(*args, **kwargs)
+    options = {"context_fn": _selective_contexts} if mode == "selective" else {}
+    return checkpoint(lambda: forward(*args, **kwargs), use_reentrant=False, **options)
 
 
 def disable_kv_cache(model: nn.Module) -> Callable[[], None]:
@@ -107,6 +124,10 @@ def disable_kv_cache(model: nn.Module) -> Callable[[], None]:
 def _enter_both_contexts(outer: Any, inner: Any) -> Any:
     with outer, inner:
         yield
+
+
+def _selective_contexts() -> tuple[Any, Any]:
+    return create_selective_checkpoint_contexts(_selective_checkpoint_policy)
 
 
 def _selective_checkpoint_policy(_context: Any, operation: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:

@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch import nn
 
 from trainingkit.compat.parallel import ResizableBuffers, allow_schedule_in_backward
+from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, StageLink
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.micro_batches import BatchDivider, MicroBatches, count_rows
@@ -323,6 +324,8 @@ class TimedStage(ResizableBuffers, CompressedStage):
         allow_schedule_in_backward(stage)
         self._timer = timer
         self._divided: MicroBatches | None = None
+        # A compiled block computes all its gradients at once, so a split backward pass would do that twice.
+        self._splits_backward = not any(is_wrapped(module, Slot.COMPILE) for module in stage.modules())
         # PyTorch infers shapes with an extra pass before the first micro-batch. If that pass left a trace, the first
         # step after a resume would differ from the same step of an uninterrupted run.
         self._inference_context = contextlib.ExitStack()
@@ -364,12 +367,16 @@ class TimedStage(ResizableBuffers, CompressedStage):
 
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Run and time a backward pass, or only its input gradients if the schedule splits it."""
+        if not self._splits_backward:
+            kwargs["full_backward"] = True
         self.wait_for("backward", bwd_chunk_id)
         with self._timer("backward", f"backward {bwd_chunk_id + 1} in stage {self.stage_index}"):
             return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
 
     def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Compute and time the weight gradients of a split backward pass."""
+        if not self._splits_backward:
+            return None
         with self._timer("backward", f"weights {bwd_chunk_id + 1} in stage {self.stage_index}"):
             return super().backward_weight_one_chunk(bwd_chunk_id, *args, **kwargs)
 

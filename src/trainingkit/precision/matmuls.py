@@ -13,6 +13,7 @@ mantissa bit less, and a gradient with its own scale rarely needs the extra rang
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -23,8 +24,8 @@ import torch
 from torch import nn
 from torch.nn.functional import linear
 
+from trainingkit.compat.dynamo import raised_recompile_limit
 from trainingkit.compat.modules import parameter_table
-from trainingkit.compat.tensors import raised_recompile_limit
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import gpu_name, gpu_supports
 
@@ -140,17 +141,16 @@ class _FakeQuantizedLinear(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, w: torch.Tensor, kind: Format) -> torch.Tensor:
-        x, x_scale = _quantize_operand(x, kind)
-        w, w_scale = _quantize_operand(w, kind)
-        ctx.save_for_backward(x, w)
-        ctx.kind, ctx.scales = kind, (x_scale, w_scale)
+        x, x_scale = _quantize_operand(x, kind.name)
+        w, w_scale = _quantize_operand(w, kind.name)
+        ctx.save_for_backward(x, w, x_scale, w_scale)
+        ctx.format_name = kind.name
         return linear(x, w) * _inverse_scale(x_scale, w_scale)  # not in place: selective checkpointing saves the matmul
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None, None]:
-        x, w = ctx.saved_tensors
-        x_scale, w_scale = ctx.scales
-        g, scale = _quantize_operand(gradients[0], ctx.kind)
+        x, w, x_scale, w_scale = ctx.saved_tensors
+        g, scale = _quantize_operand(gradients[0], ctx.format_name)
         dx = dw = None
         if ctx.needs_input_grad[0]:
             dx = (g @ w).mul_(_inverse_scale(scale, w_scale))
@@ -169,14 +169,22 @@ def is_faster_in_float8(layer: nn.Linear) -> bool:
     return fits_float8(layer) and (layer.in_features > 4096 or layer.out_features > 1024)
 
 
-def _quantize_operand(values: torch.Tensor, kind: Format) -> tuple[torch.Tensor, float]:
+@torch.library.custom_op("trainingkit::quantize_operand", mutates_args=())
+def _quantize_operand(values: torch.Tensor, format_name: str) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the scaled, rounded values and the scale. As an operator, it is not optimized away in compiled code."""
+    kind = FORMATS[format_name]
     scale = kind.scale(abs_max(values)) if kind.scaled else 1.0
-    return fake_quantize(values, scale, kind.dtype), scale
+    return fake_quantize(values, scale, kind.dtype).contiguous(), values.new_full((), scale, dtype=torch.float64)
 
 
-def _inverse_scale(*scales: float) -> float:
-    """Return the factor that removes both operand scales from a matmul result."""
-    return 1.0 / (scales[0] * scales[1]) if all(scales) else float("nan")
+@_quantize_operand.register_fake
+def _quantized_shapes(values: torch.Tensor, _format_name: str) -> tuple[torch.Tensor, torch.Tensor]:  # pyright: ignore[reportUnusedFunction]
+    return values.new_empty(values.shape, dtype=torch.float32), values.new_empty((), dtype=torch.float64)
+
+
+def _inverse_scale(first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
+    """Return the factor that removes both operand scales from a matmul result. A scale of zero makes that NaN."""
+    return (first * second).reciprocal().float()
 
 
 def abs_max(values: torch.Tensor) -> float:
@@ -198,7 +206,8 @@ def shared_graph_limit() -> AbstractContextManager[Any]:
 class TorchaoFloat8:
     """Runs linear layers with torchao's tensorwise float8 training, without replacing their parameters.
 
-    Each layer is compiled, because torchao's casts are slow otherwise. This has not been tested on a GPU yet.
+    torchao's casts are slow unless they are compiled, so a layer outside a compiled block is compiled by itself. This
+    has not been tested on a GPU yet.
 
     Args:
         emulate: Whether to use torchao's emulation, which works on any device.
@@ -209,11 +218,7 @@ class TorchaoFloat8:
 
     def __init__(self, *, emulate: bool = False) -> None:
         try:
-            from torchao.float8 import (  # pyright: ignore[reportMissingImports]
-                CastConfig,
-                Float8LinearConfig,
-                convert_to_float8_training,
-            )
+            from torchao.float8 import CastConfig, Float8LinearConfig
         except ImportError as error:
             raise ConfigError(
                 "fp8 on a GPU requires torchao.",
@@ -231,23 +236,31 @@ class TorchaoFloat8:
             pad_inner_dim=True,
             emulate=emulate,
         )
-        self._convert = convert_to_float8_training
-        self._compiled = not emulate
-        self._float8_layers: dict[nn.Module, nn.Module] = {}
 
     def __call__(self, layer: nn.Module, x: torch.Tensor) -> torch.Tensor:
         """Compute the layer's output."""
-        float8_layer: Any = self._float8_layers.get(layer)
-        if float8_layer is None:
-            assert isinstance(layer, nn.Linear)
-            plain = nn.Linear(layer.in_features, layer.out_features, bias=False, device="meta")
-            float8_layer = self._float8_layers[layer] = self._convert(plain, config=self._config)
-            if self._compiled:
-                float8_layer.compile()
-        # FSDP swaps the parameters in each forward pass.
-        float8_layer.weight, float8_layer.bias = layer.weight, layer.bias
+        if self._config.emulate or torch.compiler.is_compiling():
+            return _float8_linear(x, layer.weight, layer.bias, self._config)
         with shared_graph_limit():
-            return float8_layer(x)
+            return _compiled_float8_linear()(x, layer.weight, layer.bias, self._config)
+
+
+def _float8_linear(x: torch.Tensor, weight: Any, bias: Any, config: Any) -> torch.Tensor:
+    """Compute what torchao's `Float8Linear` does. A compiled graph cannot lend that module another layer's weight."""
+    from torchao.float8 import LinearMMConfig, ScaledMMConfig
+    from torchao.float8.float8_linear import matmul_with_hp_or_float8_args
+
+    gemms = config.gemm_config_output, config.gemm_config_grad_input, config.gemm_config_grad_weight
+    matmuls = [ScaledMMConfig(config.emulate, gemm.use_fast_accum, False, config.pad_inner_dim) for gemm in gemms]
+    if torch.is_autocast_enabled(x.device.type):
+        x = x.to(torch.get_autocast_dtype(x.device.type))
+    output: Any = matmul_with_hp_or_float8_args.apply(x, weight.t(), LinearMMConfig(*matmuls), config)
+    return output if bias is None else output + bias.to(output.dtype)
+
+
+@functools.cache
+def _compiled_float8_linear() -> Callable[..., torch.Tensor]:
+    return torch.compile(_float8_linear)
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor
 from trainingkit.compat.modules import is_compile_wrapper, is_compiled_in_place, parameter_table
 from trainingkit.compat.tensors import tree_map_only
 from trainingkit.models.deferred import DeferredTensor
-from trainingkit.models.forward_wrappers import Forward, Slot, is_wrapped, unwrap_forward, wrap_forward
+from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 from trainingkit.models.fused_linear import Observer
 from trainingkit.precision.matmuls import LinearFn
 
@@ -103,7 +103,7 @@ def weights_in_fp32(model: nn.Module | None, *, skip: Iterable[nn.Module] = ()) 
     """Temporarily upcast bf16 and fp16 parameters to fp32, except in `skip`. Gradients still reach the originals.
 
     A large linear or embedding weight that needs no gradient is upcast for each use instead, so a frozen model never
-    exists in fp32. Compiled models cannot do that.
+    exists in fp32. A model that a script has compiled cannot do that.
     """
     modules = [module for _, module in model.named_modules(memo=set(skip))] if model is not None else []
     may_defer = not any(map(_is_compiled, modules))
@@ -125,7 +125,7 @@ def weights_in_fp32(model: nn.Module | None, *, skip: Iterable[nn.Module] = ()) 
 
 
 def _is_compiled(module: nn.Module) -> bool:
-    return is_compiled_in_place(module) or is_compile_wrapper(module) or is_wrapped(module, Slot.COMPILE)
+    return is_compiled_in_place(module) or is_compile_wrapper(module)
 
 
 def _only_reads_weight(module: nn.Module) -> bool:

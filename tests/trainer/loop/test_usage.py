@@ -4,7 +4,6 @@ import contextlib
 import random
 import sys
 from collections import Counter, defaultdict
-from functools import partial
 
 import pytest
 import torch
@@ -19,8 +18,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.report.rundata import read_run
 from trainingkit.trainer.callbacks import Callback
 from trainingkit.trainer.trainer import Trainer
-from trainingkit.trainer.tuning import choose
-from trainingkit.trainer.tuning.compiling import CompiledForward
+from trainingkit.trainer.tuning import choose, compiled_forward
 from trainingkit.trainer.tuning.kinds import compiled_blocks
 
 FUNCTIONS = {
@@ -180,7 +178,7 @@ def graph_runs(monkeypatch):
 
     torch.compiler.reset()
     monkeypatch.setenv("CXX", sys.executable)
-    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+    monkeypatch.setattr(compiled_forward, "BACKEND", backend)
     yield runs
     torch.compiler.reset()
 
@@ -196,8 +194,8 @@ def test_tuned_blocks_run_compiled_or_fused_on_another_batch_size(tmp_path, monk
     runs = defaultdict(int)
     observer = Observer({step: lambda _, step=step: runs.update({step: graph_runs["all"]}) for step in (4, 5)})
     settings = [*settings_of("pretrain", tmp_path), "batch.global=16", "precision.compute=fp32"]
-    with torch._dynamo.config.patch(recompile_limit=limit):
-        Trainer("pretrain", settings, callbacks=[observer]).fit()
+    monkeypatch.setattr("trainingkit.compat.dynamo.MAX_BLOCK_GRAPHS", limit)
+    Trainer("pretrain", settings, callbacks=[observer]).fit()
     uses, is_compiled = read_run(RunFolder(tmp_path / "run")).uses, runs[5] > runs[4]
     assert is_compiled == (limit == 8) == (uses["torch.compile"] == "on") != ("gated MLP" in uses["Fused kernels"])
     assert is_compiled or "more variants of the code than it compiles" in observer.texts[0]
@@ -226,6 +224,7 @@ def test_a_failing_compiler_leaves_a_block_working():
         raise OSError("no space left on device")
 
     block, x = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh()), torch.randn(3, 4)
-    expected, wrapper = block(x), CompiledForward(block, partial(torch.compile, backend=fail))
-    wrapper.on = True
-    assert torch.equal(block(x), expected) and wrapper.settled and torch.equal(block(x), expected)
+    expected = block(x)
+    (wrapper,) = compiled_forward.compile_blocks([block], backend=fail)
+    assert torch.equal(block(x), expected) and torch.equal(block(x), expected)
+    assert wrapper.code.failure == "the compiler raised OSError"

@@ -7,7 +7,6 @@ import copy
 import dataclasses
 import json
 import shutil
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -29,7 +28,7 @@ from trainingkit.precision.updates import cast_weights
 from trainingkit.trainer.session.session import make_tuner
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.tuning import choose
-from trainingkit.trainer.tuning.compiling import CompiledForward
+from trainingkit.trainer.tuning.compiled_forward import compile_blocks
 from trainingkit.trainer.tuning.first_batch import FirstBatch
 from trainingkit.trainer.tuning.kinds import compiled_blocks
 from trainingkit.trainer.tuning.kinds import threads as thread_choice
@@ -156,12 +155,11 @@ def first_batch(tmp_path: Path, *overrides: str) -> FirstBatch:
     ("override", "said"),
     [
         ("run.steps=3", None),
-        ("memory.budget=1GiB", "memory.budget"),
-        ("precision.compute=loss-rate", "precision.compute"),
+        ("precision.compute=loss-rate", None),
         ("precision.weights=bf16", None),
         ("run.compile=off", "run.compile"),
-        ("parallel.recompute=full", "parallel.recompute"),
-        ("precision.emulate=true", "precision.compute"),
+        ("parallel.recompute=full", None),
+        ("precision.frozen=int8", "precision.frozen"),
     ],
 )
 def test_incompatible_features_disable_block_compilation(override: str, said: str | None, tmp_path: Path) -> None:
@@ -235,13 +233,12 @@ class Block(nn.Module):
         return self.inner(x).relu()
 
 
-def test_compiled_code_runs_only_for_the_inputs_it_was_compiled_for() -> None:
+@pytest.mark.long
+def test_compiled_code_notices_later_changes_to_a_block() -> None:
     block, x = Block(), torch.randn(3, 4)
     expected = block(x)
-    stand_in = CompiledForward(block, partial(torch.compile, backend="aot_eager"))
-    stand_in.on = True
+    (stand_in,) = compile_blocks([block], backend="aot_eager")
     assert torch.allclose(block(x), expected)
-    stand_in.settled = True
     block.calls = 0
     block(x).sum().backward()
     assert block.calls == 0 and block.inner.weight.grad is not None
@@ -249,10 +246,12 @@ def test_compiled_code_runs_only_for_the_inputs_it_was_compiled_for() -> None:
         block(x)
     assert block.calls == 1
     assert torch.allclose(block(torch.cat([x, x])), torch.cat([expected, expected]))
-    assert block.calls == 2  # a batch of another shape
+    with block.inner.register_forward_hook(lambda _layer, _args, output: output + 100):
+        assert block(x).min() > 50
+    assert torch.allclose(block(x), expected)
     inner = block.inner.forward
     block.inner.forward = lambda x: inner(x) + 100  # type: ignore[method-assign]
-    assert block(x).min() > 50 and block.calls == 3
+    assert block(x).min() > 50 and block.calls == 1
     copied = copy.deepcopy(block)
     with torch.no_grad():
         copied.inner.weight.zero_()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import torch
@@ -15,7 +14,8 @@ from trainingkit.gpu_check.report import CheckResult, make_check_result
 from trainingkit.gpu_check.worker import CheckJob
 from trainingkit.models.speedups import COMPILE, TALLY
 from trainingkit.precision.compute import forward_context
-from trainingkit.trainer.tuning.compiling import CompiledForward, missing_compiler
+from trainingkit.trainer.tuning.compiled_forward import compile_blocks
+from trainingkit.trainer.tuning.compiling import missing_compiler
 from trainingkit_lab.gpu_speed.workload import choose_workload
 
 VOCABULARY = 256
@@ -32,7 +32,7 @@ def check_compiled_shapes(job: CheckJob) -> CheckResult:
     sizes = {"hidden_size": width, "intermediate_size": width, "num_hidden_layers": 1, "num_attention_heads": 8}
     model: Any = LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, use_cache=False, **sizes))
     backend = "eager" if job.quick else "inductor"
-    CompiledForward(model.to(device).model.layers[0], partial(torch.compile, dynamic=True, backend=backend)).on = True
+    compile_blocks(model.to(device).model.layers, dynamic=True, backend=backend)
     TALLY.reset(is_counting=True)
     for samples in (4, 1, 8 * workload.batch):
         tokens = torch.randint(VOCABULARY, (samples, workload.seq_len)).to(device)

@@ -33,6 +33,13 @@ class MeasuredBlock(CheckpointedBlock):
         self._measure_pending = True  # the first call must verify that checkpointing is safe
         super().__init__(module)
 
+    @property
+    def mode(self) -> str | None:
+        """How the next pass is checkpointed, or None before the block has been measured."""
+        if self._measure_pending:
+            return None
+        return "full" if self.gradients_match else "none"
+
     def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         """Run `forward`, with checkpointing if that is safe."""
         if self._measure_pending and torch.is_grad_enabled():

@@ -3,7 +3,7 @@
     1. precision                  Choose the dtype, and cast the weights to `precision.weights` and `frozen`.
     2. model parallelism          Install packing, cut pipeline stages, then apply tensor and expert parallelism.
     3. activation checkpointing   Apply `parallel.recompute` to each block.
-    4. packing and kernels        Skip padding. Compile each block if `run.compile` or tuning says so, and fuse layers.
+    4. packing and kernels        Skip padding. Compile each block with its checkpoint, or else fuse its layers.
     5. FSDP                       Shard each block, then the rest of the model.
     6. replica sync               Added by the runtime, because it is rebuilt for each set of workers.
 
@@ -74,6 +74,7 @@ from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.memory_model import MemoryModel, device_capacity, streams_weights
 from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.setup.compile_setting import apply_compile_setting
 from trainingkit.trainer.setup.int8_base import Int8Base
 from trainingkit.trainer.setup.packing_and_fusion import (
     apply_fused_kernels,
@@ -86,8 +87,8 @@ from trainingkit.trainer.setup.split_base import split_base
 from trainingkit.trainer.setup.stage_codec import choose_stage_codec
 from trainingkit.trainer.setup.stage_weights import fetch_stage
 from trainingkit.trainer.state.rng import seed_all
-from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run, with_tuning_budget
-from trainingkit.trainer.tuning.compiling import compile_blocks, compile_obstacle, format_features, missing_compiler
+from trainingkit.trainer.tuning.choose import choose_for_run, with_tuning_budget
+from trainingkit.trainer.tuning.compiling import format_features
 from trainingkit.trainer.tuning.compute_dtype import choose_compute_dtype, expects_bf16
 
 LARGE_BASE_BYTES = 400_000_000
@@ -174,6 +175,7 @@ def prepare_model(
     quantized = quantizable_layers(model) if quantization else []
     if quantization:
         session = _announce_quantization(model, quantized, session)
+    session, compiles = _tune_before_split(model, recipe, session, corpus, ahead=tune_ahead)
     split, session = _parallelize(model, recipe, session, corpus)
     if recipe and split and is_pipeline:
         fetch_stage(model, split, recipe, session)
@@ -188,11 +190,10 @@ def prepare_model(
         if split is None:
             notice = apply_packing(model, recipe, corpus, session.device, unused=session.unused)
             session = _with_note(session, "packing", notice)
-        session = choose_for_run(recipe, session, model, corpus, ahead=tune_ahead)
-        attention = getattr(recipe.model_section(), "attn_implementation", None)
-        for chunk in chunks:
-            set_gpu_attention(chunk.model, attention, on_gpu=is_gpu(session.device))
-        session = _apply_compile_setting(model, recipe, session)
+            session, compiles = choose_for_run(recipe, session, model, corpus, ahead=tune_ahead)
+        _set_attention(chunks, recipe, session)
+        notice = apply_compile_setting(chunks, recipe, session, corpus.info, is_chosen=compiles)
+        session = _with_note(session, "compatibility", notice)
     unread = [block for chunk in chunks for block in chunk.blocks if split and wants_fused_kernels(config)]
     with stand_in_weights(nn.ModuleList(unread), dense=True):
         notice = apply_fused_kernels(split.module if split else model, config, session, None if split else corpus)
@@ -392,25 +393,20 @@ def _announce_quantization(model: nn.Module, layers: list[str], session: Session
     return _with_note(session, "finetuning", f"Storing {count:,} of {count_parameters(model):,} parameters in 4 bits.")
 
 
-def _apply_compile_setting(model: nn.Module, recipe: Recipe, session: Session) -> Session:
-    """Apply `run.compile = "on"`. Tell the user if a missing compiler or the model's structure prevents compiling."""
-    run = recipe.run
-    obstacle = "run.compile is 'off'" if run.compile == "off" else compile_obstacle(recipe, session, model)
-    if run.compile == "on" and obstacle is None:
-        compile_blocks(model)
-    if run.compile == "auto" and not run.tune:
-        obstacle = "run.tune is false"
-    if obstacle is not None:
-        session.unused[speedups.COMPILE] = obstacle
-    micro_batches = (run.steps or 0) * recipe.with_equal_batches(session.data_ranks).step.accumulate
-    is_tuned = run.compile == "auto" and run.tune and micro_batches >= MIN_MICRO_BATCHES
-    reason = missing_compiler(session.device) if run.compile == "on" or is_tuned else None
-    if is_tuned and outline_model(model) is None:
-        reason = f"it does not support {Feature.NO_BLOCKS.value}"
-    reasons = on_all_ranks(session.control_group, lambda: reason, doing="looking for a compiler")
-    where = "" if all(reasons) else " on some ranks"
-    notes = [("compatibility", f"Note: torch.compile is not used{where}: {each}.") for each in reasons if each]
-    return dataclasses.replace(session, notes=(*session.notes, *notes[:1]))
+def _tune_before_split(
+    model: nn.Module, recipe: Recipe | None, session: Session, corpus: Corpus | None, *, ahead: bool
+) -> tuple[Session, bool]:
+    """Call `choose_for_run` for a model on a mesh, whose trials need a block that is still whole."""
+    if recipe is None or corpus is None or session.mesh is None:
+        return session, False
+    with stand_in_weights(model) if recipe.parallel.pipeline > 1 else contextlib.nullcontext():
+        return choose_for_run(recipe, session, model, corpus, ahead=ahead)
+
+
+def _set_attention(chunks: list[Chunk], recipe: Recipe, session: Session) -> None:
+    attention = getattr(recipe.model_section(), "attn_implementation", None)
+    for chunk in chunks:
+        set_gpu_attention(chunk.model, attention, on_gpu=is_gpu(session.device))
 
 
 def _shard_precision(model: nn.Module, config: KitConfig, session: Session) -> ShardPrecision:

@@ -17,20 +17,20 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.machine import host_key
-from trainingkit.config.compatibility import features_of
 from trainingkit.config.recipe import Recipe
-from trainingkit.config.rules import NO_TUNING, Feature
 from trainingkit.core import decisions
 from trainingkit.core.logging import LOG, print_detail
 from trainingkit.core.registry import Registry
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.device import is_gpu
+from trainingkit.models.speedups import COMPILE
 from trainingkit.parallel.blocks import count_parameters, outline_model
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.auto.estimates import CORE_FLOPS, GPU_FLOPS
 from trainingkit.sync.transport import first_rank_first
 from trainingkit.trainer.session.session import THREADS_CHOICE, Session
+from trainingkit.trainer.tuning.compiling import COMPILED, compile_obstacle, will_compile
 from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, TuningBudget, Winner, describe_environment, measure
 
@@ -70,13 +70,18 @@ class RunChoice(Protocol):
         ...
 
 
-def with_tuning_budget(recipe: Recipe, session: Session, model: nn.Module, corpus: Corpus) -> Session:
-    """Return the session with a tuning budget for the run's duration, which is estimated from FLOP."""
+def estimate_flop_per_rank(recipe: Recipe, session: Session, model: nn.Module, corpus: Corpus) -> float:
+    """Estimate the FLOP that one rank computes in the whole run. The model must not be split yet."""
     tokens = corpus.info.seq_len or TYPICAL_TOKENS
     tokens = min(tokens, TYPICAL_TOKENS) if corpus.info.variable_length else tokens
     per_step = recipe.batch.global_size or recipe.samples_per_step(session.data_ranks)
-    samples = (recipe.run.steps or 0) * per_step / session.world_size
-    flop = (4 if recipe.freezes_weights else 6) * count_parameters(model) * tokens * samples
+    samples = (recipe.run.steps or 0) * per_step / session.training_ranks
+    return (4 if recipe.freezes_weights else 6) * count_parameters(model) * tokens * samples
+
+
+def with_tuning_budget(recipe: Recipe, session: Session, model: nn.Module, corpus: Corpus) -> Session:
+    """Return the session with a tuning budget for the run's duration, which is estimated from FLOP."""
+    flop = estimate_flop_per_rank(recipe, session, model, corpus)
     if is_gpu(session.device):
         return dataclasses.replace(session, tuning_budget=TuningBudget(flop / GPU_FLOPS, MIN_GPU_TUNING_S))
     return dataclasses.replace(session, tuning_budget=TuningBudget(flop / (CORE_FLOPS * session.threads)))
@@ -84,29 +89,40 @@ def with_tuning_budget(recipe: Recipe, session: Session, model: nn.Module, corpu
 
 def choose_for_run(
     recipe: Recipe, session: Session, model: nn.Module, corpus: Corpus, *, ahead: bool = False
-) -> Session:
-    """Tune and apply every run-wide option, and return the updated session. Every rank must call this.
+) -> tuple[Session, bool]:
+    """Tune every run-wide option. Every rank must call this, with a model that is not split yet.
 
     Args:
         ahead: Benchmark every option regardless of this run's length, to fill the cache for later runs.
+
+    Returns:
+        The updated session, and whether this rank should compile its blocks.
     """
-    if session.tuner is None:
-        return session
-    used = features_of(recipe, session.world_size) | {Feature.TUNE}
-    if session.mesh is not None and (NO_TUNING.matches(used) or outline_model(model) is None):
-        return session
+    flop = estimate_flop_per_rank(recipe, session, model, corpus)
+    on_gpu = is_gpu(session.device)
+    compiles = will_compile(recipe, on_gpu=on_gpu, flop_per_rank=flop)
+    if session.tuner is None or (session.mesh is not None and outline_model(model) is None):
+        return session, compiles
     model.train()
     batch = next(eval_batches(corpus.train, recipe.batch.micro_size, limit=recipe.batch.micro_size))
     first = (FirstBatch if session.mesh is None else FirstBlock)(recipe, session, model, batch)
     run_tuner = _RunTuner(first, session.tuner, ahead=ahead)
-    for name in RUN_CHOICES.names():
-        run_tuner.choose(name, RUN_CHOICES.get(name)(run_tuner.first))
-    return dataclasses.replace(session, threads=torch.get_num_threads())
+    names = list(RUN_CHOICES.names())
+    # A GPU of a split model may not hold a whole block, so the run's length alone decides there.
+    is_decided = recipe.run.compile == "auto" and on_gpu and (compiles or session.mesh is not None)
+    if not run_tuner.all_agree(not is_decided or compile_obstacle(recipe, session, model) is not None):
+        names.remove(COMPILE)
+        run_tuner.record_without_trial(compiles=compiles)
+    for name in names:
+        run_tuner.choose(name, RUN_CHOICES.get(name)(first))
+    session = dataclasses.replace(session, threads=torch.get_num_threads())
+    return session, compiles or run_tuner.applied.get(COMPILE) == COMPILED
 
 
 class _RunTuner:
     def __init__(self, first: FirstBatch, tuner: Tuner, *, ahead: bool) -> None:
         self.first = first
+        self.applied: dict[str, str] = {}
         self._session = first.session
         self._tuner = tuner
         self._budget = first.session.tuning_budget
@@ -132,14 +148,14 @@ class _RunTuner:
         if winner is None:
             run_s = self._run_seconds()
             can_afford = run_s > 0 and self._budget.left_s > 0 and kind.is_worth_benchmarking(run_s)
-            if not self._all_agree(self._ahead or can_afford):
+            if not self.all_agree(self._ahead or can_afford):
                 self._record_default(name, "the run is too short to repay the time for tuning")
                 return
             with self._budget.spending() as limit_s:
                 self._apply(kind, choice, self._benchmark(choice, limit_s))
             return
         untuned_run_s = self.first.micro_batches * self.first.repeats * winner.seconds * winner.speedup
-        if self._all_agree(self._ahead or kind.repays_startup(winner, untuned_run_s)):
+        if self.all_agree(self._ahead or kind.repays_startup(winner, untuned_run_s)):
             begin_s = time.perf_counter()
             self._apply(kind, choice, winner)
             took_s = time.perf_counter() - begin_s  # the startup time drops once the compiler's own cache is warm
@@ -150,6 +166,13 @@ class _RunTuner:
                 name, f"{winner.taken} would be {winner.speedup:.3g} times as fast, but the run is too short"
             )
 
+    def record_without_trial(self, *, compiles: bool) -> None:
+        """Record a decision about compiling that follows from the run's length."""
+        if not compiles:
+            self._record_default(COMPILE, "the run is too short to repay compiling")
+        elif self._session.attempt == 1:
+            self._session.record_decision(0, COMPILE, COMPILED, "the run is long enough to repay it on a GPU")
+
     def _apply(self, kind: RunChoice, choice: Choice, winner: Winner | None) -> None:
         """Apply the winner, or the default if there is none, and record it in the run folder."""
         name = winner.taken if winner is not None else choice.usual
@@ -158,6 +181,7 @@ class _RunTuner:
             applied.append(kind.apply_candidate(name))
         else:
             first_rank_first(self._session.group, lambda: applied.append(kind.apply_candidate(name)))
+        self.applied[choice.name] = applied[0]
         if applied == [choice.usual]:
             reason = "the run began without it" if self._session.attempt > 1 else "its trial was slower or failed"
             self._session.unused[choice.name] = reason
@@ -236,7 +260,7 @@ class _RunTuner:
         self.first.clean_up_failed_step()
         return None
 
-    def _all_agree(self, local_value: bool) -> bool:
+    def all_agree(self, local_value: bool) -> bool:
         """Return whether `local_value` is true on every rank. Hosts can differ in speed and cache contents."""
         return all(self._gather(local_value))
 

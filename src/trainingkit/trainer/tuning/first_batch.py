@@ -147,8 +147,9 @@ class FirstBlock(FirstBatch):
 
     @property
     def repeats(self) -> int:
-        """How many calls of `step` equal the work of one micro-batch through the whole model."""
-        return len(self.blocks)
+        """How many calls of `step` equal this rank's work on one micro-batch."""
+        parallel = self.recipe.parallel
+        return max(1, len(self.blocks) * parallel.shard // parallel.replica_ranks)
 
     @functools.cached_property
     def _block(self) -> nn.Module:

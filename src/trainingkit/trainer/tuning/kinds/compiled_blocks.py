@@ -6,25 +6,24 @@ that communication overlaps with the backward pass.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
-import torch
-
 from trainingkit.core.logging import LOG
+from trainingkit.models.speedups import COMPILE, TALLY
+from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.trainer.tuning.choose import RUN_CHOICES
-from trainingkit.trainer.tuning.compiling import CompiledForward, compile_blocks, compile_obstacle
+from trainingkit.trainer.tuning.compiled_forward import CompiledForward, compile_blocks
+from trainingkit.trainer.tuning.compiling import COMPILED, MIN_REPAYING_RUN_S, PLAIN, compile_obstacle, dynamic_shapes
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
 from trainingkit.tuning import Choice, Winner, max_relative_error
 
-PLAIN, COMPILED = "not compiled", "compiled blocks"
 MIN_RUN_S = 180.0
 """Shorter runs are never compiled."""
-MIN_TRIAL_RUN_S = 1200.0
-"""The shortest run that is benchmarked. An assumed 10% speedup then repays a one-minute compile twice."""
+MIN_TRIAL_RUN_S = MIN_REPAYING_RUN_S
+"""The shortest run that is benchmarked."""
 
 
-@RUN_CHOICES.register("torch.compile")
+@RUN_CHOICES.register(COMPILE)
 class CompiledBlocks:
     """Chooses between eager and compiled blocks."""
 
@@ -48,7 +47,7 @@ class CompiledBlocks:
         )
         case += ", bf16 weights" if first.recipe.precision.weights == "bf16" else ""
         return Choice(
-            "torch.compile",
+            COMPILE,
             candidates,
             PLAIN,
             device=first.session.device.type,
@@ -69,17 +68,12 @@ class CompiledBlocks:
         )
 
     def apply_candidate(self, name: str) -> str:
-        """Keep the compiled blocks if they were selected and match eager mode; otherwise remove them."""
-        if name == COMPILED and self._matches_eager():
-            if self._first.session.mesh is not None:  # the trial ran on a copy of one block
-                compile_blocks(self._first.model)
-            for block in self._blocks:
-                block.in_trial = False
-            return COMPILED
+        """Accept compiled blocks if they match eager mode. `apply_compile_setting` installs them for training."""
+        is_accepted = name == COMPILED and self._matches_eager()
         for block in self._blocks:
             block.remove()
         self._blocks = []
-        return PLAIN
+        return COMPILED if is_accepted else PLAIN
 
     def _matches_eager(self) -> bool:
         """Check that compiled and eager blocks give the same loss and gradients, even for a cached winner."""
@@ -95,12 +89,16 @@ class CompiledBlocks:
         return relative_error <= self._first.tolerance
 
     def _run_trial_step(self, *, on: bool) -> Any:
+        first = self._first
         if on and not self._blocks:
-            first = self._first
+            disable_kv_cache(first.model)
             is_padded = isinstance(first.batch, dict) and "attention_mask" in first.batch
-            dynamic = first.batch_size_may_change or is_padded or first.session.mesh is not None
-            compiler = partial(torch.compile, dynamic=dynamic)
-            self._blocks = [CompiledForward(block, compiler) for block in first.trial_blocks]
+            dynamic = dynamic_shapes(first.recipe, first.session, is_padded)
+            self._blocks = compile_blocks(first.trial_blocks, dynamic=dynamic)
         for block in self._blocks:
-            block.on, block.in_trial = on, True
-        return self._first.step()
+            block.on = on
+        TALLY.reset(is_counting=False)
+        result = first.step()
+        if reason := TALLY.missed.get(COMPILE):
+            raise RuntimeError(reason)
+        return result
