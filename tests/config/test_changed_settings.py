@@ -117,7 +117,12 @@ def test_immutable_settings_are_refused_with_a_command_for_a_new_run(
     assert caught.value.field == field and reason in caught.value.problem
     anew = f"trainingkit train {run.recipe} --set run.folder=NEW"
     anew += f" --set {field}=..." if field != "run.folder" else ""
-    assert str(caught.value.next_step).endswith(anew)
+    if field in ("run.seed", "data.seq_len", "optimizer.beta1"):  # A phase can change these, and keeps the weights.
+        words = shlex.split(str(caught.value.next_step).partition("trainingkit ")[2])
+        assert words[:2] == ["train", "--from"] and Path(words[2]).resolve() == run.root
+        assert sorted(words[4::2]) == sorted(["run.log_every=2", override])
+    else:
+        assert str(caught.value.next_step).endswith(anew)
     assert run.recipe.read_bytes() == before
 
 
@@ -136,7 +141,10 @@ def test_suggested_commands_are_shell_quoted(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         resumed_recipe(folder, ["run.seed=1"])
     anew = str(caught.value.next_step).partition("start a new run: ")[2]
-    assert shlex.split(anew)[:3] == ["trainingkit", "train", str(folder.recipe)]
+    assert (
+        shlex.split(anew)[:3] == ["trainingkit", "train", "--from"]
+        and Path(shlex.split(anew)[3]).resolve() == folder.root
+    )
     again = restart_advice(folder, has_snapshots=True).partition(": ")[2]
     assert shlex.split(again) == ["trainingkit", "train", str(folder.recipe), "--set", "run.folder=NEW"]
     resume = describe_how_to_resume(folder).partition("`")[2].removesuffix("`")

@@ -19,6 +19,7 @@ from trainingkit.core import run_index, toml
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
 from trainingkit.core.files import check_local_path, short_path, user_path
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.phases import PHASE_RECIPE
 from trainingkit.report import read_run, render, steptable, write
 from trainingkit.report.history import UNLIMITED
 from trainingkit.report.status import RunStatus, read_status
@@ -40,6 +41,8 @@ def train(
     validation_data: Any = None,
     settings: Settings = (),
     folder: StrPath | None = None,
+    from_run: StrPath | None = None,
+    step: int | None = None,
     workers: int | str | None = None,
     hosts: int | str | None = None,
     invite: bool | str = False,
@@ -59,6 +62,9 @@ def train(
         validation_data: Separate validation data. By default, a part of `data` is held out.
         settings: Recipe settings, such as `{"run.epochs": 1}` or `{"run": {"epochs": 1}}`.
         folder: The run folder. Default: a new one in runs/.
+        from_run: Start a new phase from this run, or from the run at this path or URL, with its weights, optimizer
+            state and settings.
+        step: With `from_run`, the step of its snapshot. Default: the newest.
         workers: Worker processes on this machine, or a range such as "2:4". Default: one per GPU.
         hosts: The number of machines to wait for, including this one, or a range. They need the printed invitation,
             unless `trusted_network=True` is passed.
@@ -84,6 +90,9 @@ def train(
     options |= {"set": overrides, "workers": workers, "hosts": hosts, "resume": resume, "detach": detach}
     options |= {"invite": bool(invite), "share_data": share_data, "share_model": share_model}
     options["no_tune"] = not options.pop("tune", True) or options.get("no_tune")
+    options |= {"from": None if from_run is None else os.fspath(from_run), "step": step}
+    if from_run is not None and recipe == "default":
+        recipe = PHASE_RECIPE
     return _launch(["train", path_argument(recipe)], options, invite)
 
 

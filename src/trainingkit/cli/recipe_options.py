@@ -86,6 +86,8 @@ def recipe_overrides(
     tokens: str | None = None,
     tokenizer: str | None = None,
     plan: str | None = None,
+    from_run: str | None = None,
+    step: int | None = None,
     hosts: int = 1,
     workers: int | str | None = None,
     grace: str | None = None,
@@ -102,9 +104,25 @@ def recipe_overrides(
         *path_overrides({"data.validation_path": validation_data, "data.tokenizer": tokenizer}),
         *as_overrides({key: value for key, value in targets.items() if value is not None}),
         *([] if task is None else [f"data.task={task}"]),
+        *phase_overrides(from_run, step),
         *plan_overrides(plan, hosts),
         *run_overrides(workers=workers, grace=grace, tune=tune, settings=settings),
     ]
+
+
+def phase_overrides(from_run: str | None, step: int | None) -> list[str]:
+    """Translate `--from` and `--step`."""
+    from trainingkit.cli.options import resolve_name
+    from trainingkit.config.local_settings import as_overrides
+    from trainingkit.core.urls import check_url, is_url
+
+    if from_run is None:
+        if step is not None:
+            advice = "Add --from RUN. To set the length of a run, use --steps."
+            raise ConfigError("`--step` needs `--from`.", field="--step", next_step=advice)
+        return []
+    run = check_url(from_run, field="--from") if is_url(from_run) else str(resolve_name(user_path(from_run)))
+    return as_overrides({"phase.run": run} | ({} if step is None else {"phase.step": step}))
 
 
 def run_overrides(

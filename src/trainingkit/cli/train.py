@@ -40,6 +40,7 @@ from trainingkit.compat.versions import NEWEST_TESTED, installed_version, untest
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line, set_verbose
 from trainingkit.launch import console
+from trainingkit.launch.phases import PHASE_RECIPE
 from trainingkit.launch.workers.program import MODULE_OPTION, default_hash_seed, is_program, restart_with_hash_seed
 
 if TYPE_CHECKING:
@@ -89,6 +90,8 @@ def train(
     data: Annotated[DataPaths, _INPUTS] = None,
     validation_data: Annotated[str | None, _INPUTS] = None,
     task: Annotated[str | None, _INPUTS] = None,
+    from_run: Annotated[str | None, Parameter(name="--from"), _INPUTS] = None,
+    step: Annotated[int | None, _INPUTS] = None,
     size: Annotated[str | None, _PRETRAINING] = None,
     tokens: Annotated[str | None, _PRETRAINING] = None,
     tokenizer: Annotated[str | None, _INPUTS] = None,
@@ -124,6 +127,7 @@ def train(
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --invite --share-data
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --epochs 1 --lr 1e-4
       trainingkit train pretrain --data corpus/ --size 30M
+      trainingkit train --from runs/pretrain-20261130-120000 --data better/ --max_length 4096
       trainingkit train dpo.py --invite --share . -- --lr 1e-5
       trainingkit train my.toml --workers 4 --set optimizer.lr=0.001
 
@@ -159,6 +163,11 @@ def train(
     task
         causal_lm, sft, masked_lm, text_classification, seq2seq or image_classification. By default, the task is
         inferred from the model and the data's columns.
+    from_run
+        Start a new phase from this run's folder or URL, with its weights, optimizer state and settings. By default,
+        it decays the learning rate to zero over a tenth of that run's tokens. The earlier run is not changed.
+    step
+        With --from, the step of the snapshot to start from. Default: the newest.
     size
         The number of parameters, such as 30M or 1.5B. Default: what the corpus supports.
     tokens
@@ -188,7 +197,7 @@ def train(
     grace
         Time that workers get to finish a step and save after a signal before they are killed, such as 90s.
     plan
-        A file from `trainingkit plan -o`, which sets workers, parallelism, batch size and gradient accumulation.
+        A file from `trainingkit plan -o`, which sets the workers, the layout, the batch and its micro-batches.
     set_
         Override a setting of the recipe, as section.key=value. May be repeated.
     dry_run
@@ -202,7 +211,9 @@ def train(
     if new and resume:
         raise ConfigError("`--new` cannot be combined with `--resume`.", field="--new", next_step="Remove one of them.")
     inputs: dict[str, Any] = {"model": model, "data": data, "validation_data": validation_data, "task": task}
-    inputs |= {"size": size, "tokens": tokens, "tokenizer": tokenizer, "plan": plan}
+    inputs |= {"size": size, "tokens": tokens, "tokenizer": tokenizer, "plan": plan, "from_run": from_run, "step": step}
+    if from_run is not None and recipe is _DEFAULT_RECIPE and module is None:
+        recipe = PHASE_RECIPE
     run_options: dict[str, Any] = {"workers": workers, "grace": grace, "tune": tune, "settings": set_}
     if command := _script_command(recipe, arguments, module):
         refuse_recipe_options(
@@ -311,7 +322,7 @@ def refuse_recipe_options(**options: object) -> None:
     """Raise `ConfigError` for the first of these options that was given, because a script cannot use it."""
     if name := next((name for name, value in options.items() if value not in (None, False)), None):
         option, advice = (
-            "--" + name.replace("_", "-"),
+            "--from" if name == "from_run" else "--" + name.replace("_", "-"),
             'Remove it. If it is an option of the script, put it after "--".',
         )
         if name == "hosts":

@@ -11,9 +11,11 @@ import shlex
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
-from trainingkit.config.local_settings import flatten
+from trainingkit.config.local_settings import as_overrides, flatten
+from trainingkit.config.phase import can_change_in_phase
 from trainingkit.config.recipe import (
     KitConfig,
     Recipe,
@@ -25,6 +27,7 @@ from trainingkit.config.recipe import (
 from trainingkit.config.saved import read_upgraded_table
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import short_path
 from trainingkit.core.records import last_start
 from trainingkit.core.runfolder import RunFolder
 
@@ -113,6 +116,7 @@ LOCKED = {
     "data": "the saved data position would refer to different samples",
     "optimizer": "the optimizer settings are restored from the snapshot",
     "precision.weights": "the snapshot's parameters have this dtype",
+    "phase": "it describes how the run began",
 }
 NEUTRAL_REASON = "results stay the same"
 SCRIPT_REASONS = {"run.steps": "the script's learning-rate scheduler keeps its own settings"}
@@ -152,10 +156,20 @@ def resumed_recipe(run: RunFolder, overrides: Iterable[str]) -> tuple[Recipe, li
     old = load_run_recipe(run)
     new = _with_same_batch(load_run_recipe(run, overrides), old, run)
     before, after = _flatten_settings(old), _flatten_settings(new)
-    new_run_advice = f"trainingkit train {shlex.quote(str(run.recipe))} --set run.folder=NEW"
-    return new, _check_changes(
-        before, after, lambda setting: new_run_advice + f" --set {setting}=..." * (setting != "run.folder")
-    )
+    return new, _check_changes(before, after, partial(_new_run_command, run, before, after))
+
+
+def _new_run_command(run: RunFolder, before: Mapping[str, Any], after: Mapping[str, Any], setting: str) -> str:
+    """Return the command that trains with a setting that a resume refuses. A phase keeps what the run has learned."""
+    changed = {key: value for key, value in after.items() if value != before.get(key)}
+    is_phase_setting = setting.startswith(("data.", "optimizer.", "run.seed"))
+    if is_phase_setting and all(map(can_change_in_phase, changed)):
+        # A phase counts its own steps, whereas a resume takes the total.
+        settings = {key: value for key, value in changed.items() if key not in ("run.steps", "run.epochs")}
+        options = [word for override in as_overrides(settings) for word in ("--set", override)]
+        return shlex.join(["trainingkit", "train", "--from", short_path(run.root), *options])
+    command = f"trainingkit train {shlex.quote(str(run.recipe))} --set run.folder=NEW"
+    return command if setting == "run.folder" else f"{command} --set {setting}=..."
 
 
 def _with_same_batch(new: Recipe, old: Recipe, run: RunFolder) -> Recipe:

@@ -326,7 +326,7 @@ def with_pretraining_plan(recipe: Recipe, info: DataInfo, parameters: int | None
     ]
     warnings = []
     needed = sizing.TOKENS_PER_PARAMETER * parameters / sizing.MAX_EPOCHS
-    if corpus < 0.9 * needed:
+    if corpus < 0.9 * needed and recipe.phase.run is None:
         suitable = float(f"{parameters * corpus / needed:.2g}")
         smaller = f", or use --size {format_count(suitable).replace(' ', '')}" if suitable >= LIMITS["size"][0] else ""
         warnings.append(
@@ -361,7 +361,8 @@ def _describe_model(recipe: Recipe, parameters: int) -> str:
     config = json.loads(recipe.model["config"])
     labels = {"num_hidden_layers": "{} layers", "hidden_size": "width {}", "num_attention_heads": "{} heads"}
     shape = "".join(f", {label.format(config[key])}" for key, label in labels.items() if key in config)
-    return f"Model:      {config.get('model_type')} with {format_count(parameters)} parameters{shape}; random weights"
+    weights = "random weights" if recipe.phase.run is None else f"weights of step {recipe.phase.step}"
+    return f"Model:      {config.get('model_type')} with {format_count(parameters)} parameters{shape}; {weights}"
 
 
 def _describe_optimization(recipe: Recipe, steps: int) -> list[str]:
@@ -371,4 +372,6 @@ def _describe_optimization(recipe: Recipe, steps: int) -> list[str]:
     phases = f"warm-up until step {schedule.warmup(steps):,}"
     if decay := schedule.decay_start(steps):
         phases += f", decay after step {decay:,}"
+    elif decay == 0:
+        phases = "decay from the first step"
     return [f"Optimizer:  {recipe.optimizer['kind']}, {rates}", f"Schedule:   {recipe.schedule['kind']}, {phases}"]

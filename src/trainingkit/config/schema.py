@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
+from trainingkit.config.phase import PhaseSection
 from trainingkit.config.sections import (
     AUTO_BALANCE,
     BatchSection,
@@ -141,6 +142,7 @@ class Recipe(KitConfig):
     parallel: ParallelSection = ParallelSection()
     batch: BatchSection = BatchSection()  # pyright: ignore[reportIncompatibleVariableOverride] - sections are frozen
     eval: EvalSection = EvalSection()
+    phase: PhaseSection = PhaseSection()
 
     @field_validator(*REGISTRIES)
     @classmethod

@@ -27,7 +27,7 @@ _TOP_FILES = (
 _SCRATCH_FOLDERS = ("exchange", "previous")
 """A launcher empties these folders at every start."""
 _FOLDERS = ("aside", "best-checkpoint", "journal", "logs", "metrics", "outcomes", "preprocessing", "snapshots")
-_TOP_PATTERNS = (*_TOP_FILES, *_SCRATCH_FOLDERS, *_FOLDERS, "timeline", "work", ".needs-*", ".result-*")
+_TOP_PATTERNS = (*_TOP_FILES, *_SCRATCH_FOLDERS, *_FOLDERS, "phase-start", "timeline", "work", ".needs-*", ".result-*")
 
 SNAPSHOT_FILE = (
     r"(model|state|frozen|rank-\d+)-[0-9a-f]{5,}\.safetensors|(rank-\d+|shared|index|holders|manifest)\.json"
@@ -49,7 +49,7 @@ _NAMES = (
     r"metrics/rank-\d+\.jsonl",
     r"(outcomes|timeline)/rank-\d+\.json",
     rf"preprocessing/({_PREPROCESSING_FILE})",
-    rf"snapshots/(\.memory-id|\.?step-\d{{8,}}(\.(partial|replaced|removed))?/({SNAPSHOT_FILE}))",
+    rf"(snapshots|phase-start)/(\.memory-id|\.?step-\d{{8,}}(\.(partial|replaced|removed))?/({SNAPSHOT_FILE}))",
     rf"(.+/)?({TEMPORARY_FILE})",
 )
 _OWN_NAME = rf"(aside/branch-\d{{8}}-\d{{6}}-\w+/)?({'|'.join(_NAMES)})"

@@ -8,6 +8,7 @@ logs/rank-*.log         log lines and native stderr      written by each rank
 outcomes/rank-*.json    how each rank ended              written by each rank, read by the CLI for its exit code
 timeline/rank-*.json    trace of one step                written by each rank, read by the report and by Perfetto
 snapshots/step-*/       checkpoints, manifest last       written by recovery
+phase-start/            an earlier run's snapshot        linked and deleted at the start of a phase
 .lock                   held by the running job          taken by the disk's first rank and the launcher
 stop                    a request to save and stop       created by `stop`, removed after the stop
 .needs-*                a save waits for disk space      touched by its ranks, read by status, stop and the launcher
@@ -83,6 +84,11 @@ class RunFolder:
     def snapshots(self) -> Path:
         """Folder of the snapshots."""
         return self.root / "snapshots"
+
+    @property
+    def phase_start(self) -> Path:
+        """Folder of the earlier run's snapshot, while a phase loads it."""
+        return self.root / "phase-start"
 
     @property
     def journal(self) -> Path:

@@ -101,6 +101,13 @@ def extend(
     return overlay(load(base, field="extends", remedy=EXTENDS_REMEDY, named=named, _seen=_seen), own)
 
 
+def list_extended(path: Path, named: Mapping[str, Path]) -> list[Path]:
+    """Return a file that `load` accepts, followed by the files that it extends."""
+    path = path.resolve()
+    parent = read(path).get("extends")
+    return [path] if parent is None else [path, *list_extended(_resolve_extends(path, parent, named), named)]
+
+
 def _resolve_extends(path: Path, name: str, named: Mapping[str, Path]) -> Path:
     """Resolve `extends` to a file next to `path` or to one of `named`."""
     beside = path.parent / user_path(name)

@@ -81,7 +81,7 @@ def check_resumed_data(recipe: Recipe, run: RunFolder) -> None:
         with contextlib.suppress(OSError, ValueError, AttributeError):  # The workers deal with a damaged snapshot.
             state = json.loads(min(files).read_bytes())
             if not has_upgraded_samples(run, state, info):
-                require_same_length(state, info)
+                require_same_length(state, info, run, recipe)
 
 
 def download_weights(recipe: Recipe, *, hosts: int) -> None:

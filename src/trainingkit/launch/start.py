@@ -57,6 +57,8 @@ from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import HostOptions, HostRecord
 from trainingkit.launch.hosts.layout import check_with_layout, record_layout
 from trainingkit.launch.hosts.roles import coordinate_run
+from trainingkit.launch.phases.command import asks_for_phase, default_folder_name, phase_recipe, repeated_settings
+from trainingkit.launch.phases.export_note import note_discarded_weights
 from trainingkit.launch.workers.fork_server import preload_workers, stop_fork_server
 from trainingkit.launch.workers.policy import GroupPolicy
 from trainingkit.launch.workers.supervisor import Conclude, Supervisor, ignore_stop_signals, interruptible
@@ -77,7 +79,18 @@ from trainingkit.trainer.setup.run_data import restore_tokenizer
 
 def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None) -> Recipe:
     """Load a recipe and fit its number of workers to this host."""
-    preload_workers(read_recipe(name, overrides, derive=False), multi_host=hosts is not None)
+    given = read_recipe(name, overrides, derive=False)
+    if asks_for_phase(given):
+        preload_workers(multi_host=hosts is not None)
+        with phase_recipe(name, overrides) as file:
+            return _load_with_workers(file, workers_given(overrides), hosts)
+    preload_workers(given, multi_host=hosts is not None)
+    recipe = _load_with_workers(name, overrides, hosts)
+    note_discarded_weights(given, recipe)
+    return recipe
+
+
+def _load_with_workers(name: str, overrides: Sequence[str], hosts: HostOptions | None) -> Recipe:
     if hosts is not None:
         return with_host_workers(load_recipe(name, overrides), overrides, keep=file_sets_workers(name))
     recipe = load_for_devices(name, overrides)
@@ -114,10 +127,14 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     # Not resolved, so that a Hub name keeps the commit that the run recorded.
     table = toml.apply_overrides(toml.load(find_recipe(name), named=bundled_recipes()), overrides)
     given = check(Recipe, without_pretrain(table), options=True)
-    run = RunFolder((given.run.folder or RUNS / given.name).absolute())
+    folder_name = default_folder_name(name, overrides) if asks_for_phase(given) else given.name
+    run = RunFolder((given.run.folder or RUNS / folder_name).absolute())
     check_output_paths(given, None if given.run.folder else run)
     if has_snapshots(run) and run.recipe.is_file():
         planned = ("parallel", "batch.size", "step.accumulate") if given.parallel.auto else ()
+        if asks_for_phase(given):
+            changes = repeated_overrides(repeated_settings(name, overrides, run), run)
+            return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
         if "pretrain" in table:
             changes = repeated_overrides(table, run, planned)
             return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)

@@ -26,6 +26,7 @@ from trainingkit.launch.hosts.offer import (
     serve_inputs,
     shared_table,
 )
+from trainingkit.launch.phases.tokenizer import pack_tokenizer
 from trainingkit.launch.sharing.shared_data import SharedData
 from trainingkit.launch.workers.fork_server import WORKER_MODULE
 from trainingkit.trainer.memory.sample_length import with_fitting_length
@@ -133,7 +134,7 @@ class RecipeWorkload(Workload):
 
     def describe(self, offer: Offer) -> Offer:
         """Return `offer` with the recipe."""
-        return replace(offer, recipe=shared_table(self.recipe))
+        return replace(offer, recipe=shared_table(self.recipe), tokenizer=pack_tokenizer(self.recipe))
 
     def update_offer(self, offer: Offer, run: RunFolder) -> Offer:
         """Return `offer` with the chosen layout. The workers store it before they report themselves as members."""

@@ -6,9 +6,12 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from trainingkit.config.local_settings import as_overrides
+from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import toml
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError, DataError
+from trainingkit.core.files import short_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import SnapshotStatus
 
@@ -45,17 +48,26 @@ def restart_advice(run: RunFolder, *, has_snapshots: bool) -> str:
     return f"Train again: trainingkit train {recipe}" + (" --set run.folder=NEW" if has_snapshots else "")
 
 
-def require_same_length(saved: Mapping[str, Any], data: DataInfo) -> None:
+def data_options(table: Mapping[str, Any]) -> list[str]:
+    """Return the command-line options that name the training data of a `[data]` table."""
+    if table.get("sources"):
+        return ["--set", *as_overrides({"data.sources": table["sources"]})]
+    paths = filter(None, [table.get("path"), *(table.get("extra_paths") or ())])
+    return [word for path in paths for word in ("--data", path)]
+
+
+def require_same_length(saved: Mapping[str, Any], data: DataInfo, run: RunFolder, config: KitConfig) -> None:
     """Raise DataError if the data position in a rank's `saved` state belongs to data with another number of samples."""
     length = ((saved.get("feed") or {}).get("loader") or {}).get("length", data.train_samples)
     if length != data.train_samples:
+        options = data_options(config.data) if isinstance(config, Recipe) else []
+        command = shlex.join(["trainingkit", "train", "--from", short_path(run.root), *options])
         raise DataError(
             "The run cannot continue, because its data has changed.",
             field="data.path",
             found=f"{data.train_samples} training samples",
             expected=f"{length}, as when the run began",
-            next_step="Resume with the original data. To continue on other data, export the run, and pass it to "
-            "`train finetune` with --set lora.rank=0.",
+            next_step=f"Resume with the original data, or start a new phase on this data: {command}",
         )
 
 

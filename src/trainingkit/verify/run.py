@@ -79,6 +79,7 @@ def exact_recipe(recipe: Recipe, *, equal_batches: bool) -> tuple[Recipe, list[s
     if equal_batches:
         recipe = recipe.with_equal_batches(recipe.degrees(recipe.workers).data_ranks)
     table = tomllib.loads(resolved_text(recipe))
+    del table["phase"]  # The reference builds its own weights.
     wanted = _EXACT | ({"balance": "off"} if equal_batches else {})
     if recipe.precision.frozen == "int8":
         wanted["precision.frozen"] = "exact"

@@ -40,6 +40,7 @@ from trainingkit.launch.checks import folder_taken, has_snapshots
 from trainingkit.launch.hosts.host_record import ScriptLayout
 from trainingkit.launch.hosts.invitations import InviteOptions
 from trainingkit.launch.hosts.software import digest_source, find_releases
+from trainingkit.launch.phases.tokenizer import unpack_tokenizer
 from trainingkit.launch.sharing.opening import ExchangeOffer
 from trainingkit.launch.sharing.shared_data import (
     DATA_SETTINGS,
@@ -129,6 +130,7 @@ class Offer:
         job, attempt: The options of `launch`, and the number of restarts so far.
         shared: The `--share` paths of `launch`, and whether each is a folder.
         exchange: How the hosts of such a job exchange what the script writes there.
+        tokenizer: The tokenizer that a phase has inherited, from `pack_tokenizer`.
         releases, source: The first host's versions of the packages that recipes use, and of TrainingKit's source.
     """
 
@@ -153,6 +155,7 @@ class Offer:
     attempt: int = 0
     shared: dict[str, bool] = field(default_factory=dict)
     exchange: ExchangeOffer | None = None
+    tokenizer: str = ""
     releases: dict[str, str] = field(default_factory=find_releases)
     source: str = field(default_factory=digest_source)
 
@@ -197,6 +200,8 @@ def local_recipe(
     """
     if not allow_code:
         _refuse_code(offer.recipe)
+    if offer.tokenizer:
+        unpack_tokenizer(offer.tokenizer)
     resumed = has_snapshots(run) and run.recipe.is_file()
     stored = read_stored_recipe(run) if resumed else {}
     table = {key: value for key, value in offer.recipe.items() if key not in _NEVER_SHARED}
@@ -305,6 +310,8 @@ def summarize_recipe(recipe: Recipe, run: RunFolder) -> str:
     table = flatten(shared_table(recipe))
 
     def describe(section: str) -> str:
+        if section == "model" and recipe.phase.run:
+            return f"from step {recipe.phase.step} of an earlier run"
         if f"{section}.config" in table:
             return "new, from the configuration in the recipe"
         keys = ("path", "ref", "kind")

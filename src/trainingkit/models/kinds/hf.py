@@ -73,7 +73,9 @@ class HfSection(ModelSection):
         default=True,
         description="for text data, load a vision-language model with its own class and train only its language model",
     )
-    balance_experts: bool = Field(default=True, description="with `from_scratch`: add the experts' load-balancing loss")
+    balance_experts: bool = Field(
+        default=True, description="with `from_scratch` or an export of `pretrain`: add the experts' load-balancing loss"
+    )
     init: Initialization = Field(default="auto", description=INIT_DESCRIPTION)
     _omits_weights: bool = PrivateAttr(default=False)
 
@@ -145,7 +147,9 @@ class HfSection(ModelSection):
             _freeze_other_modalities(model)
         if loaded or self._omits_weights:
             _record_stored_dtypes(model, declared=declared, has_weights=loaded)
-        elif self.balance_experts:
+        is_new = not (loaded or self._omits_weights)
+        # An export leaves the loss off, as inference needs. The recorded rate shows that `pretrain` has made it.
+        if self.balance_experts and (is_new or self.pretraining_lr()):
             balance_experts(model)
         if type(model).__name__.endswith("ForMaskedLM") and info.objective != "masked_lm":
             by_bytes = info.bytes_per_token == 1.0

@@ -26,6 +26,7 @@ from trainingkit.cluster.machine import staging_limit
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.compat.ddp import ignored_names
 from trainingkit.compat.parallel import local_shard
+from trainingkit.config.phase import PhaseSection
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import records
 from trainingkit.core.errors import CheckpointError, StepError
@@ -61,6 +62,7 @@ from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint import rank_state
 from trainingkit.trainer.checkpoint.collection import ShardCollector, spans_disks
 from trainingkit.trainer.checkpoint.optimizer_settings import sample_elements
+from trainingkit.trainer.checkpoint.phase_start import earlier_snapshot, load_training_state
 from trainingkit.trainer.checkpoint.rank_state import (
     MESH,
     REFERENCE_WEIGHT,
@@ -410,6 +412,17 @@ class Checkpointer:
                 self._collector.share_adapters(step)
         return snapshot.step, {**state, TENSORS: kept}
 
+    def load_earlier_run(self, phase: PhaseSection) -> dict[str, Any]:
+        """Load the weights and the optimizer state with which a phase begins, and return a saved loop state."""
+        with earlier_snapshot(phase, self._session.run, self._snapshots.target, self._notify) as snapshot:
+            self._fetch_and_verify(snapshot)
+            state = load_training_state(
+                snapshot, self._session, self._parallel, self._model, self._optimizer, self._pretrained
+            )
+        self._replicas = ReplicaCheck(self._session, dict(unwrap_model(self._model).named_parameters()))
+        self._sync.load_state_dict({})  # Local steps then take their shared weights from the model.
+        return state
+
     def verify_snapshots(self) -> list[SnapshotStatus]:
         """Verify the snapshots on this rank's disk, newest first. All ranks must call this while none is saving."""
         return find_together(self._snapshots.target)
@@ -427,8 +440,8 @@ class Checkpointer:
             raise no_snapshot_error(session.run, damaged)
         return snapshot
 
-    def _restore_shared(self, snapshot: LocatedSnapshot) -> None:
-        """Fetch the files that all ranks need, verify the pretrained weights, and restore the keep-best state."""
+    def _fetch_and_verify(self, snapshot: LocatedSnapshot) -> dict[str, Any]:
+        """Fetch the files that all ranks need, verify the pretrained weights, and return the shared state."""
         replicated = self._parallel is None
         if replicated:
             own = snapshot.own_files(snapshot.surviving(self._session.rank % snapshot.world_size))
@@ -440,6 +453,11 @@ class Checkpointer:
         loaded, self._pretrained = self._pretrained, shared.get(PRETRAINED, {})
         verify = partial(check_pretrained, loaded, self._pretrained)
         run_together(self._session.snapshot_group, verify, doing="verifying the pretrained weights")
+        return shared
+
+    def _restore_shared(self, snapshot: LocatedSnapshot) -> None:
+        """Fetch and verify what all ranks need, and restore the keep-best state."""
+        shared = self._fetch_and_verify(snapshot)
         self._improvements = shared.get(IMPROVEMENTS, []) if self._config.snapshot.keep_best else []
         validation = on_all_ranks(self._session.snapshot_group, lambda: self._validation, doing="resuming")[0]
         if self._improvements and shared.get(VALIDATION) != validation:

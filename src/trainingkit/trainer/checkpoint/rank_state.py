@@ -279,11 +279,14 @@ def read_mesh_state(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     omitted: Container[str] = (),
+    *,
+    may_continue: bool = True,
 ) -> tuple[RestoredState, dict[str, Any], dict[str, torch.Tensor], str]:
     """Open this rank's shards lazily. All ranks must call this.
 
     Args:
         omitted: Names of parameters that the snapshot does not store.
+        may_continue: Whether a rank in the same layout gets its own state back. Otherwise all replicas get the same.
 
     Returns:
         The training state, the loop state, its tensors, and a notice if the parallel layout has changed.
@@ -301,7 +304,7 @@ def read_mesh_state(
     sharded = ShardedState(parts)
     state = read_state(snapshot.path, old_rank)
     now = str(parallel.mesh.degrees) if parallel else ""
-    same = state.get(MESH, "") == now and old == session.world_size
+    same = may_continue and state.get(MESH, "") == now and old == session.world_size
 
     def read_settings() -> dict[str, Any]:
         names = {name for group in parameter_group_names(parts, optimizer) for name in group}

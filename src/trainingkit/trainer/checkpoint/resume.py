@@ -15,20 +15,26 @@ import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from trainingkit.config.changed_settings import SettingChange, record_setting_changes, script_setting_changes
+from trainingkit.config.phase import PhaseSection
 from trainingkit.config.recipe import KitConfig, save_recipe
 from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError
+from trainingkit.core.files import short_path
 from trainingkit.core.logging import LOG
+from trainingkit.core.urls import is_url
 from trainingkit.recovery import SnapshotStatus
 from trainingkit.recovery.all_ranks import on_all_ranks, run_together
 from trainingkit.recovery.journal import MARK, roll_back, survey
 from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
+from trainingkit.trainer.checkpoint.phase_start import data_position, phase_of
+from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
 from trainingkit.trainer.checkpoint.replay import ReplayResult, ReplayTarget, replay
 from trainingkit.trainer.resume_advice import require_same_length
 from trainingkit.trainer.session.session import Session
@@ -77,6 +83,8 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
     with detect_lost_peers():
         restored = checkpointer.restore()
     if restored is None:
+        if phase := phase_of(config):
+            _begin_phase(session, checkpointer, target.state, phase, notify)
         if session.disks.is_leader:
             with session.run.written():
                 save_recipe(session.run, config)
@@ -87,7 +95,7 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
         state = upgrade_loop_state(state, upgraded_data)
         notify("data", UPGRADED_SAMPLES)
     if data is not None and not session.data_per_host:
-        require_same_length(state, data)
+        require_same_length(state, data, session.run, config)
     _report_changes(session, config, step, notify)
     if state.get(LACKS_UPDATE_KEY):
         notify("resume", f"The samples of step {step} are skipped, because the snapshot lacks that step's update.")
@@ -103,6 +111,21 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
         # The next steps do not continue the snapshot's exchange, so their journal needs a snapshot of its own.
         state = {key: value for key, value in state.items() if key != MARK}
     return StartPoint(step, state, replayed)
+
+
+def _begin_phase(
+    session: Session, checkpointer: Checkpointer, state: TrainState, phase: PhaseSection, notify: Notify
+) -> None:
+    """Take over the weights and the optimizer state of an earlier run. Steps and the schedule count from zero."""
+    with detect_lost_peers():
+        saved = checkpointer.load_earlier_run(phase)
+    # The usual seed would repeat the dropout masks of the earlier run's first steps.
+    seed_new_rank(state.config.run.seed, session.data_rank, phase.step or 0)
+    if phase.continues_data:
+        state.position.load_state_dict(data_position(saved))
+    name = phase.run if is_url(str(phase.run)) else short_path(Path(str(phase.run)))
+    samples = "The samples continue where it stopped." if phase.continues_data else "The samples have a new order."
+    notify("phase", f"Starting from step {phase.step} of {name}, with its weights and optimizer state. {samples}")
 
 
 def _find_upgraded_data(session: Session, state: dict[str, Any], data: DataInfo | None) -> DataInfo | None:

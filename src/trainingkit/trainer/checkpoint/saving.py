@@ -24,6 +24,7 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, probe
+from trainingkit.trainer.checkpoint.phase_start import phase_of
 from trainingkit.trainer.checkpoint.replay import RATES_KEY, ReplayResult, unscheduled_rates
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.data_position import data_digest
@@ -84,6 +85,8 @@ class SaveCoordinator:
         if self._journal is None:
             if replayed is not None:
                 self.save(step, wait=False)
+            elif restored is None and phase_of(self._state.config):  # The earlier run may delete its snapshot.
+                self.save(step, wait=True)
             return
         followed = self._journal.follows(restored or {})
         if restored is None:

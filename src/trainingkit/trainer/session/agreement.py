@@ -38,6 +38,7 @@ _COMPARED_BY_CONTENT = (
     "data.tokenizer_revision",
     "data.chat_template",
     "data.chat_template_revision",
+    "phase.run",
 )
 _MODEL_CONFIG_METADATA = ("_name_or_path", "transformers_version", "dtype", "torch_dtype")
 _OPTIMIZER_IMPLEMENTATION = ("params", "param_names", "foreach", "fused", "capturable")

@@ -22,6 +22,7 @@ from trainingkit.core.units import format_bytes
 from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models import export
 from trainingkit.models import export_files as files
+from trainingkit.models.context_length import declare_trained_length
 from trainingkit.models.deferred import absent_files, materialize, replace_data, values_of
 from trainingkit.models.export_shards import (
     BaseTensor,
@@ -137,6 +138,7 @@ def export_model(
         save_model(model, folder, notify)
         files.add_version_4_keys(folder / files.CONFIG)
     _record_pretraining_lr(trained, folder / files.CONFIG)
+    declare_trained_length(folder, max(trained.info.seq_len or 0, recipe.phase.longest_seq_len or 0))
     for note in _save_generation_files(model, trained.info, tokenizer, folder, base, token_ids):
         notify(f"Note: {note}")
     write_model_card(trained, folder, is_adapter=is_adapter)
@@ -148,7 +150,7 @@ def _record_pretraining_lr(trained: TrainedModel, config: Path) -> None:
     recipe = trained.recipe
     is_pretraining = recipe.data["kind"] == "corpus" and not recipe.model_section().is_pretrained()
     if is_pretraining and recipe.model["kind"] == "hf" and recipe.optimizer["kind"] in ("adamw", "muon"):
-        rate = recipe.optimizer_section().model_dump()["lr"]
+        rate = recipe.optimizer_section().model_dump()["lr"] / (recipe.phase.rate_share or 1)
         files.update_json(config, files.read_json(config) | {PRETRAINING_LR: rate})
 
 

@@ -1,0 +1,20 @@
+"""Point a run's `[data]` table at other files, keeping how they are turned into samples."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from trainingkit.data.registry import SOURCES
+
+_LOCATION_KEYS = ("path", "extra_paths", "sources", "revision", "subset", "encoding")
+_CORPUS_KEYS = ("text_column", "validation_share")
+"""These describe a corpus's files. In a fine-tune, the columns also define the task."""
+
+
+def without_location(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a `[data]` table without the keys that name or describe its training files."""
+    if "path" not in SOURCES.get(table["kind"], field="data.kind").model_fields:
+        return {"kind": "auto"} | {key: value for key, value in table.items() if key == "seq_len"}
+    removed = (*_LOCATION_KEYS, *(_CORPUS_KEYS if table["kind"] == "corpus" else ()))
+    return {key: value for key, value in table.items() if key not in removed}
