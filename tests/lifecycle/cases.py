@@ -206,4 +206,18 @@ class StreamedCase(Case):
         return super().features() | {F.STREAM} if self.streams else super().features()
 
 
+class ContextCase(Case):
+    """A case whose shard ranks split the tokens of one batch, instead of reading their own."""
+
+    @property
+    def axes(self) -> dict[str, int]:
+        return {"context" if axis == "shard" else axis: degree for axis, degree in super().axes.items()}
+
+    def __str__(self) -> str:
+        return super().__str__().replace("-shard", "-context").replace("-expert", "-context_expert")
+
+    def features(self) -> set[F]:
+        return {F.CONTEXT if feature is F.SHARD else feature for feature in super().features()}
+
+
 DEFAULT = Case(**{name: next(iter(values)) for name, values in DIMENSIONS.items()})

@@ -10,7 +10,7 @@ import functools
 import itertools
 import random
 
-from lifecycle.cases import DEFAULT, DIMENSION_OF, DIMENSIONS, LOSSY, Case, Int8Case, StreamedCase
+from lifecycle.cases import DEFAULT, DIMENSION_OF, DIMENSIONS, LOSSY, Case, ContextCase, Int8Case, StreamedCase
 from trainingkit.compat.versions import MODEL_PARALLELISM, PARALLEL_PLANS, installed_version
 
 Pair = tuple[str, str]
@@ -91,6 +91,15 @@ def quick_subset() -> tuple[Case, ...]:
 def streamed_cover() -> tuple[Case, ...]:
     """Return the cases of the cover on two replicas that stream, as runs do by default on a slow link."""
     cases = (StreamedCase(*case.using("replicas", "local_steps")) for case in cover())
+    return tuple(dict.fromkeys(filter(Case.is_allowed, cases)))
+
+
+@functools.cache
+def context_cover() -> tuple[Case, ...]:
+    """Return the sharded recipes of the cover with context ranks in place of the shard ranks, on text."""
+    sharded = (case for case in cover() if case.entry == "recipe" and "shard" in case.axes)
+    on_text = (case.using("tied") if case.family == "vision" else case for case in sharded)
+    cases = (ContextCase(*case.using("recompute") if case.recompute == "budget" else case) for case in on_text)
     return tuple(dict.fromkeys(filter(Case.is_allowed, cases)))
 
 

@@ -30,20 +30,20 @@ LAYOUTS: dict[str, dict[str, Any]] = {
 }
 
 
-def train(context: Context, settings: dict[str, Any], callbacks: tuple[Any, ...] = ()) -> Path:
-    """Train on all ranks of the pool, and return the run's folder."""
+def train(context: Context, folder: Path, settings: dict[str, Any], callbacks: tuple[Any, ...] = ()) -> None:
+    """Train on all ranks of the pool."""
     own = context.tmp / f"recipe-{context.rank}"
     own.mkdir(exist_ok=True)
-    common = {"workers": dist.get_world_size(), "batch.global": SAMPLES, "run.folder": str(context.tmp / "run")}
+    common = {"workers": dist.get_world_size(), "batch.global": SAMPLES, "run.folder": str(folder)}
     recipe = replica_runs.make_recipe(own, common | {"run.log_every": 1} | settings)
     trainingkit.Trainer(recipe, callbacks=list(callbacks)).fit()
-    return context.tmp / "run"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_layout_matches_one_process_and_counts_each_token_once(pool: Pool, layout: str) -> None:
-    folder, *_ = pool.run(train, 4, LAYOUTS[layout])
+def test_layout_matches_one_process_and_counts_each_token_once(pool: Pool, tmp_path: Path, layout: str) -> None:
+    folder = tmp_path / "run"
+    pool.run(train, 4, folder, LAYOUTS[layout])
     error = replica_runs.update_error(folder, SAMPLES, STEPS)
     print(f"error relative to the update: {error:.1e}")
     assert error < 1e-3
@@ -67,7 +67,8 @@ def waits_on_gpu(context: Context) -> list[str]:
                 self.tracing.__exit__(None, None, None)
 
     watcher = Watcher()
-    train(context, CONTEXT | {"run.device": "cuda", "precision.compute": "bf16", "run.steps": 7}, (watcher,))
+    settings = CONTEXT | {"run.device": "cuda", "precision.compute": "bf16", "run.steps": 7}
+    train(context, context.tmp / "run", settings, (watcher,))
     return [each.location for each in watcher.traced.synchronizations if each.thread == "training"]
 
 

@@ -180,6 +180,7 @@ def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
         Feature.SELECTIVE: parallel.recompute == "selective",
         Feature.SMALL_STATES: getattr(recipe.optimizer_section(), "states", None) == "8bit",
         Feature.MUON: recipe.optimizer.get("kind") == "muon",
+        Feature.GPU_ATTENTION: recipe.model.get("attn_implementation") not in (None, "sdpa", "eager"),
         Feature.PER_HOST_DATA: recipe.data_section().per_host,
         Feature.PACKING: recipe.batch.packing != "off",
         Feature.GLOBAL_BATCH: recipe.batch.global_size is not None,

@@ -54,6 +54,7 @@ class Feature(enum.Enum):
     GLOBAL_BATCH = "batch.global"
     ACCUMULATE = "step.accumulate"
     FUSED = "run.fused_kernels"
+    GPU_ATTENTION = "model.attn_implementation other than 'sdpa' or 'eager'"
     RESTARTS = "run.restarts"
     MIN_WORKERS = "run.min_workers"
     GRACE = "run.grace_s"
@@ -283,6 +284,20 @@ RULES: tuple[Rule, ...] = (
         (F.ADAPTIVE_FORMATS,),
         "Number formats cannot be chosen per bucket while an exchange is in flight.",
         "Remove sync.adaptive.",
+    ),
+    Rule(
+        Status.REFUSED,
+        F.BUDGET,
+        (F.CONTEXT,),
+        "Context ranks must checkpoint the same blocks, but a memory budget decides that on each rank.",
+        "Set parallel.recompute = 'full' or 'selective' instead.",
+    ),
+    Rule(
+        Status.REFUSED,
+        F.GPU_ATTENTION,
+        (F.CONTEXT,),
+        "Context parallelism calls PyTorch's attention kernels, which include flash attention.",
+        "Remove model.attn_implementation.",
     ),
     BUDGET_OVERRIDES_RECOMPUTE,
     SELECTIVE_BECOMES_FULL,

@@ -25,6 +25,7 @@ from torch import nn
 from trainingkit.compat.parallel import ResizableBuffers, allow_schedule_in_backward
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, StageLink
+from trainingkit.parallel.context.split import slice_length
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.micro_batches import BatchDivider, MicroBatches, count_rows
 from trainingkit.parallel.stage import Stage
@@ -272,8 +273,9 @@ class Pipeline(nn.Module):
         # A new schedule infers shapes in an extra pass, whose FSDP collectives all shard ranks must join.
         if self._mesh.sum_number((shapes, count, dtype) not in self._schedules, "shard"):
             device = next(self.parameters()).device
+            slices = self._mesh.degrees.context
             stages = [
-                TimedStage(stage, number, self._stage_count, device, link=self.link, timer=self._timed)
+                TimedStage(stage, number, self._stage_count, device, link=self.link, timer=self._timed, slices=slices)
                 for number, stage in self._local_stages.items()
             ]
             stage_or_stages: Any = stages if self._spec.chunks > 1 else stages[0]
@@ -317,12 +319,17 @@ class Pipeline(nn.Module):
 
 
 class TimedStage(ResizableBuffers, CompressedStage):
-    """A pipeline stage that times its computation, excluding waits for other stages."""
+    """A pipeline stage that times its computation, excluding waits for other stages.
 
-    def __init__(self, stage: Stage, *args: Any, timer: Timer, **kwargs: Any) -> None:
+    Args:
+        slices: The number of context ranks, each of which passes on its slice of the hidden states.
+    """
+
+    def __init__(self, stage: Stage, *args: Any, timer: Timer, slices: int = 1, **kwargs: Any) -> None:
         super().__init__(stage, *args, **kwargs)
         allow_schedule_in_backward(stage)
         self._timer = timer
+        self._slices = slices
         self._divided: MicroBatches | None = None
         # A compiled block computes all its gradients at once, so a split backward pass would do that twice.
         self._splits_backward = not any(is_wrapped(module, Slot.COMPILE) for module in stage.modules())
@@ -352,7 +359,11 @@ class TimedStage(ResizableBuffers, CompressedStage):
         """Return the shape of hidden states [rows, tokens, ...], or of router logits [rows * tokens, experts]."""
         assert self._divided is not None and self._divided.shapes is not None
         rows, tokens = self._divided.shapes[index]
-        return (rows * tokens, like.shape[1]) if like.dim() == 2 else (rows, tokens, *like.shape[2:])
+        if like.dim() == 2:
+            return rows * tokens, like.shape[1]
+        if self._slices > 1:
+            return 1, slice_length(rows * tokens, self._slices), *like.shape[2:]
+        return rows, tokens, *like.shape[2:]
 
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Run and time the forward pass of a micro-batch."""

@@ -127,7 +127,8 @@ def _attend(
 
     def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         filler = query.shape[2] - segments.tokens
-        if not filler:  # Cropping nothing would still copy the gradients.
+        # Cropping nothing would still copy the gradients. A compiled graph must serve every length, though.
+        if not torch.compiler.is_compiling() and not filler:
             return packed(module, query, key, value, mask, *rest, **options)[0]
         real = [each[:, :, : segments.tokens] for each in (query, key, value)]
         output = packed(module, *real, mask, *rest, **options)[0]
