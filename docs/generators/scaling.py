@@ -16,6 +16,7 @@ from trainingkit.sync.auto.levels import START_CODEC, Level
 from trainingkit.sync.auto.traffic import forecast_step_s
 from trainingkit_lab.bench.result import Check
 from trainingkit_lab.bench.suite.scale.pace_jobs import Row
+from trainingkit_lab.bench.suite.scale.rehearsal.job import ClusterJob
 
 GPU_COUNTS = (8, 64, 256, 1000)
 MBIT = 1e6 / 8
@@ -144,15 +145,20 @@ def rehearsal() -> str:
     result = load("rehearsal")
     lines = []
     for row in result.rows:
-        size, _, layout = row["run"].partition("-")
-        shards, _, replicas = layout.partition("x")
-        job = f"{size}, {int(replicas):,} replicas" if replicas else f"{size}, {int(shards):,} shards"
+        job = _describe_rehearsal(row["run"])
         sizes = f"{row['own_gb']:.2f} GB", f"{row['memory_gb']:.1f} GB", f"{row['resume_read']:.2f}"
         times = (f"{row[f'{phase}_s']:.2g} s" for phase in ("start", "step", "first_save", "save", "stop", "resume"))
         lines.append((job, "last" if row["rank"] else "first", *sizes, *times, f"{row['sockets']:,}"))
     phases = "Start", "Step", "First save", "Later save", "Stop", "Resume"
     header = ("Job", "Rank", "Own state", "Further memory", "Read on resume", *phases, "Sockets")
     return f"{table(header, lines)}\n\n{_summarize_checks(result.checks, str)}"
+
+
+def _describe_rehearsal(name: str) -> str:
+    job = ClusterJob.parse(name)
+    degrees = {"replicas": job.replicas, "shards": job.shards, "stages": job.stages}
+    degrees |= {"context": job.context, "tensor": job.tensor}
+    return f"{name.partition('-')[0]}, " + " x ".join(f"{size:,} {axis}" for axis, size in degrees.items() if size > 1)
 
 
 def _describe_pace_row(name: str) -> str:

@@ -27,7 +27,6 @@ def install_entry_points(monkeypatch: pytest.MonkeyPatch, *targets: str) -> None
         "netlab --hosts 2 -- true",
         "plan score runs.csv --rows",
         "bench gpu --all",
-        "plan --model gpt2 --cluster h100:1x1 --page plan.html",
         "bench gpu --only kernels,steps",
     ],
 )

@@ -87,7 +87,7 @@ def test_a_recipe_is_planned_with_its_adapters_and_codec(run: RunFolder) -> None
 
 def test_printed_options_and_plan_files_give_the_planned_recipe(run: RunFolder, tmp_path: Path) -> None:
     alternatives = plan("gpt2", "rtx4090:2x2", global_batch=64, link="10mbit").alternatives()
-    assert len(alternatives) == 8
+    assert len(alternatives) == 7
     for each in alternatives:
         layout, words = each.plan.layout, shlex.split(train_options(each.plan))
         printed = [value for option, value in zip(words[::2], words[1::2], strict=True) if option == "--set"]

@@ -26,15 +26,18 @@ PLAN = "plan --model gpt2 --cluster h100:1x4 --seq 16 --global-batch 8 -o plan.t
     dp=st.sampled_from([1, 2, 4, 8]),
     micro=st.sampled_from([1, 2, 4]),
     shard=st.sampled_from([0, 1, 3]),
+    cp=st.sampled_from([1, 2]),
 )
-def test_plan_settings_preserve_world_size_and_global_batch(tp: int, pp: int, dp: int, micro: int, shard: int) -> None:
-    degrees = {"tp": tp, "pp": pp, "dp": dp, "cp": 1, "ep": 1, "micro_batch": micro, "shard": shard, "shard_group": 0}
+def test_plan_settings_preserve_world_size_and_global_batch(
+    tp: int, pp: int, dp: int, micro: int, shard: int, cp: int
+) -> None:
+    degrees = {"tp": tp, "pp": pp, "dp": dp, "cp": cp, "ep": 1, "micro_batch": micro, "shard": shard, "shard_group": 0}
     rest = {"schedule": "1f1b", "virtual": 1, "recompute": "none", "codec": "none", "every": 1}
     batch = dp * micro * 4
     assert obstacle({**degrees, **rest}) is None
     settings = recipe_settings({"layout": {**degrees, **rest}, "job": {"global_batch": batch}})
     mesh = check(ParallelSection, settings["parallel"]).degrees(settings["workers"])
-    assert mesh.ranks == tp * pp * dp
+    assert mesh.ranks == tp * pp * dp * cp
     assert mesh.data_ranks * settings["batch"]["size"] * settings["step"]["accumulate"] == batch
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tomllib
@@ -17,7 +18,7 @@ from support.planner_rows import GPT, write
 
 def test_plan_command_writes_a_table_report_and_plan_file(tmp_path: Path) -> None:
     words = "plan --model gpt3-175b --cluster a100-80g:16x8 --target-tokens 300bn --top 3 --page p.html -o plan.toml"
-    done = run_cli([*words.split(), "--objective", "Time", "--explain"], cwd=tmp_path, deadline_s=300)
+    done = run_cli([*words.split(), "--objective", "Time", "--explain", "--any-trainer"], cwd=tmp_path, deadline_s=300)
     assert done.code == 0, done.stderr
     assert "gpt3-175b (175 B parameters) on 16 x 8 a100-80g" in done.stdout
     assert "Layouts that differ from the best in one setting" in done.stdout
@@ -26,11 +27,23 @@ def test_plan_command_writes_a_table_report_and_plan_file(tmp_path: Path) -> Non
     layout = table["layout"]
     assert layout["tp"] * layout["pp"] * layout["dp"] * layout["cp"] == 128
     assert sum(sum(line) for line in layout["layers"]) == 96
-    assert table["runs_with_train"] is False
+    assert (layout["shard"], table["stack"]["tp_overlap"]) == (1, True)  # as in Megatron-Core
     page = (tmp_path / "p.html").read_text()
     assert "Pipeline schedule" in page
     assert "Memory by stage" in page
     assert "src=" not in page.split("<script")[0]
+
+
+def test_screen_and_page_name_the_whole_layout_and_say_whether_it_fits(tmp_path: Path) -> None:
+    words = "plan --model llama3.2-1b --cluster h100:1x8 --seq 65536 --fix tp=2,cp=2,pp=2 --top 1 --page p.html"
+    done = run_cli(words.split(), cwd=tmp_path, deadline_s=60)
+    assert done.code == 0, done.stderr
+    page = (tmp_path / "p.html").read_text()
+    assert "Does it fit? Yes. " in done.stdout
+    assert re.search(r"Does it fit\?</h2>\s*<p class=.big.>Yes<", page)
+    for text in (done.stdout, page):
+        assert "8 devices = 2 pipeline x 2 context x 2 tensor" in text
+    assert 'aria-label="Warnings"' not in page
 
 
 def test_requested_codec_is_included_in_plans(tmp_path: Path) -> None:
@@ -63,6 +76,7 @@ def test_plan_prints_json_and_flags_an_impossible_target(tmp_path: Path) -> None
         ("--model gpt2 --cluster h100:1x8 --every often", "--every 1,8"),
         ("--model gpt2 --cluster h100:1x8 --codecs int99", "int99"),
         ("--model gpt2 --cluster h100:1x8 --fix tp=5", "--fix tp=4"),
+        ("--model gpt2 --cluster h100:1x8 --fix shard=1", "--any-trainer"),
         ("--model gpt2 --cluster h100:1x8 -o none/plan.toml", "Create the folder"),
         ("--model gpt2", "`--cluster` is required"),
         ("--calibrate nowhere", "not a run folder"),

@@ -42,13 +42,14 @@ def load_operators() -> None:
                 getattr(getattr(getattr(torch.ops, namespace), packet), overload or "default")
 
 
-def replace_gloo_with_fake_backend(on_group: Callable[[dist.ProcessGroup], None]) -> None:
+def replace_gloo_with_fake_backend(on_group: Callable[[dist.ProcessGroup, Sequence[int]], None]) -> None:
     """Give all later process groups PyTorch's fake backend, which connects to nothing. This cannot be undone.
 
     The groups still report the backend that was requested, so that their users take the same branches.
 
     Args:
-        on_group: Receives each new group of which this process is a member.
+        on_group: Receives each new group of which this process is a member, with the ranks of all members. The
+            default group comes without them.
     """
     from torch.distributed import distributed_c10d
 
@@ -61,7 +62,7 @@ def replace_gloo_with_fake_backend(on_group: Callable[[dist.ProcessGroup], None]
         if isinstance(group, dist.ProcessGroup):
             names["_world"].pg_map[group] = backend, store
             names["_world"].pg_backend_config[group] = str(dist.BackendConfig(backend))
-            on_group(group)
+            on_group(group, members)
         return group, store
 
     names["_new_process_group_helper"] = create_fake

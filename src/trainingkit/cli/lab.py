@@ -1,8 +1,7 @@
 """The commands of the lab, a separate package with benchmarks and emulated networks.
 
 An installed lab adds them through its entry point. Otherwise they say how to install it, and `bench` has only `gpu`.
-Other commands load the lab only for `bench gpu --all` and `plan --page`, so that one from another commit cannot
-break them.
+Other commands load the lab only for `bench gpu --all`, so that one from another commit cannot break them.
 """
 
 from __future__ import annotations

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
-from trainingkit.cli.lab_modules import INSTALL, import_lab_module
 from trainingkit.cli.options import Flag
 from trainingkit.cli.output import write_file
 from trainingkit.cli.progress import display_progress
@@ -78,18 +77,20 @@ def plan(
     mtbf: str | None = None,
     lora: int | None = None,
     compress_embeddings: Flag = False,
+    any_trainer: Flag = False,
     set_: Settings = None,
     stack: StackOptions | None = None,
 ) -> int:
-    """Find the fastest way to split a model over a cluster (data, tensor, pipeline and expert parallel), without a GPU.
+    """Find the fastest way to split a model over a cluster so that `trainingkit train` runs it, without a GPU.
 
-    All layouts are ranked by their predicted training time, with error bars. For several hosts, the alternatives show
-    what fewer hosts would achieve and, on a slow link, what compression, local steps and LoRA would.
+    Layouts of data, tensor, pipeline, context and expert parallelism are ranked by their predicted training time, with
+    error bars. For several hosts, the alternatives show what fewer hosts would achieve and, on a slow link, what
+    compression, local steps and LoRA would.
 
     Examples:
       trainingkit plan --model llama3-70b --cluster cluster.toml --target-tokens 1T --explain
       trainingkit plan --model gpt3-175b --cluster a100-80g:128x8 --global-batch 1536 -o plan.toml
-      trainingkit plan --model path/to/config.json --cluster h100:1x8 --json
+      trainingkit plan --model path/to/config.json --cluster h100:1x8 --page plan.html
       trainingkit plan --model my.toml --cluster cluster.toml -o plan.toml
       trainingkit plan --model llama3-8b --cluster rtx4090:4x1 --link 100mbit --lora 8 --seq 1024 --global-batch 16
       trainingkit plan --model gpt2 --cluster rtx4090:8x1 --link 1gbit --mtbf 7d
@@ -99,8 +100,7 @@ def plan(
     ----------
     model
         A preset (an unknown name lists them), a Hub name (OWNER/NAME), a config.json or its folder, or a recipe. A
-        recipe also sets the sequence length, batch size, precision, codec and LoRA, and limits the search to layouts
-        that it can train.
+        recipe also sets the sequence length, batch size, precision, optimizer, codec and LoRA.
     cluster
         A TOML file (written by hand or by `trainingkit probe`), or GPU:HOSTSxDEVICES such as h100:16x8.
     seq
@@ -128,7 +128,7 @@ def plan(
     json
         Print JSON in place of the table.
     page
-        Write an HTML page with the timeline, memory by stage, and cost. Needs the lab.
+        Write an HTML page with the timeline, memory by stage, and cost.
     output
         Write the best plan as TOML, for `trainingkit train RECIPE --plan FILE`.
     calibrate
@@ -143,6 +143,8 @@ def plan(
         Train LoRA adapters of this rank. 0 trains all weights. Default: the recipe's rank, or 0.
     compress_embeddings
         Apply the codec to embeddings and the output head too (sync.embeddings). Otherwise they are sent in bf16.
+    any_trainer
+        Also list layouts that `trainingkit train` does not run, and assume Megatron-Core's kernels and rank order.
     set_
         Override a setting of the recipe, as with `trainingkit train`. Can be repeated.
     """
@@ -151,9 +153,6 @@ def plan(
 
     check_output_file(output, "--output", [model, cluster])
     check_output_file(page, "--page", [model, cluster])
-    renderer = None if page is None else import_lab_module("plan_page")
-    if page is not None and renderer is None:
-        raise ConfigError("--page needs the lab, which is not installed.", field="--page", next_step=INSTALL)
     tokens = _parse_target_tokens(target_tokens)
     mtbf_s = None if mtbf is None else parse_seconds(mtbf, field="--mtbf")
     with display_progress() as show:
@@ -167,6 +166,7 @@ def plan(
             compress_embeddings=compress_embeddings,
             precision=None if isinstance(precision, _Default) else precision,
             stack=stack.build() if stack else None,
+            any_trainer=any_trainer,
         )
         answer = make_plans(
             link=link,
@@ -188,9 +188,15 @@ def plan(
         else:
             print_answer(answer, tokens, explain=explain, mtbf_s=mtbf_s)
     finally:  # Write the files even if the output was piped into `head`
-        html = "" if renderer is None else renderer.render_plan(answer, tokens, mtbf_s)
+        html = "" if page is None else _render_page(answer, tokens, mtbf_s)
         _write_outputs(answer, html, page, output, quiet=json)
     return 0
+
+
+def _render_page(answer: Answer, target_tokens: float | None, mtbf_s: float | None) -> str:
+    from trainingkit.report.plan_page import render_plan
+
+    return render_plan(answer, target_tokens, mtbf_s)
 
 
 def _search_space(codecs: str, every: str) -> Space:

@@ -21,9 +21,9 @@ from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import calibrate
 from trainingkit.planner.explain import FASTEST_ALONE, MIN_SPEEDUP, WITHOUT_SLOWEST
 from trainingkit.planner.interface import find_cluster
-from trainingkit.planner.layout import Stack
+from trainingkit.planner.layout import Stack, stack_table
 from trainingkit.planner.models.lookup import preset
-from trainingkit.planner.output import limits, train_options
+from trainingkit.planner.output import describe_layout, fit_answer, limits, train_options
 from trainingkit.report.plan_tables import alternatives_table, failures_table, neighbors_table, plans_table
 
 
@@ -37,14 +37,14 @@ def bind_inputs(
     compress_embeddings: bool,
     precision: str | None,
     stack: Stack | None,
+    any_trainer: bool,
 ) -> Callable[..., Answer]:
     """Return the planning function with its model and cluster bound. PyTorch is imported only for recipes and runs."""
     resolved_cluster = None if cluster is None else find_cluster(cluster)
     stored = None
     if run_path is not None:
         run = RunFolder.existing(user_path(run_path))
-        from trainingkit.config.recipe import load_run_recipe
-        from trainingkit.trainer.setup.planning import observe_run, trainer_stack
+        from trainingkit.trainer.setup.planning import observe_run
 
         observed = observe_run(run, stack)
         resolved_cluster = calibrate(observed, resolved_cluster)
@@ -53,7 +53,9 @@ def bind_inputs(
             stored = run
             precision = precision or observed.job.precision
         elif not _is_recipe(model):  # the fitted speed is relative to the run's software
-            stack = trainer_stack(load_run_recipe(run), stack)
+            measured = stack_table(observed.job.software, observed.job.precision)
+            measured.pop("fp8_scaling", None)  # The other model may have another precision.
+            stack = Stack(**measured)
     if model is None or resolved_cluster is None:
         option = "--model" if model is None else "--cluster"
         raise ConfigError(
@@ -70,7 +72,7 @@ def bind_inputs(
         flags = ([] if lora is None else [f"lora.rank={lora}"]) + ["sync.embeddings=true"] * compress_embeddings
         settings = [*overrides, *flags]
         recipe = load_recipe(model, settings) if stored is None else load_run_recipe(stored, settings)
-        return partial(plan_recipe, recipe, resolved_cluster, precision=precision, stack=stack)
+        return partial(plan_recipe, recipe, resolved_cluster, precision=precision, stack=stack, any_trainer=any_trainer)
     if overrides:
         raise ConfigError(
             "`--set` applies only to a recipe.",
@@ -86,6 +88,7 @@ def bind_inputs(
         resolved_cluster,
         precision=precision or "bf16",
         stack=stack,
+        any_trainer=any_trainer,
         lora=lora or 0,
         compress_embeddings=compress_embeddings,
     )
@@ -115,6 +118,8 @@ def _preset_or_hub_model(name: str) -> Any:
 def print_answer(answer: Answer, target_tokens: float | None, *, explain: bool, mtbf_s: float | None = None) -> None:
     """Print the plans. `explain` adds similar layouts and the rules that excluded others."""
     print_table(plans_table(answer, target_tokens))
+    verdict, needs = fit_answer(answer.best)
+    sys.stdout.write(f"Plan 1: {describe_layout(answer.best)}.\nDoes it fit? {verdict}. {needs}\n")
     _print_fewer_hosts(answer)
     reasons = answer.reasons()
     if explain:
@@ -146,9 +151,10 @@ def _print_fewer_hosts(answer: Answer) -> None:
 
 
 def _print_train_options(answer: Answer) -> None:
-    """Print the command-line options for each plan whose prediction assumes `trainingkit train`."""
+    """Print the command-line options for each plan that comes with its complete settings."""
     named = [("plan 1", answer.best), *((each.name, each.plan) for each in answer.alternatives())]
-    lines = [f"  {name}: {train_options(plan)}\n" for name, plan in named if plan and plan.job.trainer]
+    complete = [(name, plan) for name, plan in named if plan and plan.job.trainer and plan.job.trainer.overrides_recipe]
+    lines = [f"  {name}: {train_options(plan)}\n" for name, plan in complete]
     if lines:
         sys.stdout.write("\nOptions for `trainingkit train RECIPE` on the first host:\n" + "".join(lines))
         if answer.cluster.host_count > MAX_HOSTS:

@@ -19,21 +19,13 @@ from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.models.kinds.python import PythonSection
 from trainingkit.parallel.blocks import outline_model
-from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.splitting import check_cuts
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.parallel.tensor import find_parallel_plans
 from trainingkit.precision.matmuls import check_fp8
-from trainingkit.sync.auto.bucket_formats import check_adaptive
-from trainingkit.sync.auto.levels import read_changes
-from trainingkit.sync.auto.policy import AutoSettings, check_auto_settings
-from trainingkit.sync.build_local import flat_exchange_groups
-from trainingkit.sync.every import AUTO_EXCHANGE, Stream
+from trainingkit.sync.every import Stream
 from trainingkit.sync.local_steps.fragment import assign_layers
-from trainingkit.sync.options import SyncOptions
 from trainingkit.sync.parameters import trainable_by_name
-from trainingkit.sync.section import SyncSection
-from trainingkit.sync.transport import check_islands
 from trainingkit.trainer.balance.known_speeds import check_probed_device, probed_speeds
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss
@@ -41,6 +33,7 @@ from trainingkit.trainer.memory.check import host_memory
 from trainingkit.trainer.memory.footprint import build_on_meta
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import SAMPLE_CANDIDATES, model_features
+from trainingkit.trainer.setup.sync_checks import check_sync
 
 MAX_TRIED_CUTS = 3
 """Each cut of a pipeline takes one forward pass, which is slow for a large model."""
@@ -72,7 +65,7 @@ def check_worker_setup(recipe: Recipe, world_size: int, *, is_new: bool) -> None
             assign_layers(list(trainable_by_name(model)), local_steps.every.fragments)
     if recipe.precision.compute == "fp8" and not recipe.precision.emulate:
         check_fp8(device)
-    _check_sync(recipe.sync, degrees)
+    check_sync(recipe.sync, degrees.replicate)
     if is_new and (recipe.parallel.spreads or not recipe.data_section().per_host):
         check_shares(recipe.balance, degrees)
         if degrees.replicate > 1 and is_adaptive_split(recipe.balance) and recipe.balance != AUTO_BALANCE:
@@ -94,25 +87,3 @@ def _check_pipeline(recipe: Recipe, corpus: Corpus, meta_model: nn.Module) -> No
     sample = max(eval_batches(corpus.train, 1, limit=SAMPLE_CANDIDATES), key=count_targets)
     stride = -(-len(starts) // MAX_TRIED_CUTS)
     check_cuts(model, outline, starts, sample, find_loss, tried=starts[::stride])
-
-
-def _check_sync(section: SyncSection, degrees: Degrees) -> None:
-    setting = section.setting
-    if setting.local_steps is not None:
-        options = SyncOptions(warmup_steps=section.warmup_steps, normalise=section.normalise, adaptive=section.adaptive)
-        options.check_for_local_steps()
-    if degrees.replicate == 1 or setting.is_plain:
-        return
-    if setting.local_steps is None:
-        replay = Path(section.replay) if section.replay else None
-        auto = AutoSettings(max_ratio=section.max_ratio, min_density=section.min_density, replay=replay)
-        check_auto_settings(setting.message_codec, section.warmup_steps, normalise=section.normalise, auto=auto)
-        if replay is not None:
-            read_changes(replay)
-        if section.adaptive and not setting.is_auto:
-            check_adaptive(setting.message_codec, normalise=section.normalise)
-    elif setting.local_steps.every.exchange != AUTO_EXCHANGE:
-        flat_exchange_groups(setting.local_steps.every.exchange, degrees.replicate)
-        return  # A named exchange ignores the islands.
-    if not isinstance(section.islands, str):
-        check_islands(section.islands, degrees.replicate)

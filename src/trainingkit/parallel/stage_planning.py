@@ -75,6 +75,22 @@ def plan_stages(
         ConfigError: If there are fewer blocks than stages, or the schedule does not support the model.
     """
     spec = schedule_spec(schedule, chunks)
+    check_stages(model, outline, spec, ranks)
+    assert outline is not None
+    stages = ranks * spec.chunks
+    blocks = model_blocks(model, outline)
+    costs, known = _planned_costs(model, len(blocks), tokens, head_share), True
+    if costs is None:
+        after = sum(count_parameters(model.get_submodule(name)) for name in outline.after)
+        sizes = [float(count_parameters(block)) for block in blocks]
+        costs, known = [*sizes[:-1], sizes[-1] + after], len(set(sizes)) == 1
+    one_each = StagePartition(tuple(costs), (1,) * stages, schedule, micro_batches, known, spec.chunks)
+    limits = max_blocks if max_blocks and len(max_blocks) == stages else None
+    return one_each.with_speeds(speeds or [1.0] * ranks, limits)
+
+
+def check_stages(model: nn.Module, outline: ModelOutline | None, spec: ScheduleSpec, ranks: int) -> None:
+    """Raise ConfigError if there are fewer blocks than stages, or the schedule does not support the model."""
     stages, blocks = ranks * spec.chunks, model_blocks(model, outline)
     if outline is None or len(blocks) < stages:
         raise ConfigError(
@@ -92,14 +108,6 @@ def plan_stages(
             expected="'1f1b' or 'interleaved'",
             next_step="Set parallel.schedule = '1f1b'.",
         )
-    costs, known = _planned_costs(model, len(blocks), tokens, head_share), True
-    if costs is None:
-        after = sum(count_parameters(model.get_submodule(name)) for name in outline.after)
-        sizes = [float(count_parameters(block)) for block in blocks]
-        costs, known = [*sizes[:-1], sizes[-1] + after], len(set(sizes)) == 1
-    one_each = StagePartition(tuple(costs), (1,) * stages, schedule, micro_batches, known, spec.chunks)
-    limits = max_blocks if max_blocks and len(max_blocks) == stages else None
-    return one_each.with_speeds(speeds or [1.0] * ranks, limits)
 
 
 def _planned_costs(model: nn.Module, blocks: int, tokens: int, head_share: float) -> list[float] | None:

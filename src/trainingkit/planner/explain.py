@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from typing import Any
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes, format_seconds
@@ -20,7 +21,7 @@ from trainingkit.planner.schedule import SCHEDULES
 from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.planner.search import Plan, Space, search
 from trainingkit.planner.search.ranking import SearchResult, batch_shares, timed_plan
-from trainingkit.planner.search.space import FIXABLE_SETTINGS, RULES, FixedChoices, trainer_space
+from trainingkit.planner.search.space import FIXABLE_SETTINGS, RULES, FixedChoices, is_offered
 
 STEP_PARTS = {
     "busy_s": "work",
@@ -61,7 +62,7 @@ def reasons(result: SearchResult) -> list[str]:
     share = {word: getattr(time, name) / time.step_s for name, word in STEP_PARTS.items()}
     breakdown = ", ".join(f"{value:.0%} {word}" for word, value in share.items() if value >= 0.005)
     text = [f"Step time breakdown: {breakdown}."]
-    text += [*plan.cluster.calibration.notes, *_cautions(result)]
+    text += [*plan.cluster.calibration.notes, *cautions(result)]
     text += [alone] if (alone := single_device_advice(plan)) else []
     too_big = f", and at least {result.too_big:,} do not fit in memory" if result.too_big else ""
     text.append(
@@ -73,7 +74,7 @@ def reasons(result: SearchResult) -> list[str]:
     return text
 
 
-def _cautions(result: SearchResult) -> Iterator[str]:
+def cautions(result: SearchResult) -> Iterator[str]:
     """Yield warnings about hosts that differ from each other and about plans that may not fit in memory."""
     plan = result.plans[0]
     shares, factor = batch_shares(plan.job, plan.cluster, plan.layout)
@@ -105,12 +106,12 @@ def single_device_advice(plan: Plan) -> str:
     return "This model fits one device; data parallel alone would work, and this is faster."
 
 
-def neighbors(plan: Plan) -> list[Neighbor]:
+def neighbors(plan: Plan, space: Space) -> list[Neighbor]:
     """Return the layouts that differ in one setting, fastest first and infeasible ones last."""
     evaluated = [
         _evaluate_neighbor(plan, change, layout)
         for change, layout in _neighboring_layouts(plan)
-        if layout.dp * layout.cp % layout.shard_over == 0
+        if layout.dp * layout.cp % layout.shard_over == 0 and is_offered(plan.job, space, layout)
     ]
     return sorted(evaluated, key=lambda n: (n.lost is None, n.lost or 0.0))
 
@@ -127,7 +128,7 @@ def _neighboring_layouts(plan: Plan) -> Iterator[tuple[str, Layout]]:
         for first, second in ((name, other), (other, name)):
             if getattr(best, second) % 2 == 0 and not (first == "cp" and best.cp == 1):
                 values = {first: getattr(best, first) * 2, second: getattr(best, second) // 2}
-                yield f"{first} {values[first]}, {second} {values[second]}", replace(best, **values)
+                yield f"{first} {values[first]}, {second} {values[second]}", _with_degrees(plan, values)
     for mode in ("none", "selective", "full"):
         if mode != best.recompute:
             yield f"recompute {mode}", replace(best, recompute=mode)
@@ -137,6 +138,16 @@ def _neighboring_layouts(plan: Plan) -> Iterator[tuple[str, Layout]]:
     for schedule, virtual in (("1f1b", 1), ("zb-h1", 1), ("zb-v", 2), ("interleaved", 2)):
         if best.pp > 1 and schedule != best.schedule:
             yield schedule, replace(best, schedule=schedule, virtual=virtual)
+
+
+def _with_degrees(plan: Plan, degrees: dict[str, Any]) -> Layout:
+    """Change some degrees of a plan's layout, and the settings that follow from them."""
+    layout = replace(plan.layout, **degrees)
+    if layout.pp == 1:
+        layout = replace(layout, schedule="1f1b", virtual=1)
+    if plan.job.trainer:
+        layout = replace(layout, sequence_parallel=layout.tp > 1 and plan.job.software.sequence_parallel)
+    return layout
 
 
 def _evaluate_neighbor(plan: Plan, change: str, layout: Layout) -> Neighbor:
@@ -160,7 +171,7 @@ def find_violated_rule(plan: Plan, layout: Layout) -> str:
     checks = {
         "batch": job.global_batch % (layout.dp * layout.micro_batch) != 0,
         "tp island": layout.tp > plan.cluster.island,
-        "shard pp": layout.shard > 1 and layout.pp > 1,
+        "shard pp": layout.shard > 1 and layout.pp > 1 and not job.trainer,
     }
     if isinstance(model, Transformer):
         checks["tp heads"] = model.heads % layout.tp != 0
@@ -202,8 +213,10 @@ def alternatives(best: Plan, space: Space) -> list[Alternative]:
     options: list[Alternative] = []
     if is_link_slow(best):
         baseline = best
-        if job.trainer is None:
-            job, space = replace(job, trainer=TrainerSettings(auto_boundary=True)), _restrict_to_trainable(job, space)
+        if job.trainer is None or not job.trainer.overrides_recipe:
+            settings = replace(job.trainer or TrainerSettings(auto_boundary=True), overrides_recipe=True)
+            job = replace(job, trainer=settings)
+        if best.job.trainer is None:
             note = "the best layout that `train` runs as predicted"
             options.append(_search_alternative("all hosts", job, cluster, space, note))
             baseline = options[0].plan
@@ -226,18 +239,6 @@ def is_link_slow(best: Plan) -> bool:
         timed_plan(best.job, cluster, layout).step_s > MIN_SPEEDUP * timed_plan(best.job, ideal, layout).step_s
         for layout in (best.layout, Layout(dp=cluster.devices))
     )
-
-
-def _restrict_to_trainable(job: TrainingJob, space: Space) -> Space:
-    """Exclude the layouts that `train` may refuse for this model, judging by its shape alone."""
-    tied = getattr(job.model, "tied", False)
-    has_tensor_plan = getattr(job.model, "gated", False)  # transformers has plans for the Llama-like families
-
-    def accepts(layout: Layout) -> bool:
-        refused = (tied and layout.schedule == "zb-v") or (layout.tp * layout.ep > 1 and not has_tensor_plan)
-        return not refused and (space.accepts is None or space.accepts(layout))
-
-    return replace(trainer_space(space), accepts=accepts)
 
 
 def _low_traffic_alternatives(

@@ -18,10 +18,18 @@ from trainingkit.planner.cluster.loading import SHORTHAND_FORM, from_shorthand
 from trainingkit.planner.cluster.spec import fastest_hosts, with_link
 from trainingkit.planner.explain import Alternative, Neighbor, alternatives, neighbors, reasons
 from trainingkit.planner.failures import FailureEstimate, estimate_failures
-from trainingkit.planner.layout import Stack, TrainingJob, lora_trainable
+from trainingkit.planner.layout import (
+    CHUNKED_VOCABULARY,
+    Stack,
+    TrainerSettings,
+    TrainingJob,
+    lora_trainable,
+    trainer_stack,
+)
 from trainingkit.planner.models import Model, Transformer, find_model
 from trainingkit.planner.search import Plan, SearchResult, Space, search
 from trainingkit.planner.search.space import parse_fixed
+from trainingkit.planner.trainable import has_sequence_parallel
 
 MAX_COUNT = 10_000_000
 PRECISIONS = ("bf16", "fp8", "fp16", "tf32", "fp32")
@@ -59,7 +67,7 @@ class Answer:
 
     def neighbours(self) -> list[Neighbor]:
         """Return the slowdown of each layout that differs from the best in one setting."""
-        return neighbors(self.best)
+        return neighbors(self.best, self.space)
 
     def alternatives(self) -> list[Alternative]:
         """Return plans on fewer hosts and, on a slow link, with a codec, local steps and LoRA. `fix` is ignored."""
@@ -86,13 +94,14 @@ def plan(
     fix: str = "",
     space: Space | None = None,
     stack: Stack | None = None,
+    any_trainer: bool = False,
     lora: int = 0,
     compress_embeddings: bool = False,
     link: str | None = None,
     adapt: Callable[[TrainingJob], TrainingJob] | None = None,
     show: Callable[[float], None] | None = None,
 ) -> Answer:
-    """Rank the layouts of a model on a cluster.
+    """Rank the layouts in which `trainingkit train` runs a model on a cluster.
 
     Args:
         model: A preset such as "llama3-70b", a Hugging Face `config.json`, or a module with a config.
@@ -106,6 +115,7 @@ def plan(
         fix: Layout settings to hold fixed, for example "tp=8, recompute=full".
         space: The options that the search may vary.
         stack: The features of the training software, such as `Stack(tp_overlap=False)`.
+        any_trainer: Also list the layouts that `train` does not run, and assume Megatron-Core's kernels and rank order.
         lora: The rank of LoRA adapters on all linear layers, or 0 to train all weights.
         compress_embeddings: Also apply codecs to embeddings and the head, which are otherwise sent in bf16.
         link: The network rate of each host, such as "100mbit". It overrides the cluster's.
@@ -132,15 +142,27 @@ def plan(
     _check_arguments(precision, cluster, seq, global_batch, top)
     _check_seq_length(shape, seq)
     length = seq or (shape.seq if isinstance(shape, Transformer) else 1)
+    trainer = None
+    if not any_trainer:
+        on_gpu = cluster.workers is None  # A run that is worth planning is long enough to be compiled there.
+        stack = trainer_stack(stack, precision, compiles=on_gpu, sequence_parallel=has_sequence_parallel(shape))
+        trainer = _default_settings(shape)
     software = (stack or Stack()).software(precision)
     job = TrainingJob(shape, length, global_batch or default_batch(shape, length, cluster.devices), precision, software)
     job = replace(job, trainable=lora_trainable(shape, lora) if lora else None, compress_embeddings=compress_embeddings)
+    job = replace(job, trainer=trainer)
     job, space = adapt(job) if adapt else job, space or Space()
     run_search = partial(search, job, space=space, top=top, fixed=parse_fixed(fix) if fix else (), show=show)
     answer = (
         Answer(job, cluster, run_search(cluster)) if objective == "time" else _find_cheapest(job, cluster, run_search)
     )
     return replace(answer, space=space)
+
+
+def _default_settings(model: Model) -> TrainerSettings:
+    """Return the settings of a recipe that changes nothing."""
+    is_chunked = isinstance(model, Transformer) and model.classes is None and model.vocab >= CHUNKED_VOCABULARY
+    return TrainerSettings(auto_boundary=True, chunked_loss=is_chunked, overrides_recipe=False)
 
 
 def _parse_link_gbit(text: str) -> float:

@@ -17,22 +17,11 @@ def recipe_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     1 and 2 run as full sharding. If the plan has a `[sync]` table, that table takes precedence over the layout.
     """
     layout, batch = table["layout"], table["job"]["global_batch"]
-    shards = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
     micro_batches = max(1, round(batch / (layout["dp"] * layout["micro_batch"])))
-    pipelined, schedule = layout["pp"] > 1, _trainer_schedule(layout)
-    parallel = {
-        "replicate": layout["dp"] // shards,
-        "shard": shards,
-        "tensor": layout["tp"],
-        "pipeline": layout["pp"],
-        "expert": layout["ep"],
-        "schedule": schedule.name if pipelined and schedule else "1f1b",
-        "micro_batches": micro_batches if pipelined else 1,
-        "recompute": layout["recompute"],
-    }
+    pipelined = layout["pp"] > 1
     settings: dict[str, Any] = {
         "workers": layout["tp"] * layout["pp"] * layout["dp"] * layout["cp"],
-        "parallel": parallel,
+        "parallel": parallel_settings(layout) | {"micro_batches": micro_batches if pipelined else 1},
         "batch": {"size": layout["micro_batch"] * (micro_batches if pipelined else 1)},
         "step": {"accumulate": 1 if pipelined else micro_batches},
     }
@@ -50,6 +39,29 @@ def train_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     return settings | {"batch": batch, "step": {"accumulate": 1}}
 
 
+def parallel_settings(layout: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a layout's `[parallel]` settings, except for the number of micro-batches."""
+    shards = _weight_shards(layout) // layout["cp"]  # The trainer counts the context ranks apart.
+    settings = {
+        "replicate": layout["dp"] // shards,
+        "shard": shards,
+        "context": layout["cp"],
+        "tensor": layout["tp"],
+        "pipeline": layout["pp"],
+        "expert": layout["ep"],
+        "schedule": "1f1b",
+        "recompute": layout["recompute"],
+    }
+    if layout["pp"] > 1 and (schedule := _trainer_schedule(layout)):
+        settings |= {"schedule": schedule.name, "chunks": layout["virtual"]}
+    return settings
+
+
+def _weight_shards(layout: Mapping[str, Any]) -> int:
+    """Return the data and context ranks over which the trainer shards weights. It always uses the context ranks."""
+    return (layout["shard_group"] or layout["dp"] * layout["cp"]) if layout["shard"] else layout["cp"]
+
+
 def as_overrides(settings: Mapping[str, Any]) -> list[str]:
     """Format the result of `recipe_settings` as `section.key=value` overrides."""
     nested = {key: values for key, values in settings.items() if isinstance(values, Mapping)}
@@ -64,14 +76,14 @@ def obstacle(layout: Mapping[str, Any], samples: int | None = None) -> str | Non
 
 
 def _unsupported_reasons(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
-    shards = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
-    if layout["cp"] > 1:
-        yield "it uses context parallelism; use --fix cp=1"
+    shards = _weight_shards(layout)
+    if shards % layout["cp"]:
+        yield "its shard groups do not hold whole groups of context ranks; use --fix cp=1"
     if layout["pp"] > 1:
         yield from _unsupported_pipeline_reasons(layout, samples)
     if layout["ep"] > 1 and (layout["tp"] > 1 or shards % layout["ep"]):
         yield "it uses expert parallelism without full sharding; use --fix shard=3,tp=1"
-    if layout["dp"] % shards:
+    if layout["dp"] * layout["cp"] % shards:
         yield "its shard group size does not divide the data-parallel degree"
 
 
@@ -80,7 +92,7 @@ def _unsupported_pipeline_reasons(layout: Mapping[str, Any], samples: int | None
     if schedule is None:
         yield f"the trainer has no schedule {layout['schedule']!r}; use --fix schedule=1f1b"
         return
-    if layout["virtual"] != schedule.chunks:
+    if not schedule.runs_chunks(layout["virtual"]):
         fix = f"--fix virtual={schedule.chunks}"
         yield f"the trainer's {schedule.name!r} schedule has {schedule.chunks} chunks of layers per stage; use {fix}"
     count = max(1, round(samples / (layout["dp"] * layout["micro_batch"]))) if samples else layout["pp"]

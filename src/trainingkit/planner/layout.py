@@ -26,6 +26,9 @@ SLOW_BPS = 500e6
 It is about the rate at which a consumer GPU produces fp32 activations with half of a 7B model.
 """
 
+CHUNKED_VOCABULARY = 1 << 14
+"""From this vocabulary size, the trainer's default loss is chunked, as in `models.chunked_loss`."""
+
 FP8_SCALINGS: tuple[Fp8Scaling, ...] = get_args(Fp8Scaling)
 
 
@@ -161,6 +164,18 @@ class Stack:
         return replace(base, **changes)
 
 
+def trainer_stack(stated: Stack | None, precision: str, *, compiles: bool, sequence_parallel: bool) -> Stack:
+    """Return the features of `trainingkit train`, except for those that the user has stated."""
+    changes = stated.stated() if stated else {}
+    own = Stack(
+        sequence_parallel=sequence_parallel or bool(changes.get("tp_overlap")),
+        tp_overlap=False,
+        fp8_scaling="tensorwise" if precision == "fp8" else None,
+        compile=compiles,
+    )
+    return replace(own, **changes)
+
+
 def stack_table(software: Software, precision: str) -> dict[str, Any]:
     """Return the features that a prediction assumes, as keyword arguments of `Stack`."""
     return Stack(
@@ -203,6 +218,10 @@ class TrainerSettings:
         frozen_bytes: Mean bytes per frozen weight on the device, if a 16-bit, 4-bit or streamed base changes that.
         auto_boundary: Whether a pipeline sends int8 over a slow link, overriding `boundary_bytes`.
         eager_bytes: The host memory in which every rank first builds the whole model, if it does.
+        chunked_loss: The loss holds the logits of only a few tokens at a time.
+        orthogonalized: The shapes of the matrices that Muon updates, each with the number of such matrices.
+        overrides_recipe: A plan also sets the codec and the LoRA rank if it uses none. This is false for a plan that
+            was made without a recipe, which says nothing about them.
     """
 
     balanced: bool = True
@@ -215,6 +234,9 @@ class TrainerSettings:
     frozen_bytes: float | None = None
     auto_boundary: bool = False
     eager_bytes: int = 0
+    chunked_loss: bool = False
+    orthogonalized: tuple[tuple[tuple[int, int], int], ...] = ()
+    overrides_recipe: bool = True
 
 
 @dataclass(frozen=True)
@@ -235,7 +257,7 @@ class TrainingJob:
     global_batch: int
     precision: str = "bf16"
     software: Software = field(default_factory=Software)
-    state_bytes: int = 12
+    state_bytes: float = 12
     trainable: Trainable | None = None
     compress_embeddings: bool = False
     trainer: TrainerSettings | None = None
@@ -263,6 +285,21 @@ class TrainingJob:
     def width(self) -> int:
         """Bytes per element of the activations and compute weights."""
         return 4 if self.precision in ("fp32", "tf32") else 2
+
+    @property
+    def residual_bytes(self) -> int:
+        """Bytes per element of the hidden states between layers. Under autocast, they have the embedding's dtype."""
+        return max(self.width, self.trainer.weight_bytes or 4) if self.trainer else self.width
+
+    def keeps_gathered(self, layout: Layout) -> bool:
+        """Return whether FSDP keeps whole parameters and gradients during a step, as in PyTorch's pipelines."""
+        return self.trainer is not None and layout.pp > 1 and layout.shard == 3
+
+    def exchanged_heads(self, tp: int, cp: int) -> float:
+        """Return the query, key, value and output heads per token that a rank sends to and from its context group."""
+        assert isinstance(self.model, Transformer)
+        # Key-value heads are repeated until every rank gets one.
+        return 2 * self.model.heads / tp + 2 * max(self.model.kv_heads / tp, cp)
 
     @property
     def grad_bytes(self) -> int:

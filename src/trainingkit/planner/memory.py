@@ -30,6 +30,11 @@ WIDE_NORM_BYTES = 16
 GATHERED_TENSORS = 4.0
 """The number of full-size tensors that sequence parallelism holds at once around a layer's matmuls."""
 
+CHUNKED_TOKENS = 1024
+"""The tokens whose logits a chunked loss holds at once."""
+WHOLE_CONTEXT_TENSORS = 3.0
+"""A context rank gathers a whole sample's states for the head. It holds their parts, their join and its gradient."""
+
 GIB = 2.0**30
 CONTEXT_BYTES = 1.0 * GIB
 """The memory of the CUDA context, kernel code and library workspaces."""
@@ -114,12 +119,14 @@ def stage_memory(job: TrainingJob, cluster: Cluster, layout: Layout, stage: int)
     temporary_overhead, persistent_overhead = FRAGMENTATION[era]
     buckets = BUCKET_BYTES if layout.shard in (1, 2) and era == "classic" else 0.0
     gathered = 2 * largest * job.width + trained * largest * job.grad_bytes if layout.shard >= 3 else 0.0
+    if job.keeps_gathered(layout):
+        gathered += params * (job.width + trained * job.grad_bytes)
     degrees = (layout.tp, layout.pp, layout.dp * layout.cp, layout.cp, layout.ep, layout.devices)
     groups = sum(degree > 1 for degree in degrees)
     persistent = weights + grads + states
     temporary = saved + working + logits
     exchange = trained * resident * _exchange_bytes(cluster, layout)
-    buffers = gathered + exchange + min(buckets, 2 * resident)
+    buffers = gathered + exchange + _receive_bytes(job, layout, stage) + min(buckets, 2 * resident)
     buffers += temporary_overhead * temporary + persistent_overhead * persistent
     if job.trainer and cluster.workers is not None:  # A CPU worker's peak may be the whole model that it builds first.
         buffers = max(buffers, job.trainer.eager_bytes - persistent - temporary)
@@ -145,6 +152,15 @@ def _owned_params(job: TrainingJob, layout: Layout, stage: int, params: float) -
     return (params - experts) / layout.shard_over + experts / expert_shards(job, layout)
 
 
+def _receive_bytes(job: TrainingJob, layout: Layout, stage: int) -> float:
+    """Return the buffers in which PyTorch's pipelines receive activations and gradients, two per pass of a step."""
+    if job.trainer is None or layout.pp == 1 or not isinstance(job.model, Transformer):
+        return 0.0
+    tokens = job.global_batch / layout.dp * job.seq / layout.cp  # Every tensor-parallel rank gets all of them.
+    links = 2 * layout.virtual - (stage == 0) - (stage == last_stage(layout))
+    return links * tokens * job.model.hidden * job.residual_bytes
+
+
 def _exchange_bytes(cluster: Cluster, layout: Layout) -> int:
     """Return a codec's extra bytes per trained parameter. It is 0 on GPUs, where codec state can be offloaded."""
     if cluster.workers is None or (layout.codec == "none" and layout.every == 1):
@@ -162,9 +178,7 @@ def _stage_params(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, 
     dense_layer = model.dense_layer_params / layout.tp
     total = (layers - dense) * layer + dense * dense_layer
     if stage == 0:
-        # transformers' tensor-parallel plans split an embedding only if it is tied to the head.
-        embedding_shards = 1 if job.trainer and not model.tied else layout.tp
-        total += model.embedding_params / embedding_shards + model.other_params / layout.tp
+        total += (model.embedding_params + model.other_params) / layout.tp
     if stage == last_stage(layout):
         is_tied = model.tied and model.classes is None and last_stage(layout) > 0
         tied_copy = model.vocab * model.hidden if is_tied else 0
@@ -186,6 +200,9 @@ def _activation_bytes(job: TrainingJob, layout: Layout, stage: int) -> tuple[flo
         saved += in_flight * dense * (layer_bytes(job, layout, dense=True).saved - layer.saved)
     if stage == 0:
         saved += in_flight * layout.micro_batch * job.seq / layout.cp * model.hidden * (1 if job.drops else 0)
+    if job.trainer and layout.cp > 1 and stage == last_stage(layout):
+        whole = WHOLE_CONTEXT_TENSORS * layout.micro_batch * job.seq * model.hidden * job.residual_bytes
+        return saved, layer.working + whole
     return saved, layer.working
 
 
@@ -194,7 +211,10 @@ def _logit_bytes(job: TrainingJob, layout: Layout, stage: int) -> float:
     if not isinstance(model, Transformer) or model.family == "vit" or stage != last_stage(layout):
         return 0.0
     rows = model.outputs / layout.tp * (0.15 if model.family == "encoder" else 1.0)
-    return job.software.logit_bytes * layout.micro_batch * job.seq / layout.cp * rows
+    tokens = layout.micro_batch * job.seq / layout.cp
+    if job.trainer and job.trainer.chunked_loss and job.software.fused_loss is not False:
+        tokens = min(tokens, CHUNKED_TOKENS)
+    return job.software.logit_bytes * tokens * rows
 
 
 @dataclass(frozen=True)
@@ -220,7 +240,7 @@ def layer_bytes(job: TrainingJob, layout: Layout, *, dense: bool = False) -> Lay
     full = replicated + fp32_norms + split + scores
     gathered = GATHERED_TENSORS * tokens * model.hidden * job.width if sequence_shards > 1 else 0.0
     if layout.recompute == "full":
-        return LayerBytes(tokens * job.width * model.hidden / sequence_shards, full + gathered)
+        return LayerBytes(tokens * job.residual_bytes * model.hidden / sequence_shards, full + gathered)
     if layout.recompute == "selective":
         saved = SELECTIVE_SHARE * (full - fp32_norms) if job.software.flash else replicated + split
         return LayerBytes(saved, full - saved + gathered)
@@ -229,7 +249,7 @@ def layer_bytes(job: TrainingJob, layout: Layout, *, dense: bool = False) -> Lay
 
 def _replicated_bytes(job: TrainingJob, model: Transformer) -> float:
     """Return the activation bytes per token that tensor parallelism replicates: sublayer inputs and dropout masks."""
-    return model.hidden * (4 * job.width + (2 if job.drops else 0))
+    return model.hidden * (2 * job.residual_bytes + 2 * job.width + (2 if job.drops else 0))
 
 
 def _fp32_norm_bytes(job: TrainingJob, model: Transformer) -> float:

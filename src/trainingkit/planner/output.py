@@ -14,18 +14,22 @@ import shlex
 from dataclasses import asdict
 from typing import Any
 
+from trainingkit.core.units import format_bytes, format_plural
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost.stages import layer_counts
 from trainingkit.planner.failures import MODEL_NOTE
 from trainingkit.planner.interface import Answer
-from trainingkit.planner.launch import as_overrides, obstacle, recipe_settings, train_settings
+from trainingkit.planner.launch import as_overrides, recipe_settings, train_settings
 from trainingkit.planner.layout import TrainingJob, stack_table
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.search.plan import Plan
+from trainingkit.planner.trainable import train_obstacle
 
 FORMAT_VERSION = 1
 
 HEADLINE_HOURS = 36.0
+SHARDED = {1: "optimizer states", 2: "gradients and optimizer states", 3: "weights"}
+"""What each ZeRO stage shards."""
 
 
 def plan_table(plan: Plan) -> dict[str, Any]:
@@ -71,16 +75,17 @@ def plan_table(plan: Plan) -> dict[str, Any]:
 def _recipe_tables(plan: Plan) -> dict[str, Any]:
     """Return the recipe settings that the prediction assumes, other than the parallel degrees."""
     job, layout = plan.job, plan.layout
+    overrides_recipe = job.trainer is not None and job.trainer.overrides_recipe
     sync: dict[str, Any] = {}
     if layout.replicas > 1 and not (job.trainer and job.trainer.keeps_sync):
         if layout.every > 1:
             sync["codec"] = f"every({layout.every}{f', tau={layout.tau}' if layout.tau else ''})|{layout.codec}"
-        elif layout.codec != "none" or job.trainer:
+        elif layout.codec != "none" or overrides_recipe:
             sync["codec"] = layout.codec
     if layout.codec != "none" and (job.compress_embeddings or "codec" in sync):
         sync["embeddings"] = job.compress_embeddings  # False overrides a recipe that enables it.
     tables: dict[str, Any] = {"sync": sync}
-    if job.lora_rank or (job.trainer and job.trainer.pretrained):
+    if job.lora_rank or (overrides_recipe and job.trainer and job.trainer.pretrained):
         tables["lora"] = {"rank": job.lora_rank}
     if job.lora_rank and job.frozen_bytes == 2:
         tables["precision"] = {"weights": "bf16"}
@@ -99,20 +104,56 @@ def train_options(plan: Plan) -> str:
     return shlex.join(words)
 
 
+def describe_layout(plan: Plan) -> str:
+    """Name every setting of a layout, as in "16 devices = 8 data x 2 tensor; weights sharded over 8 ranks; ..."."""
+    layout = plan.layout
+    degrees = {"data": layout.dp, "pipeline": layout.pp, "context": layout.cp, "tensor": layout.tp}
+    used = " x ".join(f"{degree:,} {axis}" for axis, degree in degrees.items() if degree > 1)
+    parts = [f"{layout.devices:,} devices = {used}" if used else "one device"]
+    if layout.shard:
+        parts.append(f"{SHARDED[layout.shard]} sharded over {layout.shard_over:,} ranks")
+    if layout.ep > 1:
+        parts.append(f"experts over {layout.ep:,} ranks")
+    if layout.sequence_parallel:
+        parts.append("sequence-parallel norms")
+    if layout.pp > 1:
+        parts.append(f"schedule {layout.schedule} with {format_plural(layout.virtual, 'chunk')} per rank")
+    micro_batches = layout.micro_batches(plan.job.global_batch)
+    parts.append(f"{micro_batches:,} x {format_plural(layout.micro_batch, 'sample')} per data rank and step")
+    parts.append(f"{'no' if layout.recompute == 'none' else layout.recompute} activation checkpointing")
+    if layout.codec != "none":
+        parts.append(f"codec {layout.codec}")
+    if layout.every > 1:
+        parts.append(f"a sync round every {layout.every} steps")
+    return "; ".join(parts)
+
+
+def fit_answer(plan: Plan) -> tuple[str, str]:
+    """Answer whether a plan fits in memory with "Yes" or "No", and give the figures in a sentence."""
+    memory = plan.memory
+    needs = (
+        f"The fullest device needs about {format_bytes(memory.total)}, and at most {format_bytes(memory.high)}, "
+        f"of its {format_bytes(plan.cluster.gpu.memory_bytes)}."
+    )
+    if plan.verdict == "fits":
+        return "Yes", needs
+    return "No", f"{needs} It may run, but without a safe margin." if plan.verdict == "tight" else needs
+
+
 def runs_with_train(plan: Plan) -> bool:
     """Return whether `trainingkit train --plan` can run the plan."""
-    return obstacle(asdict(plan.layout), plan.job.global_batch) is None
+    return train_obstacle(plan.job, plan.layout) is None
 
 
 def train_sentence(plan: Plan) -> str:
     """Return a sentence that says whether `trainingkit train` can run the plan."""
-    reason = obstacle(asdict(plan.layout), plan.job.global_batch)
+    reason = train_obstacle(plan.job, plan.layout)
     if reason is not None:
         return f"`trainingkit train` cannot run this layout: {reason}."
     layout, text = plan.layout, "`trainingkit train RECIPE --plan FILE` runs this layout."
     differs = layout.shard in (1, 2) or (layout.pp > 1 and layout.dp > 1)
     if differs and plan.cluster.host_count > 1 and not plan.job.trainer:
-        text += " It may send more between hosts than predicted here; pass the recipe as --model to account for that."
+        text += " It may send more between hosts than predicted here; omit --any-trainer to account for that."
     return text
 
 

@@ -11,8 +11,9 @@ from trainingkit.planner.search import Plan
 from trainingkit.report.tables import Table
 
 PLANS_NOTE = (
-    "tp, pp, dp: tensor, pipeline, data parallelism; +sp: sequence parallel; shard: ZeRO stage. Ranges cover nine in "
-    "ten published GPU runs of the same kind. Memory is tight if the estimate fits but its upper bound does not."
+    "tp, pp, dp, cp, ep: tensor, pipeline, data, context, expert parallelism; +sp: sequence parallel; shard: ZeRO "
+    "stage. Ranges cover nine in ten published GPU runs of the same kind. Memory is tight if the estimate fits but its "
+    "upper bound does not."
 )
 
 
@@ -101,6 +102,13 @@ def _format_sharding(plan: Plan) -> str:
     return f"{plan.layout.shard}" + (f" over {plan.layout.shard_group}" if plan.layout.shard_group else "")
 
 
+def _format_mesh(plan: Plan) -> str:
+    layout = plan.layout
+    rare = [name for name in ("cp", "ep") if getattr(layout, name) > 1]
+    degrees = ", ".join(f"{name} {getattr(layout, name)}" for name in ("tp", "pp", "dp", *rare))
+    return f"{degrees}, shard {_format_sharding(plan)}"
+
+
 def alternatives_table(answer: Answer) -> Table:
     """List the alternatives, with their throughput relative to the best plan's."""
     rows = []
@@ -108,7 +116,7 @@ def alternatives_table(answer: Answer) -> Table:
         cells = ("-",) * 4
         if plan := each.plan:
             cells = (
-                f"tp {plan.layout.tp}, pp {plan.layout.pp}, dp {plan.layout.dp}, shard {_format_sharding(plan)}",
+                _format_mesh(plan),
                 format_seconds(plan.step_s),
                 f"{plan.tokens_per_s / answer.best.tokens_per_s:,.2f}x",
                 f"{format_bytes(plan.memory.total)}: {plan.verdict}",

@@ -17,6 +17,7 @@ from trainingkit.planner.explain import FASTEST_ALONE, SLOW_LINK_CODEC, WITHOUT_
 from trainingkit.planner.layout import Layout, TrainerSettings, TrainingJob, lora_trainable
 from trainingkit.planner.memory import peak_memory
 from trainingkit.planner.models import find_model
+from trainingkit.planner.output import fit_answer
 from trainingkit.planner.search import Space
 from trainingkit.planner.search.ranking import batch_shares, timed_plan
 
@@ -110,7 +111,7 @@ def test_compression_and_lora_are_suggested_only_for_slow_links() -> None:
     found = {each.name: each.plan for each in slow.alternatives()}
     assert {"4-bit gradients", "local steps", "LoRA", FASTEST_ALONE, WITHOUT_SLOWEST} <= found.keys()
     assert slow.best.layout.codec == "none"
-    tied = plan("gpt2", "rtx4090:2x1", global_batch=2, link="10mbit")
+    tied = plan("gpt2", "rtx4090:2x1", global_batch=2, link="10mbit", any_trainer=True)
     assert tied.best.layout.schedule == "zb-v" != tied.alternatives()[0].plan.layout.schedule
     assert [found[name].layout.devices for name in (FASTEST_ALONE, WITHOUT_SLOWEST)] == [1, 2]
 
@@ -126,7 +127,7 @@ def test_marginal_plans_are_returned_if_no_plan_is_certain_to_fit_in_memory() ->
     needed = plan("gpt2", "h100:1x1", global_batch=1, space=SMALL).best.memory.total
     cluster = {"gpu": "h100", "per_node": 1, "device": {"memory_gib": needed / 2**30}}
     answer = plan("gpt2", cluster, global_batch=1, space=SMALL)
-    assert answer.best.verdict == "tight"
+    assert (answer.best.verdict, fit_answer(answer.best)[0]) == ("tight", "No")
     assert any("No plan is certain to fit" in line for line in answer.reasons())
 
 

@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.planner.schedule import SCHEDULES, PipeCosts, makespan, shared_makespan
+from trainingkit.planner.schedule.events import simulate
 from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.planner.search.ranking import pipe_bound_s
-from trainingkit_lab.pipeline_events import simulate
 
 
 def uniform_costs(p: int, v: int, forward: float, backward: float, weight: float = 0.0) -> PipeCosts:

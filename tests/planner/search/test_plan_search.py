@@ -60,7 +60,7 @@ def test_planned_throughput_never_exceeds_the_achievable_hardware_rate() -> None
 
 @pytest.mark.long
 def test_search_prunes_most_layouts_for_gpt3_on_1024_gpus() -> None:
-    found, calls = count_calls(lambda: plan("gpt3-175b", "a100-80g:128x8", global_batch=1536).found)
+    found, calls = count_calls(lambda: plan("gpt3-175b", "a100-80g:128x8", global_batch=1536, any_trainer=True).found)
     assert calls < 14_000_000, "more work than the reference machine does in 5 s"
     assert found.considered > 10_000
     assert found.timed < found.considered / 50
@@ -72,8 +72,17 @@ def test_small_model_gets_data_parallelism_only() -> None:
     assert (answer.best.layout.tp, answer.best.layout.pp) == (1, 1)
 
 
+def test_short_sample_is_split_over_context_ranks_only_if_nothing_else_fits() -> None:
+    def best_context(memory_gib: float) -> int:
+        cluster = {"gpu": "h100", "per_node": 8, "device": {"memory_gib": memory_gib}}
+        space = Space(accepts=lambda layout: layout.tp == layout.pp == 1)
+        return plan("llama3.2-1b", cluster, seq=16000, global_batch=8, space=space).best.layout.cp
+
+    assert best_context(80) == 1 < best_context(12)
+
+
 def test_search_respects_fixed_settings() -> None:
-    found = plan("llama3-8b", "h100:2x8", fix="tp=4, recompute=full, sequence_parallel=true")
+    found = plan("llama3-8b", "h100:2x8", fix="tp=4, recompute=full, sequence_parallel=true", any_trainer=True)
     assert {(p.layout.tp, p.layout.recompute, p.layout.sequence_parallel) for p in found.plans} == {(4, "full", True)}
 
 

@@ -45,6 +45,25 @@ def test_a_run_that_may_lose_ranks_gets_two_replicas_if_they_fit(tmp_path: Path,
     assert count == 1, reason
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("gpu", ["NVIDIA A100-SXM4-80GB", "a GPU that the planner does not know"])
+def test_a_sample_that_fits_no_other_way_is_split_over_context_ranks(tmp_path: Path, gpu: str) -> None:
+    large_recipe(tmp_path)
+    config = LLAMA_1B | {"vocab_size": 512, "num_key_value_heads": 1, "max_position_embeddings": 1 << 20}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    (tmp_path / "text.txt").write_text("one two three four\n" * 200_000)
+    settings = ["model.kind=hf", f"model.path={tmp_path}", "model.from_scratch=true", "parallel=auto", "batch.size=1"]
+    settings += ["data.kind=text", f"data.path={tmp_path / 'text.txt'}"]
+    hardware = describe_gpus([RankGpu("host", gpu, 24 << 30)] * 8, [])
+    contexts = []
+    for tokens in (1024, 131_072):
+        recipe = load_recipe("default", [*settings, f"data.seq_len={tokens}"])
+        chosen = choose_layout(recipe, hardware).apply(recipe)
+        assert chosen.samples_per_step(chosen.degrees(8).data_ranks) == 8
+        contexts.append(chosen.parallel.context)
+    assert contexts[0] == 1 < contexts[1]
+
+
 def test_the_stored_layout_replaces_auto_with_its_micro_batches(tmp_path: Path) -> None:
     recipe = load_recipe("default", ["parallel=auto"])
     run = RunFolder(tmp_path)

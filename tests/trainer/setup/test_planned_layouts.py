@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from trainingkit.planner.search import Plan
 from trainingkit.trainer.setup.planning import plan_recipe
 from trainingkit_lab.bench.training import decoder_recipe
 
@@ -17,6 +18,30 @@ def test_planner_avoids_activation_checkpointing_with_zbv(tmp_path: Path, recomp
     plans = plan_recipe(recipe, "h100:1x2", global_batch=4, top=1000).plans
     assert {plan.layout.recompute for plan in plans if plan.layout.schedule == "zb-v"} == expected
     assert {plan.layout.recompute for plan in plans if plan.layout.pp == 2} == {"none", "selective", "full"}
+
+
+def test_plans_assume_the_kernels_and_the_optimizer_that_the_run_will_use(tmp_path: Path) -> None:
+    def find_best_plan(settings: dict[str, object], gpu: str = "h100") -> Plan:
+        model = {"layers": 2, "hidden": 2048, "feed_forward": 4096, "heads": 16, "kv_heads": 16}
+        defaults = {"run.steps": 10**7, "run.tune": True, "run.compile": "auto", "precision.compute": "auto"}
+        recipe = decoder_recipe(tmp_path, "run", defaults | settings, model=model, seq=16)
+        return plan_recipe(recipe, f"{gpu}:1x1", global_batch=256, top=1).best
+
+    adamw = find_best_plan({"optimizer.kind": "adamw"})
+    assert (adamw.job.software.fused, adamw.job.precision) == (True, "bf16")
+    assert not find_best_plan({"run.steps": 10}).job.software.fused
+    allowed = [find_best_plan({"precision.fp8": True}, gpu).job.precision for gpu in ("h100", "a100-80g")]
+    assert allowed == ["fp8", "bf16"]
+    muon = find_best_plan({"optimizer.kind": "muon"})
+    assert muon.memory.states == pytest.approx(adamw.memory.states * 8 / 12, rel=0.02)  # one moment instead of two
+    assert muon.time.update_s > adamw.time.update_s
+
+
+def test_a_few_long_samples_keep_their_global_batch_on_many_devices(tmp_path: Path) -> None:
+    model = {"layers": 1, "hidden": 32, "feed_forward": 64, "heads": 4, "kv_heads": 1}
+    recipe = decoder_recipe(tmp_path, "run", {"batch.global": 2}, model=model, seq=16)
+    best = plan_recipe(recipe, "h100:1x8", seq=32768).best
+    assert (best.job.global_batch, best.layout.cp) == (2, 4)
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import json
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -159,6 +160,28 @@ def test_rehearsal_counts_what_a_real_job_does(shards: int, replicas: int, rehea
     assert differences == {}
 
 
+def list_snapshot_files(folder: Path) -> dict[str, list[int]]:
+    """Return the ranks that hold each tensor file of a job's newest snapshot."""
+    index = json.loads(max(folder.glob("run/snapshots/step-*/holders.json")).read_text())
+    return {name: index["groups"][number] for name, number in index["holders"].items()}
+
+
+@pytest.mark.slow
+def test_rehearsal_of_a_split_model_saves_the_files_of_a_real_job(tmp_path: Path) -> None:
+    model = replace(TINY, layers=4)
+    settings = ("sync.timeout_s=280",)
+    job = ClusterJob(model, 1, history=10, ranks_per_host=16, settings=settings, stages=2, context=2, tensor=2)
+    with open_stage() as run:
+        rehearsed = run(job, tmp_path / "rehearsed", LIMIT_S)
+        real = run(replace(job, is_real=True), tmp_path / "real", LIMIT_S)
+    assert list_snapshot_files(tmp_path / "rehearsed") == list_snapshot_files(tmp_path / "real")
+    for rank, counts in real.items():
+        assert rehearsed[rank][START]["saved_bytes"] == counts[START]["saved_bytes"]
+        for phase, counter in itertools.product(PHASES, ("opened_files", "store_calls")):
+            found = rehearsed[rank][phase].get(counter, 0)
+            assert found == pytest.approx(counts[phase].get(counter, 0), rel=0.1, abs=MATCHED[counter])
+
+
 @pytest.mark.slow
 def test_bench_stores_both_ranks_of_a_job_and_reports_one_that_fails(tmp_path: Path) -> None:
     command = ["bench", "scale", "--parts", "rehearsal", "--history", "10", "--json", "result.json"]
@@ -181,7 +204,7 @@ def test_sizes_have_their_parameters() -> None:
     assert ClusterJob.parse("70B-256").model.parameters == 70_553_706_496  # Llama 3 70B
     for name, parameters in {"175B-1024": 175e9, "13B-8x64": 13e9, "1B-1x8000": 1e9, "350M-2": 350e6}.items():
         assert ClusterJob.parse(name).model.parameters == pytest.approx(parameters, rel=0.12)
-    assert [ClusterJob.parse(name).ranks for name in DEFAULT_JOBS] == [256, 1024, 1024, 8000]
+    assert [ClusterJob.parse(name).ranks for name in DEFAULT_JOBS] == [256, 1024, 1024, 1024, 8000]
 
 
 @pytest.mark.parametrize(
@@ -189,6 +212,7 @@ def test_sizes_have_their_parameters() -> None:
     [
         ("--parts rehearsal --jobs 70B", "SIZE-SHARDS"),
         ("--parts rehearsal --jobs 1B-1", "2 to 60,000 ranks"),
+        ("--parts rehearsal --jobs 70B-8-p4", "at most 2 pipeline ranks"),
         ("--parts rehearsal --hosts 4", "does not apply to the part rehearsal"),
         ("--jobs 70B-8", "needs --parts rehearsal"),
     ],

@@ -204,7 +204,11 @@ def _exposed_collectives(
         sent = tokens * model.hidden * width / layout.tp
         all_to_all_s = all_to_all_seconds(cluster, group, sent * copies, sent * model.experts_per_token)
         total += 2 * all_to_all_s * (1 - job.software.expert_overlap)
-    if layout.cp > 1:
+    if layout.cp > 1 and job.trainer:  # Queries, keys, values and the output each take an all-to-all, without overlap.
+        group = axis_group(cluster, layout.cp, layout.tp)
+        sent = tokens * job.exchanged_heads(layout.tp, layout.cp) * model.head_size * job.width / 4
+        total += 4 * all_to_all_seconds(cluster, group, sent, sent)
+    elif layout.cp > 1:  # Keys and values pass around a ring, mostly behind the computation.
         keys = 2 * layout.micro_batch * job.seq // layout.cp * model.kv_heads * model.head_size // layout.tp * job.width
         far = layout.cp * layout.tp > cluster.island
         total += 0.3 * (layout.cp - 1) * send_seconds(cluster, keys, far=far)

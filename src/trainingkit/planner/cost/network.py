@@ -149,7 +149,11 @@ def link_busy_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, micros
     if layout.ep > 1:  # dispatch and combine, in forward and in backward
         remote = 1 - 1 / axis_group(cluster, layout.ep, layout.tp).islands
         n_bytes += 4 * (model.layers - model.dense_layers) / layout.pp * tokens * model.hidden * job.width * remote
-    if layout.cp * layout.tp > cluster.island:
+    if layout.cp > 1 and job.trainer:  # in forward and in backward
+        remote = 1 - 1 / axis_group(cluster, layout.cp, layout.tp).islands
+        heads = layout.tp * tokens * job.exchanged_heads(layout.tp, layout.cp)
+        n_bytes += 2 * model.layers / layout.pp * heads * model.head_size * job.width * remote
+    elif layout.cp * layout.tp > cluster.island:
         keys = 2 * tokens * model.kv_heads * model.head_size * job.width
         n_bytes += 2 * model.layers / layout.pp * (layout.cp - 1) * keys * layout.tp / cluster.island
     return micros * n_bytes / (cluster.far_gbit * 1.25e8 * cluster.far_share)

@@ -82,6 +82,8 @@ def with_sharding(job: TrainingJob, cluster: Cluster, layout: Layout, costs: Pip
         return costs
     if cluster.workers is None:
         comm_f, comm_b = sharded_seconds(job, cluster, layout)
+        if job.keeps_gathered(layout):  # Only a forward pass frees the weights, and `exchange_time` has the reduction.
+            comm_b = 0.0
     else:
         comm_f, comm_b = cost_workers.sharded_seconds(job, cluster.workers, layout, stage_params(job, layout))
         if replica_group(cluster, layout, layout.shard_over).islands > 1:

@@ -10,8 +10,15 @@ from trainingkit.codec.spec import parse
 from trainingkit.core.exchange_plan import plan_flat_exchange
 from trainingkit.core.ring import ring_bytes
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.cost.chip import job_chip, stream_seconds
-from trainingkit.planner.cost.network import Group, axis_group, gather_seconds, reduce_seconds, tied_seconds
+from trainingkit.planner.cost.chip import Chip, gemm_seconds, job_chip, stream_seconds
+from trainingkit.planner.cost.network import (
+    Group,
+    all_to_all_seconds,
+    axis_group,
+    gather_seconds,
+    reduce_seconds,
+    tied_seconds,
+)
 from trainingkit.planner.cost.workers import exchange_seconds
 from trainingkit.planner.layout import Layout, TrainingJob, trainable_counts
 from trainingkit.planner.models import Transformer
@@ -29,6 +36,7 @@ ROUND_FACTOR = 2.0
 
 UPDATE_PASSES = 1.6
 """The factor by which unscaling, the norm and clipping increase an update's memory traffic."""
+NEWTON_SCHULZ_STEPS = 5
 OVERLAP_SHARE = 0.85
 """The fraction of backward that can overlap with the exchange, which excludes the first and last bucket."""
 SHARED_SLOWDOWN = 0.06
@@ -98,7 +106,27 @@ def optimizer_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, params
     if cluster.workers is not None:
         return cluster.workers.update_s * owned / 1e6 * cluster.calibration.update
     n_bytes = UPDATE_PASSES * owned * (2 * job.state_bytes + job.grad_bytes + job.width)
-    return stream_seconds(job_chip(job, cluster.gpu, attention=True), n_bytes, 8) * cluster.calibration.update
+    streaming_s = stream_seconds(job_chip(job, cluster.gpu, attention=True), n_bytes, 8)
+    return (streaming_s + _muon_seconds(job, cluster, layout, owned)) * cluster.calibration.update
+
+
+def _muon_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, owned: float) -> float:
+    """Estimate Muon's Newton-Schulz iterations. Each matrix is gathered on one rank of its replica, and sent back."""
+    if job.trainer is None or not job.trainer.orthogonalized:
+        return 0.0
+    chip = job_chip(job, cluster.gpu, attention=True)
+    times = [(_orthogonalize_seconds(chip, *shape), count) for shape, count in job.trainer.orthogonalized]
+    ranks = layout.shard_over * layout.tp
+    shared_s = sum(seconds * count for seconds, count in times) / (ranks * layout.pp)
+    sent = owned * BF16_BYTES
+    exchange_s = 2 * all_to_all_seconds(cluster, axis_group(cluster, ranks, 1), sent, sent)
+    return max(shared_s, *(seconds for seconds, _ in times)) + exchange_s
+
+
+def _orthogonalize_seconds(chip: Chip, rows: int, columns: int) -> float:
+    short, long = sorted((rows, columns))
+    shapes = ((short, short, long), (short, short, short), (short, long, short))
+    return NEWTON_SCHULZ_STEPS * sum(gemm_seconds(chip, *shape) for shape in shapes)
 
 
 def exchange_time(
@@ -129,6 +157,8 @@ def exchange_time(
         hidden = min(total * 0.95, OVERLAP_SHARE * last_backward_s * rounds) if job.software.overlap else 0.0
     exposed = (total - hidden + SHARED_SLOWDOWN * hidden) / layout.every + device_s
     tied = tied_seconds(job, cluster, layout)
+    if job.keeps_gathered(layout) and cluster.workers is None:  # One reduce-scatter follows the last micro-batch.
+        exposed += gather_seconds(cluster, replica_group(cluster, layout, layout.shard_over), params * job.grad_bytes)
     return ExchangeTime(total / layout.every + tied, exposed + (tied if job.trainer else 0.0), update)
 
 
@@ -168,7 +198,8 @@ def sharded_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple
     """Estimate FSDP's communication time per micro-batch in forward and in backward."""
     group = replica_group(cluster, layout, layout.shard_over)
     params = stage_params(job, layout)
-    width = 1 if job.precision == "fp8" and job.software.fp8_scaling in ("delayed", "tensorwise") else job.width
+    gathers_fp8 = job.precision == "fp8" and job.software.fp8_scaling in ("delayed", "tensorwise") and not job.trainer
+    width = 1 if gathers_fp8 else job.width
     layers = job.model.layers / layout.pp if isinstance(job.model, Transformer) else 10.0
     if job.software.flat_gathers:
         flat = Group(group.size, 1)

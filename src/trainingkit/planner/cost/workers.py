@@ -33,6 +33,8 @@ def layer_seconds(job: TrainingJob, workers: Workers, layout: Layout) -> tuple[f
         forward, backward = forward + adapters / 3, backward + 2 * adapters / 3
     backward += forward * {"none": 0.0, "selective": SELECTIVE_SHARE, "full": 1.0}[layout.recompute]
     tensor_parallel_s = workers.move("split", 4 * tokens * model.hidden, layout.tp)
+    if layout.cp > 1:  # The exchanges of heads are taken to cost as much as tensor parallelism's sums of that size.
+        tensor_parallel_s += workers.move("split", 4 * tokens * model.hidden // layout.tp, layout.cp)
     recompute_s = tensor_parallel_s / 3 if layout.recompute == "full" else 0.0
     return forward + tensor_parallel_s / 3, backward + 2 * tensor_parallel_s / 3 + recompute_s
 

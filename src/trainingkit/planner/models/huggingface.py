@@ -94,9 +94,10 @@ def from_config(name: str, config: Config) -> Transformer | ConvNet:
             expected="a whole number",
             next_step="Add it to config.json.",
         ) from error
-    if isinstance(shape, Transformer) and shape.family == "decoder":
-        return decoder_head(shape, config)
-    return shape
+    if not isinstance(shape, Transformer):
+        return shape
+    shape = replace(shape, model_type=kind)
+    return decoder_head(shape, config) if shape.family == "decoder" else shape
 
 
 def _unknown_type_error(kind: str, config: Config) -> ModelError:

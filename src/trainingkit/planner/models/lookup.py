@@ -141,7 +141,8 @@ def preset(name: str) -> Transformer | ConvNet | None:
         return from_config(name, values)
     if "depth" in values:
         return ConvNet(name=name, **values)
-    return Transformer(name=name, **{"kv_heads": values["heads"], **values})
+    model_type = values.pop("runs_as")
+    return Transformer(name=name, model_type=model_type, **{"kv_heads": values["heads"], **values})
 
 
 def _name_words(name: str) -> tuple[str, ...]:

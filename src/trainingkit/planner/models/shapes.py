@@ -7,7 +7,7 @@ ResNets follow He et al. 2016 with the strides of v1.5, and their convolutions a
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 Family = Literal["decoder", "encoder", "vit"]
@@ -38,6 +38,7 @@ class Transformer:
         layer_other, expert_other: Extra parameters per layer and per expert layer, such as QK norms and biases.
         other_params: Parameters outside the layers, such as token types, the pooler and the head's dense layer.
         patch_values: Elements per image patch; 0 for text models.
+        model_type: The architecture's name in transformers, if known.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Transformer:
     other_params: int = 0
     patch_values: int = 0
     dropout: bool = False
+    model_type: str = field(default="", compare=False)
 
     @property
     def padded_vocab(self) -> int:

@@ -22,7 +22,7 @@ from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes
@@ -91,12 +91,36 @@ def search(
 ) -> SearchResult:
     """Return the `top` best plans that match `fixed` and fit in memory. If none surely fits, allow a tight fit.
 
+    A short sample is split over context ranks only if `fixed` asks for that, or nothing else surely fits.
+
     Args:
         advise: If nothing fits, search for a host count to suggest.
 
     Raises:
         ConfigError: If no layout is valid or none fits in memory. The message suggests what would work.
     """
+    any_context = replace(space, min_context_tokens=0)
+    run = partial(_search, job, cluster, top=top, fixed=fixed, show=show)
+    if job.seq >= space.min_context_tokens or job.trainer is None:
+        return run(space, advise=advise)
+    if "cp" not in dict(fixed):
+        with contextlib.suppress(ConfigError):
+            result = run(space, advise=False)
+            if result.plans[0].verdict == "fits":
+                return result
+    return run(any_context, advise=advise)
+
+
+def _search(
+    job: TrainingJob,
+    cluster: Cluster,
+    space: Space,
+    *,
+    top: int,
+    fixed: FixedChoices,
+    show: Callable[[float], None] | None,
+    advise: bool,
+) -> SearchResult:
     cut: Counter[str] = Counter()
     bounds = _layout_lower_bounds(job, cluster, space, cut, fixed, show)
     if not bounds:

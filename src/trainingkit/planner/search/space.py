@@ -10,7 +10,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from itertools import product
 from typing import get_args
 
@@ -18,10 +18,10 @@ from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import report_reading
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.launch import obstacle
 from trainingkit.planner.layout import Layout, Recompute, TrainingJob
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
+from trainingkit.planner.trainable import runs_as_predicted
 
 MAX_MICRO_BATCH = 64
 LONG_SEQUENCE = 16384
@@ -30,11 +30,11 @@ RULES = {
     "tp heads": "attention heads and key-value heads must be divisible by the tensor-parallel degree",
     "tp ffn": "the feed-forward width must be divisible by the tensor-parallel degree",
     "pp layers": "each stage needs at least one layer",
-    "cp short": f"context parallelism is only tried for sequences of at least {LONG_SEQUENCE:,} tokens",
+    "cp short": f"below {LONG_SEQUENCE:,} tokens per sample, context parallelism is only tried if nothing else fits",
     "batch": "the global batch must be divisible by replicas times micro-batch",
     "interleaved": "interleaving needs a micro-batch count that is a multiple of the stage count",
     "shard pp": "stages keep parameters and gradients over several micro-batches, so only optimizer states are sharded",
-    "train": "`trainingkit train` must be able to run it with this recipe",
+    "train": "`trainingkit train` must be able to run it; --any-trainer lists the others",
     "ep": "the expert-parallel degree must divide both the number of experts and the data-parallel degree",
 }
 """Descriptions of the rules that exclude branches of the search space."""
@@ -61,11 +61,8 @@ class Space:
     """The steps that a sync round overlaps with."""
     min_replicas: int = 1
     """The fewest copies of the model. A run with several can lose one."""
-
-
-def trainer_space(space: Space) -> Space:
-    """Limit a search space to the ZeRO stages and virtual stage counts that `trainingkit train` supports."""
-    return replace(space, shards=(0, 3), most_virtual=2)
+    min_context_tokens: int = LONG_SEQUENCE
+    """The sequence length from which context parallelism is tried."""
 
 
 def divisors(n: int) -> list[int]:
@@ -76,28 +73,32 @@ def divisors(n: int) -> list[int]:
 
 def layouts(job: TrainingJob, cluster: Cluster, space: Space, cut: Counter[str]) -> Iterator[Layout]:
     """Yield every valid layout that uses all devices, counting excluded branches by rule in `cut`."""
-    for tp, pp, cp, dp in _mesh_degrees(job, cluster, cut):
+    for tp, pp, cp, dp in _mesh_degrees(job, cluster, space, cut):
         for ep in _expert_degrees(job, dp * cp, cut):
             for layout in _layouts_for_degrees(job, space, (tp, pp, dp, cp, ep), cluster.island, cut):
-                if _is_trainable(job, layout) and (space.accepts is None or space.accepts(layout)):
+                if is_offered(job, space, layout):
                     yield layout
                 else:
                     cut["train"] += 1
 
 
-def _is_trainable(job: TrainingJob, layout: Layout) -> bool:
-    """Return whether `trainingkit train` supports the layout. Always True for jobs of other frameworks."""
-    return not job.trainer or (not layout.sequence_parallel and obstacle(vars(layout), job.global_batch) is None)
+def is_offered(job: TrainingJob, space: Space, layout: Layout) -> bool:
+    """Return whether the job's trainer runs a layout, and the space accepts it. Other trainers may run any."""
+    if job.trainer and not runs_as_predicted(job, layout):
+        return False
+    return space.accepts is None or space.accepts(layout)
 
 
-def _mesh_degrees(job: TrainingJob, cluster: Cluster, pruned: Counter[str]) -> Iterator[tuple[int, int, int, int]]:
+def _mesh_degrees(
+    job: TrainingJob, cluster: Cluster, space: Space, pruned: Counter[str]
+) -> Iterator[tuple[int, int, int, int]]:
     for tp in _tensor_degrees(job, cluster, pruned):
         rest = cluster.devices // tp
         for pp in divisors(rest):
             if pp > _layer_count(job):
                 pruned["pp layers"] += 1
                 continue
-            for cp in _context_degrees(job, rest // pp, pruned):
+            for cp in _context_degrees(job, space, rest // pp, pruned):
                 yield tp, pp, cp, rest // pp // cp
 
 
@@ -121,13 +122,19 @@ def _layer_count(job: TrainingJob) -> int:
     return job.model.layers if isinstance(job.model, Transformer) else 1
 
 
-def _context_degrees(job: TrainingJob, device_count: int, pruned: Counter[str]) -> Iterator[int]:
+def _context_degrees(job: TrainingJob, space: Space, device_count: int, pruned: Counter[str]) -> Iterator[int]:
     yield 1
-    degrees = [cp for cp in (2, 4, 8, 16, 32) if device_count % cp == 0 and not job.is_conv]
-    if job.seq < LONG_SEQUENCE:
+    if not isinstance(job.model, Transformer):
+        return
+    if job.trainer:  # It divides the heads, and pads a sample to any multiple.
+        degrees = [cp for cp in divisors(job.model.heads)[1:] if cp <= job.seq]
+    else:
+        degrees = [cp for cp in (2, 4, 8, 16, 32) if job.seq % (2 * cp) == 0]
+    degrees = [cp for cp in degrees if device_count % cp == 0]
+    if job.seq < space.min_context_tokens:
         pruned["cp short"] += len(degrees)
         return
-    yield from (cp for cp in degrees if job.seq % (2 * cp) == 0)
+    yield from degrees
 
 
 def _expert_degrees(job: TrainingJob, replicas: int, pruned: Counter[str]) -> Iterator[int]:
@@ -147,19 +154,16 @@ def _layouts_for_degrees(
     if job.global_batch % dp:
         pruned["batch"] += 1
         return
-    sequence = (True, False) if tp > 1 and job.software.sequence_parallel and job.seq % (tp * cp) == 0 else (False,)
-    shards = [shard for shard in space.shards if shard == 0 or dp * cp > 1]
-    if pp > 1 and any(shard > 1 for shard in shards):
-        pruned["shard pp"] += 1
-        shards = [shard for shard in shards if shard < 2]
-    groups = [(shard, 0) for shard in shards]
-    if job.trainer and 3 in shards and 1 < island // tp < dp:
-        groups.append((3, island // tp))  # shard within a host, and replicate across hosts
+    if job.trainer:
+        sequence = (tp > 1 and job.software.sequence_parallel,)
+        groups = _trainer_shard_groups(space, dp, cp, island // tp)
+    else:
+        sequence = (True, False) if tp > 1 and job.software.sequence_parallel and job.seq % (tp * cp) == 0 else (False,)
+        groups = [(shard, 0) for shard in _zero_stages(space, pp, dp * cp, pruned)]
     if space.min_replicas > 1:
-        largest = max(size for size in divisors(dp) if size == 1 or dp // size >= space.min_replicas)
-        if 3 in shards and largest > 1 and (3, largest) not in groups:
-            groups.append((3, largest))
-        groups = [(shard, group) for shard, group in groups if _count_replicas(dp, shard, group) >= space.min_replicas]
+        groups = [
+            (shard, group) for shard, group in groups if _count_replicas(dp * cp, shard, group) >= space.min_replicas
+        ]
     exchanges = [
         (shard, group, codec, every)
         for shard, group in groups
@@ -177,8 +181,28 @@ def _layouts_for_degrees(
             yield Layout(tp, pp, dp, cp, ep, micro, schedule, virtual, recompute, shard, group, sp, codec, every, tau)
 
 
-def _count_replicas(dp: int, shard: int, shard_group: int) -> int:
-    return dp // (shard_group or dp) if shard else dp
+def _zero_stages(space: Space, pp: int, ranks: int, pruned: Counter[str]) -> list[int]:
+    shards = [shard for shard in space.shards if shard == 0 or ranks > 1]
+    if pp > 1 and any(shard > 1 for shard in shards):
+        pruned["shard pp"] += 1
+        return [shard for shard in shards if shard < 2]
+    return shards
+
+
+def _trainer_shard_groups(space: Space, dp: int, cp: int, near_ranks: int) -> list[tuple[int, int]]:
+    """Return pairs of a ZeRO stage and a group size. The trainer shards fully, and always over its context ranks."""
+    groups = [(0, 0)] if 0 in space.shards and cp == 1 else []
+    if 3 not in space.shards or dp * cp == 1:
+        return groups
+    # Beside all ranks: the context ranks alone, a host's ranks, and the most that leave the required replicas.
+    sizes = {cp, near_ranks}
+    if space.min_replicas > 1:
+        sizes.add(cp * max(size for size in divisors(dp) if size == 1 or dp // size >= space.min_replicas))
+    return [*groups, (3, 0), *((3, size) for size in sorted(sizes) if 1 < size < dp * cp)]
+
+
+def _count_replicas(ranks: int, shard: int, shard_group: int) -> int:
+    return ranks // (shard_group or ranks) if shard else ranks
 
 
 def _schedules(job: TrainingJob, space: Space, pp: int, micros: int, pruned: Counter[str]) -> Iterator[tuple[str, int]]:
@@ -188,7 +212,9 @@ def _schedules(job: TrainingJob, space: Space, pp: int, micros: int, pruned: Cou
         return
     for schedule in space.schedules:
         entry = SCHEDULES.get(schedule)
-        if not entry.needs_chunks:
+        if job.trainer and entry.trained is None:
+            pruned["train"] += 1
+        elif not entry.needs_chunks:
             yield schedule, 1
         elif entry.folded:
             yield from [(schedule, 2)] if _layer_count(job) >= 2 * pp else []
@@ -244,12 +270,13 @@ def fixed_setting_error(job: TrainingJob, cluster: Cluster, space: Space, fixed:
         legal = sorted({getattr(layout, name) for layout in valid})
         if valid and value not in {str(one).lower() for one in legal}:
             words = ", ".join(str(one) for one in legal)
+            others = ". For the layouts of other trainers, add --any-trainer." if job.trainer else ""
             return ConfigError(
                 f"No legal layout has {name} = {value}.",
                 field=f"--fix {name}",
                 found=value,
                 expected=f"one of {words}",
-                next_step=f"The nearest that works: --fix {name}={_find_closest_value(value, legal)}",
+                next_step=f"The nearest that works: --fix {name}={_find_closest_value(value, legal)}{others}",
             )
     return None
 

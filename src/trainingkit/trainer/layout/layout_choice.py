@@ -6,7 +6,7 @@ The launchers call it if a model does not fit whole on a device (`launch/hosts/l
 1. With the workers' measurements, the planner ranks all meshes of a model that it knows.
 2. Otherwise "auto" keeps whole replicas if they fit.
 3. A causal language model takes the fastest way of pooling memory (`trainer/memory/layouts.py`).
-4. Otherwise "auto" takes a layout that needs little memory.
+4. Otherwise "auto" takes a layout that needs little memory, with context ranks if a sample needs them.
 
 The launchers import this module before torch, so each step imports what it needs.
 """
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import Recipe
+from trainingkit.core.context_split import can_split_context
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.parallel.section import Degrees
@@ -28,10 +29,13 @@ from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.worker_memory import SHARDING_RATE, Device, SlowestLink
 
 if TYPE_CHECKING:
+    from torch import nn
+
     from trainingkit.planner import Answer
     from trainingkit.planner.cluster import Cluster
     from trainingkit.planner.search import Plan
     from trainingkit.trainer.memory.layouts import Candidate
+    from trainingkit.trainer.memory_model import MemoryModel
 
 MIN_REPORTED_SPEEDUP = 1.5
 """The speedup from which an alternative, such as using fewer hosts, is named."""
@@ -170,8 +174,10 @@ def _explain(answer: Answer) -> str:
 
 
 def _format_mesh(plan: Plan) -> str:
-    layout = plan.layout
-    return str(Degrees(layout.dp // layout.shard_over, layout.shard_over, layout.tp, layout.pp, layout.ep))
+    from trainingkit.planner.launch import parallel_settings
+
+    settings = parallel_settings(vars(plan.layout))
+    return str(Degrees(**{axis: settings[axis] for axis in WHOLE_REPLICAS}))
 
 
 def _choose_by_memory(recipe: Recipe, hardware: Hardware, why: str, *, may_lose_ranks: bool) -> LayoutChoice:
@@ -204,6 +210,15 @@ def _choose_by_memory(recipe: Recipe, hardware: Hardware, why: str, *, may_lose_
             if ranked:
                 return LayoutChoice(ranked[0].settings, f"{why}, and the fastest that fits is {ranked[0].name}")
 
+        if context := _fitting_context(recipe, model, memory, info.seq_len or 0, ranks=ranks, capacity=capacity):
+            settings = {"shard": ranks // context, "context": context, "recompute": "full"}
+            return LayoutChoice(
+                settings,
+                f"{why}, and a sample fits only if {context} ranks divide its tokens",
+                batch_size=1,
+                accumulate=recipe.batch.size * recipe.step.accumulate * context,
+            )
+
         micro_batches = max(ranks, recipe.parallel.micro_batches) if recipe.batch.global_size else recipe.batch.size
         pipeline = {"pipeline": ranks, "micro_batches": micro_batches}
         has_enough_parts = tokens and ranks <= min(micro_batches, memory.activations.blocks)
@@ -216,6 +231,25 @@ def _choose_by_memory(recipe: Recipe, hardware: Hardware, why: str, *, may_lose_
         return LayoutChoice({}, f"{why}, and the recipe's other settings rule out sharding")
     limit = "" if shards == ranks else " while a second replica remains"
     return LayoutChoice({"shard": shards}, f"{why}, and sharding takes the least memory{limit}")
+
+
+def _fitting_context(
+    recipe: Recipe, model: nn.Module, memory: MemoryModel, tokens: int, *, ranks: int, capacity: int
+) -> int | None:
+    """Return the fewest context ranks on which a sample fits, or None if it needs none or cannot fit."""
+    from trainingkit.trainer.setup.layout_filter import splits_context
+
+    room = capacity - (memory.frozen + memory.training_state) // ranks
+    most_tokens = memory.activations.max_tokens(room, memory.activations.blocks)
+    if tokens <= most_tokens or not splits_context(recipe, model):
+        return None
+    config: Any = model.config
+    heads = getattr(config.get_text_config(), "num_attention_heads", 1)
+    for context in range(2, ranks + 1):
+        is_possible = ranks % context == 0 and can_split_context(heads, context=context)
+        if is_possible and tokens <= context * most_tokens:
+            return context
+    return None
 
 
 def _rank_pooling(recipe: Recipe, hardware: Hardware) -> list[Candidate]:

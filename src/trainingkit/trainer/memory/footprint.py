@@ -30,6 +30,7 @@ from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.trainer.memory.accounting import EXCHANGE, GRADIENTS, PARAMETERS, STATES
 from trainingkit.trainer.memory.budget import EVALUATION, LOADING, SNAPSHOT, STEP
 from trainingkit.trainer.memory_model import ParameterBytes, initial_codec
+from trainingkit.trainer.setup.moments import count_moments
 from trainingkit.trainer.setup.prepare_model import cast_for_prediction, predicted_compute
 
 PHASES = (LOADING, STEP, EVALUATION, SNAPSHOT)
@@ -238,19 +239,3 @@ class _FootprintCounter:
         self._device[EVALUATION][GATHERED] = forward
         self._device[STEP][GATHERED] = max(forward, backward, root_gradients + root_input)
         return precision
-
-
-def count_moments(model: nn.Module, recipe: Recipe) -> dict[nn.Parameter, int]:
-    """Count each parameter's full-size optimizer states, by running a step on a tiny matrix in each group."""
-    optimizer = recipe.optimizer_section().model_copy(update={"states": "fp32"}).build(model)
-    members = {}
-    for group in optimizer.param_groups:
-        tiny = nn.Parameter(torch.ones(4, 4))
-        tiny.grad = torch.ones(4, 4)
-        members[tiny], group["params"] = group["params"], [tiny]
-    optimizer.step()
-    return {
-        parameter: sum(getattr(state, "shape", None) == tiny.shape for state in optimizer.state[tiny].values())
-        for tiny, parameters in members.items()
-        for parameter in parameters
-    }

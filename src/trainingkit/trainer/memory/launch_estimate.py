@@ -39,8 +39,9 @@ from trainingkit.trainer.memory.accounting import (
     shorter_length,
 )
 from trainingkit.trainer.memory.budget import STEP
-from trainingkit.trainer.memory.footprint import Footprint, build_on_meta, count_moments, footprints, lower_bound
+from trainingkit.trainer.memory.footprint import Footprint, build_on_meta, footprints, lower_bound
 from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel
+from trainingkit.trainer.setup.moments import count_moments
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import predicted_compute
 from trainingkit.trainer.tuning.compute_dtype import starts_in_fp16

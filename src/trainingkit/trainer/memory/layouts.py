@@ -37,9 +37,10 @@ from trainingkit.trainer.balance.split_memory import SplitMemory
 from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss
-from trainingkit.trainer.memory.footprint import build_on_meta, count_moments, footprints
+from trainingkit.trainer.memory.footprint import build_on_meta, footprints
 from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel, int8_layers
 from trainingkit.trainer.setup.int8_base import MIN_WEIGHTS
+from trainingkit.trainer.setup.moments import count_moments
 from trainingkit.trainer.setup.planning import fixed_level
 from trainingkit.trainer.setup.prepare_model import (
     SAMPLE_CANDIDATES,

@@ -6,8 +6,10 @@ folder for `plan --calibrate`.
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -17,16 +19,15 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.channel import printable
-from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import Recipe, load_run_recipe
-from trainingkit.config.rules import Feature
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import ConfigError, ModelError, RunFolderError
 from trainingkit.core.records import StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.parallel.block_plans import find_block_plan
+from trainingkit.models.chunked_loss import chunk_loss, chunked_heads
+from trainingkit.optim.matrix_layout import hidden_matrices
 from trainingkit.parallel.blocks import count_parameters
 from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.tensor import find_parallel_plans
@@ -34,19 +35,32 @@ from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedStep
 from trainingkit.planner.cluster import Cluster
 from trainingkit.planner.interface import find_cluster
-from trainingkit.planner.layout import BOUNDARY_BYTES, Layout, Stack, Trainable, TrainerSettings, TrainingJob
+from trainingkit.planner.layout import (
+    BOUNDARY_BYTES,
+    Layout,
+    Stack,
+    Trainable,
+    TrainerSettings,
+    TrainingJob,
+    trainer_stack,
+)
 from trainingkit.planner.models import find_model
 from trainingkit.planner.schedule import SCHEDULES
 from trainingkit.planner.search import Space
-from trainingkit.planner.search.space import trainer_space
+from trainingkit.planner.search.space import LONG_SEQUENCE, divisors
+from trainingkit.precision.matmuls import is_faster_in_float8
+from trainingkit.precision.policies import hidden_linear_layers
 from trainingkit.sync.auto.levels import PLAIN, Level, initial_level, read_changes
 from trainingkit.sync.auto.policy import WARMUP_CODEC
 from trainingkit.sync.codec_setting import parse_setting
 from trainingkit.sync.parameters import compressed_names
 from trainingkit.sync.section import NO_ISLANDS
 from trainingkit.trainer.memory_model import ParameterBytes
+from trainingkit.trainer.setup.layout_filter import LayoutFilter, splits_context
+from trainingkit.trainer.setup.moments import count_moments
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.setup.prepare_model import cast_for_prediction, model_features
+from trainingkit.trainer.setup.prepare_model import cast_for_prediction
+from trainingkit.trainer.tuning.compiling import will_compile
 
 SAMPLED_BATCHES = 32
 WARMUP_STEPS = 2
@@ -66,6 +80,7 @@ def plan_recipe(
     space: Space | None = None,
     stack: Stack | None = None,
     streamed: bool = False,
+    any_trainer: bool = False,
     **more: Any,
 ) -> Answer:
     """Call `planner.plan` with the recipe's model and adapters, and its other settings as defaults.
@@ -81,41 +96,106 @@ def plan_recipe(
     keeps_sync = space.codecs == (PLAIN,) and space.everys == (1,)
     if keeps_sync:
         space = _with_recipe_codec(space, recipe)
-    compute = recipe.precision.compute
-    accepts, fill = _layout_filter(recipe, model), 1.0 if seq else _mean_length_fraction(recipe, corpus)
+    fill = 1.0 if seq else _mean_length_fraction(recipe, corpus)
     frozen_bytes = _frozen_bytes(model, recipe, on_gpu=where.workers is None, streamed=streamed)
     eager_bytes = recipe.model_section().eager_bytes(corpus.info, count_parameters(model))
-    return plan(
-        model,
-        where,
-        seq=seq or corpus.info.seq_len or None,
-        global_batch=global_batch or recipe.with_equal_batches(where.devices).samples_per_step(where.devices),
-        precision=precision or (compute if compute in ("fp32", "fp16", "fp8") else "bf16"),
-        space=replace(
-            trainer_space(space), accepts=lambda layout: accepts(layout) and (layout.is_plain or not streamed)
-        ),
-        stack=trainer_stack(recipe, stack),
-        adapt=lambda job: _apply_recipe(
-            job, recipe, model, fill, keeps_sync, frozen_bytes=frozen_bytes, eager_bytes=eager_bytes
-        ),
-        **more,
-    )
+    global_batch = global_batch or _default_batch(recipe, model, seq or corpus.info.seq_len or 0, where.devices)
+    precision = precision or _recipe_precision(recipe, model, where)
+    runs = LayoutFilter(recipe, model)
+
+    def adapt(job: TrainingJob) -> TrainingJob:
+        job = _apply_recipe(job, recipe, model, fill, keeps_sync, frozen_bytes=frozen_bytes, eager_bytes=eager_bytes)
+        if any_trainer:
+            return replace(job, trainer=None)
+        return _with_kernels(job, recipe, corpus, model, stack, ranks=where.devices, on_gpu=where.workers is None)
+
+    def accepts(layout: Layout) -> bool:
+        return (layout.is_plain or not streamed) and runs(layout)
+
+    try:
+        return plan(
+            model,
+            where,
+            seq=seq or corpus.info.seq_len or None,
+            global_batch=global_batch,
+            precision=precision,
+            space=space if any_trainer else replace(space, accepts=accepts),
+            stack=stack,
+            any_trainer=any_trainer,
+            adapt=adapt,
+            **more,
+        )
+    except ConfigError:
+        if runs.first_refusal is not None and not runs.has_accepted:  # The recipe is at fault, and not the cluster.
+            raise runs.first_refusal from None
+        raise
 
 
-def recipe_job(recipe: Recipe, global_batch: int, precision: str, stack: Stack | None = None) -> TrainingJob:
+def recipe_job(
+    recipe: Recipe,
+    global_batch: int,
+    precision: str,
+    stack: Stack | None = None,
+    *,
+    ranks: int = 1,
+    on_gpu: bool = False,
+) -> TrainingJob:
     """Return the planner's description of what a recipe trains."""
     corpus = open_data(recipe)
     model = _meta_model(recipe, corpus)
-    shape, software = find_model(model), trainer_stack(recipe, stack).software(precision)
-    job = TrainingJob(shape, corpus.info.seq_len or getattr(shape, "seq", 1), global_batch, precision, software)
-    return _apply_recipe(job, recipe, model, _mean_length_fraction(recipe, corpus), keeps_sync=False)
+    shape = find_model(model)
+    job = TrainingJob(shape, corpus.info.seq_len or getattr(shape, "seq", 1), global_batch, precision)
+    job = _apply_recipe(job, recipe, model, _mean_length_fraction(recipe, corpus), keeps_sync=False)
+    return _with_kernels(job, recipe, corpus, model, stack, ranks=ranks, on_gpu=on_gpu)
 
 
-def trainer_stack(recipe: Recipe, stack: Stack | None) -> Stack:
-    """Return `stack`, with the trainer's own software features as defaults for those that the user left unset."""
-    stated = stack.stated() if stack else {}
-    parallel = bool(stated.get("tp_overlap"))
-    return replace(Stack(sequence_parallel=parallel, tp_overlap=False, compile=recipe.run.compile == "on"), **stated)
+def _default_batch(recipe: Recipe, model: nn.Module, seq: int, devices: int) -> int:
+    """Return the recipe's global batch, rounded to equal shares of all devices or of their context groups."""
+    wanted = recipe.batch.global_size
+    sharing = 1
+    # A few long samples keep many devices busy through context parallelism, so they need not become one per device.
+    if wanted is not None and wanted < devices and seq >= LONG_SEQUENCE and splits_context(recipe, model):
+        heads = getattr(find_model(model), "heads", 1)
+        sharing = max(each for each in divisors(math.gcd(devices, heads)) if each * wanted <= devices)
+    return recipe.with_equal_batches(devices // sharing).samples_per_step(devices // sharing)
+
+
+def _recipe_precision(recipe: Recipe, model: nn.Module, cluster: Cluster) -> str:
+    """Return the format of the recipe's large matmuls on this cluster's devices."""
+    section = recipe.precision
+    if section.compute in ("fp32", "fp16", "fp8"):
+        return section.compute
+    allows_fp8 = section.compute == "auto" and section.fp8 and cluster.gpu.has("fp8") and not recipe.quantization
+    layers = map(model.get_submodule, hidden_linear_layers(model)) if allows_fp8 else ()
+    return "fp8" if any(isinstance(each, nn.Linear) and is_faster_in_float8(each) for each in layers) else "bf16"
+
+
+def _with_kernels(
+    job: TrainingJob,
+    recipe: Recipe,
+    corpus: Corpus,
+    model: nn.Module,
+    stated: Stack | None,
+    *,
+    ranks: int,
+    on_gpu: bool,
+) -> TrainingJob:
+    """Describe the kernels that the trainer will select for a job, except for those that the user has stated."""
+    run = recipe.run
+    samples = run.epochs * corpus.info.train_samples if run.epochs else (run.steps or 0) * job.global_batch
+    tokens = samples * job.seq * (job.trainer.fill if job.trainer else 1.0)
+    flop = (4 if recipe.freezes_weights else 6) * count_parameters(model) * tokens
+    compiles = will_compile(recipe, on_gpu=on_gpu, flop_per_rank=flop / ranks)
+    stack = trainer_stack(stated, job.precision, compiles=compiles, sequence_parallel=_splits_sequence(job, model))
+    return replace(job, software=stack.software(job.precision))
+
+
+def _splits_sequence(job: TrainingJob, model: nn.Module) -> bool:
+    """Return whether tensor parallelism would split the model's norms too. That does not depend on the degree."""
+    for tensor in divisors(getattr(job.model, "kv_heads", 1))[1:]:
+        with contextlib.suppress(ConfigError):
+            return find_parallel_plans(model, Degrees(tensor=tensor)).splits_sequence
+    return False
 
 
 def fixed_level(codec: str) -> Level:
@@ -176,7 +256,11 @@ def _apply_recipe(
     )
     total, sync = max(1, sum(sizes.values())), recipe.sync
     weight_bytes = 2 if recipe.precision.weights == "bf16" else 4
-    moment_bytes = 2 if getattr(recipe.optimizer_section(), "states", None) == "8bit" else 8
+    moments = sum(count * parameter.numel() for parameter, count in count_moments(model, recipe).items()) / total
+    moment_bytes = moments * (1 if getattr(recipe.optimizer_section(), "states", None) == "8bit" else 4)
+    chunk_loss(model, recipe.memory.chunked_loss)
+    orthogonalized = hidden_matrices(model) if recipe.optimizer["kind"] == "muon" else []
+    shapes = Counter((len(each), math.prod(each.shape[1:])) for each in orthogonalized)
     return replace(
         job,
         state_bytes=moment_bytes + (4 if weight_bytes == 4 else 0),
@@ -193,6 +277,8 @@ def _apply_recipe(
             frozen_bytes=frozen_bytes,
             auto_boundary=recipe.parallel.boundary == "auto",
             eager_bytes=eager_bytes,
+            chunked_loss=bool(chunked_heads(model)),
+            orthogonalized=tuple(shapes.items()),
         ),
     )
 
@@ -203,39 +289,6 @@ def _mean_length_fraction(recipe: Recipe, corpus: Corpus) -> float:
         return 1.0
     batches = eval_batches(corpus.train, recipe.batch.micro_size, limit=SAMPLED_BATCHES * recipe.batch.micro_size)
     return min(1.0, fmean(batch["input_ids"].shape[1] for batch in batches) / corpus.info.seq_len)
-
-
-def _layout_filter(recipe: Recipe, model: nn.Module) -> Callable[[Layout], bool]:
-    """Return a predicate that accepts the layouts that are compatible with this model and recipe."""
-    sync = recipe.sync
-    needs_gradients = sync.normalise or sync.adaptive or sync.warmup_steps is not None or sync.replay is not None
-    observed = model_features(model)
-    if not (getattr(model.config, "base_model_tp_plan", None) or find_block_plan(model)):
-        observed.add(Feature.NO_TENSOR_PLAN)  # a plan that covers only the head would not give the predicted gain
-
-    @functools.cache
-    def can_split(tensor: int) -> bool:
-        try:
-            find_parallel_plans(model, Degrees(tensor=tensor))
-        except ConfigError:
-            return False
-        return True
-
-    @functools.cache
-    def allowed(shard: int, tensor: int, pipeline: int, expert: int, schedule: str) -> bool:
-        degrees = {"shard": shard, "tensor": tensor, "pipeline": pipeline, "expert": expert}
-        return allows_layout(recipe, {**degrees, "schedule": schedule}, observed) and can_split(tensor)
-
-    def accepts(layout: Layout) -> bool:
-        if layout.every > 1 and needs_gradients:
-            return False
-        schedule = SCHEDULES.get(layout.schedule)
-        if schedule.splits and {layout.recompute, recipe.parallel.recompute} != {"none"}:
-            return False  # PyTorch's split backward would recompute a block once for each of its weights.
-        trained = schedule.trained
-        return allowed(layout.shard_over, layout.tp, layout.pp, layout.ep, trained.name if trained else "1f1b")
-
-    return accepts
 
 
 def observe_run(run: RunFolder, stack: Stack | None = None) -> ObservedRun:
@@ -255,7 +308,9 @@ def observe_run(run: RunFolder, stack: Stack | None = None) -> ObservedRun:
     precision = "fp8" if recipe.precision.compute == "fp8" else start.machine.get("compute", "fp32")
     if boundary := start.sync.get("boundary"):  # The format that "auto" chose must not change with the fitted link.
         recipe = recipe.model_copy(update={"parallel": recipe.parallel.model_copy(update={"boundary": boundary})})
-    job = recipe_job(recipe, samples, precision, stack)
+    on_gpu = start.machine.get("device", "cpu") != "cpu"
+    job = recipe_job(recipe, samples, precision, stack, ranks=start.world_size, on_gpu=on_gpu)
+    layout = replace(layout, sequence_parallel=layout.tp > 1 and job.software.sequence_parallel)
     complete = len(ranks) == start.world_size
     tokens = {number: sum(steps[number].tokens for _, steps in ranks.values()) for number in numbers}
 
@@ -334,11 +389,12 @@ def _layout_from_recipe(recipe: Recipe, world_size: int, level: Level) -> Layout
         tp=degrees.tensor,
         pp=degrees.pipeline,
         dp=degrees.data_ranks,
+        cp=degrees.context,
         ep=parallel.expert,
         micro_batch=max(1, recipe.batch.size // (parallel.micro_batches if degrees.pipeline > 1 else 1)),
         recompute=parallel.recompute,
-        shard=3 if degrees.shard > 1 else 0,
-        shard_group=degrees.shard if degrees.shard > 1 else 0,
+        shard=3 if degrees.weight_shards > 1 else 0,
+        shard_group=degrees.weight_shards if degrees.weight_shards > 1 else 0,
         codec=level.codec,
         every=level.period,
         tau=level.stale_steps if level.accumulate > 1 else level.tau,
@@ -346,7 +402,7 @@ def _layout_from_recipe(recipe: Recipe, world_size: int, level: Level) -> Layout
     for name in SCHEDULES.names() if degrees.pipeline > 1 else ():
         trained = SCHEDULES.get(name).trained
         if trained is not None and trained.name == parallel.schedule:
-            return replace(layout, schedule=name, virtual=trained.chunks)
+            return replace(layout, schedule=name, virtual=parallel.chunks or trained.chunks)
     return layout
 
 

@@ -79,7 +79,7 @@ class ScaleSettings(Settings):
     """How the part homes connects its hosts: through the first one (hub), or through a relay with a fast link."""
     jobs: tuple[str, ...] = Field(default=DEFAULT_JOBS, min_length=1)
     """The jobs of the part rehearsal, as SIZE-SHARDS or SIZE-SHARDSxREPLICAS. 13B-8x64 has 13B parameters, and
-    64 replicas of 8 ranks each."""
+    64 replicas of 8 ranks each. The suffixes -p2, -cN and -tN add pipeline, context and tensor parallelism."""
     history: int = Field(default=HISTORY_STEPS, ge=0, le=10_000_000)
     """The steps that each rehearsed job has already recorded."""
     rows: tuple[str, ...] | None = Field(default=None, min_length=1)

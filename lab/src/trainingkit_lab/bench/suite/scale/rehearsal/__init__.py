@@ -8,6 +8,7 @@ The first and the last rank run `trainingkit train datacentre --resume` unchange
     meter        Counts what a rank does in each phase.
     operators    Replaces the model's arithmetic by shape inference on meta tensors.
     peers        Answers for the ranks in between, in the store and in collectives.
+    peer_shards  Derives which shards those ranks hold.
     peer_files   Writes those ranks' files.
     sparse_files Keeps hollow tensors off the disk.
     summary      The rows and checks of `bench scale`.

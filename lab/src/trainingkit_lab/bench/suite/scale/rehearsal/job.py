@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import json
+import math
 import re
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 START, FIRST_STEPS, STEP, FIRST_SAVE, SAVE, STOP, RESUME = PHASES = (
     "start",
@@ -17,14 +20,20 @@ START, FIRST_STEPS, STEP, FIRST_SAVE, SAVE, STOP, RESUME = PHASES = (
     "resume",
 )
 """The phases of a rehearsal. `STEP` and `SAVE` are one repetition, and `STOP` includes the last save and the report."""
-DEFAULT_JOBS = ("70B-256", "70B-1024", "175B-1024", "1B-1x8000")
+DEFAULT_JOBS = ("70B-256", "70B-1024", "70B-32-p2-c2-t8", "175B-1024", "1B-1x8000")
 HISTORY_STEPS = 100_000
 MAX_RANKS = 60_000
 """Peers share files through hard links, of which ext4 allows 65,000."""
 HEAD_WIDTH = 128
 SEQUENCE_TOKENS = 16
 """Bookkeeping does not depend on the length of a sample, and short ones keep the data small."""
-_NAME = re.compile(r"(?P<size>\d+(?:\.\d+)?)(?P<unit>[MB])-(?P<shards>[1-9]\d*)(?:x(?P<replicas>[1-9]\d*))?")
+MAX_STAGES = 2
+"""An emulated rank repeats a running rank of its pipeline stage, and only two ranks run."""
+CHUNKS = 4
+_NAME = re.compile(
+    r"(?P<size>\d+(?:\.\d+)?)(?P<unit>[MB])-(?P<shards>[1-9]\d*)(?:x(?P<replicas>[1-9]\d*))?"
+    r"(?:-p(?P<stages>[1-9]\d*))?(?:-c(?P<context>[1-9]\d*))?(?:-t(?P<tensor>[1-9]\d*))?"
+)
 
 Counts = dict[str, dict[str, float]]
 """One rank's counters, by phase and name."""
@@ -62,10 +71,11 @@ class ClusterJob:
     """A job to rehearse.
 
     Args:
-        shards: The ranks that share one replica with FSDP.
+        shards: The data-parallel ranks that share one replica with FSDP.
         history: The steps that are added to every rank's records before the first save.
         is_real: Run every rank, with Gloo and real tensors, to check the rehearsal's counts against.
         settings: Further overrides of the recipe.
+        stages, context, tensor: The pipeline-parallel, context-parallel and tensor-parallel ranks.
     """
 
     model: Decoder
@@ -75,15 +85,21 @@ class ClusterJob:
     ranks_per_host: int = 8
     is_real: bool = False
     settings: tuple[str, ...] = ()
+    stages: int = 1
+    context: int = 1
+    tensor: int = 1
 
     @staticmethod
     def parse(name: str, history: int = HISTORY_STEPS) -> ClusterJob:
-        """Parse SIZE-SHARDS or SIZE-SHARDSxREPLICAS. Raise ValueError for anything else."""
+        """Parse SIZE-SHARDS[xREPLICAS][-pSTAGES][-cCONTEXT][-tTENSOR]. Raise ValueError for anything else."""
         match = _NAME.fullmatch(name)
         if match is None:
-            raise ValueError(f"{name!r} must be SIZE-SHARDS or SIZE-SHARDSxREPLICAS, such as 70B-256 or 1B-1x8000")
+            raise ValueError(f"{name!r} must be SIZE-SHARDS[xREPLICAS][-pSTAGES][-cCONTEXT][-tTENSOR], such as 70B-256")
         model = Decoder.of_size(float(match["size"]) * (1e9 if match["unit"] == "B" else 1e6))
-        job = ClusterJob(model, int(match["shards"]), int(match["replicas"] or 1), history)
+        degrees: dict[str, Any] = {axis: int(match[axis] or 1) for axis in ("replicas", "stages", "context", "tensor")}
+        job = ClusterJob(model, int(match["shards"]), history=history, **degrees)
+        if job.stages > MAX_STAGES:
+            raise ValueError(f"{name!r} must have at most {MAX_STAGES} pipeline ranks")
         if not 2 <= job.ranks <= MAX_RANKS:
             raise ValueError(f"{name!r} must have 2 to {MAX_RANKS:,} ranks")
         return job
@@ -91,7 +107,26 @@ class ClusterJob:
     @property
     def ranks(self) -> int:
         """The world size."""
-        return self.shards * self.replicas
+        return self.stage_ranks * self.stages * self.replicas
+
+    @property
+    def stage_ranks(self) -> int:
+        """The ranks of one pipeline stage of one replica."""
+        return self.shards * self.context * self.tensor
+
+    @functools.cached_property
+    def axes(self) -> dict[str, int]:
+        """The size of each mesh axis, outermost first. As in the trainer, "shard" includes the context ranks."""
+        inner = {"shard": self.shards * self.context, "tensor": self.tensor}
+        return {"replicate": self.replicas, "pipeline": self.stages, **inner}
+
+    def stride(self, axis: str) -> int:
+        """Return the difference between the ranks of two neighbors along an axis."""
+        return math.prod(list(self.axes.values())[list(self.axes).index(axis) + 1 :])
+
+    def place(self, rank: int) -> dict[str, int]:
+        """Return a rank's index along each axis."""
+        return {axis: rank // self.stride(axis) % size for axis, size in self.axes.items()}
 
     @property
     def running_ranks(self) -> list[int]:
@@ -139,10 +174,18 @@ class ClusterJob:
 
     def command(self) -> list[str]:
         """Return the arguments of `trainingkit`. They are the same for the start and the resume."""
+        pipeline = [f"parallel.pipeline={self.stages}", f"parallel.micro_batches={self.stages}"]
+        pipeline += [
+            "parallel.schedule=interleaved",
+            f"parallel.chunks={min(CHUNKS, self.model.layers // self.stages)}",
+        ]
+        pipeline += ["parallel.boundary=none"]  # "auto" would time the link.
         settings = [
             *("model.kind=hf", "model.path=model", "model.from_scratch=true"),
-            *("data.kind=text", "data.path=text.txt", f"data.seq_len={SEQUENCE_TOKENS}", "batch.size=1"),
-            *(f"workers={self.ranks}", f"parallel.shard={self.shards}"),
+            *("data.kind=text", "data.path=text.txt", f"data.seq_len={SEQUENCE_TOKENS}"),
+            *(f"workers={self.ranks}", f"parallel.shard={self.shards}", f"batch.size={self.stages}"),
+            *(f"parallel.context={self.context}", f"parallel.tensor={self.tensor}"),
+            *(pipeline if self.stages > 1 else ()),
             *(
                 "run.folder=run",
                 "run.device=cpu",

@@ -15,20 +15,20 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from torch.distributed import ProcessGroup
 
 from trainingkit.core import exitcodes
 from trainingkit.core.directio import BLOCK_BYTES
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.recovery import all_ranks, diskspace, file_plan, snapshots, store, writing
+from trainingkit.recovery import all_ranks, diskspace, snapshots, store, writing
 from trainingkit.recovery.file_plan import Announcement, PlannedFile
 from trainingkit.recovery.heartbeat import sending_heartbeats
 from trainingkit.recovery.manifest import FileRecord, owner_of_file
 from trainingkit.recovery.writing import Assignment, SnapshotContent, SnapshotTarget
 from trainingkit_lab.bench.suite.scale.rehearsal.job import ClusterJob
 from trainingkit_lab.bench.suite.scale.rehearsal.meter import Meter
+from trainingkit_lab.bench.suite.scale.rehearsal.peer_shards import PeerShards
 from trainingkit_lab.bench.suite.scale.rehearsal.peers import Pipe
 
 FREE_BYTES = 10**16
@@ -48,6 +48,7 @@ class PeerFiles:
         self._is_last = rank == job.ranks - 1
         self._pipe = pipe
         self._meter = meter
+        self._shards = PeerShards(job, rank, pipe, meter)
         self._saving: tuple[SnapshotTarget, SnapshotContent] | None = None
         self._templates: dict[str, FileRecord] = {}
         self._created: Created | None = None
@@ -56,7 +57,6 @@ class PeerFiles:
         """Patch this process for good."""
         assign_files = snapshots.assign_files
         write_files = writing.write_files
-        gather_keys = file_plan.gather_keys
         gather_json = all_ranks.all_gather_json
 
         def assign_and_note(target: SnapshotTarget, content: SnapshotContent, folder: Path) -> Assignment:
@@ -69,12 +69,6 @@ class PeerFiles:
                 self._created = self._write_for_peers(written, partial)
             return written
 
-        def gather_all_keys(*args: Any) -> np.ndarray:
-            keys = gather_keys(*args)
-            with self._meter.emulating():
-                self._rewrite_keys(keys)
-            return keys
-
         def gather_all_messages(message: str, group: ProcessGroup) -> list[str]:
             messages = gather_json(message, group)
             with self._meter.emulating():
@@ -84,7 +78,7 @@ class PeerFiles:
 
         snapshots.assign_files = assign_and_note
         writing.write_files = write_for_all
-        file_plan.gather_keys = gather_all_keys
+        self._shards.install()
         all_ranks.all_gather_json = gather_all_messages
         diskspace.free_bytes = lambda folder: FREE_BYTES
 
@@ -100,13 +94,6 @@ class PeerFiles:
         for peer in self._job.emulated_ranks if self._is_last else ():
             outcome = Outcome(peer, "preempted", exitcodes.PREEMPTED, step, host=self._job.host_name(peer))
             run.outcome(peer).write_text(json.dumps(dataclasses.asdict(outcome), indent=1), encoding="utf-8")
-
-    def _rewrite_keys(self, keys: np.ndarray) -> None:
-        """Give each peer the keys [ranks, shards] of its own shards. All hold those that both running ranks hold."""
-        is_sharded = ~np.isin(keys[-1], keys[0]) & (keys[-1] != 0)
-        for peer in self._job.emulated_ranks:
-            shard = peer % self._job.shards
-            keys[peer] = keys[-1] ^ (is_sharded * (self._job.shards - 1 - shard)) if shard else keys[0]
 
     def _rewrite_messages(self, messages: list[str]) -> None:
         first, _ = all_ranks.unpack_message(messages[0])
@@ -130,20 +117,22 @@ class PeerFiles:
 
     def _answer(self, peer: int, first: Any, last: Any) -> Any:
         """Return a peer's answer in one gather of a save, given those of the running ranks."""
-        shards = self._job.shards
-        shard = peer % shards
+        job = self._job
         if isinstance(first, Announcement):
-            # The ranks of the first replica announce the files of their shards, which resemble those of rank 0.
-            sharded = [group for group in first.groups if len(group.holders) < self._job.ranks and peer < shards]
-            groups = [group._replace(holders=[rank + shard for rank in group.holders]) for group in sharded]
-            return Announcement(self._job.host_name(peer), groups, {})
-        if shard == shards - 1:
+            return self._shards.announcement(peer, first)
+        position = peer % (job.ranks // job.replicas)
+        if position == job.ranks // job.replicas - 1:
             return last
         if isinstance(last, writing.RankSummary):
-            return last._replace(digest=_vary(last.digest, shard) if shard else first.digest)
-        if _is_replica_check(last, shards - 1):
-            return (str([shard]), _vary(last[1], shard)) if shard else first
+            return last._replace(digest=_vary(last.digest, position) if position else first.digest)
+        # `ReplicaCheck` begins with the coordinates of a rank's shard and a digest of it.
+        if isinstance(last, Sequence) and len(last) == 2 and last[0] == self._coordinates(job.ranks - 1):
+            return (self._coordinates(peer), _vary(last[1], position)) if position else first
         return last
+
+    def _coordinates(self, rank: int) -> str:
+        place = self._job.place(rank)
+        return str([place[axis] for axis, size in self._job.axes.items() if size > 1 and axis != "replicate"])
 
     def _write_for_peers(self, own: dict[str, FileRecord], partial: Path) -> Created:
         """Create the peers' files. The first rank takes those that only it can read, and the last one all others."""
@@ -183,11 +172,6 @@ class PeerFiles:
             self._templates[file.name] = store.write(TEMPLATES / file.name, streams)
         os.link(TEMPLATES / file.name, partial / file.name)
         return self._templates[file.name]
-
-
-def _is_replica_check(answer: Any, shard: int) -> bool:
-    """Return whether this is the summary with which `ReplicaCheck` begins: a shard's coordinates and its digest."""
-    return isinstance(answer, Sequence) and len(answer) == 2 and answer[0] == str([shard])
 
 
 def _vary(digest: str, number: int) -> str:

@@ -2,6 +2,7 @@
 
 The first and the last rank really exchange their control messages, through a pipe. Every other rank repeats what the
 last one sends, with its own host name. In a group that has only one running rank, all members repeat that one.
+The two also stand for the two stages of each other's pipeline. Activations are not sent.
 Collectives of hollow tensors do nothing.
 """
 
@@ -49,12 +50,19 @@ class Pipe:
 
     def swap(self, channel: str, message: bytes) -> bytes:
         """Send a message, and return the other rank's. Raise RuntimeError, as Gloo does, if that rank has exited."""
-        received = self._queues.setdefault(channel, queue.SimpleQueue())
-        answer = None
+        self.send(channel, message)
+        return self.receive(channel)
+
+    def send(self, channel: str, message: bytes) -> None:
+        """Send a message without waiting for an answer."""
         if not self._is_closed:
             with self._lock:
                 self._outgoing.send_bytes(json.dumps(channel).encode() + b"\n" + message)
-            answer = received.get()
+
+    def receive(self, channel: str) -> bytes:
+        """Return the other rank's next message. Raise RuntimeError if that rank has exited without sending one."""
+        received = self._queues.setdefault(channel, queue.SimpleQueue())
+        answer = None if self._is_closed and received.empty() else received.get()
         if answer is None:
             raise RuntimeError("Connection closed by peer")
         return answer
@@ -81,6 +89,7 @@ class Peers:
         self._pipe = pipe
         self._meter = meter
         self._sockets: dict[dist.ProcessGroup, int] = {}
+        self._channels: dict[dist.ProcessGroup, str] = {}
 
     def install(self) -> None:
         """Patch this process for good."""
@@ -112,7 +121,9 @@ class Peers:
         arguments = named_arguments(operator, args, kwargs)
         group = unbox_group(arguments["process_group"])
         name = operator.overloadpacket.__name__
-        if not is_hollow:
+        if name in ("send", "recv_"):
+            self._transfer(group, args[0], f"tag {arguments['tag']}", is_send=name == "send")
+        elif not is_hollow:
             self._fill_outputs(name, group, args, arguments)
         work = finished_work(args[0] if isinstance(args[0], list) else [args[0]])
         return {0: None, 1: work, 2: (args[0], work)}[count_results(operator)]
@@ -143,23 +154,36 @@ class Peers:
             case _:
                 raise NotImplementedError(f"A rehearsal cannot answer the collective {name}.")
 
+    def _transfer(self, group: dist.ProcessGroup, tensors: Sequence[Tensor], tag: str, *, is_send: bool) -> None:
+        """Pass the control messages of two pipeline stages, such as the shapes of their activations."""
+        channel = f"{self._channels[group]} {tag}"
+        for tensor in tensors:
+            if tensor.is_floating_point():
+                continue
+            if is_send:
+                self._pipe.send(channel, _to_bytes(tensor))
+            else:
+                tensor.copy_(_from_bytes(self._pipe.receive(channel), tensor))
+
     def _swap(self, group: dist.ProcessGroup, own: Tensor) -> tuple[Tensor, Tensor]:
         """Return the tensors of the group's first member, and of its other members."""
         own = own.detach().clone(memory_format=torch.contiguous_format)
-        if group.size() < self._job.ranks or not own.numel():  # No axis of a mesh has both running ranks.
+        channel = group.group_name if group.size() == self._job.ranks else self._channels.get(group)
+        if channel is None or not own.numel():
             return own, own
-        other = _from_bytes(self._pipe.swap(group.group_name, _to_bytes(own)), own)
+        other = _from_bytes(self._pipe.swap(channel, _to_bytes(own)), own)
         return (other, own) if self._rank else (own, other)
 
     def _gather(self, group: dist.ProcessGroup, own: Tensor) -> Tensor:
         first, last = self._swap(group, own)
         rows = last.expand(group.size(), *own.shape).clone()
-        author = self._last if group.size() == self._job.ranks else self._rank
+        has_both = group.size() == self._job.ranks or group in self._channels
+        author = self._last if has_both else self._rank
         message = _to_bytes(last)
         if self._job.host_name(author).encode() in message:
             members = dist.get_process_group_ranks(group)
             rows = _from_bytes(b"".join(self._as_sent_by(peer, message, author) for peer in members), rows)
-        if group.size() == self._job.ranks:
+        if has_both:
             rows[0] = first
         return rows
 
@@ -188,10 +212,13 @@ class Peers:
                 gather_in_store(store, key, value, 0, ranks)
         return gather_in_store(store, key, value, rank, ranks, **options)
 
-    def _add_group(self, group: dist.ProcessGroup) -> None:
+    def _add_group(self, group: dist.ProcessGroup, members: Sequence[int]) -> None:
         """Note the sockets that Gloo would open for a new group: a listener, and one for each connected peer."""
         is_lazy = os.environ.get(network.LAZY_VARIABLE) == "1"
         self._sockets[group] = 1 + (network.count_first_peers(group.size()) if is_lazy else group.size() - 1)
+        # Both running ranks create their groups of several stages in the same order.
+        if len({self._job.place(rank)["pipeline"] for rank in members}) > 1:
+            self._channels[group] = f"pipeline {len(self._channels)}"
 
     def _count_sockets(self) -> int:
         """Return the sockets that this rank would have in a real job, besides those that it has."""

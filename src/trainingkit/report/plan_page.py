@@ -13,8 +13,10 @@ from trainingkit.cluster.machine import describe_versions
 from trainingkit.core.units import format_bytes, format_count, format_seconds
 from trainingkit.planner import Answer
 from trainingkit.planner.cluster.spec import describe_hosts
+from trainingkit.planner.explain import cautions
 from trainingkit.planner.memory import stage_memory
-from trainingkit.planner.output import limits, train_sentence
+from trainingkit.planner.output import describe_layout, fit_answer, limits, runs_with_train, train_sentence
+from trainingkit.planner.schedule.events import Event, simulate
 from trainingkit.planner.search import Plan
 from trainingkit.planner.search.ranking import sharded_costs
 from trainingkit.report import plan_tables
@@ -22,7 +24,6 @@ from trainingkit.report.cards import Card
 from trainingkit.report.figures.style import Figure, axes, label, numbers
 from trainingkit.report.page import render_template
 from trainingkit.report.tables import Table
-from trainingkit_lab.pipeline_events import Event, simulate
 
 WORK_COLORS = {"F": "#56b4e9", "B": "#0072b2", "W": "#009e73"}
 WORK_NAMES = {"F": "forward", "B": "backward", "W": "backward, weights"}
@@ -52,6 +53,10 @@ def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | Non
     tables = [plan_tables.plans_table(answer, target_tokens)]
     tables += [plan_tables.alternatives_table(answer)] if answer.alternatives() else []
     tables += [] if mtbf_s is None else [plan_tables.failures_table(answer, mtbf_s)]
+    warnings = list(cautions(answer.found))
+    remarks = [("search", line) for line in answer.reasons()[1:] if line not in warnings]
+    remarks += [("limit", line) for line in limits(answer, target_tokens)]
+    notes = Table("About this prediction", ("topic", "note"), tuple(remarks))
     cluster = answer.cluster
     devices = describe_hosts(cluster) if cluster.hosts else f"{cluster.devices:,} x {cluster.gpu.name}"
     return render_template(
@@ -61,23 +66,30 @@ def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | Non
         pictures="Charts",
         name=f"{answer.job.model.name} on {devices}",
         date=datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC"),
-        command=describe(plan),
+        command=describe_layout(plan),
         status="done",
         status_words="predicted, not measured",
         cards=plan_cards(answer, target_tokens),
-        warnings=[*limits(answer, target_tokens), train_sentence(plan), *answer.reasons()[1:]],
+        warnings=warnings,
         plots=plots,
-        tables=[*tables, plan_tables.neighbors_table(answer), memory_table(plan)],
+        tables=[*tables, plan_tables.neighbors_table(answer), memory_table(plan), notes],
         trainingkit_version=describe_versions()["trainingkit"],
     )
 
 
 def plan_cards(answer: Answer, target_tokens: float | None) -> list[Card]:
-    """Return the summary cards for speed, memory, duration and cost."""
+    """Return the summary cards for memory, the trainer, speed, duration and cost."""
     plan = answer.best
     low, high = plan.bar_s
     unit = "images" if answer.job.is_conv else "tokens"
+    verdict, needs = fit_answer(plan)
     cards = [
+        Card("Does it fit?", verdict, (needs,)),
+        Card(
+            "Does TrainingKit run it?",
+            "Yes" if runs_with_train(plan) else "No",
+            (train_sentence(plan).replace("`", ""),),
+        ),
         Card(
             "How long is a step?",
             format_seconds(plan.step_s),
@@ -88,14 +100,6 @@ def plan_cards(answer: Answer, target_tokens: float | None) -> list[Card]:
             format_count(plan.tokens_per_s),
             (f"{plan.mfu:.1%} of the data sheet's peak, {plan.of_achievable:.1%} of the achievable matmul rate.",),
             unit=f"{unit}/s",
-        ),
-        Card(
-            "Does it fit?",
-            format_bytes(plan.memory.total),
-            (
-                f"Up to {format_bytes(plan.memory.high)} of {format_bytes(plan.cluster.gpu.memory_bytes)} on the rank "
-                f"that needs the most: {plan.verdict}.",
-            ),
         ),
     ]
     if target_tokens:
@@ -190,7 +194,7 @@ def step_time_breakdown(plans: list[Plan]) -> Figure:
             "x": names,
             "y": numbers(getattr(plan.time, part) for plan in plans),
             "marker": {"color": color, "line": {"width": 0}},
-            "text": [label(describe(plan)) for plan in plans],
+            "text": [label(describe_layout(plan)) for plan in plans],
             "textposition": "none",
             "hovertemplate": "%{text}<br>%{y:.3g} s<extra>" + word + "</extra>",
         }
@@ -200,17 +204,6 @@ def step_time_breakdown(plans: list[Plan]) -> Figure:
     plot_layout["xaxis"]["type"] = "category"
     caption = f"The best plan takes {format_seconds(plans[0].step_s)}; hover for the layout."
     return Figure("parts", "Step time breakdown of the best plans", caption, data, plot_layout, height=340)
-
-
-def describe(plan: Plan) -> str:
-    """Summarize a plan as in 'tp 4, pp 8, dp 32, micro-batch 2, interleaved x12, recompute none, shard 1'."""
-    layout = plan.layout
-    virtual = f" x{layout.virtual}" if layout.virtual > 1 else ""
-    schedule = f"{layout.schedule}{virtual}, " if layout.pp > 1 else ""
-    return (
-        f"tp {layout.tp}, pp {layout.pp}, dp {layout.dp}, micro-batch {layout.micro_batch}, {schedule}"
-        f"recompute {layout.recompute}, shard {layout.shard}"
-    )
 
 
 def memory_table(plan: Plan) -> Table:
