@@ -33,7 +33,7 @@ def test_the_documentation_is_current() -> None:
 
 def test_the_mesh_table_allows_qlora_only_in_pipelines() -> None:
     row = next(line for line in render_compatibility_matrix().splitlines() if line.startswith("| `model.quantization`"))
-    assert [cell.split()[0] for cell in row.split("|")[2:-1]] == ["refused", "refused", "supported", "refused"]
+    assert [cell.split()[0] for cell in row.split("|")[2:-1]] == ["refused"] * 3 + ["supported", "refused"]
 
 
 @pytest.mark.parametrize("rule", [rule for rule in RULES if rule.status is Status.REFUSED], ids=Rule.combination)
