@@ -1,7 +1,7 @@
 # The test targets, which the Makefile includes. docs/design/testing.md explains the three tiers.
 
 .PHONY: test-ci test-all test-unmarked test-long test-cover test-gpu test-slow test-mishaps test-pretrained test-large
-.PHONY: test-oldest test-versions test-tools test-demo acceptance acceptance-scripts durations
+.PHONY: test-float8 test-oldest test-versions test-tools test-demo acceptance acceptance-scripts durations
 
 # One pytest worker per core, and one more, because tests often wait for other hosts. Each needs up to 2 GB of memory.
 CORES := $(shell cores=$$(env -u OMP_NUM_THREADS nproc); echo $$((cores < 8 ? cores : 8)))
@@ -40,7 +40,7 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	@echo "== pytest";       files=$$($(BIN)/python tests/affected.py); \
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
-CI_PARTS := test-unmarked test-long test-cover test-gpu test-pretrained test-oldest docs test-demo acceptance
+CI_PARTS := test-unmarked test-long test-cover test-gpu test-float8 test-pretrained test-oldest docs test-demo acceptance
 test-ci: ## run the tests that CI adds to `make test`, with the list in tests/ci.txt; 35 minutes
 	@$(MAKE) --no-print-directory --keep-going --jobs=1 TIER=ci $(CI_PARTS)
 
@@ -62,6 +62,13 @@ test-cover: $(VENV)/.dev
 
 test-gpu: $(VENV)/.dev
 	@$(PYTEST) -m "gpu and not slow" --require-gpu $(ARGS)
+
+# torchao stays out of .venv, because transformers would import it in every process, which takes seconds.
+TORCHAO := build/torchao
+test-float8: $(VENV)/.dev
+	@$(PIP) --quiet --no-deps --upgrade --target $(TORCHAO) torchao==0.18.0
+	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/precision/test_formats.py tests/parallel/test_tensor_fp8.py \
+	  -k torchao $(REPORT) $(ARGS)
 
 test-demo: $(VENV)/.runtime
 	@$(call unless_passed,$(MAKE) --no-print-directory demo)

@@ -61,7 +61,6 @@ def test_incompatible_settings_are_refused(settings: str, field: str) -> None:
 @pytest.mark.parametrize(
     ("settings", "effect"),
     [
-        ("parallel.tensor=2 precision.compute=fp8", "do not compute in fp8"),
         ("precision.frozen=int8 run.tune=true", "not compiled"),
         ("precision.frozen=int8 run.compile=on", "not compiled"),
         ("parallel.shard=4 balance=auto", "equal batches"),

@@ -19,7 +19,7 @@ LARGE = 4096
 def check_effects(case: Case, records: list[Record], trainable: int, device: str) -> None:
     """Check the records of an uninterrupted run of a model with this many trainable elements."""
     degraded = _check_notices(case, records[0].screen)
-    _check_matmul_formats(case, records, degraded)
+    _check_matmul_formats(case, records)
     _check_recomputation(case, records, degraded)
     _check_packing(case, records, device)
     _check_fused_kernels(case, records, degraded)
@@ -55,13 +55,10 @@ def _check_notices(case: Case, screen: str) -> set[F]:
     return {rule.feature for rule in matching}
 
 
-def _check_matmul_formats(case: Case, records: list[Record], degraded: set[F]) -> None:
+def _check_matmul_formats(case: Case, records: list[Record]) -> None:
     for record in records:
         assert record.int8_matmuls.keys() == ({"forward", "backward"} if case.frozen == "int8" else set())
-        if F.FP8 in degraded:
-            assert "bf16" in record.matmuls
-        else:
-            assert record.matmuls.keys() == {case.precision}
+        assert record.matmuls.keys() == {case.precision}
         if case.entry != "compress" and case.precision != "fp8":  # fp8 applies to linear layers only
             assert record.expert_matmuls.keys() <= {case.precision}
 
@@ -84,9 +81,6 @@ def _check_packing(case: Case, records: list[Record], device: str) -> None:
     """Check that a text recipe announces packing or sorting where its mesh allows it, and skips the padding."""
     if case.entry != "recipe" or case.family == "vision":
         return
-    if case.axes.keys() & {"tensor", "expert"}:
-        assert "batch.packing is not used" in records[0].screen
-        return
     is_sorted = case.family == "moe" and "pipeline" in case.axes
     assert f"Samples are {'sorted' if is_sorted else 'packed'}" in records[0].screen
     for record in records if case.family != "moe" and case.compile == "eager" else ():  # experts see some tokens
@@ -98,10 +92,9 @@ def _check_packing(case: Case, records: list[Record], device: str) -> None:
 
 def _check_fused_kernels(case: Case, records: list[Record], degraded: set[F]) -> None:
     is_compiled = case.compile == "compiled" and F.COMPILE not in degraded
-    is_blocked = case.mesh in ("tensor", "expert", "shard_tensor", "zbv") or case.recompute == "selective"
     for record in records:
         layers = {name for name in record.fused_functions if name.startswith("_Fused")}
-        if case.entry != "recipe" or is_blocked:
+        if case.entry != "recipe":
             assert not layers
         elif is_compiled:  # A block is fused only in the passes that miss its compiled code.
             assert layers or record.compiled_calls[TRACED_STEP]
@@ -110,7 +103,7 @@ def _check_fused_kernels(case: Case, records: list[Record], degraded: set[F]) ->
             has_linear = case.family == "tied" or case.adapter == "lora"
             if case.precision != "fp8" and (case.precision, case.weights) != ("fp32", "bf16_weights"):
                 assert ("_FusedLinearBackward" in layers) == has_linear
-    assert ("do not use run.fused_kernels" in records[0].screen) == (case.entry == "recipe" and is_blocked)
+    assert "do not use run.fused_kernels" not in records[0].screen
 
 
 def _check_sent_bytes(case: Case, records: list[Record]) -> None:

@@ -1,4 +1,4 @@
-"""Pipelines and sharded models pack their samples and use the fused layers, with the results of one process."""
+"""Model-parallel runs pack their samples and use the fused layers, with the results of one process."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from trainingkit.trainer.trainer import Trainer
 from trainingkit_lab.parallelize import parallelize
 
 PIPELINE = {"workers": 2, "parallel.pipeline": 2}
+TENSOR = {"workers": 2, "parallel.tensor": 2}
 slow = pytest.mark.slow
 
 
@@ -117,6 +118,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         pytest.param("pipeline", PIPELINE, marks=pytest.mark.long),
         pytest.param("shard", {"workers": 2, "parallel.shard": 2}, marks=pytest.mark.long),
+        pytest.param("tensor", TENSOR | {"parallel.recompute": "selective"}, marks=pytest.mark.long),
+        pytest.param("pipeline-tensor", PIPELINE | TENSOR | {"workers": 4}, marks=slow),
         pytest.param("sorted", PIPELINE | {"batch.packing": "sort"}, marks=slow),
         pytest.param("interleaved", PIPELINE | {"parallel.schedule": "interleaved"}, marks=slow),
     ],
@@ -130,7 +133,7 @@ def test_model_parallel_packing_and_fusion_match_single_process_losses(
     assert losses(folder / name) == pytest.approx(losses(folder / "plain"), rel=1e-5)
     assert last_metrics(folder / name)["loss"] == pytest.approx(last_metrics(folder / "plain")["loss"], rel=1e-5)
     steps = [each for each in read_records(RunFolder(folder / name).metrics(0))[0] if isinstance(each, StepRecord)]
-    assert name == "shard" or all(0 < each.computed_tokens <= 1.2 * each.real_tokens for each in steps)
+    assert name in ("shard", "tensor") or all(0 < each.computed_tokens <= 1.2 * each.real_tokens for each in steps)
 
 
 def final_loss(_context: Context | None, settings: dict[str, Any]) -> float:

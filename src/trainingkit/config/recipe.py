@@ -154,7 +154,7 @@ def resolve_recipe(recipe: Recipe) -> Recipe:
     lora = recipe.lora
     if lora.adapter is not None:
         lora = update["lora"] = lora.resolved()
-    supports_4_bits = recipe.parallel.weight_shards == 1 and recipe.parallel.fast_step_obstacle is None
+    supports_4_bits = recipe.parallel.weight_shards == 1 and not recipe.parallel.splits_layers
     if lora.rank and supports_4_bits and (stored := model.stored_quantization()):
         update["model"] = {"quantization": stored, **update.get("model", recipe.model)}
     if model.is_pretrained() and optimizer.FINETUNING_RATES.keys() - recipe.optimizer.keys():

@@ -322,30 +322,6 @@ RULES: tuple[Rule, ...] = (
     NO_INT8,
     Rule(
         Status.DEGRADED,
-        F.PACKING,
-        (F.TENSOR, F.EXPERT),
-        "Padding is computed.",
-        "Use another layout, or batch.size = 1 with step.accumulate.",
-        at_run_time=True,
-    ),
-    Rule(
-        Status.DEGRADED,
-        F.FUSED,
-        (F.TENSOR, F.EXPERT, F.ZBV, F.SELECTIVE),
-        "The layers run their own code. The loss stays fused, except with tensor parallelism, 'zbv' or an "
-        "expert-parallel pipeline.",
-        "Use another layout or schedule, with full checkpointing if any.",
-        at_run_time=True,
-    ),
-    Rule(
-        Status.DEGRADED,
-        F.FP8,
-        (F.TENSOR,),
-        "Tensor-parallel layers do not compute in fp8.",
-        "Use parallel.shard or parallel.pipeline for fp8 in all layers.",
-    ),
-    Rule(
-        Status.DEGRADED,
         F.FP16,
         (*MESH, F.LOCAL_STEPS, F.HIDDEN),
         "A batch whose gradients overflow is skipped instead of being recomputed in fp32.",

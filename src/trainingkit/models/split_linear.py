@@ -61,6 +61,12 @@ def split_linear(layer: nn.Module) -> SplitLinear | None:
     return cast("SplitLinear | None", get_wrapper(layer, Slot.LOCAL_SHARD))
 
 
+def local_weights(layer: Any) -> LinearWeights:
+    """Return the operands with which an `nn.Linear` computes on this rank."""
+    split = split_linear(layer)
+    return LinearWeights(layer.weight, layer.bias) if split is None else split.weights()
+
+
 def local_features(layer: Any) -> tuple[int, int]:
     """Return the numbers of output and input features with which a linear or LoRA layer computes on this rank."""
     split = split_linear(getattr(layer, "base_layer", layer))

@@ -170,11 +170,14 @@ class ParallelSection(Section):
         return max(self.replica_ranks, self.expert) > 1
 
     @property
-    def fast_step_obstacle(self) -> str | None:
-        """The reason why this layout supports neither packing nor fused layers, if any."""
-        if max(self.tensor, self.expert) > 1:
-            return "it does not support tensor or expert parallelism"
+    def fast_step_obstacle(self) -> None:
+        """No layout rules out packing or fused layers."""
         return None
+
+    @property
+    def splits_layers(self) -> bool:
+        """Whether ranks compute parts of one layer, and exchange activations within it."""
+        return max(self.tensor, self.expert) > 1
 
     def degrees(self, ranks: int) -> Degrees:
         """Return the mesh for this number of ranks.

@@ -28,6 +28,7 @@ from trainingkit.compat.dynamo import raised_recompile_limit
 from trainingkit.compat.modules import parameter_table
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import gpu_name, gpu_supports
+from trainingkit.models.split_linear import local_features, local_weights, split_linear
 
 MAX_GRAPHS = 128
 LinearFn = Callable[[nn.Module, torch.Tensor], torch.Tensor]
@@ -100,6 +101,8 @@ class Autocast:
     def __call__(self, layer: nn.Module, x: torch.Tensor) -> torch.Tensor:
         """Compute the layer's output."""
         with torch.autocast(self.device, dtype=self.dtype):
+            if (split := split_linear(layer)) is not None:
+                return linear(x, *split.weights()).to(x.dtype)
             stored = parameter_table(layer)
             is_linear = issubclass(type(layer), nn.Linear)
             if is_linear and not any(each.requires_grad for each in layer.parameters()):
@@ -129,11 +132,11 @@ class FakeQuantized:
 
     def __call__(self, layer: nn.Module, x: torch.Tensor) -> torch.Tensor:
         """Compute the layer's output."""
-        assert isinstance(layer, nn.Linear)
+        weight, bias = local_weights(layer)
         with torch.autocast(x.device.type, enabled=False):
-            output: Any = _FakeQuantizedLinear.apply(x, layer.weight, self.format)
+            output: Any = _FakeQuantizedLinear.apply(x, weight, self.format)
             output = output.to(x.dtype)
-            return output if layer.bias is None else output + layer.bias.to(x.dtype)
+            return output if bias is None else output + bias.to(x.dtype)
 
 
 class _FakeQuantizedLinear(torch.autograd.Function):
@@ -160,13 +163,14 @@ class _FakeQuantizedLinear(torch.autograd.Function):
 
 
 def fits_float8(layer: nn.Linear) -> bool:
-    """Return whether the layer's dimensions meet the alignment that fp8 matmuls require."""
-    return layer.in_features % 16 == layer.out_features % 16 == 0
+    """Return whether this rank's part of the layer has the alignment that fp8 matmuls require."""
+    return all(features % 16 == 0 for features in local_features(layer))
 
 
 def is_faster_in_float8(layer: nn.Linear) -> bool:
     """Return whether fp8 is faster than bf16 for this layer, according to torchao's H100 measurements."""
-    return fits_float8(layer) and (layer.in_features > 4096 or layer.out_features > 1024)
+    outputs, inputs = local_features(layer)
+    return fits_float8(layer) and (inputs > 4096 or outputs > 1024)
 
 
 @torch.library.custom_op("trainingkit::quantize_operand", mutates_args=())
@@ -239,10 +243,11 @@ class TorchaoFloat8:
 
     def __call__(self, layer: nn.Module, x: torch.Tensor) -> torch.Tensor:
         """Compute the layer's output."""
+        weight, bias = local_weights(layer)
         if self._config.emulate or torch.compiler.is_compiling():
-            return _float8_linear(x, layer.weight, layer.bias, self._config)
+            return _float8_linear(x, weight, bias, self._config)
         with shared_graph_limit():
-            return _compiled_float8_linear()(x, layer.weight, layer.bias, self._config)
+            return _compiled_float8_linear()(x, weight, bias, self._config)
 
 
 def _float8_linear(x: torch.Tensor, weight: Any, bias: Any, config: Any) -> torch.Tensor:

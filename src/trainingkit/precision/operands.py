@@ -25,6 +25,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
+from trainingkit.compat.tensors import local_tensor
 from trainingkit.device import synchronize
 from trainingkit.models.deferred import stored_values
 from trainingkit.models.quantization import QuantizedLinear
@@ -85,7 +86,7 @@ class OperandSamples:
         if isinstance(layer, QuantizedLinear):
             self.add(call, "w", layer.dequantize())
         elif isinstance(layer.weight, torch.Tensor):
-            self.add(call, "w", stored_values(layer.weight))
+            self.add(call, "w", stored_values(local_tensor(layer.weight)))
         output.register_hook(partial(self._complete, layer, call))
 
     def observe(self, layer: nn.Module, x: torch.Tensor, weight: torch.Tensor, gradient: torch.Tensor) -> None:

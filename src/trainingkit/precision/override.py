@@ -16,6 +16,7 @@ from trainingkit.compat.tensors import tree_map_only
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 from trainingkit.models.fused_linear import Observer
+from trainingkit.models.split_linear import split_linear
 from trainingkit.precision.matmuls import LinearFn
 
 MIN_DEFERRED_ELEMENTS = 1 << 18
@@ -68,7 +69,8 @@ class FormatOverride:
         if self.always_fp16:
             with torch.autocast(self._device.type, dtype=torch.float16):
                 return forward(*args, **kwargs)
-        if kwargs or isinstance(self.module.weight, DTensor):
+        # transformers splits a few kinds of layers itself, and their forward has the collectives.
+        if kwargs or (isinstance(self.module.weight, DTensor) and split_linear(self.module) is None):
             return forward(*args, **kwargs)
         if self.high:
             output = self._in_fp32(forward, args, kwargs)

@@ -203,7 +203,7 @@ def int8_layers(model: Any, config: KitConfig, *, on_gpu: bool) -> list[Any]:
     """
     if not (isinstance(config, Recipe) and config.freezes_weights and config.model_section().is_pretrained()):
         return []
-    if config.quantization or config.parallel.weight_shards > 1 or config.parallel.fast_step_obstacle:
+    if config.quantization or config.parallel.weight_shards > 1 or config.parallel.splits_layers:
         return []
     has_trained_rows = any(hasattr(type(each), "get_merged_weights") for each in model.modules())
     kept = parameter_ids([*embeddings(model), *head(model)] if on_gpu or has_trained_rows else [])

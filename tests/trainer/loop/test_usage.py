@@ -138,7 +138,7 @@ def test_summary_matches_the_calls_on_a_gpu(tmp_path, monkeypatch, recipe, capab
     [
         ("batch.packing=sort", "Packing", "because batch.packing is 'sort'"),
         ("lora.dora=true", "Not fused", "LoRA, because it needs linear layers without DoRA"),
-        ("parallel.recompute=selective", "Fused kernels", "because selective checkpointing"),
+        ("parallel.recompute=selective", "Fused kernels", "LoRA"),
         ("precision.frozen=int8", "int8 matmuls", "on"),
     ],
 )

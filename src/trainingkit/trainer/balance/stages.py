@@ -46,7 +46,7 @@ from trainingkit.trainer.balance.replicas import ReplicaBalancer
 from trainingkit.trainer.balance.spare_memory import peak_growth
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens, checkpoint_by_length
-from trainingkit.trainer.memory_model import MemoryModel, device_capacity
+from trainingkit.trainer.memory_model import MAX_TOKENS, MemoryModel, device_capacity
 from trainingkit.trainer.session.session import Session
 
 SPEEDS_CHOICE = "speeds"
@@ -121,6 +121,8 @@ class StageFit:
         self._capacity = device_capacity(recipe, session.device, session.place.local_world_size)
         capacities = on_all_ranks(session.snapshot_group, lambda: self._capacity, doing="comparing memory")
         capacities = slowest_speed_per_stage(capacities, degrees.pipeline_places)
+        if recipe.parallel.splits_layers:  # Recomputing a block involves its peers, so all must checkpoint alike.
+            self._capacity = capacities[session.mesh.coordinate("pipeline")]
         decide = partial(self._decide, session, capacities, whole.activations.blocks)
         self.max_blocks, self.head_share = on_all_ranks(session.snapshot_group, decide, doing="cutting the pipeline")[0]
 
@@ -133,6 +135,8 @@ class StageFit:
             return None
         for stage, chunk in zip(split.stages.by_rank[split.mesh.coordinate("pipeline")], split.chunks, strict=True):
             limits = self._memory.token_limits(stage, len(chunk.blocks), self._capacity * is_estimated)
+            if split.mesh.degrees.expert > 1:  # Those peers have micro-batches of other lengths.
+                limits = [0 if limit < self._tokens.longest else MAX_TOKENS for limit in limits]
             lowest = min([lowest, *limits])
             if has_budget or lowest < 2 * self._tokens.longest:
                 checkpoint_by_length(chunk.model, chunk.blocks, limits)

@@ -79,12 +79,6 @@ def wants_fused_kernels(config: KitConfig) -> bool:
     return config.run.fused_kernels == "on" or (config.run.fused_kernels == "auto" and is_checkpoint)
 
 
-def fuses_loss(config: KitConfig) -> bool:
-    """Return whether the loss computes its gradient during forward."""
-    is_pipeline = isinstance(config, Recipe) and config.parallel.pipeline > 1
-    return wants_fused_kernels(config) and not (is_pipeline and _mesh_obstacle(config))
-
-
 def select_attention_kernels(device: torch.device, *, skips_padding: bool) -> None:
     """Rule out the attention kernels that would be slow or large on this device, for a recipe or a script."""
     avoid_math_attention(device)
@@ -128,8 +122,8 @@ def pack_for_mesh(
     batch = _prepare_packing(model, recipe, corpus, session.device, unused)
     with stand_in_weights(model):
         note = separate_documents(model, recipe, corpus, session.device)
-    if section.fast_step_obstacle or (is_pipeline and not recipe.has_flexible_stages):
-        reason = section.fast_step_obstacle or "a pipeline packs only with model.kind = 'hf'"
+    if is_pipeline and not recipe.has_flexible_stages:
+        reason = "a pipeline packs only with model.kind = 'hf'"
         return None, note if batch is None else _padding_note(reason, unused)
     count, outline = section.micro_batches, outline_model(model)
     divider = partial(BatchDivider, section.pipeline, count, max(1, MAX_ROW_TOKENS // (corpus.info.seq_len or 1)))
@@ -142,8 +136,9 @@ def pack_for_mesh(
             return divider(by_length=False), _padding_note(reason, unused)
         result = _remove_padding(model, recipe, batch, "its load-balancing loss spans the stages" * routes)
     form, reason = result.form, result.reason
-    if is_pipeline and session.control_group and len(set(all_gather_json(form.value, session.control_group))) > 1:
-        form, reason = Form.PADDED, "the check gave different results on the stages"
+    group = session.control_group if is_pipeline or section.tensor > 1 else None  # These ranks share their batches.
+    if group and len(set(all_gather_json(form.value, group))) > 1:
+        form, reason = Form.PADDED, "the check gave different results on the ranks"
     if result.remover is not None and form in (Form.SHARED, Form.PACKED):
         result.remover.varlen.verify(session.device)
         return divider(by_length=True), PACKED_NOTE
@@ -231,7 +226,8 @@ def apply_fused_kernels(
         is_off = config.run.fused_kernels == "off"
         session.unused[FUSED_KERNELS] = "run.fused_kernels is 'off'" if is_off else "'auto' needs model.kind = 'hf'"
         return None
-    if obstacle := _fusion_obstacle(model, config):
+    if any(map(is_compile_wrapper, model.modules())):
+        obstacle = "torch.compile fuses the blocks instead"
         session.unused[FUSED_KERNELS] = obstacle
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
     chooser = KernelChooser(model, config, session, corpus)
@@ -244,14 +240,14 @@ def apply_fused_kernels(
         session.unused.update(dict.fromkeys(linear, "each linear layer has its own number format"))
     tiles_fp32 = chooser.is_timed and session.compute == "fp32"
     tiles_bf16 = session.compute == "bf16" and corpus is not None and uses_tiled_bf16_attention(config, session)
-    if tiles_bf16 and not _is_compiled(model):  # Our attention function would split the compiled graph.
+    may_tile = checkpointing_mode(config) != "selective"  # That would save the scores of every tile.
+    if may_tile and tiles_bf16 and not _is_compiled(model):  # Our attention function would split the compiled graph.
         use_packed_sdpa(model)
-    if tiles_bf16 or (tiles_fp32 and not is_gpu(session.device)):
+    if may_tile and (tiles_bf16 or (tiles_fp32 and not is_gpu(session.device))):
         fusions += find_tiled_attention(model)
     chooser.time_together(fusions)
     used: dict[str, list[str]] = {}
-    for fusion in fusions:
-        implementation = chooser.choose(fusion)
+    for fusion, implementation in _choose_implementations(chooser, fusions, session):
         install_fusion(model, fusion, implementation)
         used.setdefault(implementation, []).append(fusion.name)
     for name in used.get(REFERENCE, ()):
@@ -297,20 +293,18 @@ def _in_fp32(model: nn.Module) -> Iterator[None]:
         yield
 
 
-def _mesh_obstacle(config: KitConfig) -> str | None:
-    if Feature.ZBV in features_of(config, 1):
-        return "the schedule 'zbv' runs their backward pass twice"
-    return config.parallel.fast_step_obstacle if isinstance(config, Recipe) else None
-
-
-def _fusion_obstacle(model: nn.Module, config: KitConfig) -> str | None:
-    if obstacle := _mesh_obstacle(config):
-        return obstacle
-    if checkpointing_mode(config) == "selective":
-        return "selective checkpointing saves the outputs of matmuls, which they modify in place"
-    if any(map(is_compile_wrapper, model.modules())):
-        return "torch.compile fuses the blocks instead"
-    return None
+def _choose_implementations(
+    chooser: KernelChooser, fusions: list[Fusion], session: Session
+) -> Iterator[tuple[Fusion, str]]:
+    """Yield each fusion with its implementation. The caller installs it before the next one is timed."""
+    if session.mesh is None or session.mesh.degrees.tensor == 1:
+        yield from ((fusion, chooser.choose(fusion)) for fusion in fusions)
+        return
+    # Tensor-parallel ranks must round alike, or their copies of the norms would drift apart.
+    own = [[index, fusion.name, chooser.choose(fusion)] for index, fusion in enumerate(fusions)]
+    peers = all_gather_json(own, session.mesh.host_group("tensor"))
+    for fusion, choice in zip(fusions, own, strict=True):
+        yield fusion, choice[-1] if all(choice in choices for choices in peers) else REFERENCE
 
 
 class KernelChooser:

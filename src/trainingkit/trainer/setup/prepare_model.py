@@ -79,7 +79,6 @@ from trainingkit.trainer.setup.int8_base import Int8Base
 from trainingkit.trainer.setup.packing_and_fusion import (
     apply_fused_kernels,
     apply_packing,
-    fuses_loss,
     pack_for_mesh,
     wants_fused_kernels,
 )
@@ -164,7 +163,7 @@ def prepare_model(
         model,
         config.memory.chunked_loss,
         tensor_parallel=tensor_parallel,
-        fused=fuses_loss(config),
+        fused=wants_fused_kernels(config),
     )
     session = _with_note(session, "memory", notice)
     if corpus is not None and corpus.info.task == "language" and (reason := _unchunked_reason(model, config, notice)):
@@ -243,7 +242,7 @@ def prepare_local_model(
     else:
         load_within(model, device, room, blocks=_as_single_chunk(model).blocks, frozen=dict(model.named_parameters()))
     checkpoint_blocks(model, _as_single_chunk(model).blocks, checkpointing)
-    chunk_loss(model, config.memory.chunked_loss, fused=fuses_loss(config))
+    chunk_loss(model, config.memory.chunked_loss, fused=wants_fused_kernels(config))
     return ComputePrecision(kind, device, model, weights=config.precision.weights)
 
 
