@@ -13,6 +13,7 @@ from trainingkit.config.script_settings import BEFORE_ATTACH, SETTINGS_VARIABLE,
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure, describe_missing_parameters
+from trainingkit.recovery.bucket import refresh
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.kit import Kit
@@ -70,6 +71,8 @@ def attach(
         notices.append("Note: the settings in [script] have no effect, because they apply only to a Trainer.")
     if "start_s" in settings.membership.model_dump(exclude_defaults=True):
         notices.append("Note: membership.start_s has no effect in a script. Pass --start-wait to `trainingkit launch`.")
+    if settings.run.folder is not None:
+        refresh(RunFolder(settings.run.folder.absolute()))
     session = open_session(settings, optimizer=optimizer, joins=SETTINGS_VARIABLE in os.environ)
     try:
         missing = describe_missing_parameters(model, optimizer)

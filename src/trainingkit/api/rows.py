@@ -23,6 +23,7 @@ from trainingkit.config.local_settings import input_exists
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import open_atomic, user_path
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.urls import as_url, is_url
 
 MAX_DEPTH = 64
 MAX_NAME_BYTES, MAX_PATH_BYTES = 255, 4096
@@ -57,6 +58,8 @@ def data_paths(data: Any, folder: Path, *, field: str) -> list[str]:
 
 def path_argument(path: str | os.PathLike[str]) -> str:
     """Return a path or Hub name as text. A path object becomes absolute, so that it is never taken for a Hub name."""
+    if is_url(path):
+        return as_url(path)
     return str(user_path(Path(path)).absolute()) if isinstance(path, os.PathLike) else str(path)
 
 

@@ -16,9 +16,11 @@ from trainingkit.api.command import run_command
 from trainingkit.api.rows import data_paths, path_argument
 from trainingkit.config.local_settings import overrides_from
 from trainingkit.core import run_index, toml
+from trainingkit.core.bucket_state import is_view, own_url, working_folder
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
-from trainingkit.core.files import check_local_path, short_path, user_path
+from trainingkit.core.files import short_path, user_path
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.urls import as_url, is_url
 from trainingkit.launch.phases import PHASE_RECIPE
 from trainingkit.report import read_run, render, steptable, write
 from trainingkit.report.history import UNLIMITED
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 StrPath = str | os.PathLike[str]
 Settings = Mapping[str, Any] | Sequence[str]
 POLL_S = 0.5
+URL_POLL_S = 30.0
 
 
 def train(
@@ -129,7 +132,7 @@ def join(
 
 
 def open_run(folder: StrPath) -> Run:
-    """Return the run in a folder, whether it is training, stopped or finished.
+    """Return the run in a folder or at a URL, whether it is training, stopped or finished.
 
     Raises:
         RunFolderError: If the folder holds no run.
@@ -141,14 +144,25 @@ class Run:
     """A run folder on this machine. Its properties read the current state, and Jupyter displays it as its report.
 
     Attributes:
-        folder: The absolute path of the run folder.
+        folder: The absolute path of the run folder. For a URL, it is a copy in the cache.
     """
 
     def __init__(self, folder: StrPath) -> None:
-        run = RunFolder(user_path(Path(folder)).resolve())
-        self._run = run if run.hosts.is_file() else RunFolder.existing(run.root)  # no recipe while it waits for hosts
+        self._open(folder)
+
+    def _open(self, folder: StrPath) -> None:
+        run = _open_view(folder) if is_url(folder) else RunFolder(user_path(Path(folder)).resolve())
+        self._folder = (
+            run if run.hosts.is_file() else RunFolder.existing(run.root)
+        )  # no recipe while it waits for hosts
         self.folder = run.root
+        self._url = own_url(run) if is_view(run) else None
         self._loaded: tuple[object, TextModel] | None = None
+
+    @property
+    def _run(self) -> RunFolder:
+        """The folder with the current records."""
+        return _open_view(self._url) if self._url else self._folder
 
     @property
     def status(self) -> RunStatus:
@@ -235,19 +249,20 @@ class Run:
             gc.collect()
             empty_cache(device)
 
-    def export(self, output: StrPath | None = None, *, merge: bool = False, **options: Any) -> Path:
-        """Write the trained model as a folder that transformers loads, and return its path.
+    def export(self, output: StrPath | None = None, *, merge: bool = False, **options: Any) -> Path | str:
+        """Write the trained model as a folder that transformers loads, and return its path, or its URL as text.
 
         Args:
-            output: A new or empty folder. Default: export/ in the run folder.
+            output: A new or empty folder, which may be a URL. Default: export/ in the run folder.
             merge: Merge LoRA adapters into the base model, and write the complete model.
             **options: Other options of `trainingkit export`, such as `best=True`, `dtype="fp32"` or `gguf="q8_0"`.
         """
-        target = self.folder / "export" if output is None else user_path(Path(output))
-        check_local_path(target, field="output")
+        location = self._url or str(self.folder)
+        output = f"{location}/export" if output is None else output
+        target = as_url(output) if is_url(output) else user_path(Path(output))
         gguf = options.pop("gguf", None)
         options |= {"merge": merge, "gguf": "auto" if gguf is True else gguf}
-        run_command(["export", str(self.folder), str(target)], options)
+        run_command(["export", location, str(target)], options)
         return target
 
     def resume(self, *, settings: Settings = (), invite: bool | str = False, **options: Any) -> Run:
@@ -258,7 +273,7 @@ class Run:
             **options: Other options of `trainingkit resume`, such as `workers=2`, `alone=True` or `detach=True`.
         """
         options |= {"set": overrides_from(settings), "invite": bool(invite)}
-        _launch(["resume", str(self.folder)], options, invite)
+        self._open(_launch(["resume", self._url or str(self.folder)], options, invite))
         return self
 
     def stop(self) -> Run:
@@ -279,8 +294,8 @@ class Run:
         Raises:
             TrainingKitError: If the run has failed or was killed.
         """
-        while run_index.is_active(self._run):
-            time.sleep(POLL_S)
+        while run_index.is_active(self._folder) or (self._url and self.status.is_active):
+            time.sleep(URL_POLL_S if self._url else POLL_S)
         if (status := self.status).state in ("failed", "interrupted"):
             problem = status.message or "The run has ended without a result."
             raise TrainingKitError(problem, next_step=f"See {short_path(self._run.output)}.")
@@ -307,6 +322,12 @@ class Run:
 _RUNS_WITH_MODELS: weakref.WeakSet[Run] = weakref.WeakSet()
 
 
+def _open_view(url: StrPath) -> RunFolder:
+    from trainingkit.recovery import bucket
+
+    return bucket.open_run(url)
+
+
 def _launch(words: Sequence[str], options: Mapping[str, Any], invite: bool | str | None) -> Run:
     for run in list(_RUNS_WITH_MODELS):  # Training may need all of the GPU's memory.
         run.unload()
@@ -324,8 +345,7 @@ def _input_options(model: StrPath | None, data: Any, validation_data: Any, folde
             found=type(model).__name__,
             next_step="Save the model and its tokenizer with save_pretrained(FOLDER), and pass that folder.",
         )
-    store = user_path(str(folder or "runs"))
-    check_local_path(store, field="folder")
+    store = working_folder(str(folder), field="folder") if is_url(str(folder)) else user_path(str(folder or "runs"))
     return {
         "model": None if model is None else path_argument(model),
         "data": data_paths(data, store, field="data"),

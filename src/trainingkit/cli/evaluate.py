@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import json
 import sys
-from pathlib import Path
 from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from trainingkit.cli.options import Flag, choose_run
+from trainingkit.cli.options import Flag, Location, choose_run
 from trainingkit.cli.output import announce_loading
 from trainingkit.cli.progress import display_progress
 from trainingkit.core.errors import ConfigError
 
 
 def evaluate(
-    run: Path | None = None,
+    run: Location = None,
     *,
     step: int | None = None,
     best: Flag = False,
@@ -33,7 +32,7 @@ def evaluate(
     Parameters
     ----------
     run
-        The run folder, or its name. Default: the only run below the current folder.
+        The run folder, its name or its URL. Default: the only run below the current folder.
     step
         Evaluate the snapshot of this step. Default: the newest intact snapshot.
     best

@@ -7,16 +7,22 @@ import dataclasses
 import difflib
 import shlex
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
-from trainingkit.cli.options import Flag, choose_run, is_run_name, local_runs
+from trainingkit.cli.options import Flag, Location, choose_run, is_run_name, local_runs
 from trainingkit.cli.output import announce_loading
 from trainingkit.cli.progress import display_progress
+from trainingkit.core.bucket_state import is_view, own_url
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.url_files import uploaded_folder
+from trainingkit.core.urls import as_url, is_url
+
+if TYPE_CHECKING:
+    from trainingkit.trainer.trained.load import TrainedModel
 
 
 def _choose_run_and_output(run: Path | None, output: Path | None, *, uploads: bool) -> tuple[RunFolder, Path | None]:
@@ -30,8 +36,8 @@ def _choose_run_and_output(run: Path | None, output: Path | None, *, uploads: bo
 
 
 def export(
-    run: Path | None = None,
-    output: Path | None = None,
+    run: Location = None,
+    output: Location = None,
     *,
     step: int | None = None,
     best: Flag = False,
@@ -59,10 +65,10 @@ def export(
     Parameters
     ----------
     run
-        The run folder, or its name. Default: the only run below the current folder. A single new name is
-        taken as OUTPUT.
+        The run folder, its name or its URL. Default: the only run below the current folder. A single new name
+        is taken as OUTPUT.
     output
-        A new or empty folder. Default: RUN/export.
+        A new or empty folder, which may be a URL. Default: RUN/export.
     step
         Export the snapshot of this step. Default: the newest intact snapshot.
     best
@@ -98,49 +104,59 @@ def export(
     from trainingkit.models.partial_checkpoint import allow_absent_files
     from trainingkit.trainer.trained.export import export_model
     from trainingkit.trainer.trained.load import load_trained
-    from trainingkit.trainer.trained.publish import create_repository, upload, withheld_files
+    from trainingkit.trainer.trained.publish import create_repository
 
     programs = None if gguf is None else find_llama_cpp(",".join(gguf) or "auto", llama_cpp)
-    target = output or folder.root / "export"
-    with output_folder(target) as staging:
-        needs_base = merge or programs is not None or not load_run_recipe(folder).lora.rank
-        with contextlib.nullcontext() if needs_base else allow_absent_files():
-            trained = load_trained(folder.root, step=step, best=best, deferred=True)
-        repository = None if push_to_hub is None else create_repository(push_to_hub, public=public)
-        merge = merge or (programs is not None and trained.recipe.lora.rank > 0)
-        if programs is not None and dtype == "auto" and programs.kind in ("f32", "f16"):
-            dtype = "fp32"  # Rounding to the base's bf16 first would waste the precision of these types.
-        may_widen = programs is None or programs.kind == "auto"
-        is_adapter, is_widened = export_model(
-            trained, staging, merge=merge, dtype=dtype, notify=print_line, may_widen=may_widen
-        )
-        if programs is not None and is_widened:
-            programs = dataclasses.replace(programs, kind="f32")
-    print_line(f"{'Adapter' if is_adapter else 'Model'} of step {trained.step}: {target}")
-    if is_adapter:
-        print_line("Loading it requires peft and the base model. Use --merge for a standalone model.")
-        if trained.info.classes is not None and trained.recipe.lora.rank:
-            print_line(
-                f"Load the base model with {ADAPTER_MODEL_CONFIG}, which has the labels: see docs/guides/export.md."
+    if output is None:
+        output = Path(f"{own_url(folder)}/export") if is_view(folder) else folder.root / "export"
+    url = as_url(output) if is_url(output) else None
+    with uploaded_folder(url, field="--output") if url else contextlib.nullcontext(output) as target:
+        with output_folder(target) as staging:
+            needs_base = merge or programs is not None or not load_run_recipe(folder).lora.rank
+            with contextlib.nullcontext() if needs_base else allow_absent_files():
+                trained = load_trained(folder.root, step=step, best=best, deferred=True)
+            repository = None if push_to_hub is None else create_repository(push_to_hub, public=public)
+            merge = merge or (programs is not None and trained.recipe.lora.rank > 0)
+            if programs is not None and dtype == "auto" and programs.kind in ("f32", "f16"):
+                dtype = "fp32"  # Rounding to the base's bf16 first would waste the precision of these types.
+            may_widen = programs is None or programs.kind == "auto"
+            is_adapter, is_widened = export_model(
+                trained, staging, merge=merge, dtype=dtype, notify=print_line, may_widen=may_widen
             )
-    if programs is not None:
-        with display_progress(patience_s=0.0) as show:
-            file = write_gguf(
-                target, programs, end_of_turn_id=trained.info.end_of_turn_id, notify=print_line, show=show
-            )
-        print_line(f"GGUF: {file}")
-        if programs.kind.startswith("q") or (dtype == "fp32" and programs.kind != "f32"):
-            print_line("Note: This type rounds the weights, and the effect was not measured. --gguf f32 is exact.")
-        print_line(f"For Ollama: ollama create my-model -f {shlex.quote(str(target / 'Modelfile'))}")
-    if repository is not None:
-        if is_adapter and trained.recipe.model_section().hub_commit() is None:
-            print_line(
-                "Note: The adapter's base model is a local folder, which those who download the adapter also need."
-            )
-        if withheld := withheld_files(target):
-            print_line(f"Note: These files from the base's folder may be private, and are not uploaded: {withheld}")
-        file_count = sum(path.is_file() for path in target.rglob("*")) - len(withheld)
-        print_line(f"Uploading {file_count} files to {repository}")
-        url = upload(target, repository, message=f"Upload step {trained.step} with TrainingKit")
-        print_line(f"{'Public' if public else 'Private'} repository: {url}")
+            if programs is not None and is_widened:
+                programs = dataclasses.replace(programs, kind="f32")
+        print_line(f"{'Adapter' if is_adapter else 'Model'} of step {trained.step}: {url or target}")
+        if is_adapter:
+            print_line("Loading it requires peft and the base model. Use --merge for a standalone model.")
+            if trained.info.classes is not None and trained.recipe.lora.rank:
+                print_line(
+                    f"Load the base model with {ADAPTER_MODEL_CONFIG}, which has the labels: see docs/guides/export.md."
+                )
+        if programs is not None:
+            with display_progress(patience_s=0.0) as show:
+                file = write_gguf(
+                    target, programs, end_of_turn_id=trained.info.end_of_turn_id, notify=print_line, show=show
+                )
+            print_line(f"GGUF: {f'{url}/{file.name}' if url else file}")
+            if programs.kind.startswith("q") or (dtype == "fp32" and programs.kind != "f32"):
+                print_line("Note: This type rounds the weights, and the effect was not measured. --gguf f32 is exact.")
+            if url is None:
+                print_line(f"For Ollama: ollama create my-model -f {shlex.quote(str(target / 'Modelfile'))}")
+        if repository is not None:
+            _push(target, repository, trained, is_adapter=is_adapter, public=public)
+        if url is not None:
+            print_line(f"Uploading to {url}.")
     return 0
+
+
+def _push(target: Path, repository: str, trained: TrainedModel, *, is_adapter: bool, public: bool) -> None:
+    from trainingkit.trainer.trained.publish import upload, withheld_files
+
+    if is_adapter and trained.recipe.model_section().hub_commit() is None:
+        print_line("Note: The adapter's base model is a local folder, which those who download the adapter also need.")
+    if withheld := withheld_files(target):
+        print_line(f"Note: These files from the base's folder may be private, and are not uploaded: {withheld}")
+    file_count = sum(path.is_file() for path in target.rglob("*")) - len(withheld)
+    print_line(f"Uploading {file_count} files to {repository}")
+    page = upload(target, repository, message=f"Upload step {trained.step} with TrainingKit")
+    print_line(f"{'Public' if public else 'Private'} repository: {page}")

@@ -15,11 +15,13 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import cyclopts
 
 from trainingkit.core import run_index
+from trainingkit.core.bucket_state import working_folder
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.files import check_local_path, short_path
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import comma_advice, format_names
+from trainingkit.core.urls import check_url, is_url
 
 MAX_SUGGESTED_RUNS = 3
 
@@ -38,6 +40,16 @@ def convert_option(kind: Any, tokens: Sequence[cyclopts.Token]) -> Any:
     if kind is int and len(tokens) == 1:
         return _convert_text(kind, tokens[0].value)  # cyclopts would replace the error message
     return cyclopts.convert(kind, tokens, converter=_convert_text)
+
+
+def _convert_location(kind: Any, tokens: Sequence[cyclopts.Token]) -> Any:
+    if len(tokens) == 1 and "://" in tokens[0].value and is_url(tokens[0].value):
+        return Path(check_url(tokens[0].value, field=tokens[0].keyword or "URL"))
+    return convert_option(kind, tokens)
+
+
+Location = Annotated[Path | None, cyclopts.Parameter(converter=_convert_location)]
+"""A path that may also be a URL."""
 
 
 def _takes_paths(kind: Any) -> bool:
@@ -119,7 +131,14 @@ def _known_runs() -> list[RunFolder]:
 
 
 def run_folder(path: Path, *, may_be_job: bool = False) -> RunFolder:
-    """Return the run at `path` or with that name, or raise `RunFolderError` with the most recent runs nearby."""
+    """Return the run at `path` or with that name, or raise `RunFolderError` with the most recent runs nearby.
+
+    For a URL, the result is a view for reading. A command that changes the run calls `to_working_folder` first.
+    """
+    if is_url(path):
+        from trainingkit.recovery.bucket import open_run
+
+        return open_run(path)
     path = resolve_name(path)
     run = RunFolder(path.resolve())
     if run.recipe.is_file() or run.script.is_file() or (may_be_job and run.job.is_file()):
@@ -145,6 +164,21 @@ def run_folder(path: Path, *, may_be_job: bool = False) -> RunFolder:
         expected="a folder that `trainingkit train` made",
         next_step=_suggest_runs(run.root),
     )
+
+
+def to_working_folder(path: Path) -> Path:
+    """Return `path`, or for a URL, the up-to-date local folder in which that run trains."""
+    if not is_url(path):
+        return path
+    from trainingkit.recovery.bucket import open_run, refresh
+
+    run = RunFolder(working_folder(path, field="RUN").absolute())
+    refresh(run)
+    if not run.recipe.is_file():
+        open_run(path, records_only=True)  # It explains a URL without a run.
+        advice = "Repeat the command that has started it."
+        raise RunFolderError("This run has no snapshot in its bucket.", field="RUN", next_step=advice)
+    return run.root
 
 
 def _suggest_runs(folder: Path) -> str:

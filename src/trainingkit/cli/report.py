@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trainingkit.cli.options import active_runs, choose_run, only_run
+from trainingkit.cli.options import Location, active_runs, choose_run, only_run
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 DEFAULT_PORT = 8642
 
 
-def report(run: Path | None = None, *, output: Path | None = None, price_per_hour: float | None = None) -> None:
+def report(run: Location = None, *, output: Path | None = None, price_per_hour: float | None = None) -> None:
     """Write a run's report as a single HTML file that works offline.
 
     The report shows the loss, a breakdown of step time, the slowest rank and the settings. It also works for runs that
@@ -27,7 +27,7 @@ def report(run: Path | None = None, *, output: Path | None = None, price_per_hou
     Example: trainingkit report runs/stdlib-20261130-120000
 
     Args:
-        run: The run folder, or its name. Default: the only run below the current folder.
+        run: The run folder, its name or its URL. Default: the only run below the current folder.
         output: The file to write. Default: RUN/report.html.
         price_per_hour: The price of all machines together, in any currency. Adds the cost per million tokens.
     """

@@ -24,7 +24,7 @@ from trainingkit.cli.host_options import (
     prepare_multi_host,
 )
 from trainingkit.cli.join import join
-from trainingkit.cli.options import Flag, choose_run, convert_option
+from trainingkit.cli.options import Flag, Location, choose_run, convert_option, to_working_folder
 from trainingkit.cli.output import announce_loading
 from trainingkit.cli.recipe_options import (
     Settings,
@@ -53,7 +53,7 @@ _DEFAULT_HOSTS = _OmittedCount(1)
 
 
 def resume(
-    run: Path | None = None,
+    run: Location = None,
     *,
     tokens: str | None = None,
     alone: Flag = False,
@@ -92,7 +92,7 @@ def resume(
     Parameters
     ----------
     run
-        The run folder, or its name. Default: the only unfinished run below the current folder.
+        The run folder, its name or its URL. Default: the only unfinished run below the current folder.
     alone
         Continue on this machine alone, without opening a port or connecting to other machines.
     new_invitation
@@ -119,7 +119,7 @@ def resume(
     from trainingkit.launch.hosts.reconnect import reconnects_by_default
 
     set_verbose(verbose)
-    folder = choose_run(run, prefer=_is_unfinished)
+    folder = choose_run(run and to_working_folder(run), prefer=_is_unfinished)
     if record := ScriptRecord.read(folder):
         refuse_recipe_options(tokens=tokens, hosts=str(hosts) != "1", share_data=share_data, share_model=share_model)
         prepare_multi_host("resume")

@@ -11,13 +11,15 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from trainingkit.cli.options import Flag, resolve_name, run_folder
+from trainingkit.cli.options import Flag, Location, resolve_name, run_folder
 from trainingkit.cli.output import print_text
 from trainingkit.core import run_index
+from trainingkit.core.bucket_state import is_view, own_url
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import is_verbose, print_line, set_verbose
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_plural, format_seconds
+from trainingkit.core.urls import is_url
 
 if TYPE_CHECKING:
     from trainingkit.report.status import RunStatus
@@ -27,7 +29,7 @@ COLUMNS = ("RUN", "STATE", "STEP", "LOSS", "HOSTS", "TIME LEFT", "UPDATED")
 
 
 def status(
-    run: Path | None = None,
+    run: Location = None,
     *,
     as_json: Annotated[bool, Parameter(name="--json", negative="")] = False,
     show_all: Annotated[bool, Parameter(name="--all", negative="")] = False,
@@ -45,8 +47,8 @@ def status(
     Parameters
     ----------
     run
-        A run folder, or its name. Shows only this run: whether its model is improving, whether the other machines
-        help, which are missing, and the commands that come next.
+        A run folder, its name or its URL. Shows only this run: whether its model is improving, whether the other
+        machines help, which are missing, and the commands that come next.
     as_json
         Print a JSON list with one object per run.
     show_all
@@ -72,6 +74,10 @@ def status(
 
 
 def _find_run(path: Path) -> RunFolder:
+    if is_url(path):
+        from trainingkit.recovery.bucket import open_run
+
+        return open_run(path, records_only=True)
     run = RunFolder(resolve_name(path).resolve())
     return run if run.hosts.is_file() else run_folder(path)  # It has no recipe while it waits for its hosts.
 
@@ -105,9 +111,15 @@ def _hosts(status: RunStatus) -> list[str]:
     return list(map(printable, ["", *rows, "", *hosts.explain_hosts(status.host_shares, status.diagnosis)]))
 
 
+def _name(status: RunStatus) -> str:
+    if status.folder is None:
+        return f"(process {status.pid})"
+    return own_url(RunFolder(status.folder)) or short_path(status.folder)
+
+
 def _cells(status: RunStatus) -> tuple[str, ...]:
     return (
-        short_path(status.folder) if status.folder else f"(process {status.pid})",
+        _name(status),
         status.state,
         f"{status.step}/{status.total_steps}" if status.total_steps else str(status.step or "-"),
         "-" if status.loss is None else f"{status.loss:.4f}",
@@ -122,6 +134,8 @@ def _details(run: RunFolder, status: RunStatus) -> list[str]:
     from trainingkit.launch.hosts.host_record import HostRecord
     from trainingkit.report.commands import next_commands
 
+    if is_view(run):  # The commands and the files of its machines are not available here.
+        return [f"  {sentence}" for sentence in status.describe()]
     details = next_commands(run, status)
     if status.is_active:
         if HostRecord.read(run).invited:

@@ -9,6 +9,7 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from pydantic import Field, model_validator
@@ -25,6 +26,8 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, check, choose
 from trainingkit.core.textfile import read_text
 from trainingkit.core.units import format_bytes, format_count, format_plural, parse_count
+from trainingkit.core.url_files import cached_copy
+from trainingkit.core.urls import is_url
 from trainingkit.data.sources.corpus import CorpusData
 from trainingkit.data.text.documents import span_bytes
 from trainingkit.data.text.token_cache import vocabulary_digest
@@ -197,14 +200,17 @@ def _size_and_vocabulary(size: int | None, data: CorpusData) -> tuple[int, Corpu
     return size, data
 
 
-def _is_config_file(name: str) -> bool:
-    file = user_path(name)
-    return file.suffix.lower() == ".json" and file.is_file()
+def _config_file(name: str) -> Path | None:
+    """Return the local file if `--model` names a configuration, and not a folder or a Hub model."""
+    if Path(name).suffix.lower() != ".json":
+        return None
+    file = cached_copy(name, field="model.path") if is_url(name) else user_path(name)
+    return file if file.is_file() else None
 
 
 def _read_config(name: str, revision: str | None) -> dict[str, Any]:
     """Return the configuration that `--model` names, without the entries that describe its weights."""
-    file = user_path(name) if _is_config_file(name) else model_folder(user_path(name), revision) / "config.json"
+    file = _config_file(name) or model_folder(user_path(name), revision) / "config.json"
     try:
         config = json.loads(read_text(file, field="--model", max_bytes=MAX_CONFIG_BYTES))
         if not isinstance(config, dict) or "model_type" not in config:
@@ -227,7 +233,7 @@ def _with_model_vocabulary(
     if {"tokenizer", "vocab_size"} & data.model_fields_set or data.token_folder():
         return data
     files = (*VOCABULARY_FILES, WORDPIECE_FILE) if is_masked else VOCABULARY_FILES
-    if not _is_config_file(name) and hub.matching_files(model_folder(user_path(name), revision), files):
+    if not _config_file(name) and hub.matching_files(model_folder(user_path(name), revision), files):
         return data.model_copy(update={"tokenizer": name, "tokenizer_revision": revision})
     if isinstance(entries := config.get("vocab_size"), int):
         return data.model_copy(update={"vocab_size": min(max(entries, MIN_BPE_VOCAB), 1 << 20)})

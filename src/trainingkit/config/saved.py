@@ -16,6 +16,7 @@ from trainingkit.core.files import user_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, choose
 from trainingkit.core.units import report_reading
+from trainingkit.core.urls import is_url
 from trainingkit.upgrade.batches import upgrade_batch
 from trainingkit.upgrade.data_position import keep_earlier_data, upgrade_skipping
 from trainingkit.upgrade.inputs import upgrade_inputs
@@ -68,7 +69,7 @@ def check_recipe_file(path: Path) -> None:
 def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
     """Make a table's local paths absolute, so that they work from any directory."""
     anchored = dict(table)
-    if isinstance(table.get("path"), str) and table.get("revision") is None:
+    if isinstance(table.get("path"), str) and table.get("revision") is None and not is_url(table["path"]):
         anchored["path"] = str(user_path(table["path"]).absolute())
     if table.get("extra_paths"):
         anchored["extra_paths"] = [str(user_path(path).absolute()) for path in table["extra_paths"]]

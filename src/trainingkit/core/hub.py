@@ -25,6 +25,8 @@ from trainingkit.core.background import in_background
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path, write_atomic
 from trainingkit.core.logging import shows_details
+from trainingkit.core.url_files import cached_copy
+from trainingkit.core.urls import is_url
 
 _VIDEO_PROCESSOR = "video_preprocessor_config.json"
 PREPROCESSING_FILES = (
@@ -198,7 +200,7 @@ def resolve(
     or in the cache if the Hub does not answer.
 
     Args:
-        name: A local path or `OWNER/NAME`.
+        name: A local path, the URL of a model's folder or file, or `OWNER/NAME`.
         field: The setting or option to name in errors.
         revision: A branch, tag or commit. Defaults to the main branch.
         files: Glob patterns of the files to download.
@@ -207,6 +209,8 @@ def resolve(
     Raises:
         ConfigError: If the files are not cached and the repository is unknown, gated or unreachable.
     """
+    if is_url(name) and repo_type == "model":
+        return ResolvedSource(cached_copy(name, files, field=field))
     if not is_hub_name(name, revision):
         return ResolvedSource(user_path(name))
     request = _Request(str(name), revision, list(files), repo_type, field)

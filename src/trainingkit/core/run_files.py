@@ -23,11 +23,15 @@ _TOP_FILES = (
     *("output.log", "outputs.jsonl", "precision.json", "previous.jsonl", "received.json", "recipe.toml", "report.html"),
     *("script.json", "sharded.jsonl", "skips.json", "stop", "tracker-id", "unfinished", LEDGER),
     *("audience", "best-files.json", "choices.lock", "retired.jsonl", ".lock", ".first-launch", ".latest-launch"),
+    *("bucket.json", ".bucket-lock"),
 )
 _SCRATCH_FOLDERS = ("exchange", "previous")
 """A launcher empties these folders at every start."""
-_FOLDERS = ("aside", "best-checkpoint", "journal", "logs", "metrics", "outcomes", "preprocessing", "snapshots")
-_TOP_PATTERNS = (*_TOP_FILES, *_SCRATCH_FOLDERS, *_FOLDERS, "phase-start", "timeline", "work", ".needs-*", ".result-*")
+_FOLDERS = (
+    *("aside", "best-checkpoint", "journal", "logs", "metrics", "outbox", "outcomes", "phase-start"),
+    *("preprocessing", "snapshots"),
+)
+_TOP_PATTERNS = (*_TOP_FILES, *_SCRATCH_FOLDERS, *_FOLDERS, "timeline", "work", ".needs-*", ".result-*")
 
 SNAPSHOT_FILE = (
     r"(model|state|frozen|rank-\d+)-[0-9a-f]{5,}\.safetensors|(rank-\d+|shared|index|holders|manifest)\.json"
@@ -47,6 +51,7 @@ _NAMES = (
     r"journal/(run-id|rank-\d+/seg-\d+\.a\d+\.tkj)",
     r"logs/(rank|joined)-\d+\.log",
     r"metrics/rank-\d+\.jsonl",
+    rf"outbox/step-[\w-]+/({SNAPSHOT_FILE})",
     r"(outcomes|timeline)/rank-\d+\.json",
     rf"preprocessing/({_PREPROCESSING_FILE})",
     rf"(snapshots|phase-start)/(\.memory-id|\.?step-\d{{8,}}(\.(partial|replaced|removed))?/({SNAPSHOT_FILE}))",

@@ -30,6 +30,8 @@ tracker-id              the run's ID in trackers         written by rank 0, read
 copied-step             a step that other hosts have too written after a save or a leave, read by clean
 written.jsonl           received files, script's outputs written by their writers, read by clean
 aside/                  undone steps and lost branches   written by recover and at a join, kept for inspection
+bucket.json             what the run's bucket holds      written by each disk's first rank, read by status
+outbox/                 links to files being uploaded    written and removed by the uploading ranks
 answers.json            answers before and after         written after a fine-tune, read by the report
 report.html             the HTML report                  written by report
 """
@@ -104,6 +106,16 @@ class RunFolder:
     def history(self) -> Path:
         """The run's ID and its rollbacks."""
         return self.root / "history.json"
+
+    @property
+    def bucket(self) -> Path:
+        """The file that says which snapshots are safe in the run's bucket."""
+        return self.root / "bucket.json"
+
+    @property
+    def outbox(self) -> Path:
+        """The folder of hard links to the files that are being uploaded."""
+        return self.root / "outbox"
 
     @property
     def hosts(self) -> Path:

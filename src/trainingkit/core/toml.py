@@ -16,6 +16,8 @@ from trainingkit.core.coerce import SpelledFloat, SpelledInt
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.textfile import read_text
+from trainingkit.core.url_files import cached_copy
+from trainingkit.core.urls import is_url
 
 Table = dict[str, Any]
 MAX_BYTES = 16 * 10**6
@@ -51,7 +53,7 @@ def load(
     Raises:
         ConfigError: If a file is missing, unreadable or invalid, or `extends` forms a cycle.
     """
-    path = path.resolve()
+    path = path if is_url(path) else path.resolve()
     if len(_seen) > MAX_DEPTH:
         raise _too_deep_error("extends", str(path))
     if path in _seen:
@@ -110,7 +112,11 @@ def list_extended(path: Path, named: Mapping[str, Path]) -> list[Path]:
 
 def _resolve_extends(path: Path, name: str, named: Mapping[str, Path]) -> Path:
     """Resolve `extends` to a file next to `path` or to one of `named`."""
+    if is_url(name):
+        return Path(name)
     beside = path.parent / user_path(name)
+    if is_url(beside) and name not in named:
+        return Path(os.path.normpath(beside))
     if os.path.isfile(beside) or not named:  # noqa: PTH113 - Path.is_file raises for an overlong name
         return beside
     if name in named:
@@ -132,7 +138,8 @@ def read(path: Path, *, field: str = "recipe") -> Table:
         OSError: If the file cannot be read.
         ConfigError: If it is not valid TOML, or exceeds `MAX_BYTES`, `MAX_DEPTH` or `MAX_DIGITS`.
     """
-    text = read_text(path, field=field, max_bytes=MAX_BYTES)
+    file = cached_copy(path, field=field) if is_url(path) else path
+    text = read_text(file, field=field, max_bytes=MAX_BYTES)
     try:
         return _parse(text)
     except tomllib.TOMLDecodeError as error:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trainingkit.core.errors import ConfigError, StorageError
@@ -22,6 +23,8 @@ _USER = re.compile(r"(?<=://)(?:[^/]*|[^/:]*:.*)@")
 """Matches `user@` and `user:password@`. A password may have slashes, as the secret keys of AWS do."""
 _QUERY = re.compile(r"\?[^=]*=.*")
 """Matches a query with values. A lone `?` is a wildcard."""
+PART_BYTES = 8 << 20
+"""Large files are uploaded in parts of this size, of which s3fs holds ten in memory."""
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _CREDENTIALS = (
     "For S3, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or AWS_PROFILE, and AWS_ENDPOINT_URL for another "
@@ -143,6 +146,16 @@ def list_url(path: str | os.PathLike[str], *, field: str) -> dict[str, RemoteFil
         for name, details in sorted(listing.items())
         if details["type"] == "file" and not name.endswith("/")
     }
+
+
+def upload_file(path: Path, url: str, *, field: str, on_progress: Callable[[], object] = bool) -> None:
+    """Copy a file to a URL, and call `on_progress` after each part."""
+    from fsspec.callbacks import Callback
+
+    storage, key = open_url(url, field=field)
+    callback = Callback(hooks={"progress": lambda _size, sent, **_: sent and on_progress()})
+    with storage_errors(url, field=field):
+        storage.put_file(str(path), key, callback=callback, chunksize=PART_BYTES)
 
 
 def _version(details: dict[str, Any]) -> str:

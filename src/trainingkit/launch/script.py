@@ -72,6 +72,7 @@ from trainingkit.launch.workers.job_reports import JobOptions
 from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.program import MODULE_OPTION
 from trainingkit.launch.workers.supervisor import Conclude, Supervisor, interruptible
+from trainingkit.recovery.bucket import refresh
 from trainingkit.sync.codec_setting import parse_setting
 
 _JOB_SUFFIX = ".job"
@@ -89,6 +90,8 @@ def start_script(record: ScriptRecord, hosts: HostOptions | None, conclude: Conc
     if folder is None and resume:
         folder = RUNS / script.name
     check_output_paths(script.config, RunFolder(folder) if folder and not script.config.run.folder else None)
+    if folder is not None:
+        refresh(RunFolder(folder.absolute()))
     if hosts is not None and hosts.invite is not None:
         invite = hosts.invite
         origin = script.origin()

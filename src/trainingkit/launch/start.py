@@ -71,6 +71,7 @@ from trainingkit.launch.workers.worker_count import (
     workers_given,
 )
 from trainingkit.launch.workload import RecipeWorkload
+from trainingkit.recovery.bucket import refresh
 from trainingkit.trainer.memory.sample_length import with_fitting_length
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data_once
@@ -80,6 +81,8 @@ from trainingkit.trainer.setup.run_data import restore_tokenizer
 def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None) -> Recipe:
     """Load a recipe and fit its number of workers to this host."""
     given = read_recipe(name, overrides, derive=False)
+    if given.run.folder is not None:  # A stored run there determines some defaults, and `start_run` must find it.
+        refresh(RunFolder(given.run.folder.absolute()))
     if asks_for_phase(given):
         preload_workers(multi_host=hosts is not None)
         with phase_recipe(name, overrides) as file:
@@ -129,6 +132,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     given = check(Recipe, without_pretrain(table), options=True)
     folder_name = default_folder_name(name, overrides) if asks_for_phase(given) else given.name
     run = RunFolder((given.run.folder or RUNS / folder_name).absolute())
+    refresh(run)
     check_output_paths(given, None if given.run.folder else run)
     if has_snapshots(run) and run.recipe.is_file():
         planned = ("parallel", "batch.size", "step.accumulate") if given.parallel.auto else ()
@@ -168,6 +172,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
 
 def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | None, conclude: Conclude) -> int:
     """Continue a run with `overrides` applied to its stored recipe, and return its exit code."""
+    refresh(run)
     recipe, changes = resumed_recipe(run, overrides)
     check_output_paths(recipe, run)
     preload_workers(recipe, multi_host=hosts is not None)

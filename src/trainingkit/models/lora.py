@@ -19,6 +19,7 @@ from trainingkit.compat.transformers import allow_trainable_rows, peft_without_b
 from trainingkit.core.errors import ModelError
 from trainingkit.core.logging import LOG
 from trainingkit.core.section import Section
+from trainingkit.core.urls import is_url
 from trainingkit.models.freezing import select_names
 from trainingkit.models.registry import Patterns
 from trainingkit.models.saved_adapter import SavedAdapter
@@ -84,7 +85,9 @@ class LoraSection(Section):
         for key, value in shape.items():
             if key in self.model_fields_set and getattr(self, key) != value:
                 LOG.warning("lora.%s is %s, as in lora.adapter, instead of %s.", key, value, getattr(self, key))
-        location = {"adapter_revision": saved.commit} if saved.commit else {"adapter": str(saved.folder.absolute())}
+        location = {"adapter_revision": saved.commit} if saved.commit else {}
+        if not (saved.commit or is_url(self.adapter)):
+            location["adapter"] = str(saved.folder.absolute())
         return self.model_copy(update=shape | location)
 
 

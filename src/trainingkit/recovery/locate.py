@@ -38,7 +38,7 @@ _Listing = tuple[tuple[int, str, str], ...]
 
 
 @dataclasses.dataclass(frozen=True)
-class _DiskCopy:
+class DiskCopy:
     """One disk's verified part of a snapshot. `folder` is the name of its folder there."""
 
     folder: str
@@ -49,21 +49,30 @@ class _DiskCopy:
 class LocatedSnapshot:
     """A verified snapshot whose files may be spread over several disks.
 
+    Args:
+        elsewhere: Describes a complete copy that is on none of the disks.
+
     Attributes:
         world_size: The number of ranks that wrote it.
         lost_ranks: The ranks whose per-rank tensors are on none of the disks.
     """
 
     def __init__(
-        self, target: SnapshotTarget, copies: Mapping[int, _DiskCopy], notify: Callable[[str, str], None]
+        self,
+        target: SnapshotTarget,
+        copies: Mapping[int, DiskCopy],
+        notify: Callable[[str, str], None],
+        elsewhere: DiskCopy | None = None,
     ) -> None:
         self._target = target
         self._copies = dict(copies)
         self._notify = notify
-        first = next(iter(copies.values()))
+        described = [*([elsewhere] if elsewhere else []), *copies.values()]
+        first = described[0]
         self._manifest = first.manifest
         self._index = first.index or Index([], {}, {})
-        self._available = {manifest.checked_file_name(name) for copy in copies.values() for name in copy.manifest.files}
+        self._sizes = {name: record.bytes for copy in described for name, record in copy.manifest.files.items()}
+        self._available = set(map(manifest.checked_file_name, self._sizes))
         self.step, self.world_size = first.manifest.step, first.manifest.world_size
         self.lost_ranks = sorted({self._index.holders[n][0] for n in self._index.files(PER_RANK) - self._available})
 
@@ -71,6 +80,11 @@ class LocatedSnapshot:
     def path(self) -> Path:
         """The snapshot's folder on this rank's disk. It is available after the first `fetch`."""
         return self._target.folder / self._copies[self._target.disks.leader].folder
+
+    @property
+    def identity(self) -> tuple[int, float]:
+        """The step and the time, which all copies of a snapshot share."""
+        return self.step, self._manifest.time_s
 
     @property
     def is_local(self) -> bool:
@@ -98,6 +112,10 @@ class LocatedSnapshot:
     def common_files(self, rank: int | None = None) -> set[str]:
         """Return the files of the model and the optimizer, optionally only the shards that `rank` held."""
         return self._index.files(MODEL, FROZEN, STATE, rank=rank)
+
+    def files_for(self, place: Placer) -> set[str]:
+        """Return the common files to fetch for the shards that `place` asks for. All ranks must call this."""
+        return self.common_files()
 
     def own_files(self, rank: int) -> set[str]:
         """Return the files with the per-rank tensors of `rank` that still exist on some disk."""
@@ -156,7 +174,7 @@ class LocatedSnapshot:
         partial = layout.hidden_path(folder, self.step, "partial")
         earlier = EarlierFiles(layout.published_paths(folder))
         stored = {name: copy for name in needed if name.startswith(FROZEN) and (copy := earlier.find_intact(name))}
-        size = sum(self._find_file_source(name)[1].bytes for name in needed - set(stored))
+        size = sum(self._sizes[name] for name in needed - set(stored))
         with explained_write_errors(folder, size):
             begin_partial(folder, self.step, size)
             for name in present:
@@ -169,11 +187,11 @@ class LocatedSnapshot:
                 if file.name in needed and file.name not in present:
                     present[file.name] = live.write(partial / file.name, file.tensors)
 
-    def _commit(self, present: Mapping[str, FileRecord], received: Mapping[str, FileRecord]) -> tuple[_DiskCopy, int]:
+    def _commit(self, present: Mapping[str, FileRecord], received: Mapping[str, FileRecord]) -> tuple[DiskCopy, int]:
         snapshot = dataclasses.replace(self._manifest, files={**present, **received})
         path = _commit_copied(self._target.folder, snapshot, set(received))
         self._target.distrusted.discard(path)
-        return _DiskCopy(path.name, snapshot, None), sum(record.bytes for record in received.values())
+        return DiskCopy(path.name, snapshot, None), sum(record.bytes for record in received.values())
 
 
 def locate(
@@ -209,6 +227,14 @@ def locate(
             if status.unreadable:
                 raise unreadable_error(status.path, str(status.problem))
     return None, skipped
+
+
+def find_copies(target: SnapshotTarget, step: int, time_s: float) -> dict[int, DiskCopy]:
+    """Return the disks' intact parts of one snapshot, by disk leader. All ranks must call this."""
+    listings = on_all_ranks(target.group, lambda: _list_local_folders(target, step), doing=_LOCATING)
+    intact, _ = _verify_copies(target, listings, step)
+    copies = _describe_copies(target, intact) if intact else {}
+    return {leader: copy for leader, copy in copies.items() if copy.manifest.time_s == time_s}
 
 
 def find_together(target: SnapshotTarget) -> list[SnapshotStatus]:
@@ -305,13 +331,13 @@ def _verify_together(
     return failed.get(disks.leader, own), failed
 
 
-def _describe_copies(target: SnapshotTarget, intact: Mapping[int, str]) -> dict[int, _DiskCopy]:
+def _describe_copies(target: SnapshotTarget, intact: Mapping[int, str]) -> dict[int, DiskCopy]:
     """Read the manifests and the indexes of the `intact` folders, by disk leader. All ranks must call this."""
     disks = target.disks
     path = target.folder / intact.get(disks.leader, "")
     if disks.shared:
         own = run_together(target.group, lambda: (manifest.read(path), read_index(path)), doing=_LOCATING)
-        return {disks.leader: _DiskCopy(path.name, *own)}
+        return {disks.leader: DiskCopy(path.name, *own)}
 
     def read_texts() -> tuple[str, str] | None:
         if target.rank not in intact:
@@ -320,11 +346,11 @@ def _describe_copies(target: SnapshotTarget, intact: Mapping[int, str]) -> dict[
         return manifest.render(manifest.read(path)), index.read_text(encoding="utf-8") if index.exists() else ""
 
     parse_index = functools.cache(Index.parse)  # The disks of one snapshot have the same index.
-    copies: dict[int, _DiskCopy] = {}
+    copies: dict[int, DiskCopy] = {}
     for leader, texts in enumerate(on_all_ranks(target.group, read_texts, doing=_LOCATING)):
         if texts is not None:
             index = parse_index(texts[1]) if texts[1] else None
-            copies[leader] = _DiskCopy(intact[leader], manifest.parse(texts[0].encode()), index)
+            copies[leader] = DiskCopy(intact[leader], manifest.parse(texts[0].encode()), index)
     return copies
 
 
@@ -333,6 +359,11 @@ def _commit_copied(folder: Path, snapshot: Manifest, copied: set[str]) -> Path:
     problem = manifest.mismatch(layout.hidden_path(folder, snapshot.step, "partial"), snapshot, checksums_of=copied)
     if problem is not None:
         raise CheckpointError(f"A snapshot was damaged while being copied: {problem}.", next_step="Try again.")
+    return publish_copied(folder, snapshot)
+
+
+def publish_copied(folder: Path, snapshot: Manifest) -> Path:
+    """Publish a partial folder of verified files in place of any snapshot of the same step, and return its path."""
     with explained_write_errors(folder, snapshot.total_bytes):
         seal(folder, snapshot)
         layout.publish(folder, snapshot.step)

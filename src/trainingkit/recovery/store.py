@@ -176,6 +176,7 @@ class Reader:
 
     Args:
         files: The files to read. By default, all in the folder. Files without tensors are ignored.
+        headers: The JSON header of each of the `files`, if they are not on this disk.
 
     Attributes:
         specs: The full shape and the dtype of every tensor, by name.
@@ -184,8 +185,11 @@ class Reader:
         CheckpointError: If a header cannot be read.
     """
 
-    def __init__(self, folder: Path, files: Iterable[str] | None = None) -> None:
+    def __init__(
+        self, folder: Path, files: Iterable[str] | None = None, headers: Mapping[str, str] | None = None
+    ) -> None:
         self._folder = folder
+        self._headers = headers
         self._shards: dict[str, list[_StoredShard]] = defaultdict(list)
         self._dtypes: dict[str, torch.dtype] = {}
         self._interned: dict[tuple[int, ...], tuple[int, ...]] = {}  # Millions of shards share a few shapes.
@@ -202,19 +206,25 @@ class Reader:
             for name, dtype in self._dtypes.items()
         }
 
-    def _parse_header(self, file_name: str) -> None:
-        keep_alive()
+    def _read_header(self, file_name: str) -> bytes | bytearray:
+        if self._headers is not None:
+            return self._headers[file_name].encode()
         with open(self._folder / file_name, "rb", buffering=0) as file:
             length = int.from_bytes(_read_exactly(file, 0, 8), "little")
             if length > os.fstat(file.fileno()).st_size:
                 raise ValueError(f"{file_name} is not a safetensors file")
-            entries = json.loads(_read_exactly(file, 8, length))
+            return _read_exactly(file, 8, length)
+
+    def _parse_header(self, file_name: str) -> None:
+        keep_alive()
+        header = self._read_header(file_name)
+        entries = json.loads(header)
         sharding = json.loads(entries.pop("__metadata__", {}).get(_SHARDING_INFO) or "{}")
         intern = self._interned.setdefault
         for name, entry in entries.items():
             shape = tuple(entry["shape"])
             offsets = tuple(sharding[name]["saved_offsets"]) if sharding else (0,) * len(shape)
-            start = 8 + length + entry["data_offsets"][0]
+            start = 8 + len(header) + entry["data_offsets"][0]
             self._shards[name].append(_StoredShard(intern(offsets, offsets), intern(shape, shape), file_name, start))
             if name not in self._dtypes:
                 self._dtypes[name] = safetensors_dtype(entry["dtype"])
@@ -253,6 +263,10 @@ class Reader:
             for item in items
             if item.lengths.numel()
         ]
+
+    def files_of(self, name: str, tensor: Tensor) -> set[str]:
+        """Return the files from which this rank's shard is read. An empty shard needs one for its shape and dtype."""
+        return {read.source.file for read in self.plan(name, tensor)} or {self._shards[name][0].file}
 
     def execute(self, reads: Iterable[ShardRead], shards: Mapping[str, Tensor], folder: Path) -> None:
         """Copy planned reads into `shards`, with one open file at a time. `folder` is the snapshot's current path."""

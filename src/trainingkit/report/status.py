@@ -18,6 +18,7 @@ from typing import Literal
 import numpy as np
 
 from trainingkit.core import outcome, run_index
+from trainingkit.core.bucket_state import BucketState, run_url
 from trainingkit.core.records import writer_id
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.space_wait import describe_space_wait
@@ -73,6 +74,9 @@ class RunStatus:
         speedup: The speed of the current machines, or of the whole job once it has finished, relative to one machine.
         missing: The machines that have left or do not answer.
         contribution: On a machine that has joined another one's run, what it has trained.
+        url: Where the run is uploaded.
+        safe_step: The newest step whose snapshot is complete there.
+        uploads: A sentence on that step's age, and on what delays the next upload.
     """
 
     folder: Path | None
@@ -95,6 +99,9 @@ class RunStatus:
     speedup: Speedup | None = None
     missing: tuple[MissingHost, ...] = ()
     contribution: Contribution | None = None
+    url: str | None = None
+    safe_step: int | None = None
+    uploads: str = ""
 
     @property
     def is_active(self) -> bool:
@@ -116,6 +123,7 @@ class RunStatus:
         if self.speedup is not None and self.state != "finished":
             lines.append(f"The run {'is' if self.is_active else 'was'} {self.speedup.describe()}.")
         lines += [host.describe() for host in self.missing]
+        lines.append(self.uploads)
         return [line for line in lines if line]
 
     def describe_progress(self) -> str:
@@ -136,7 +144,7 @@ def read_status(run: RunFolder, *, is_active: bool | None = None) -> RunStatus:
         is_active: Whether the run continues. By default, it does while its command runs.
     """
     if is_active is None:
-        is_active = run_index.is_active(run)
+        is_active = run_index.is_active(run) or BucketState.read(run).alive_s is not None
     data = read_run(run, FOR_STATUS)
     return build_status(run, data, steptable.build(data.ranks), is_active=is_active)
 
@@ -151,6 +159,9 @@ def build_status(run: RunFolder, data: RunData, table: StepTable, *, is_active: 
     has_all_steps = len(table) > 0 and table.step[0] == 1
     has_losses = len(data.evals) > 1 or np.isfinite(table.loss).sum() > 1
     has_joined = HostRecord.read(run).has_joined
+    if url := run_url(run):
+        bucket = BucketState.read(run)
+        status = replace(status, url=url, safe_step=bucket.safe_step, uploads=bucket.describe(url))
     return replace(
         status,
         loss=next(filter(math.isfinite, table.loss[::-1][:RECENT_STEPS].tolist()), None),
@@ -168,6 +179,7 @@ def _read_kit_status(run: RunFolder, data: RunData, table: StepTable, *, is_acti
     step = max([*table.step[-1:].tolist(), start.start_step if start else 0])
     total = start.total_steps if start else None
     stepped_s, recent = (float(table.time_s[-1]) if len(table) else 0.0), table.step_s[-RECENT_STEPS:]
+    now_s = BucketState.read(run).alive_s or time.time()  # Records from a bucket are up to a minute old.
     state: State
     message, left_s = "", None
     if not is_active:
@@ -188,7 +200,7 @@ def _read_kit_status(run: RunFolder, data: RunData, table: StepTable, *, is_acti
         state = "finishing"
     elif spare := own_departure(data, writer_id(run.root)):
         state, message = "waiting", spare.text
-    elif time.time() - stepped_s > OVERDUE_S + 2 * recent.max():
+    elif now_s - stepped_s > OVERDUE_S + 2 * recent.max():
         state, message = "waiting", last_message(run.output)
     else:
         state = "training"

@@ -23,12 +23,14 @@ from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.recipe import Recipe, inherits_global_batch, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core import outcome, toml
+from trainingkit.core.bucket_state import working_folder
 from trainingkit.core.errors import CheckpointError, ConfigError, ModelError
-from trainingkit.core.files import check_local_path, user_path
+from trainingkit.core.files import user_path
 from trainingkit.core.logging import LOG, Detail
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.units import format_names, format_plural
+from trainingkit.core.urls import is_url
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import HostLoader, Loader
@@ -39,6 +41,7 @@ from trainingkit.models.parameters import describe_model
 from trainingkit.models.proxy_weights import skip_random_draws
 from trainingkit.models.token_rows import describe_token_rows
 from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS
+from trainingkit.recovery.bucket import refresh
 from trainingkit.recovery.layout import PUBLISHED, list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.balance.deal import MicroBatchLimit
 from trainingkit.trainer.balance.global_loader import GlobalLoader
@@ -104,13 +107,14 @@ class Trainer:
         callbacks: Iterable[Callback] = (),
     ) -> None:
         overrides = overrides_from(overrides)
-        if run is not None:
-            check_local_path(run.root if isinstance(run, RunFolder) else run, field="run")
         if run is not None and not isinstance(run, RunFolder):
-            run = RunFolder(user_path(Path(run)).absolute())
+            run = RunFolder((working_folder(run, field="run") if is_url(run) else user_path(Path(run))).absolute())
         if isinstance(recipe, Recipe) and overrides:
             table = recipe.model_dump(mode="json", exclude_unset=True, exclude_none=True)
             recipe = check(Recipe, toml.apply_overrides(table, overrides), options=True)
+        written = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides, derive=False)
+        if stored := run or (written.run.folder and RunFolder(written.run.folder.absolute())):
+            refresh(stored)
         given = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides, run=run)
         inherits_batch = not isinstance(recipe, Recipe) and inherits_global_batch(str(recipe), overrides)
         self.recipe = resolve_recipe(with_stored_defaults(given, run, inherits_batch=inherits_batch))

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import trainingkit
+from support.bucket_runs import UPLOAD_FAILPOINTS
 from support.mishap_job import EVERY, STEPS
 from support.mishap_runs import HUB, JOINER, Job, MishapRun
 from trainer.membership.test_late_hosts import FAILPOINTS as LATE_MESSAGES
@@ -290,5 +291,5 @@ def test_a_streaming_joiner_that_is_left_alone_has_the_best_model_or_says_so(hos
 
 def test_every_failpoint_has_a_scenario_and_only_tests_can_enable_one():
     text = "\n".join(path.read_text() for path in Path(trainingkit.__file__).parent.rglob("*.py"))
-    assert set(re.findall(r'failpoint\("(.+?)"', text)) == {*SCENARIOS, *LATE_MESSAGES}
+    assert set(re.findall(r'failpoint\("(.+?)"', text)) == {*SCENARIOS, *LATE_MESSAGES, *UPLOAD_FAILPOINTS}
     assert set(re.findall(r"import .*failpoints|failpoints import .*", text)) == {"failpoints import failpoint"}

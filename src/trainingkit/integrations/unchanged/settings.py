@@ -19,8 +19,8 @@ from trainingkit.config.script_settings import SETTINGS_VARIABLE, launcher_setti
 from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE
 from trainingkit.core import outcome, toml
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import check_local_path
 from trainingkit.core.units import format_names
+from trainingkit.core.urls import check_url, is_url
 from trainingkit.integrations.unchanged.batches import describe_dataset
 from trainingkit.integrations.unchanged.libraries import check_libraries, check_private_names
 from trainingkit.integrations.unchanged.parameters import trained_module
@@ -69,8 +69,15 @@ def refusal(subject: str, advice: str, *, is_shared: bool = False) -> ConfigErro
 def check_arguments(args: Any) -> None:
     """Raise ConfigError if `TrainingArguments` ask for something that cannot work."""
     check_libraries()
-    if args.output_dir:
-        check_local_path(args.output_dir, field="output_dir")
+    if args.output_dir and is_url(args.output_dir):
+        url = check_url(args.output_dir, field="output_dir")
+        raise ConfigError(
+            "A Trainer writes its `output_dir` as a local folder, so it cannot be a URL.",
+            field="output_dir",
+            found=url,
+            next_step=f"Name a local folder there. To keep the snapshots in the bucket: trainingkit train --set "
+            f"run.folder={url} --resume SCRIPT",
+        )
     for name, feature in REFUSED_ARGUMENTS.items():
         if getattr(args, name, None):
             advice = f"Remove `{name}` from the script's arguments."

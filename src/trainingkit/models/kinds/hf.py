@@ -22,6 +22,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.core.files import user_path
 from trainingkit.core.logging import LOG
+from trainingkit.core.urls import as_url, check_url, is_url
 from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.expert_balance import balance_experts
 from trainingkit.models.freezing import mark_stored_dtypes
@@ -56,7 +57,7 @@ DEQUANTIZED_METHODS = ("mxfp4", "fp8")
 class HfSection(ModelSection):
     """Settings of a transformers model."""
 
-    path: Path = Field(strict=False, description="folder with config.json, or a Hub name (OWNER/NAME)")
+    path: Path = Field(strict=False, description="folder or URL with config.json, or a Hub name (OWNER/NAME)")
     config: str | None = Field(default=None, description="the text of a config.json, in place of `path`")
     revision: str | None = Field(default=None, description="Hub branch, tag or commit; a run records the commit")
     architecture: str | None = Field(default=None, description="transformers class, for example BertForMaskedLM")
@@ -82,6 +83,8 @@ class HfSection(ModelSection):
     @model_validator(mode="before")
     @classmethod
     def _locate_config(cls, values: Any) -> Any:
+        if isinstance(values, dict) and isinstance(values.get("path"), str) and is_url(values["path"]):
+            check_url(values["path"], field="model.path")
         if not isinstance(values, dict) or not isinstance(values.get("config"), str):
             return values
         if "path" in values:
@@ -90,7 +93,10 @@ class HfSection(ModelSection):
 
     @model_serializer(mode="wrap")
     def _omit_cached_path(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        return {key: value for key, value in dump(self).items() if key != "path" or self.config is None}
+        table = dump(self)
+        if "path" in table and is_url(self.path):
+            table["path"] = as_url(self.path)
+        return {key: value for key, value in table.items() if key != "path" or self.config is None}
 
     def build(self, info: DataInfo) -> nn.Module:
         """Build the model in fp32, loading pretrained weights unless `from_scratch` is set.
@@ -203,7 +209,7 @@ class HfSection(ModelSection):
         """Return whether there are weights to load, without downloading or verifying them."""
         if self.from_scratch:
             return False
-        path = user_path(self.path)
+        path = self.pretrained_folder() if is_url(self.path) else user_path(self.path)
         return self._on_hub() or bool(hub.matching_files(path.parent if path.is_file() else path, hub.WEIGHT_FILES))
 
     def pretraining_lr(self) -> float:
@@ -215,6 +221,8 @@ class HfSection(ModelSection):
 
     def pretrained_folder(self) -> Path:
         """Return the model's local folder, downloading its configuration and tokenizer if necessary."""
+        if is_url(self.path) and not self.from_scratch:  # The rest of this class treats it as a local folder.
+            model_files(self.path, None, hub.WEIGHT_FILES)
         return model_folder(self.path, self.revision)
 
     def hub_commit(self) -> str | None:

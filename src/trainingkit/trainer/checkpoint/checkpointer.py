@@ -29,7 +29,7 @@ from trainingkit.compat.parallel import local_shard
 from trainingkit.config.phase import PhaseSection
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import records
-from trainingkit.core.errors import CheckpointError, StepError
+from trainingkit.core.errors import CheckpointError, StepError, StorageError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import Detail
 from trainingkit.core.space_wait import SpaceWait
@@ -46,6 +46,7 @@ from trainingkit.recovery import (
     training_tensors,
 )
 from trainingkit.recovery.all_ranks import any_rank, on_all_ranks, run_together
+from trainingkit.recovery.bucket import DamagedInBucket, KeptSteps, Uploads, locate_in_bucket
 from trainingkit.recovery.diskspace import DiskFull, NotWritten, PartlyWritten
 from trainingkit.recovery.in_memory import has_memory_id, memory_folder, restore_from_memory, retired_memory_folders
 from trainingkit.recovery.layout import published_path
@@ -88,6 +89,7 @@ class Checkpointer:
         notify: Called with (event, text) for notices to the user, for example about a damaged snapshot.
 
     Attributes:
+        uploads: Copies the snapshots to the run's bucket, if it has one.
         without_sync_state: The restored snapshot, if its synchronizer's state was dropped because the mesh has changed
             or a disk of a split model is lost.
     """
@@ -141,6 +143,8 @@ class Checkpointer:
             after_write=self._after_write,
             warn=lambda text: notify("damaged", f"Warning: {text}"),
         )
+        self.uploads = Uploads(session.run, self._snapshots.target, notify)
+        self._kept_steps = self._list_kept_steps()
         self._collector: ShardCollector | None = None
         if isinstance(config, Recipe) and section.collect and spans_disks(session):
             has_adapters = config.lora.rank > 0 and config.model_section().is_pretrained()
@@ -154,6 +158,7 @@ class Checkpointer:
         """Take over from the checkpointer of a runtime that was rebuilt in mid-run."""
         self._pretrained, self._improvements = state_dict[PRETRAINED], state_dict[IMPROVEMENTS]
         self._may_lack_best = True
+        self.uploads.continue_reporting()
         self._memory = state_dict.get("memory")
         if "memory" not in state_dict and self._memory_every:
             self._memory, _ = self._find_in_memory_snapshots()
@@ -162,6 +167,7 @@ class Checkpointer:
         """Wait until the pending snapshot finishes or fails because of a lost rank, then free the staging buffers."""
         with contextlib.suppress(CheckpointError):
             self._snapshots.close()
+        self.uploads.close(has_ended=False)
 
     def requests_snapshot(self) -> bool:
         """Return whether this rank requests a snapshot after the current step."""
@@ -229,6 +235,7 @@ class Checkpointer:
         }
         self._replicas.verify(step, self._select_trainable(tensors))
         omitted = {f"model/{name}" for name in self._pretrained}
+        self._kept_steps = kept = self._list_kept_steps()
         save = partial(
             self._snapshots.save,
             step,
@@ -236,9 +243,9 @@ class Checkpointer:
             state,
             shared={PRETRAINED: self._pretrained, IMPROVEMENTS: self._improvements, VALIDATION: self._validation},
             frozen=list(self._select_frozen()),
-            best_steps=[best for best, _ in self._improvements],
-            stable_step=self._stable_step,
-            pinned_steps=[best for best, loss in self._improvements if loss == math.inf],
+            best_steps=kept.best,
+            stable_step=kept.stable,
+            pinned_steps=kept.pinned,
             dtypes=dtypes,
             staging_bytes=0 if wait else self._staging_bytes,
             before_pruning=self._collector and partial(self._collector.share_adapters, step, shows_progress=wait),
@@ -259,6 +266,22 @@ class Checkpointer:
             self._report_staging_limit(self._snapshots.stageable_bytes, time.perf_counter() - started_s)
         self.saved_step = step
         self._has_failed = False
+
+    def _list_kept_steps(self) -> KeptSteps:
+        best = [step for step, _ in self._improvements]
+        pinned = [step for step, loss in self._improvements if loss == math.inf]
+        return KeptSteps(self._config.snapshot.keep, best, self._stable_step, pinned)
+
+    def upload_last(self, is_out_of_time: Callable[[], bool], notify: Callable[[str], None]) -> StorageError | None:
+        """Wait until the run's bucket has the last snapshot. All ranks must call this. See `Uploads.finish`."""
+        self._wait_for_last()
+        if not self.saved_step:
+            return None
+        kept = self._list_kept_steps()
+        patience_s = self._config.sync.timeout_s
+        return self.uploads.finish(
+            self.saved_step, kept, patience_s=patience_s, is_out_of_time=is_out_of_time, notify=notify
+        )
 
     def save_only_copy(self, step: int, extra: dict[str, Any], notify: Callable[[str], None]) -> None:
         """Take the snapshot with which the run ends, and repeat it until a disk has room. All ranks must call this.
@@ -338,6 +361,8 @@ class Checkpointer:
             if disks.is_leader and not disks.shared:  # This runs only if the save has succeeded on every disk.
                 self._session.run.record_copied_step(self._writing_step)
         self._mirror_records()
+        if not in_memory:
+            self.uploads.after_save(self._writing_step, self._kept_steps)
 
     def check(self) -> None:
         """Report a failed background write without blocking. Raise errors that a retry cannot fix."""
@@ -369,6 +394,17 @@ class Checkpointer:
         Raises:
             CheckpointError: If snapshots exist but all of them are damaged.
         """
+        while True:
+            try:
+                restored = self._restore_newest()
+            except DamagedInBucket as error:  # It shows only in a download, and those precede any change of the model.
+                self.uploads.reject(str(error.field))
+                self._notify("damaged", f"A snapshot in the bucket is damaged and is not used: {error.problem}")
+            else:
+                self.uploads.begin(restored and restored[0], self._list_kept_steps())
+                return restored
+
+    def _restore_newest(self) -> tuple[int, dict[str, Any]] | None:
         session = self._session
         snapshot = self._find_newest()
         if snapshot is None:
@@ -433,6 +469,11 @@ class Checkpointer:
         reconcile_folders(session.run, session.disks, session.snapshot_group)
         self._recover_from_memory()
         snapshot, damaged = locate(self._snapshots.target, self._notify)
+        if access := self.uploads.agree():
+            target, rejected = self._snapshots.target, self.uploads.damaged
+            snapshot = locate_in_bucket(session.run, target, access, snapshot, rejected, self._notify)
+            if snapshot is not None:  # The disks need not have all shards of a snapshot that is in the bucket.
+                damaged = [candidate for candidate in damaged if candidate.step > snapshot.step and not rejected]
         for candidate in damaged:
             how = "was not finished" if candidate.unfinished else "is damaged"
             self._notify("damaged", f"Snapshot of step {candidate.step} {how} and is not used: {candidate.problem}")

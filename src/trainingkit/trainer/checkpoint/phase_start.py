@@ -22,9 +22,11 @@ from trainingkit.config.phase import PhaseSection
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.urls import is_url
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.recovery import layout, manifest, restore_training
 from trainingkit.recovery.all_ranks import run_together
+from trainingkit.recovery.bucket import locate_at_url, open_run
 from trainingkit.recovery.locate import LocatedSnapshot, locate
 from trainingkit.recovery.staging import link_or_copy
 from trainingkit.recovery.writing import SnapshotTarget, explained_write_errors
@@ -41,7 +43,7 @@ def phase_of(config: KitConfig) -> PhaseSection | None:
 
 def open_earlier_run(location: str) -> RunFolder:
     """Return the run folder at a path or a URL."""
-    return RunFolder.existing(location)
+    return RunFolder.existing(open_run(location).root if is_url(location) else location)
 
 
 @contextlib.contextmanager
@@ -66,6 +68,8 @@ def earlier_snapshot(
 
     on_each_disk(partial(_copy_snapshot, phase, target.folder))
     snapshot, damaged = locate(target, notify)
+    if phase.run is not None and phase.step is not None and is_url(phase.run):
+        snapshot = locate_at_url(phase.run, target, (phase.step, phase.snapshot_time), notify)
     if snapshot is None:
         on_each_disk(partial(_delete_copies, target.folder))
         raise CheckpointError(
@@ -79,7 +83,7 @@ def earlier_snapshot(
 
 
 def _copy_snapshot(phase: PhaseSection, folder: Path) -> None:
-    source = _find_local_snapshot(phase)
+    source = None if is_url(phase.run or "") else _find_local_snapshot(phase)
     with explained_write_errors(folder, 0):
         _delete_copies(folder)  # An earlier start may have been killed here.
         folder.mkdir(exist_ok=True)

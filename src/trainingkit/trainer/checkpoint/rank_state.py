@@ -323,7 +323,7 @@ def read_mesh_state(
     # Optimizer states differ after local steps. All ranks take the same one, or replicated parameters would diverge.
     source = snapshot.surviving(0 if is_local_steps(state["sync"]) and not state.get(MESH) else old_rank)
     snapshot.fetch(
-        snapshot.common_files(old_rank if same else None)
+        (snapshot.common_files(old_rank) if same else snapshot.files_for(sharded.load_target))
         | (snapshot.own_files(source) if uses_own or state.get(TENSORS) else set())
     )
     weights = [f"model/{name}" for name in model_tensors(parts) if name not in omitted]

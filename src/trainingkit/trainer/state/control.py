@@ -319,6 +319,7 @@ class StopRequest:
         leaves_on_signal: Whether SIGTERM and SIGINT are such requests. SIGUSR1 and the file never are.
         can_leave: Whether the run continues without this host, so that `trainingkit leave` is such a request.
         requester: The machine from which the signal or the file has come, or "".
+        signaled_s: The monotonic time of the first signal, at which the grace period began.
     """
 
     def __init__(self) -> None:
@@ -326,6 +327,7 @@ class StopRequest:
         self.leaves = self.leaves_on_signal = False
         self.can_leave = False
         self.requester = ""
+        self.signaled_s = math.inf
         self._file: Path | None = None
         self._polled_s = -STOP_FILE_POLL_S
         self._previous_handlers: dict[int, Any] = {}
@@ -364,6 +366,7 @@ class StopRequest:
         if number == signal.SIGINT and self.requested == signal.Signals.SIGINT.name:
             raise KeyboardInterrupt
         self.requester = self.requester or socket.gethostname()
+        self.signaled_s = min(self.signaled_s, time.monotonic())
         if number == signal.SIGTERM and self.can_leave and is_leave_requested():
             self.request(LEAVE_REASON, leave=True)
             return

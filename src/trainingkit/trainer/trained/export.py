@@ -19,6 +19,7 @@ from trainingkit.core.files import user_path
 from trainingkit.core.records import EvalRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
+from trainingkit.core.urls import is_url
 from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models import export
 from trainingkit.models import export_files as files
@@ -126,7 +127,7 @@ def export_model(
     token_ids = _save_other_files(trained, tokenizer, folder, base, complete=not is_adapter, notify=notify)
     if is_adapter and recipe.lora.rank and base is not None:
         commit = section.hub_commit()
-        name = str(recipe.model["path"] if commit else base.resolve())
+        name = str(recipe.model["path"] if commit or is_url(recipe.model["path"]) else base.resolve())
         export.save_adapter(model, folder, base_name=name, revision=commit)
     elif base is not None:
         _save_checkpoint(model, folder, base, layout, forced, token_ids, notify)

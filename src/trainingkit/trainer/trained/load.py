@@ -26,6 +26,7 @@ from trainingkit.models.quantization import round_to_4bit
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import SnapshotStatus, find, newest_good
+from trainingkit.recovery.bucket import download_snapshot, open_run
 from trainingkit.recovery.layout import list_snapshot_folders, published_paths, verify_snapshot
 from trainingkit.recovery.manifest import MODEL, absent_shards
 from trainingkit.recovery.pretrained import load_weights
@@ -79,8 +80,10 @@ def load_trained(
         ConfigError: If the requested snapshot does not exist.
         CheckpointError: If the requested snapshot is damaged, or none is intact.
     """
-    run = RunFolder.existing(path)
+    run = RunFolder.existing(open_run(path).root)
     recipe = load_run_recipe(run)
+    improvements = read_improvements(run.snapshots) if best else []
+    download_snapshot(run, improvements[0][0] if improvements else step, weights_only=True)
     snapshot = _find_best(run, step) if best else _find_snapshot(run, step)
     if recipe.lora.rank and step is None and not best:
         snapshot = _with_all_adapters(run, snapshot)

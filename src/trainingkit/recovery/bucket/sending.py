@@ -1,0 +1,177 @@
+"""One rank's background thread, which uploads its files and, on the committer, completes the snapshots.
+
+The thread uses no process group. The committer learns from the bucket's listing that the other ranks have finished.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from trainingkit.core.errors import TrainingKitError
+from trainingkit.core.failpoints import failpoint
+from trainingkit.core.logging import LOG
+from trainingkit.recovery.bucket.objects import DOCUMENTS, RemoteRun, StoredSnapshot, file_key, for_each, zip_files
+from trainingkit.recovery.manifest import FROZEN, FileRecord
+
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.05, 10.0
+"""The pauses between attempts, and between the committer's listings, grow from the first to the second."""
+
+
+@dataclass(frozen=True)
+class Upload:
+    """One rank's part of a snapshot's upload.
+
+    Args:
+        folder: Holds hard links to the files, so that the local retention cannot take them away.
+        files: The tensor files that this rank sends.
+        snapshot: On the committer, the whole snapshot. `folder` then has the JSON files too.
+    """
+
+    name: str
+    step: int
+    folder: Path
+    files: Mapping[str, FileRecord]
+    snapshot: StoredSnapshot | None
+
+    def discard(self) -> None:
+        """Delete the links. Other ranks on this disk may still have theirs in the same folder."""
+        for name in (*self.files, *(self.snapshot.documents if self.snapshot else ())):
+            with contextlib.suppress(OSError):
+                (self.folder / name).unlink()
+        with contextlib.suppress(OSError):
+            self.folder.rmdir()
+
+
+class _Cancelled(Exception):
+    pass
+
+
+class Sender:
+    """Sends some uploads in order, and repeats each request until it succeeds or `cancel` is called.
+
+    Args:
+        publish: Writes the manifest of a snapshot whose files are all in the bucket.
+        on_problem: Receives the reason for a delay, and "" once it has passed.
+
+    Attributes:
+        is_sending: Whether some of this rank's own files are not yet in the bucket.
+        others_are_done: Set by the owner once no rank is sending. A file that is still missing then will never come.
+        progressed_s: The monotonic time of the latest progress.
+    """
+
+    def __init__(
+        self,
+        remote: RemoteRun,
+        uploads: Sequence[Upload],
+        publish: Callable[[StoredSnapshot], None],
+        on_problem: Callable[[str], None],
+    ) -> None:
+        self.is_sending = True
+        self.others_are_done = False
+        self.progressed_s = time.monotonic()
+        self.problem = ""
+        self._remote = remote
+        self._uploads = uploads
+        self._publish = publish
+        self._on_problem = on_problem
+        self._is_cancelled = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="bucket-uploads", daemon=True)
+        self._thread.start()
+
+    def is_busy(self, wait_s: float = 0.0) -> bool:
+        """Return whether the thread is still running after `wait_s`."""
+        self._thread.join(wait_s)
+        return self._thread.is_alive()
+
+    def cancel(self) -> None:
+        """End the thread after its current requests. The uploads that have no manifest yet never get one."""
+        self._is_cancelled.set()
+
+    def _run(self) -> None:
+        try:
+            for upload in self._uploads:
+                failpoint("upload.begin", upload.step)
+                self._send_files(upload)
+                self.is_sending = upload is not self._uploads[-1]
+                if upload.snapshot is not None:
+                    self._complete(upload.snapshot, upload.folder)
+        except _Cancelled:
+            pass
+        finally:
+            self.is_sending = False
+            for upload in self._uploads:
+                upload.discard()
+
+    def _send_files(self, upload: Upload) -> None:
+        def send(name: str) -> None:
+            record = upload.files[name]
+            key = file_key(upload.name, name, record)
+            if not (name.startswith(FROZEN) and self._remote.size(key) == record.bytes):
+                self._remote.upload(upload.folder / name, key, self._note_progress)
+            failpoint("upload.file", upload.step)
+
+        for_each(upload.files, lambda name: self._persist(lambda: send(name)))
+
+    def _complete(self, snapshot: StoredSnapshot, folder: Path) -> None:
+        documents = {name: folder / name for name in snapshot.documents}
+        self._persist(lambda: self._remote.write(f"snapshots/{snapshot.name}/{DOCUMENTS}", zip_files(documents)))
+        if self._wait_for_files(snapshot):
+            failpoint("upload.written", snapshot.step)
+            self._persist(lambda: self._publish(snapshot))
+        else:
+            self._set_problem(f"Files of step {snapshot.step} were deleted from the bucket during its upload.")
+
+    def _wait_for_files(self, snapshot: StoredSnapshot) -> bool:
+        """Return True once the bucket has all tensor files, or False if it never will."""
+        documents = snapshot.documents
+        tensors = {name: record for name, record in snapshot.manifest.files.items() if name not in documents}
+        missing = {file_key(snapshot.name, name, record): record.bytes for name, record in tensors.items()}
+
+        def look() -> None:
+            for folder in {key.rpartition("/")[0] for key in missing}:
+                for key, size in self._remote.sizes(folder).items():
+                    if missing.get(key) == size:
+                        del missing[key]
+
+        pause_s = FIRST_PAUSE_S
+        while True:
+            is_last_look = self.others_are_done
+            self._persist(look, is_progress=False)
+            if not missing or is_last_look:
+                return not missing
+            pause_s = self._pause(pause_s)
+
+    def _persist(self, request: Callable[[], None], *, is_progress: bool = True) -> None:
+        pause_s = FIRST_PAUSE_S
+        while not self._is_cancelled.is_set():
+            try:
+                request()
+            except (TrainingKitError, OSError) as error:
+                LOG.info("an upload is repeated: %s", error)
+                is_ours = isinstance(error, TrainingKitError)
+                self._set_problem(f"{error.problem} Found: {error.found}." if is_ours else f"{error}.")
+                pause_s = self._pause(pause_s)
+            else:
+                self._set_problem("")
+                if is_progress:
+                    self._note_progress()
+                return
+        raise _Cancelled
+
+    def _pause(self, seconds: float) -> float:
+        """Wait, and return the length of the next pause."""
+        self._is_cancelled.wait(seconds)
+        return min(1.5 * seconds, MAX_PAUSE_S)
+
+    def _note_progress(self) -> None:
+        self.progressed_s = time.monotonic()
+
+    def _set_problem(self, problem: str) -> None:
+        if problem != self.problem:
+            self.problem = problem
+            self._on_problem(problem)

@@ -1,0 +1,280 @@
+"""Decide, on all ranks together, which snapshots go to the bucket.
+
+The ranks decide after each save, in the writer thread. If any of them is still uploading, all skip the new snapshot.
+Otherwise they upload it, and also the best and the stable one if those were skipped before.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from trainingkit.core.background import in_background
+from trainingkit.core.bucket_state import BucketState, run_url
+from trainingkit.core.errors import CheckpointError, PeerLost, StorageError, TrainingKitError
+from trainingkit.core.failpoints import failpoint
+from trainingkit.core.logging import LOG, Detail
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.recovery import layout, manifest
+from trainingkit.recovery.all_ranks import any_rank, on_all_ranks, run_together
+from trainingkit.recovery.bucket.access import Access, agree_on_access
+from trainingkit.recovery.bucket.objects import FIELD, UPLOAD, RemoteRun, StoredSnapshot, with_heartbeats
+from trainingkit.recovery.bucket.records import Reporter
+from trainingkit.recovery.bucket.retention import KeptSteps, prune
+from trainingkit.recovery.bucket.sending import Sender
+from trainingkit.recovery.bucket.upload_plan import plan_upload
+from trainingkit.recovery.journal.rollback import read_history
+from trainingkit.recovery.writing import SnapshotTarget
+
+WARN_EVERY_S = 600.0
+LAST_REPORT_S = 10.0
+"""How long the end of a job waits for its last records, which only `status` and `report` need."""
+_DOING = "uploading a snapshot"
+
+
+class _RankState(NamedTuple):
+    """A rank's uploads. The committer adds the identities of the snapshots in the bucket, and the steps on its disk."""
+
+    is_busy: bool
+    is_sending: bool
+    problem: str
+    stored: tuple[tuple[int, float], ...] = ()
+    local_steps: tuple[int, ...] = ()
+
+
+class Uploads:
+    """Uploads the snapshots of a run that has a URL, and does nothing for any other run.
+
+    Args:
+        notify: Called with (event, text), also in the writer thread.
+
+    Attributes:
+        damaged: The uploads that a resume has found damaged.
+    """
+
+    def __init__(self, run: RunFolder, target: SnapshotTarget, notify: Callable[[str, str], None]) -> None:
+        self.damaged: set[str] = set()
+        self._run = run
+        self._target = target
+        self._notify = notify
+        self._has_agreed = False
+        self._access: Access | None = None
+        self._remote: RemoteRun | None = None
+        self._reporter: Reporter | None = None
+        self._sender: Sender | None = None
+        self._warned_s = -math.inf
+
+    def agree(self) -> Access | None:
+        """Return the access to the bucket, or None for a local run. All ranks must call this."""
+        if self._has_agreed and (self._access is None or self._access.is_final):
+            return self._access
+        own_job = self._reporter.job if self._reporter else None
+        self._access = access = agree_on_access(self._run, self._target, own_job=own_job)
+        self._has_agreed = True
+        self._remote = access and RemoteRun(access.url)
+        if self._reporter is not None and (access is None or self._reporter.job != access.job):
+            self._reporter.stop()
+            self._reporter = None
+        return access
+
+    def reject(self, upload: str) -> None:
+        """Note that an upload is damaged. The part of it that this disk has must not count toward `snapshot.keep`."""
+        self.damaged.add(upload)
+        if match := UPLOAD.fullmatch(upload):
+            self._target.distrusted.add(layout.published_path(self._target.folder, int(match["step"])))
+
+    def begin(self, step: int | None, kept: KeptSteps) -> None:
+        """Start reporting, and upload the restored snapshot of `step` if necessary. All ranks must call this.
+
+        Raises:
+            CheckpointError: If a new run cannot write to its bucket.
+        """
+        if (access := self._access) is None:
+            return
+        if self._target.disks.is_leader:
+            shutil.rmtree(self._run.outbox, ignore_errors=True)
+
+        def check_writable() -> None:
+            if step is None and self._target.rank == access.committer:
+                with_heartbeats(self._start_reporting(access).report)
+
+        run_together(self._target.group, check_writable, doing=_DOING)
+        if step is not None:
+            self.after_save(step, kept)
+
+    def continue_reporting(self) -> None:
+        """Take over the reports of this disk's job after a change of members, which has ended them."""
+        state = BucketState.read(self._run)
+        if self._target.disks.is_leader and state.commits and (url := run_url(self._run)):
+            self._reporter = Reporter(self._run, RemoteRun(url), state.job)
+            self._reporter.start()
+
+    def after_save(self, step: int, kept: KeptSteps) -> None:
+        """Start uploading the snapshot of `step`, unless an earlier upload is running. All ranks must call this."""
+        if (access := self._access if self._has_agreed else self.agree()) is None:
+            return
+        states = self._gather(access)
+        if any(state.is_busy for state in states):
+            self._report_delay(f"Step {step} is not uploaded, because an earlier upload is still running.", states)
+            return
+        access = self.agree()
+        assert access is not None and self._remote is not None
+        if self._target.rank == access.committer:
+            self._start_reporting(access)
+        committer = states[access.committer]
+        steps = [step, *sorted(kept.protected(committer.local_steps) - {step})]
+        uploads = []
+        try:
+            for each in steps:
+                if upload := plan_upload(self._run, self._target, access, each, committer.stored):
+                    uploads.append(upload)
+        except PeerLost:
+            raise
+        except CheckpointError as error:
+            self._notify("upload", f"Warning: Step {step} is not uploaded. {error.problem} Found: {error.found}.")
+        if uploads and self._target.rank in access.ranks:
+            self._sender = Sender(self._remote, uploads, partial(self._publish, access, kept), self._record_problem)
+
+    def finish(
+        self,
+        step: int,
+        kept: KeptSteps,
+        *,
+        patience_s: float,
+        is_out_of_time: Callable[[], bool],
+        notify: Callable[[str], None],
+    ) -> StorageError | None:
+        """Wait until the bucket has the last snapshot, which is on disk. All ranks must call this.
+
+        Args:
+            patience_s: How long to wait while no rank makes progress.
+            notify: Shows a message at once.
+
+        Returns:
+            On all ranks, the error if the bucket lacks that snapshot.
+        """
+        if (access := self._access if self._has_agreed else self.agree()) is None:
+            return None
+        notify(Detail(f"Uploading step {step} to {access.url}."))
+        wait = partial(self._wait, patience_s, is_out_of_time)
+        if is_done := wait():
+            self.after_save(step, kept)
+            is_done = wait()
+        states = self._gather(access)
+        state = self._summarize(states)
+
+        def has_last_snapshot() -> bool:
+            return self._target.rank == access.committer and self._read_identity(step) in state.snapshots
+
+        if any_rank(self._target.group, has_last_snapshot(), doing=_DOING) and is_done:
+            notify(f"Step {step} is safe in {access.url}.")
+            return None
+        self.cancel_uploads()
+        return StorageError(
+            f"Step {step} is saved on the local disks, but its upload is incomplete.",
+            field=FIELD,
+            found=state.describe(access.url),
+            next_step="Keep these machines. Once the bucket works, repeat the command with --resume to upload it.",
+        )
+
+    def cancel_uploads(self) -> None:
+        """Give up the running uploads. This needs no other rank."""
+        if self._sender is not None:
+            self._sender.cancel()
+
+    def close(self, *, has_ended: bool) -> None:
+        """End the threads. With `has_ended`, upload the records once more. This needs no other rank."""
+        self.cancel_uploads()
+        reporter, self._reporter = self._reporter, None
+        if reporter is None:
+            return
+        reporter.stop()
+        if has_ended:
+            try:
+                in_background(partial(reporter.report, has_ended=True), name="bucket").result(LAST_REPORT_S)
+            except (TrainingKitError, OSError) as error:
+                LOG.warning("The last metrics were not uploaded: %s", str(error) or "the bucket does not answer")
+
+    def _start_reporting(self, access: Access) -> Reporter:
+        if self._reporter is None:
+            self._reporter = Reporter(self._run, RemoteRun(access.url), access.job)
+            self._reporter.start()
+        return self._reporter
+
+    def _publish(self, access: Access, kept: KeptSteps, snapshot: StoredSnapshot) -> None:
+        """Commit a snapshot whose files are in the bucket, and delete old ones. This runs on the sender's thread."""
+        remote, reporter = self._remote, self._reporter
+        if remote is None or reporter is None:  # `close` has overtaken the thread.
+            return
+        reporter.report()  # A snapshot is useless without the recipe.
+        remote.commit(snapshot)
+        BucketState.update(self._run, snapshots=[*BucketState.read(self._run).snapshots, snapshot.identity])
+        failpoint("upload.published", snapshot.step)
+        try:
+            history = read_history(self._run)
+            usable = prune(remote, reporter, history, kept, predecessors=access.predecessors, damaged=self.damaged)
+        except StorageError as error:
+            LOG.info("old snapshots stay in the bucket until the next upload: %s", error)
+            return
+        BucketState.update(self._run, snapshots=[each.identity for each in usable])
+
+    def _record_problem(self, problem: str) -> None:
+        if self._target.disks.is_leader:
+            BucketState.update(self._run, problem=problem)
+
+    def _read_identity(self, step: int) -> tuple[int, float] | None:
+        with contextlib.suppress(manifest.BadManifest, OSError):
+            return step, manifest.read(layout.published_path(self._target.folder, step)).time_s
+        return None
+
+    def _gather(self, access: Access) -> list[_RankState]:
+        """Return the states of all ranks, and record the committer's on the other disks."""
+        sender = self._sender
+
+        def describe() -> _RankState:
+            state = _RankState(False, False, "")
+            if sender is not None:
+                state = _RankState(sender.is_busy(), sender.is_sending, sender.problem)
+            if self._target.rank != access.committer:
+                return state
+            steps = tuple(layout.step_of(path) or 0 for path in layout.published_paths(self._target.folder))
+            return state._replace(stored=tuple(BucketState.read(self._run).snapshots), local_steps=steps)
+
+        states = on_all_ranks(self._target.group, describe, doing=_DOING)
+        if sender is not None and not any(state.is_sending for state in states):
+            sender.others_are_done = True
+        if self._target.disks.is_leader and self._target.rank in access.ranks:
+            summary = self._summarize(states)
+            # The committer's thread may have added a snapshot meanwhile.
+            stored = {} if self._target.rank == access.committer else {"snapshots": summary.snapshots}
+            BucketState.update(self._run, problem=summary.problem, **stored)
+        return states
+
+    def _summarize(self, states: Sequence[_RankState]) -> BucketState:
+        assert self._access is not None
+        problem = next((state.problem for state in states if state.problem), "")
+        return BucketState(snapshots=list(states[self._access.committer].stored), problem=problem)
+
+    def _report_delay(self, text: str, states: Sequence[_RankState]) -> None:
+        assert self._access is not None
+        if time.monotonic() - self._warned_s >= WARN_EVERY_S:
+            self._warned_s = time.monotonic()
+            self._notify("upload", f"{text} {self._summarize(states).describe(self._access.url)}")
+
+    def _wait(self, patience_s: float, is_out_of_time: Callable[[], bool]) -> bool:
+        """Return True once no rank is uploading, or False if the time is up."""
+        sender = self._sender
+        anywhere = partial(any_rank, self._target.group, doing=_DOING)
+        began_s = time.monotonic()
+        while anywhere(sender is not None and sender.is_busy(wait_s=0.2)):
+            is_recent = sender is not None and time.monotonic() - max(began_s, sender.progressed_s) < patience_s
+            if anywhere(is_out_of_time()) or not anywhere(is_recent):
+                return False
+            if not anywhere(sender is not None and sender.is_sending) and sender is not None:
+                sender.others_are_done = True
+        return True
