@@ -67,6 +67,7 @@ def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) ->
     """Check that backward recomputed activations and attention only as the checkpointing mode requires."""
     counts = sum((record.operators for record in records), Counter())
     passes = case.blocks * case.accumulate * case.data_ranks * case.axes.get("tensor", 1)
+    passes *= case.axes.get("context", 1)
     passes *= PIPELINE_MICRO_BATCHES if "pipeline" in case.axes else 1
     # Stages estimate the activations of text, so under an ample budget they need no checkpointed steps to measure them.
     fits_budget = case.recompute == "budget" and "pipeline" in case.axes and case.family != "vision"

@@ -19,6 +19,7 @@ from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.models.kinds.python import PythonSection
 from trainingkit.parallel.blocks import outline_model
+from trainingkit.parallel.context import check_context_split
 from trainingkit.parallel.splitting import check_cuts
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.parallel.tensor import find_parallel_plans
@@ -58,6 +59,9 @@ def check_worker_setup(recipe: Recipe, world_size: int, *, is_new: bool) -> None
         model = build_on_meta(lambda: recipe.build_model(corpus.info, weights=False))
         check_compatibility(recipe, world_size=world_size, observed=model_features(model))
         find_parallel_plans(model, degrees)
+        if degrees.context > 1:
+            placeholders = recipe.build_model(corpus.info, weights=False, deferred=True)
+            check_context_split(placeholders, next(eval_batches(corpus.train, 1, limit=1)), degrees)
         if degrees.pipeline > 1:
             _check_pipeline(recipe, corpus, model)
         local_steps = recipe.sync.setting.local_steps

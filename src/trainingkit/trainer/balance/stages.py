@@ -121,7 +121,8 @@ class StageFit:
         self._capacity = device_capacity(recipe, session.device, session.place.local_world_size)
         capacities = on_all_ranks(session.snapshot_group, lambda: self._capacity, doing="comparing memory")
         capacities = slowest_speed_per_stage(capacities, degrees.pipeline_places)
-        if recipe.parallel.splits_layers:  # Recomputing a block involves its peers, so all must checkpoint alike.
+        # Recomputing a block involves its peers, so all must checkpoint alike.
+        if recipe.parallel.splits_layers or degrees.context > 1:
             self._capacity = capacities[session.mesh.coordinate("pipeline")]
         decide = partial(self._decide, session, capacities, whole.activations.blocks)
         self.max_blocks, self.head_share = on_all_ranks(session.snapshot_group, decide, doing="cutting the pipeline")[0]

@@ -136,7 +136,7 @@ def pack_for_mesh(
             return divider(by_length=False), _padding_note(reason, unused)
         result = _remove_padding(model, recipe, batch, "its load-balancing loss spans the stages" * routes)
     form, reason = result.form, result.reason
-    group = session.control_group if is_pipeline or section.tensor > 1 else None  # These ranks share their batches.
+    group = session.control_group if section.replica_ranks > section.shard else None  # Such ranks share their batches.
     if group and len(set(all_gather_json(form.value, group))) > 1:
         form, reason = Form.PADDED, "the check gave different results on the ranks"
     if result.remover is not None and form in (Form.SHARED, Form.PACKED):
