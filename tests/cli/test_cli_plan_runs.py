@@ -53,7 +53,9 @@ def draw_config(draw: random.Random, kind: str) -> Any:
     }
     if kind in ("llama", "qwen3", "mixtral", "gemma2"):
         sizes |= {"num_key_value_heads": draw.choice([1, 2, 2, heads]), "head_dim": 4}
-    if kind not in ("gpt2", "bloom"):
+    if kind == "mixtral":  # PyTorch's grouped matmul needs rows that are multiples of 16 bytes, in any layout.
+        sizes["intermediate_size"] = draw.choice([32, 40])
+    elif kind not in ("gpt2", "bloom"):
         sizes["ffn_dim" if kind == "opt" else "intermediate_size"] = draw.choice([32, 36, 42])
     return transformers.AutoConfig.for_model(kind, **sizes)
 
@@ -68,7 +70,7 @@ def check_listed_plans(command: Any, *words: str) -> list[dict[str, Any]]:
     for table in plans:
         Path("plan.toml").write_text(toml.dump(table))
         dry = command("train", "my.toml", "--plan", "plan.toml", "--dry-run")
-        assert table["runs_with_train"] and dry.code == 0, (table["layout"], dry.stderr)
+        assert table["runs_with_train"] and dry.code == 0, f"{table['layout']}\n{dry.stderr}"
         # The run has the plan's mesh and batch.
         assert tomllib.loads(dry.stdout)["parallel"].items() >= table["parallel"].items()
         devices = table["cluster"]["nodes"] * table["cluster"]["per_node"]

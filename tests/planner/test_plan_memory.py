@@ -5,10 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+import torch
+import transformers
 
+from trainingkit.compat.tensors import TorchDispatchMode
+from trainingkit.parallel.activation_checkpointing import SAVED_OPERATIONS
 from trainingkit.planner.cluster import cluster_of
 from trainingkit.planner.cluster.spec import typical_workers
-from trainingkit.planner.layout import Layout, Recompute, Software, TrainingJob
+from trainingkit.planner.layout import Layout, Recompute, Software, TrainerSettings, TrainingJob
 from trainingkit.planner.memory import PROCESS_BYTES, layer_bytes, peak_memory, stage_memory
 from trainingkit.planner.models import Transformer, find_model
 
@@ -34,6 +38,29 @@ def test_activation_memory_matches_the_published_formula(recompute: Recompute, s
         ("full", True): 2 * s * b * h / t,
     }
     assert layer_bytes(JOB, layout).saved == pytest.approx(wanted[recompute, sequence], rel=1e-6)
+
+
+class SavedOutputs(TorchDispatchMode):
+    """Adds up the outputs that the trainer's selective checkpointing would keep."""
+
+    total = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **(kwargs or {}))
+        if func in SAVED_OPERATIONS:
+            self.total += (result[0] if isinstance(result, tuple) else result).nbytes
+        return result
+
+
+def test_selective_checkpointing_counts_what_the_trainer_saves() -> None:
+    sizes = {"hidden_size": 64, "intermediate_size": 160, "num_attention_heads": 8, "num_key_value_heads": 2}
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes, num_hidden_layers=1, vocab_size=32))
+    hidden = torch.randn(1, 16, 64)
+    positions = model.model.rotary_emb(hidden, torch.arange(16)[None])
+    with SavedOutputs() as saved:
+        model.model.layers[0](hidden, position_embeddings=positions)
+    job = TrainingJob(find_model(model), 16, 1, "fp32", Software(fused=False), trainer=TrainerSettings())
+    assert layer_bytes(job, Layout(recompute="selective")).saved == hidden.nbytes + saved.total
 
 
 def test_state_memory_follows_the_zero_stage() -> None:

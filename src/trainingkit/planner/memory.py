@@ -239,12 +239,28 @@ def layer_bytes(job: TrainingJob, layout: Layout, *, dense: bool = False) -> Lay
     fp32_norms = tokens * _fp32_norm_bytes(job, model) / sequence_shards
     full = replicated + fp32_norms + split + scores
     gathered = GATHERED_TENSORS * tokens * model.hidden * job.width if sequence_shards > 1 else 0.0
+    block_input = tokens * job.residual_bytes * model.hidden / sequence_shards
     if layout.recompute == "full":
-        return LayerBytes(tokens * job.residual_bytes * model.hidden / sequence_shards, full + gathered)
+        return LayerBytes(block_input, full + gathered)
+    if layout.recompute == "selective" and job.trainer:
+        saved = block_input + tokens * _matmul_output_bytes(job, model, layout, dense)
+        return LayerBytes(saved, max(0.0, full - saved) + gathered)
     if layout.recompute == "selective":
         saved = SELECTIVE_SHARE * (full - fp32_norms) if job.software.flash else replicated + split
         return LayerBytes(saved, full - saved + gathered)
     return LayerBytes(full, 0.1 * full + gathered)
+
+
+def _matmul_output_bytes(job: TrainingJob, model: Transformer, layout: Layout, dense: bool) -> float:
+    """Return the bytes per token that the trainer's selective checkpointing saves: matmul and attention outputs."""
+    q_width, kv_width = model.heads * model.head_size, model.kv_heads * model.head_size
+    if job.precision == "fp8":  # It recomputes fp8 matmuls.
+        return job.width * q_width / layout.tp
+    active_ffn = model.ffn * max(1, model.experts_per_token) + model.shared_ffn
+    mlp = (2 if model.gated else 1) * (model.dense_ffn if dense else active_ffn)
+    # Row-wise outputs are partial sums of the full width. A compiler drops the last one, which backward does not read.
+    row_wise = (1 if job.software.fused else 2) * model.hidden
+    return job.width * ((2 * q_width + 2 * kv_width + mlp) / layout.tp + row_wise)
 
 
 def _replicated_bytes(job: TrainingJob, model: Transformer) -> float:

@@ -17,18 +17,13 @@ from trainingkit.planner.schedule import SCHEDULES
 WITHOUT_TENSOR_PLAN = frozenset({"bloom", "camembert", "distilbert", "gpt_oss", "opt", "roberta", "xlm-roberta"})
 """The model types whose blocks no tensor-parallel plan splits."""
 WITHOUT_SEQUENCE_PARALLEL = WITHOUT_TENSOR_PLAN | {
-    "deepseek_v2",
-    "deepseek_v3",
-    "llama4_text",
-    "olmo2",
-    "olmo3",
-    "olmoe",
-    "phi3",
+    *("deepseek_v2", "deepseek_v3", "glm4_moe", "llama4_text", "olmo2", "olmo3", "olmoe", "phi3", "qwen2_moe"),
+    "starcoder2",
 }
 WITHOUT_EXPERT_PLAN = frozenset({"llama4_text"})
 WITHOUT_PIPELINE = frozenset({"camembert", "opt", "xlm-roberta"})
 """The model types that cannot be cut between their blocks."""
-WITHOUT_CONTEXT = frozenset({"bloom", "llama4_text", "vit"})
+WITHOUT_CONTEXT = frozenset({"bloom", "gpt_oss", "llama4_text", "vit"})
 """The model types whose attention cannot be split by position."""
 
 

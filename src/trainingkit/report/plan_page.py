@@ -49,7 +49,9 @@ MAX_MICRO_BATCHES, MAX_STAGES = 16, 16
 def render_plan(answer: Answer, target_tokens: float | None, mtbf_s: float | None = None) -> str:
     """Return the plan's report as HTML that loads no external resources."""
     plan = answer.best
-    plots = [timeline(plan), memory_by_stage(plan), step_time_breakdown(answer.plans)]
+    plots = [memory_by_stage(plan), step_time_breakdown(answer.plans)]
+    if plan.layout.pp > 1:
+        plots.append(timeline(plan))
     tables = [plan_tables.plans_table(answer, target_tokens)]
     tables += [plan_tables.alternatives_table(answer)] if answer.alternatives() else []
     tables += [] if mtbf_s is None else [plan_tables.failures_table(answer, mtbf_s)]
@@ -116,9 +118,6 @@ def timeline(plan: Plan) -> Figure:
     """Plot one step's pipeline schedule. With many micro-batches, show only its start and end."""
     layout = plan.layout
     title = "Pipeline schedule"
-    if layout.pp == 1:
-        empty = "There is no pipeline: every device works on whole samples all the time."
-        return Figure("timeline", title, "One stage.", [], empty=empty, height=120)
     all_micros = layout.micro_batches(plan.job.global_batch)
     micros = min(all_micros, max(layout.pp, MAX_MICRO_BATCHES - MAX_MICRO_BATCHES % layout.pp))
     costs = sharded_costs(plan.job, plan.cluster, layout)
@@ -178,9 +177,9 @@ def memory_by_stage(plan: Plan) -> Figure:
     plot_layout = axes("stage", "GB per rank", rangemode="tozero") | {"barmode": "stack", "bargap": 0.2}
     plot_layout["xaxis"] |= {"tickformat": "d", "range": [-0.5, len(stages) - 0.5]}
     plot_layout["xaxis"] |= {"dtick": 1} if len(stages) <= MAX_STAGES else {}
-    caption = (
-        "Early stages hold more micro-batches, and the last holds the logits. A plan fits if its upper bound does."
-    )
+    caption = "A plan fits if its upper bound does."
+    if len(stages) > 1:
+        caption += " Early stages hold more micro-batches, and the last holds the logits."
     return Figure("memory", "Memory by stage", caption, data, plot_layout, height=360)
 
 

@@ -222,6 +222,8 @@ def _recompute_seconds(
     linear, attention, stream = parts
     if layout.recompute == "full":
         return linear + attention + stream, exchange_s
+    if layout.recompute == "selective" and job.trainer:  # It saves attention, and all matmuls but those in fp8.
+        return stream + (linear if job.precision == "fp8" else 0.0), exchange_s
     if layout.recompute == "selective":
         return (0.5 * linear + stream, 0.5 * exchange_s) if job.software.flash else (attention, 0.0)
     return 0.0, 0.0

@@ -21,10 +21,10 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.deferred import REGION_CHUNK_ELEMENTS
 from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.parallel import Degrees
-from trainingkit.parallel.block_plans import find_block_plan
 from trainingkit.parallel.blocks import count_parameters, model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.parallel.stage_planning import plan_stages
+from trainingkit.parallel.tensor import find_parallel_plans
 from trainingkit.planner.schedule import trained_schedules
 from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.trainer.memory.accounting import EXCHANGE, GRADIENTS, PARAMETERS, STATES
@@ -64,8 +64,10 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
     """Return the share of each pipeline position, assuming equal speeds unless `balance` lists them."""
     outline = outline_model(model)
     blocks = model_blocks(model, outline)
-    unsplit = parameter_ids(embeddings(model)) - parameter_ids(head(model))  # tensor parallelism does not split these
-    if degrees.tensor > 1 and find_block_plan(model):  # Outside the blocks, these plans shard only trainable matrices.
+    plans = find_parallel_plans(model, Degrees(tensor=degrees.tensor))
+    split = parameter_ids([*head(model), *map(model.get_submodule, plans.layers)])
+    unsplit = parameter_ids(embeddings(model)) - split  # Tensor parallelism leaves these whole.
+    if plans.is_own:  # Outside the blocks, these plans shard only trainable matrices.
         unsplit = {id(each) for each in model.parameters() if not each.requires_grad} - parameter_ids(blocks)
 
     def local(modules: list[nn.Module]) -> dict[str, int]:
