@@ -57,6 +57,7 @@ nav:
       - guides/python.md
       - guides/pretrain.md
       - guides/clusters.md
+      - guides/buckets.md
       - guides/speed.md
       - guides/troubleshooting.md
       - Examples: examples/README.md

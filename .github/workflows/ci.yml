@@ -52,6 +52,10 @@ jobs:
           python -m venv .venv
           pip install uv
           uv pip install --no-cache --python .venv --torch-backend cpu --constraint constraints.txt torch
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: .ci/run ${{ matrix.targets }}
       - name: Keep the test durations
         if: ${{ !cancelled() }}

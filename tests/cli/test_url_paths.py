@@ -1,4 +1,4 @@
-"""A URL is refused wherever an output path is expected, and runs that were stored under one still open."""
+"""A URL is refused where it cannot work, and runs that were stored in a folder of such a name still open."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def store_run(folder: str, *overrides: str) -> RunFolder:
     run = RunFolder(Path(folder).absolute())
     run.create()
-    save_recipe(run, load_recipe(TINY, [f"run.folder={folder}", *overrides]))
+    recipe = load_recipe(TINY, overrides)
+    save_recipe(run, recipe.model_copy(update={"run": recipe.run.model_copy(update={"folder": Path(folder)})}))
     return run
 
 
@@ -68,7 +69,8 @@ def test_local_paths_are_accepted(path: str) -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        "export RUN URL",
+        "stop URL",
+        "recover URL",
         "report RUN --output URL",
         "data build text.txt URL",
         "plan --page URL",
@@ -79,7 +81,6 @@ def test_local_paths_are_accepted(path: str) -> None:
         "relay --invite-file URL",
         "netlab --disks URL",
         "bench codec --json URL",
-        "train TINY --dry-run --set run.folder=URL",
     ],
 )
 def test_commands_refuse_a_url(command: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -93,7 +94,6 @@ def test_commands_refuse_a_url(command: str, capsys: pytest.CaptureFixture[str])
     "start",
     [
         lambda: start_run(load_recipe(TINY, [f"run.folder={URL}"]), None, conclude),
-        lambda: start_run(load_recipe(TINY, [TENSORBOARD]), None, conclude),
         lambda: start_or_resume(TINY, [f"run.folder={URL}"], None, conclude),
         lambda: start_script(ScriptRecord([__file__], str(Path.cwd()), [], [f"run.folder={URL}"]), None, conclude),
         lambda: tk.Trainer(TINY, {"run.folder": URL}),
@@ -102,18 +102,26 @@ def test_commands_refuse_a_url(command: str, capsys: pytest.CaptureFixture[str])
         lambda: attach({"run": {"folder": URL}}),
     ],
 )
-def test_runs_refuse_a_url_before_they_write(start) -> None:
-    with pytest.raises(ConfigError, match="URLs are not supported"):
+def test_runs_refuse_a_url_without_a_bucket_before_they_write(start) -> None:
+    with pytest.raises(ConfigError, match="cannot be stored at this URL"):
         start()
     assert not list(Path().iterdir())
 
 
-def test_a_stored_run_cannot_be_given_a_url() -> None:
-    run = store_run("run")
+def test_trackers_refuse_a_url() -> None:
     with pytest.raises(ConfigError, match="URLs are not supported"):
-        tk.open_run(run.root).export(Path(URL))
+        start_run(load_recipe(TINY, [TENSORBOARD]), None, conclude)
     with pytest.raises(ConfigError, match="URLs are not supported"):
-        resume_run(run, [TENSORBOARD], None, conclude)
+        resume_run(store_run("run"), [TENSORBOARD], None, conclude)
+
+
+@pytest.mark.parametrize("url", ["s3://b/../run", "s3://b/run-*", "s3://b/@gs/run", "s3://id:hunter2@b/run"])
+def test_run_refuses_a_url_that_is_ambiguous_or_secret(url: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for words in (["train", TINY, "--output_dir", url], ["status", url]):
+        with pytest.raises(SystemExit) as ended:
+            main(words)
+        assert ended.value.code == 2 and "hunter2" not in "".join(capsys.readouterr())
+    assert not list(Path().iterdir())
 
 
 def test_a_tracking_server_may_have_a_url() -> None:

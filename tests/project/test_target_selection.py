@@ -13,7 +13,7 @@ from source_digest import source_digest
 
 ROOT = Path(__file__).parents[2]
 FAKE_MAKE = '#!/bin/sh\necho "made $1"\n[ "$1" != "$FAILING" ]\n'
-PROGRAMS = ("make", "chromium", "chromedriver", "ip", "tc", "nft", "g++", "mount", "miniupnpd", "tinyproxy")
+PROGRAMS = ("make", "chromium", "chromedriver", "ip", "tc", "nft", "g++", "mount", "miniupnpd", "tinyproxy", "weed")
 
 
 def collect(folder, expression, *options):

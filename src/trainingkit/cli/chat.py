@@ -14,9 +14,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from trainingkit.cli.options import Flag, choose_run, is_run_name, resolve_name, run_folder
+from trainingkit.cli.options import Flag, Location, choose_run, is_run_name, resolve_name, run_folder
 from trainingkit.cli.output import announce_loading
 from trainingkit.core.errors import ConfigError, ModelError
+from trainingkit.core.urls import is_url
 
 if TYPE_CHECKING:
     from trainingkit.trainer.trained.chat import Chat
@@ -28,7 +29,7 @@ _UTF16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 def chat(
-    model: Path | None = None,
+    model: Location = None,
     prompt: str | None = None,
     *,
     system: str | None = None,
@@ -99,6 +100,8 @@ def chat(
             )
     definitions = None if tools is None else _read_tools(tools)
     model = choose_run(None).root if model is None else resolve_name(model)
+    if is_url(model):
+        model = _download(model)
     is_run = _is_run(model, selects_snapshot=step is not None or best)
     if is_run and step is None:
         warn_if_unfinished(run_folder(model))
@@ -160,6 +163,15 @@ def _converse(chats: list[Chat], prompt: str | None, answer: Callable[[Chat, str
 def _is_question(word: str) -> bool:
     """Return whether the only argument is a prompt. A Hub name has no spaces, and a mistyped path has a slash."""
     return " " in word and "/" not in word and not os.path.lexists(word) and not is_run_name(Path(word))
+
+
+def _download(url: Path) -> Path:
+    """Return the local copy of the model or the run at a URL."""
+    from trainingkit.core import hub
+
+    files = (*hub.METADATA_FILES, *hub.WEIGHT_FILES, "adapter_*")
+    folder = hub.resolve(url, field="MODEL", files=files).path
+    return folder if hub.matching_files(folder, files) else run_folder(url).root
 
 
 def _is_run(path: Path, *, selects_snapshot: bool) -> bool:

@@ -17,6 +17,7 @@ from trainingkit.cli.output import print_table
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.urls import is_url
 from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import calibrate
 from trainingkit.planner.explain import FASTEST_ALONE, MIN_SPEEDUP, WITHOUT_SLOWEST
@@ -110,7 +111,8 @@ def _preset_or_hub_model(name: str) -> Any:
     from trainingkit.planner.models import find_model
     from trainingkit.planner.models.lookup import match_preset
 
-    if "/" not in name or name.endswith(".json") or not hub.is_hub_name(name) or match_preset(name) is not None:
+    is_on_hub = "/" in name and not name.endswith(".json") and hub.is_hub_name(name) and match_preset(name) is None
+    if not (is_on_hub or is_url(name)):
         return name
     return dataclasses.replace(find_model(hub.resolve(name, field="--model").path), name=name)
 

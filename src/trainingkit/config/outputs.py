@@ -16,7 +16,7 @@ from trainingkit.trackers import TRACKERS
 
 
 def check_output_paths(config: KitConfig, run: RunFolder | None = None) -> None:
-    """Raise `ConfigError` if the run folder or a tracker's folder is a URL.
+    """Raise `ConfigError` if a tracker's folder is a URL.
 
     A new run's folder must also hold none of the user's files under the names that a run writes.
 
@@ -24,7 +24,6 @@ def check_output_paths(config: KitConfig, run: RunFolder | None = None) -> None:
         run: The run folder, if it has been chosen in another way than by `run.folder`.
     """
     if run is None and config.run.folder is not None:
-        check_local_path(config.run.folder, field="run.folder")
         run = RunFolder(config.run.folder)
     if run is not None:
         check_new_run_folder(run, field="run.folder")

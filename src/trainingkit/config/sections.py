@@ -20,12 +20,14 @@ from pydantic import (
 )
 
 from trainingkit.core.answers import MAX_ANSWERS
+from trainingkit.core.bucket_state import working_folder
 from trainingkit.core.choices import match_choice
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.section import Section
 from trainingkit.core.units import parse_bytes, parse_seconds
+from trainingkit.core.urls import is_url
 
 BUDGET = "memory.budget"
 AUTO_BALANCE = "auto"
@@ -40,7 +42,7 @@ class RunSection(Section):
     """The `[run]` table: run folder, length, seed, device and restarts."""
 
     folder: Path | None = Field(
-        default=None, strict=False, description="run folder, not a URL; default: a new one below runs/"
+        default=None, strict=False, description="run folder, or an s3:// or gs:// URL; default: a new one below runs/"
     )
     steps: int | None = Field(default=None, ge=1, description="optimizer steps; default in `attach`: one epoch")
     epochs: float | None = Field(
@@ -86,6 +88,12 @@ class RunSection(Section):
     min_workers: int | None = Field(
         default=None, ge=1, description="on one host: fewest workers to continue with after failures; default: all"
     )
+
+    @field_validator("folder")
+    @classmethod
+    def _use_working_folder(cls, folder: Path | None) -> Path | None:
+        """Replace a URL with the local folder that stands for it."""
+        return working_folder(folder) if folder is not None and is_url(folder) else folder
 
 
 class StepSection(Section):

@@ -33,6 +33,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.device import Event
 from trainingkit.recovery import jsonstate
 from trainingkit.recovery.all_ranks import any_rank, wrap_unexpected_error
+from trainingkit.recovery.diskspace import PartlyWritten
 from trainingkit.recovery.file_plan import owner_of, select_files_within
 from trainingkit.recovery.in_memory import rank_folder, write_in_memory
 from trainingkit.recovery.manifest import FROZEN
@@ -64,6 +65,7 @@ class Snapshots:
         disks: Which ranks see the same `folder`. By default, all do.
         after_write: Runs in the writer thread of every rank after each snapshot, and may use `group`. Its argument
             says whether the snapshot went to memory.
+        after_publish: Runs likewise after each snapshot on disk, also if some disks have failed.
         warn: Called in the writer thread, once for each kept snapshot that is found damaged or unreadable.
 
     Attributes:
@@ -84,6 +86,7 @@ class Snapshots:
         group: ProcessGroup | None = None,
         disks: Disks | None = None,
         after_write: Callable[[bool], None] = lambda _in_memory: None,
+        after_publish: Callable[[], object] = bool,
         warn: Callable[[str], None] = LOG.warning,
     ) -> None:
         if keep < 1:
@@ -98,6 +101,7 @@ class Snapshots:
         warn_once = functools.cache(warn)
         self._target = SnapshotTarget(folder, keep, disks or Disks.single(rank, world_size), group, warn=warn_once)
         self._after_write = after_write
+        self._after_publish = after_publish
         self._frozen_digests: dict[str, str | None] = {}
         self._staging = Staging()
         self.stageable_bytes = 0
@@ -272,11 +276,17 @@ class Snapshots:
         try:
             with self._deferring_errors(content.step, BaseException):
                 if memory is None:
-                    write_snapshot(self._target, content, work)
+                    try:
+                        write_snapshot(self._target, content, work)
+                    except PartlyWritten:
+                        self._after_publish()
+                        raise
                 else:
                     write_in_memory(self._target, memory, content, work)
                 self._is_written.set()
                 self._after_write(memory is not None)
+                if memory is None:
+                    self._after_publish()
         finally:
             content.live.release()
 

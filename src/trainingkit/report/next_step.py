@@ -6,6 +6,7 @@ import shlex
 import sys
 
 from trainingkit.core import decisions, outcome, toml
+from trainingkit.core.bucket_state import own_url
 from trainingkit.core.files import short_path
 from trainingkit.core.runfolder import RunFolder
 
@@ -30,7 +31,7 @@ def resume_command(run: RunFolder) -> str:
                 return shlex.join(["trainingkit", "launch", "--join", str(invitation), *listen, "--", *script.command])
             consent = ["--allow-code"] if script else []
             return shlex.join(["trainingkit", "join", str(invitation), "--folder", folder, *listen, *consent])
-    return shlex.join(["trainingkit", "resume", folder, *record.resume_options])
+    return shlex.join(["trainingkit", "resume", own_url(run) or folder, *record.resume_options])
 
 
 def stop_others_lines(run: RunFolder) -> list[str]:

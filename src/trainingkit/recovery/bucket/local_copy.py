@@ -59,12 +59,12 @@ def open_run(path: str | os.PathLike[str], *, records_only: bool = False) -> Run
             for folder in (run.metrics_folder, run.root / "preprocessing"):
                 shutil.rmtree(folder, ignore_errors=True)
         identities = [snapshot.identity for snapshot in snapshots]
-        for folder, local in _local_snapshots(run).items():
-            if (local.step, local.time_s) not in identities:
-                layout.remove(run.snapshots, local.step, folder)
         _download_newest_records(remote, jobs, run, [RECORDS] if records_only else [RECORDS, PREPROCESSING])
         write_history(run, state.history)
-        if not records_only:
+        if not records_only:  # `status` must not take a snapshot away from a running export.
+            for folder, local in _local_snapshots(run).items():
+                if (local.step, local.time_s) not in identities:
+                    layout.remove(run.snapshots, local.step, folder)
             _add_documents(remote, run, snapshots)
         is_alive = not state.has_ended and time.time() - state.reported_s < SILENT_S
         BucketState.update(run, snapshots=identities, alive_s=state.reported_s if is_alive else None)

@@ -41,12 +41,14 @@ def prune(
     *,
     predecessors: Collection[str],
     damaged: Collection[str],
+    pending: Collection[str],
 ) -> list[StoredSnapshot]:
     """Apply the retention after this job has committed a snapshot, and return the run's usable snapshots.
 
     Args:
         predecessors: Jobs that are known to have ended, because this one runs in their folders.
         damaged: Uploads that have failed their checksums. They do not count toward `keep`.
+        pending: This job's uploads that are still running. Its other incomplete ones were cancelled.
     """
 
     @functools.cache
@@ -77,8 +79,7 @@ def prune(
     unused = []
     for key in remote.sizes("snapshots"):
         match = UPLOAD.fullmatch(key.split("/")[1])
-        # Other ranks may already be writing this job's next upload, which has an earlier step if it is the best one.
-        if match and match[0] not in remaining and (match[0] in removed or is_predecessor(match["job"])):
+        if match and match[0] not in remaining and match[0] not in pending and may_delete(match["job"]):
             unused.append(key)
     remote.delete(unused)
     has_snapshots = {match["job"] for match in map(UPLOAD.fullmatch, remaining) if match}

@@ -18,7 +18,7 @@ from trainingkit.core.background import in_background
 from trainingkit.core.bucket_state import BucketState, run_url
 from trainingkit.core.errors import CheckpointError, PeerLost, StorageError, TrainingKitError
 from trainingkit.core.failpoints import failpoint
-from trainingkit.core.logging import LOG, Detail
+from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import layout, manifest
 from trainingkit.recovery.all_ranks import any_rank, on_all_ranks, run_together
@@ -138,7 +138,8 @@ class Uploads:
         except CheckpointError as error:
             self._notify("upload", f"Warning: Step {step} is not uploaded. {error.problem} Found: {error.found}.")
         if uploads and self._target.rank in access.ranks:
-            self._sender = Sender(self._remote, uploads, partial(self._publish, access, kept), self._record_problem)
+            publish = partial(self._publish, access, kept, [upload.name for upload in uploads])
+            self._sender = Sender(self._remote, uploads, publish, self._record_problem)
 
     def finish(
         self,
@@ -160,7 +161,7 @@ class Uploads:
         """
         if (access := self._access if self._has_agreed else self.agree()) is None:
             return None
-        notify(Detail(f"Uploading step {step} to {access.url}."))
+        notify(f"Uploading step {step} to {access.url}.")
         wait = partial(self._wait, patience_s, is_out_of_time)
         if is_done := wait():
             self.after_save(step, kept)
@@ -206,7 +207,7 @@ class Uploads:
             self._reporter.start()
         return self._reporter
 
-    def _publish(self, access: Access, kept: KeptSteps, snapshot: StoredSnapshot) -> None:
+    def _publish(self, access: Access, kept: KeptSteps, batch: Sequence[str], snapshot: StoredSnapshot) -> None:
         """Commit a snapshot whose files are in the bucket, and delete old ones. This runs on the sender's thread."""
         remote, reporter = self._remote, self._reporter
         if remote is None or reporter is None:  # `close` has overtaken the thread.
@@ -217,7 +218,10 @@ class Uploads:
         failpoint("upload.published", snapshot.step)
         try:
             history = read_history(self._run)
-            usable = prune(remote, reporter, history, kept, predecessors=access.predecessors, damaged=self.damaged)
+            pending = batch[batch.index(snapshot.name) + 1 :]
+            usable = prune(
+                remote, reporter, history, kept, predecessors=access.predecessors, damaged=self.damaged, pending=pending
+            )
         except StorageError as error:
             LOG.info("old snapshots stay in the bucket until the next upload: %s", error)
             return

@@ -141,6 +141,7 @@ class Checkpointer:
             group=session.snapshot_group,
             disks=session.disks,
             after_write=self._after_write,
+            after_publish=lambda: self.uploads.after_save(self._writing_step, self._kept_steps),
             warn=lambda text: notify("damaged", f"Warning: {text}"),
         )
         self.uploads = Uploads(session.run, self._snapshots.target, notify)
@@ -361,8 +362,6 @@ class Checkpointer:
             if disks.is_leader and not disks.shared:  # This runs only if the save has succeeded on every disk.
                 self._session.run.record_copied_step(self._writing_step)
         self._mirror_records()
-        if not in_memory:
-            self.uploads.after_save(self._writing_step, self._kept_steps)
 
     def check(self) -> None:
         """Report a failed background write without blocking. Raise errors that a retry cannot fix."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -53,6 +54,7 @@ from trainingkit.trainer.state.skipped_batches import BatchSkipper, read_skips
 from trainingkit.trainer.state.step_result import Attempt, StepResult
 from trainingkit.trainer.state.train_state import FINISH_KEY, RestartReason, TrainState
 
+UPLOAD_SHARE_OF_GRACE = 0.75
 STEPS_BEFORE_GC_FREEZE = 10
 """Steps before the garbage collector is frozen. By then all long-lived objects exist, and shorter runs are spared a
 full collection, which takes a few tenths of a second.
@@ -386,6 +388,7 @@ class Loop:
         self._merge_at_end()
         if not rolls_back:
             runtime.saving.save_last(state.step)
+        self._upload_last(must_succeed=stopped is None or state.all_done)
         overruns = self._gather_overruns()
         with contextlib.suppress(PeerLost):
             runtime.collectives.barrier()  # no rank closes its connections while another still receives
@@ -418,11 +421,31 @@ class Loop:
         requester = self.stop.requester if stopped else ""
         outcome = Outcome(session.rank, status, script_exit_code(stopped), state.step, stop_requester=requester)
         write_outcomes(runtime, outcome, partial(events.event, state.step, "snapshot"), is_final=not state.restarting)
+        runtime.checkpointer.uploads.close(has_ended=not state.restarting)
         failpoint("end.recorded")
         if state.restarting:
             events.end("restarting")
         else:
             events.end("stopped" if stopped else "done")
+
+    def _upload_last(self, *, must_succeed: bool) -> None:
+        """Wait until the run's bucket has the last snapshot. After a signal, leave enough of the grace period to exit.
+
+        Raises:
+            StorageError: On all ranks, if the upload is incomplete and `must_succeed` is set.
+        """
+        if self.state.restarting:  # The next loop uploads the snapshot from which it starts.
+            return
+
+        def is_out_of_time() -> bool:
+            return time.monotonic() > self.stop.signaled_s + UPLOAD_SHARE_OF_GRACE * self.state.config.run.grace_s
+
+        notify = partial(self.events.notify, "upload")
+        if (error := self.runtime.checkpointer.upload_last(is_out_of_time, notify)) is None:
+            return
+        if must_succeed:
+            raise error
+        notify(f"Warning: {error.problem} {error.found}")
 
     def _merge_at_end(self) -> None:
         """Merge a finished run's local steps. After a stop, do so if a host may resume without the others' disks."""
@@ -471,6 +494,7 @@ class Loop:
             set_generator_states(self._step_start.generators)
         runtime.saving.save(state.step, wait=True)
         self.events.notify("snapshot", f"Step {state.step} is saved, because the error has left it intact.")
+        self._upload_last(must_succeed=False)
 
     def end_after_error(self, error: BaseException) -> None:
         """Write the outcome and end the callbacks, without collectives and without a snapshot."""
@@ -486,6 +510,7 @@ class Loop:
         write_failure(session.run, session.rank, state.step, error)
         LOG.error("the loop failed after step %d", state.step, exc_info=error)
         self.runtime.abort()
+        self.runtime.checkpointer.uploads.close(has_ended=True)
         try:
             with contextlib.ExitStack() as stack:
                 stack.callback(events.end, "failed")
