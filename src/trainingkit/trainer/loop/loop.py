@@ -162,7 +162,9 @@ class Loop:
             ranks=session.world_size,
             local_model=state.local_model,
         )
-        self.budget = make_budget(state.config, state.model, session.device, self._memory, self.stop, self.fitter)
+        self.budget = make_budget(
+            state.config, state.model, session.device, self._memory, self.stop, self.fitter, session.mesh
+        )
         self._track_snapshot_memory()
         self._choose_signal_action()
 

@@ -6,6 +6,7 @@
 
 In a recipe's run, `fitting.py` also treats the budget as the device's size, for micro-batches and weight streaming.
 A pipeline is cut and checkpointed for the budget in advance (`balance/stage_memory.py`), and fully after an overrun.
+Tensor, context and expert ranks also recompute a block together, so they all follow the one that is shortest of memory.
 
 Loading, evaluation and snapshots are measured too. If a peak exceeds the budget and checkpointing cannot lower it, all
 ranks stop as they do for a signal, and the error is raised once their snapshot is written (`trainer/loop/loop.py`).
@@ -19,6 +20,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from trainingkit.cluster.allocator import MAX_MMAP_THRESHOLD, return_freed_memory
@@ -28,6 +30,7 @@ from trainingkit.config.sections import BUDGET
 from trainingkit.core.errors import OutOfMemory, StepError
 from trainingkit.core.units import format_bytes
 from trainingkit.parallel.blocks import model_blocks, outline_model
+from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.trainer.balance.stage_memory import checkpoint_all_lengths
 from trainingkit.trainer.memory.accounting import MemoryAccounting
@@ -86,6 +89,7 @@ class MemoryBudget:
         accounting: Provides the memory breakdown for the error when the budget is too small.
         stop: Receives the request to end the run.
         fitter: Plans each pass, and streams more weights if checkpointing is not enough.
+        mesh: The run's mesh, if it has one. All its ranks must then call `after_step` together.
 
     Attributes:
         blocks: Chooses the checkpointed blocks. It is None in a pipeline.
@@ -101,7 +105,9 @@ class MemoryBudget:
         accounting: MemoryAccounting,
         stop: StopRequest,
         fitter: MemoryFitter | None = None,
+        mesh: Mesh | None = None,
     ) -> None:
+        self._mesh = mesh
         self.peaks: dict[str, int] = {}
         self.overrun: Overrun | None = None
         self._stop = stop
@@ -130,21 +136,24 @@ class MemoryBudget:
         # The first steps also measure the blocks, so later ones may need less.
         is_measured = self._steps >= CHOOSE_STEP
         self._record_peak(STEP, peak, is_fatal=is_measured and not keeps_activations)
+        if self._pipeline is not None and self._largest_among_peers(int(peak > self._budget)):
+            checkpoint_all_lengths(self._pipeline)
         spare_bytes = USABLE_FRACTION * self._budget - peak
         is_too_close = keeps_activations and spare_bytes < 0
         if self._steps <= CHOOSE_STEP or is_too_close:
             reset_peak(self._device)
 
-        notice = None
+        count = None
         # The peak of a step without samples says nothing about activations.
         if blocks is not None and blocks.step_counts and is_measured and (is_too_close or not self._has_chosen):
             if not self._has_chosen and SNAPSHOT not in self.peaks:
                 spare_bytes -= self._accounting.staging_bytes()
             self._has_chosen = True
             count = blocks.calibrate(spare_bytes)
-            notice = self._describe_choice(count, len(blocks), peak)
-        self._plan_step()
-        return notice
+        planned = self._plan_step()
+        if blocks is None or count is None:
+            return None
+        return self._describe_choice(max(count, planned), len(blocks), peak)
 
     def end_phase(self, name: str) -> None:
         """Check the peak of a phase other than a step."""
@@ -170,13 +179,26 @@ class MemoryBudget:
         if self.blocks is not None:
             self.blocks.close()
 
-    def _plan_step(self) -> None:
-        """Checkpoint the same blocks in all passes of the next step, if no fitter sees their batches."""
+    def _plan_step(self) -> int:
+        """Checkpoint the same blocks in all passes of the next step, unless a fitter does. Return their number."""
         if self.blocks is None or self._fitter is not None:
-            return
+            return 0
         self._step_checkpointing.close()
         self.blocks.begin_step()
-        self._step_checkpointing.enter_context(self.blocks.checkpointed(self.blocks.choose(tokens=1)))
+        needed = self._largest_among_peers(self.blocks.count(1, self.blocks.budget_room))
+        self._step_checkpointing.enter_context(self.blocks.checkpointed(self.blocks.choose(1, at_least=needed)))
+        return needed
+
+    def _largest_among_peers(self, value: int) -> int:
+        """Return the largest value among the ranks of a stage, if their blocks exchange activations."""
+        mesh = self._mesh
+        if mesh is None or mesh.degrees.tensor == mesh.degrees.context == mesh.degrees.expert == 1:
+            return value
+        largest = torch.tensor(value, device="cpu")
+        for axis in ("shard", "tensor"):
+            if mesh.size(axis) > 1:
+                dist.all_reduce(largest, dist.ReduceOp.MAX, mesh.host_group(axis))
+        return int(largest)
 
     def _describe_choice(self, checkpointed: int, blocks: int, peak: int) -> str:
         choice = f"{checkpointed} of {blocks} blocks use activation checkpointing"
@@ -211,6 +233,7 @@ def make_budget(
     accounting: MemoryAccounting,
     stop: StopRequest,
     fitter: MemoryFitter | None = None,
+    mesh: Mesh | None = None,
 ) -> MemoryBudget | None:
     """Return the memory budget that `config` asks for, or None. A script's own loading does not count against it."""
     limit = config.memory.budget_bytes
@@ -218,7 +241,7 @@ def make_budget(
         return None
     if device.type == "cpu" and not retains_freed_memory(config, model):
         return_freed_memory()
-    budget = MemoryBudget(limit, model, device, accounting, stop, fitter)
+    budget = MemoryBudget(limit, model, device, accounting, stop, fitter, mesh)
     if isinstance(config, Recipe):
         budget.end_phase(LOADING)
     else:

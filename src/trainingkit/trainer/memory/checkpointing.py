@@ -2,7 +2,7 @@
 
 A pass checkpoints the fewest leading blocks with which its activations fit into the room that it is given. Under
 `memory.budget`, measured peaks correct that room (`BlockChooser.calibrate`), so an error of the estimate costs at most
-time. Each rank decides alone, since checkpointing does not change the results.
+time. Checkpointing does not change the results, so only ranks that compute a block together must agree (`budget.py`).
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ class BlockChooser:
         """Forget the passes of the previous step."""
         self._passes.clear()
 
-    def choose(self, tokens: int, room: float = math.inf) -> int:
+    def choose(self, tokens: int, room: float = math.inf, *, at_least: int = 0) -> int:
         """Return `count` for the next pass within `budget_room`, and remember the pass for `calibrate`."""
-        count = self.count(tokens, min(room, self.budget_room))
+        count = max(at_least, self.count(tokens, min(room, self.budget_room)))
         self._first_tokens = self._first_tokens or tokens
         self._passes.append(_Pass(tokens, count))
         return count
