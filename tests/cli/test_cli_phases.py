@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import random
 import shlex
@@ -17,7 +18,9 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 import trainingkit
 from parallel.mesh_runs import max_error, model_of, overrides
-from ranks.cli import run_cli
+from ranks import until
+from ranks.cli import run_cli, start_cli
+from support.ports import reserve_port
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
@@ -212,3 +215,40 @@ def test_a_phase_changes_the_layout_in_both_directions(first: Path, tmp_path: Pa
     train("--from", "a", "--steps", 2, "--workers", 1, "--set", "parallel.shard=1", "--output_dir", "b")
     expected = [each.loss for each in steps_of(first)[6:8]]
     assert [each.loss for each in steps_of(tmp_path / "b")] == pytest.approx(expected, rel=1e-3)
+
+
+@pytest.mark.parametrize("codec", ["none", "every(2)|all|fp32"])
+def test_a_host_without_the_earlier_run_receives_its_snapshot_and_tokenizer(
+    first: Path, better: Path, tmp_path: Path, codec: str
+) -> None:
+    hosts = [tmp_path / "a", tmp_path / "b"]
+    for host in hosts:
+        host.mkdir()
+        shutil.copy(better, host)
+    shutil.copytree(first, tmp_path / "first")
+    address = f"127.0.0.1:{reserve_port()}"
+    words = ["train", "--step", "8", "--data", "better.txt", "--steps", "4"]
+    joined = ["--hosts", "2", "--trusted-network", "--listen", address, "--set", f"sync.codec={codec}"]
+    with contextlib.ExitStack() as cleanup:
+
+        def start(words: list[str], host: Path) -> Any:
+            process = start_cli(words, cwd=host, env={"XDG_CACHE_HOME": str(host / "cache")})
+            cleanup.callback(process.kill)
+            return process
+
+        owner = start([*words, "--from", "../first", "--output_dir", "run", *joined], hosts[0])
+        until(
+            lambda: "trainingkit join" in owner.stdout() or owner.process.poll() is not None,
+            deadline_s=200,
+            what="join",
+        )
+        (tmp_path / "first").rename(hosts[0] / "first")  # Only the first host finds it there.
+        for process in (start(["join", address, "--folder", "run"], hosts[1]), owner):
+            ended = process.wait(200)
+            assert ended.code == 0, ended.stdout + ended.stderr
+    alone = run_cli([*words, "--from", "first", "--output_dir", "alone"], cwd=hosts[0], deadline_s=200)
+    assert alone.code == 0, alone.stderr
+    assert evaluations_of(hosts[0] / "run")[0] == pytest.approx(evaluations_of(hosts[0] / "alone")[0], rel=1e-5)
+    assert max_error(model_of(hosts[0] / "run"), model_of(hosts[1] / "run")) == 0
+    tolerance = 1e-3 if codec == "none" else 0.1
+    assert evaluations_of(hosts[0] / "run")[-1] == pytest.approx(evaluations_of(hosts[0] / "alone")[-1], rel=tolerance)

@@ -26,6 +26,7 @@ from trainingkit.config.recipe import (
 )
 from trainingkit.config.saved import read_upgraded_table
 from trainingkit.core import decisions
+from trainingkit.core.bucket_state import run_url
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import short_path
 from trainingkit.core.records import last_start
@@ -167,7 +168,7 @@ def _new_run_command(run: RunFolder, before: Mapping[str, Any], after: Mapping[s
         # A phase counts its own steps, whereas a resume takes the total.
         settings = {key: value for key, value in changed.items() if key not in ("run.steps", "run.epochs")}
         options = [word for override in as_overrides(settings) for word in ("--set", override)]
-        return shlex.join(["trainingkit", "train", "--from", short_path(run.root), *options])
+        return shlex.join(["trainingkit", "train", "--from", run_url(run) or short_path(run.root), *options])
     command = f"trainingkit train {shlex.quote(str(run.recipe))} --set run.folder=NEW"
     return command if setting == "run.folder" else f"{command} --set {setting}=..."
 

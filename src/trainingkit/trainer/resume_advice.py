@@ -9,6 +9,7 @@ from typing import Any
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import toml
+from trainingkit.core.bucket_state import run_url
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError, DataError
 from trainingkit.core.files import short_path
@@ -61,7 +62,7 @@ def require_same_length(saved: Mapping[str, Any], data: DataInfo, run: RunFolder
     length = ((saved.get("feed") or {}).get("loader") or {}).get("length", data.train_samples)
     if length != data.train_samples:
         options = data_options(config.data) if isinstance(config, Recipe) else []
-        command = shlex.join(["trainingkit", "train", "--from", short_path(run.root), *options])
+        command = shlex.join(["trainingkit", "train", "--from", run_url(run) or short_path(run.root), *options])
         raise DataError(
             "The run cannot continue, because its data has changed.",
             field="data.path",

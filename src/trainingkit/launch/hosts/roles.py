@@ -81,6 +81,7 @@ from trainingkit.launch.hosts.open_run import SEARCH_S, check_open_run, open_off
 from trainingkit.launch.hosts.own_relay import join_through_own_relay
 from trainingkit.launch.hosts.reconnect import with_earlier_invitation
 from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown, JoinRetry, is_network_failure
+from trainingkit.launch.phases.tokenizer import pack_tokenizer
 from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script, require_consent
 from trainingkit.launch.sharing.shared_data import Download
 from trainingkit.launch.sharing.work_folder import join_exchange
@@ -301,7 +302,7 @@ class _FirstHost(HostRole):
             shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, self.max_hosts
         )
         shared = serve_inputs(inputs_to_share(recipe, options.invite), access.lobby.address.host, stack, read_files)
-        offer = replace(offer, data=shared)
+        offer = replace(offer, data=shared, tokenizer=pack_tokenizer(recipe))
         if resuming and access.invited and recipe.parallel.spreads:
             offer = with_requirements(offer, run, options.count, is_waiting=wait.is_active)
             offer = replace(offer, fingerprint=host_fingerprint(recipe, info))
