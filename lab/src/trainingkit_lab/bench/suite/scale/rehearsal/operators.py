@@ -175,6 +175,8 @@ class HollowTensors:
 
     def _skip(self, operator: Any, args: Sequence[Any], kwargs: Mapping[str, Any], *, is_bookkeeping: bool) -> Any:
         traits = _traits_of(operator)
+        if operator is _ATEN.index.Tensor:  # The shape of its result depends on a mask's values, which are real.
+            args = args[0], [part for index in args[1] for part in _as_positions(index)]
         if traits.written and None not in traits.aliases:
             arguments = named_arguments(operator, args, kwargs)
             outputs = _list_tensors([arguments.get(name) for name in traits.written])
@@ -264,6 +266,10 @@ def _traits_of(operator: Any) -> _Traits:
         written=written_arguments(operator),
         aliases=list(result_aliases(operator)),
     )
+
+
+def _as_positions(index: Tensor | None) -> Sequence[Tensor | None]:
+    return index.nonzero(as_tuple=True) if index is not None and index.dtype == torch.bool else [index]
 
 
 def _is_on_meta(tensors: Sequence[Tensor], kwargs: Mapping[str, Any]) -> bool:

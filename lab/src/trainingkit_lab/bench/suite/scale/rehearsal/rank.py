@@ -24,6 +24,7 @@ from trainingkit.cluster import machine
 from trainingkit.compat.parallel import local_shard
 from trainingkit.core import exitcodes
 from trainingkit.core.directio import DirectWriter
+from trainingkit.parallel.context import check as context_check
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
@@ -86,6 +87,7 @@ class RehearsedRank:
             self._files = PeerFiles(self._job, self._rank, pipe, self.meter)
             self._files.install()
             use_sparse_files(self.meter)
+            context_check.is_close = lambda *_: True  # The results that it compares have no values here.
         self.meter.install()
         if pipe is not None:
             peers = Peers(self._job, self._rank, pipe, self.meter)
