@@ -93,6 +93,7 @@ def test_repeated_command_keeps_the_chosen_layout(tmp_path: Path) -> None:
         pytest.param("resnet", "shard", marks=pytest.mark.long),
         pytest.param("bert", "tensor", marks=pytest.mark.slow),
         pytest.param("gpt2", "shard", marks=pytest.mark.slow),
+        pytest.param("gpt2", "context", marks=pytest.mark.slow),
         pytest.param("vit", "tensor", marks=pytest.mark.slow),
     ],
 )
@@ -134,6 +135,7 @@ TRANSFORMER_LAYOUTS = ["shard=2 tensor=2", "pipeline=2 tensor=2", "pipeline=2 sh
         pytest.param("gpt2", TRANSFORMER_LAYOUTS, marks=pytest.mark.long),
         pytest.param("bert", [*TRANSFORMER_LAYOUTS, "auto=true"], marks=pytest.mark.slow),
         pytest.param("vit", [*TRANSFORMER_LAYOUTS, "pipeline=2 schedule=zbv", "auto=true"], marks=pytest.mark.slow),
+        pytest.param("gpt2", ["shard=2 context=2", "pipeline=2 context=2"], marks=pytest.mark.long, id="gpt2-context"),
     ],
 )
 def test_default_optimizer_matches_plain_replicas_in_each_layout(

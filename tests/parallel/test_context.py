@@ -12,6 +12,7 @@ import transformers
 
 from parallel import tiny_models
 from ranks import Context, Pool
+from support import families
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.expert_balance import balance_experts
@@ -54,6 +55,7 @@ def chunked(*, fused: bool) -> Any:
 
 MODELS: dict[str, Callable[[], Any]] = {
     "llama": lambda: build("llama", num_key_value_heads=2),
+    "four layers": lambda: build("llama", num_hidden_layers=4),
     "one key head": lambda: build("llama", num_key_value_heads=1),
     "uneven key heads": lambda: build("llama", hidden_size=24, num_attention_heads=6, num_key_value_heads=3),
     "eager": lambda: build("llama", num_key_value_heads=1, attn_implementation="eager"),
@@ -118,9 +120,10 @@ def spread(model: Any, degrees: Degrees, **options: Any) -> Any:
 
 def gradient_error(placed: Any, plain: Any) -> float:
     """Return the largest error of a gradient, relative to the largest element of all gradients."""
-    largest = max(float(each.grad.abs().max()) for each in plain.parameters())
+    expected = {name: each.grad for name, each in plain.named_parameters() if each.grad is not None}
+    largest = max(float(each.abs().max()) for each in expected.values())
     named = placed.shards.named_shards()
-    errors = [parameter.grad.full_tensor() - plain.get_parameter(name).grad for name, _, parameter in named]
+    errors = [parameter.grad.full_tensor() - expected[name] for name, _, parameter in named if name in expected]
     return max(float(each.abs().max()) for each in errors) / largest
 
 
@@ -152,7 +155,7 @@ def compare_with_one_process(context: Context, family: str, form: str) -> float:
         *(("llama", form, 4) for form in ("whole", "right", "left", "packed", "documents", "positions")),
         *(("window", form, 4) for form in ("whole", "packed", "documents")),
         *(("experts", form, 4) for form in ("whole", "packed")),
-        *((family, "right", 4) for family in MODELS if family not in ("llama", "uneven key heads")),
+        *((family, "right", 4) for family in MODELS if family not in ("llama", "four layers", "uneven key heads")),
         ("uneven key heads", "right", 2),
         ("pooled", "packed", 2),
     ],
@@ -161,16 +164,43 @@ def test_losses_and_gradients_match_one_process(pool: Pool, family: str, form: s
     assert max(pool.run(compare_with_one_process, ranks, family, form)) < 1e-5
 
 
-def compare_pipeline(context: Context, family: str, form: str) -> float:
+REFUSED = {"gpt_oss", "gpt_neo", "bloom", "mpt", "llama4_text", "qwen3_5", "qwen3_vl"}
+"""Besides recurrent models: those with sinks, their own attention code or their own kind of positions."""
+
+
+def compare_family(context: Context, family: str) -> float | None:
+    """Return the error of the gradients, or None if the family is refused."""
+    model, plain, batch = families.tiny_model(family), families.tiny_model(family), padded([17, 4, 10])
+    try:
+        placed = spread(model, Degrees(context=2))
+    except ConfigError:
+        return None
+    for each in (model, plain):
+        each.train()(**batch, use_cache=False).loss.backward()
+    return gradient_error(placed, plain)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", [*families.FAMILIES, *families.VISION_FAMILIES])
+def test_every_family_matches_one_process_or_is_refused(pool: Pool, family: str) -> None:
+    error, _ = pool.run(compare_family, 2, family)
+    if family in REFUSED or family in families.FAMILIES[families.FAMILIES.index("mamba") :]:
+        assert error is None
+    else:
+        assert error is not None and error < 1e-4
+
+
+def compare_pipeline(context: Context, family: str, form: str, schedule: str) -> float:
     model, plain = MODELS[family](), MODELS[family]()
     if form == "packed":
         remove_padding(model, padded([12]))
     divider = BatchDivider(2, 2, 1, by_length=True)
-    placed = spread(model, Degrees(pipeline=2, context=2), micro_batches=2, divider=divider, denominator=loss_weight)
+    options = {"schedule": schedule, "micro_batches": 2, "divider": divider, "denominator": loss_weight}
+    placed = spread(model, Degrees(pipeline=2, context=2), **options)
     for lengths in ([13, 4, 9, 7], [11], [5, 20]):
         batch = padded(lengths)
         loss = placed.module(**batch)
-        (loss * 1.0).backward()
+        loss.backward()
         # A router loss is computed per micro-batch, which is a single sample for the lengths above.
         rows = [{name: value[[row], :length] for name, value in batch.items()} for row, length in enumerate(lengths)]
         expected = sum(plain(**row).loss * count_targets(row) for row in rows) / count_targets(batch)
@@ -180,9 +210,12 @@ def compare_pipeline(context: Context, family: str, form: str) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("family", "form"), [("llama", "packed"), ("experts", "sorted")])
-def test_pipeline_with_micro_batches_of_varying_length_matches_one_process(pool: Pool, family: str, form: str) -> None:
-    assert max(pool.run(compare_pipeline, 4, family, form)) < 1e-5
+@pytest.mark.parametrize(
+    ("family", "form", "schedule"),
+    [("llama", "packed", "1f1b"), ("experts", "sorted", "1f1b"), ("four layers", "packed", "zbv")],
+)
+def test_pipeline_with_varying_lengths_matches_one_process(pool: Pool, family: str, form: str, schedule: str) -> None:
+    assert max(pool.run(compare_pipeline, 4, family, form, schedule)) < 1e-5
 
 
 def saved_bytes(model: Any, batch: Batch) -> int:
@@ -221,6 +254,18 @@ def test_one_of_four_ranks_saves_at_most_three_tenths_of_the_activations(
     shares = pool.run(share_of_activations, 4, key_heads, has_documents)
     print(f"share of the activations: {max(shares):.3f}")
     assert 0.2 < max(shares) <= 0.3
+
+
+def saved_bytes_per_token(context: Context, lengths: tuple[int, ...]) -> list[float]:
+    model = build("mistral", num_hidden_layers=1, num_key_value_heads=1, sliding_window=64)
+    spread(model, Degrees(context=2))
+    return [saved_bytes(model, padded([length - 1, 40])) / length for length in lengths]
+
+
+@pytest.mark.long
+def test_memory_of_a_padded_sample_under_a_sliding_window_is_linear_in_its_length(pool: Pool) -> None:
+    (short, long), _ = pool.run(saved_bytes_per_token, 2, (4096, 131_072))
+    assert long <= short
 
 
 def draw_masks(context: Context) -> tuple[list[Any], list[Any], float]:
