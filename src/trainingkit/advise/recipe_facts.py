@@ -10,6 +10,7 @@ from torch import nn
 from trainingkit.advise.codec_bytes import CodecTraffic, read_recipe_codec
 from trainingkit.advise.facts import ForecastInputs, StatedWorkload, combine_inputs
 from trainingkit.config.recipe import Recipe
+from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.pyref import load_ref
 from trainingkit.planner.cluster.catalog import gpu_named
@@ -47,7 +48,8 @@ def plan_step_alone(recipe: Recipe, gpu: str, ranks: int) -> float:
     global_batch = recipe.with_equal_batches(ranks).samples_per_step(ranks)
     try:
         cluster = {"gpu": gpu_named(gpu).name, "nodes": 1, "per_node": 1}
-        answer = plan_recipe(recipe, cluster, global_batch=global_batch)
+        alone = recipe.model_copy(update={"balance": NO_BALANCE})  # Its shares are those of several ranks.
+        answer = plan_recipe(alone, cluster, global_batch=global_batch)
     except (ConfigError, ModelError) as error:
         # The planner's own advice names options that only `trainingkit plan` has.
         next_step = "Name another GPU, or replace --gpu by the measured time of a step, for example --step-alone 1.7s."

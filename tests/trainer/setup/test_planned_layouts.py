@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from trainingkit.core.errors import ConfigError
 from trainingkit.planner.search import Plan
 from trainingkit.trainer.setup.planning import plan_recipe
 from trainingkit_lab.bench.training import decoder_recipe
@@ -35,6 +36,14 @@ def test_plans_assume_the_kernels_and_the_optimizer_that_the_run_will_use(tmp_pa
     muon = find_best_plan({"optimizer.kind": "muon"})
     assert muon.memory.states == pytest.approx(adamw.memory.states * 8 / 12, rel=0.02)  # one moment instead of two
     assert muon.time.update_s > adamw.time.update_s
+
+
+def test_a_setting_that_rules_out_every_layout_is_named(tmp_path: Path) -> None:
+    model = {"layers": 1, "hidden": 32, "feed_forward": 64, "heads": 2, "kv_heads": 2}
+    recipe = decoder_recipe(tmp_path, "run", {"balance": [1, 2, 3]}, model=model, seq=16)
+    with pytest.raises(ConfigError) as refused:
+        plan_recipe(recipe, "h100:1x2")
+    assert refused.value.field == "balance"
 
 
 def test_a_few_long_samples_keep_their_global_batch_on_many_devices(tmp_path: Path) -> None:

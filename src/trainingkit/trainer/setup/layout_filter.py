@@ -29,8 +29,10 @@ from trainingkit.trainer.setup.sync_checks import check_sync
 
 def splits_context(recipe: Recipe, model: nn.Module) -> bool:
     """Return whether the recipe's settings and its model's structure allow context parallelism."""
-    config = getattr(model, "config", None)
-    if config is None or config.model_type in WITHOUT_CONTEXT or structure_obstacle(model):
+    config: Any = getattr(model, "config", None)
+    if not hasattr(config, "get_text_config"):  # A custom model may have a configuration of its own kind.
+        return False
+    if config.is_encoder_decoder or config.model_type in WITHOUT_CONTEXT or structure_obstacle(model):
         return False
     return allows_layout(recipe, {"context": 2})
 
