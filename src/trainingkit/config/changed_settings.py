@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from trainingkit.config.local_settings import as_overrides, flatten
+from trainingkit.config.local_settings import SOURCE_PATHS, as_overrides, flatten
 from trainingkit.config.phase import can_change_in_phase
 from trainingkit.config.recipe import (
     KitConfig,
@@ -40,6 +40,8 @@ NEUTRAL = (
     "run.min_workers",
     "batch.threads",
     "batch.depth",
+    "data.cache_size",
+    "data.check_tokenizer",
     "data.truncate",
     "data.skip_unusable",
     "eval.prompt",
@@ -237,10 +239,20 @@ def _check_changes(
     before: Mapping[str, Any], after: Mapping[str, Any], new_run_advice: Callable[[str], str]
 ) -> list[SettingChange]:
     """Validate and return all differences. `new_run_advice` builds the next step to suggest for a locked setting."""
+    before, after = _with_source_paths_apart(before), _with_source_paths_apart(after)
     differing = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
     changes = [_check_change(name, before.get(name), after.get(name), new_run_advice(name)) for name in differing]
     reasons = GLOBAL_BATCH_REASONS if "batch.global" in before and "batch.global" in after else {}
     return [replace(each, reason=reasons.get(each.setting, each.reason)) for each in changes]
+
+
+def _with_source_paths_apart(settings: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Move the paths of weighted sources to the keys of a single source, because they may change, unlike weights."""
+    if not (sources := settings.get("data.sources")):
+        return settings
+    paths = {f"data.{key}": [source.get(key) for source in sources] for key in SOURCE_PATHS}
+    others = [{key: value for key, value in source.items() if key not in SOURCE_PATHS} for source in sources]
+    return {**settings, **paths, "data.sources": others}
 
 
 def _check_change(setting: str, old: Any, new: Any, new_run_advice: str) -> SettingChange:

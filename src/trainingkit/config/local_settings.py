@@ -18,6 +18,7 @@ PATH_KEYS = (
     "lora.adapter",
     "data.path",
     "data.extra_paths",
+    "data.sources",
     "data.validation_path",
     "data.tokenizer",
     "data.chat_template",
@@ -27,6 +28,8 @@ PATH_KEYS = (
     "balance",
 )
 """Settings that can name an input file or folder."""
+SOURCE_PATHS = ("path", "validation_path")
+"""The keys of an item of `data.sources` that do."""
 
 HOST_KEYS = (
     "name",
@@ -48,6 +51,7 @@ HOST_KEYS = (
     "script.skip_slow_bf16",
     "script.split_on_oom",
     "script.allow_lost_state",
+    "data.cache_size",
     "batch.threads",
     "batch.depth",
     "sync.timeout_s",
@@ -123,14 +127,19 @@ def covered_by(key: str, names: Iterable[str]) -> bool:
 def input_paths(table: Mapping[str, Any]) -> dict[str, Path]:
     """Return the local inputs of a resolved recipe by key. Their paths are absolute, unlike Hub and module names.
 
-    The items of a list have keys such as `data.extra_paths[0]`.
+    The items of a list have keys such as `data.extra_paths[0]` and `data.sources[0].path`.
     """
     settings, paths = flatten(table), {}
     for key in PATH_KEYS:
         value = settings.get(key)
-        paths |= (
-            {f"{key}[{index}]": each for index, each in enumerate(value)} if isinstance(value, list) else {key: value}
-        )
+        if not isinstance(value, list):
+            paths[key] = value
+            continue
+        for index, item in enumerate(value):
+            if isinstance(item, Mapping):
+                paths |= {f"{key}[{index}].{name}": item.get(name) for name in SOURCE_PATHS}
+            else:
+                paths[f"{key}[{index}]"] = item
     return {key: Path(path) for key, path in paths.items() if isinstance(path, str) and Path(path).is_absolute()}
 
 
@@ -143,11 +152,13 @@ def with_inputs_at(table: Mapping[str, Any], paths: Mapping[str, Path]) -> dict[
     """Return the settings that point a recipe's inputs at new `paths`, which are keyed as in `input_paths`."""
     settings, changed = flatten(table), {}
     for key, path in paths.items():
-        name, _, index = key.removesuffix("]").partition("[")
-        if index:
-            changed.setdefault(name, list(settings[name]))[int(index)] = str(path)
-        else:
+        name, _, item = key.partition("[")
+        if not item:
             changed[name] = str(path)
+            continue
+        index, _, inner = item.partition("]")
+        items = changed.setdefault(name, list(settings[name]))
+        items[int(index)] = items[int(index)] | {inner[1:]: str(path)} if inner else str(path)
     return changed
 
 

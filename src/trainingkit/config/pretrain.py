@@ -28,8 +28,8 @@ from trainingkit.core.textfile import read_text
 from trainingkit.core.units import format_bytes, format_count, format_plural, parse_count
 from trainingkit.core.url_files import cached_copy
 from trainingkit.core.urls import is_url
+from trainingkit.data.remote import listing_once
 from trainingkit.data.sources.corpus import CorpusData
-from trainingkit.data.text.documents import span_bytes
 from trainingkit.data.text.token_cache import vocabulary_digest
 from trainingkit.data.text.token_folder import read_manifest
 from trainingkit.data.text.tokenizer import (
@@ -95,6 +95,7 @@ def without_pretrain(table: toml.Table) -> toml.Table:
     return {key: value for key, value in table.items() if key != "pretrain"}
 
 
+@listing_once()
 def expand_pretrain(table: toml.Table, run: RunFolder | None = None) -> toml.Table:
     """Replace `[pretrain]`, if present, with derived settings. The recipe's own settings take precedence.
 
@@ -129,11 +130,13 @@ def expand_pretrain(table: toml.Table, run: RunFolder | None = None) -> toml.Tab
     model["config"] = json.dumps(config)
 
     pairs = data.model_copy(update={"seq_len": 2}).open().info
+    # Each source needs a window in both splits.
+    validation = min((each["validation_samples"] for each in pairs.sources), default=pairs.validation_samples)
     if path is None and not changes:
         parameters = sizing.parameter_count(config)
     else:
         parameters = choose(MODELS, model | {"from_scratch": True}, field="model").parameter_count(pairs)
-    plan = _plan(given, target, config, parameters, 2 * pairs.train_samples, 2 * pairs.validation_samples)
+    plan = _plan(given, target, config, parameters, 2 * pairs.train_samples, 2 * validation)
     own |= {"model": model, "data": given.data | data.model_dump(exclude_unset=True, exclude_none=True)}
     base = {"model": {"kind": "hf"}, "data": {"kind": "corpus"}, "eval": _evaluation(plan)}
     expanded = toml.overlay(toml.overlay(base, plan.tables()), own)
@@ -150,7 +153,7 @@ def _read_target(values: object, given: Recipe) -> PretrainSection:
             next_step=f'Remove them, add extends = "pretrain" to your recipe, or run: {EXAMPLE}',
         )
     target = check(PretrainSection, values, field="pretrain")
-    if "path" not in given.data:
+    if given.data.keys().isdisjoint(("path", "sources")):
         raise ConfigError("No data was given.", field="data.path", next_step=f"Pass --data, for example: {EXAMPLE}")
     if not isinstance(given.model.get("config", {}), dict):
         advice = "Pass a whole configuration as --model, or set single values: --set model.config.num_hidden_layers=8"
@@ -178,7 +181,7 @@ def _trains_on_images(given: Recipe, target: PretrainSection, family: Family | N
     text_options = {"--tokens": target.tokens, "--tokenizer": given.data.get("tokenizer")}
     option = next((name for name, value in text_options.items() if value), None)
     asks_for_images = given.data["kind"] == "images" or family == "vision"
-    if not asks_for_images and (option is not None or not holds_images(given.data["path"])):
+    if not asks_for_images and (option is not None or not holds_images(given.data.get("path"))):
         return False
     if option is not None:
         advice = "Remove it. To choose the length of the run, add for example --set run.epochs=10."
@@ -190,10 +193,7 @@ def _trains_on_images(given: Recipe, target: PretrainSection, family: Family | N
 
 
 def _size_and_vocabulary(size: int | None, data: CorpusData) -> tuple[int, CorpusData]:
-    tokens = data.token_folder()
-    text_bytes = (
-        read_manifest(user_path(tokens.path)).train.text_bytes if tokens else span_bytes(data.read_text().train)
-    )
+    text_bytes = data.text_bytes()
     size = size or max(MIN_DEFAULT_SIZE, text_bytes // BYTES_PER_TOKEN // sizing.TOKENS_PER_PARAMETER)
     if "vocab_size" not in data.model_fields_set:
         data = data.model_copy(update={"vocab_size": sizing.vocab_size_for(size, text_bytes)})
@@ -246,7 +246,7 @@ def _prepare_tokenizer(data: CorpusData, *, is_masked: bool) -> tuple[CorpusData
     path = data.tokenizer_path()
     tokenizer = load_tokenizer(path)
     tokens = data.token_folder()
-    end = read_manifest(path.parent).separator_id if tokens else find_separator(tokenizer, path, None)[1]
+    end = read_manifest(user_path(tokens.path)).separator_id if tokens else find_separator(tokenizer, path, None)[1]
     entries = vocabulary_size(tokenizer)
     update: dict[str, Any] = {"vocab_digest": vocabulary_digest(tokenizer)}
     if tokens or data.tokenizer:
@@ -340,7 +340,15 @@ def with_pretraining_plan(recipe: Recipe, info: DataInfo, parameters: int | None
             f"and this size needs {format_count(needed)} (about {format_bytes(needed * (info.bytes_per_token or 1))}). "
             f"For a full run, add text{smaller}."
         )
-    if tokens > 1.1 * sizing.MAX_EPOCHS * corpus:
+    epochs = {each["name"]: steps * batch * each["share"] / each["train_samples"] for each in info.sources}
+    if epochs:
+        lines.insert(2, f"Epochs:     {', '.join(f'{name} {count:.3g}' for name, count in epochs.items())}")
+        warnings += [
+            f"The run repeats {name} {count:.3g} times, so the model may memorize it."
+            for name, count in epochs.items()
+            if count > 1.1 * sizing.MAX_EPOCHS
+        ]
+    elif tokens > 1.1 * sizing.MAX_EPOCHS * corpus:
         warnings.append(f"The run repeats the corpus {tokens / corpus:.3g} times, so the model may memorize it.")
     return replace(info, overview=(*info.overview, *lines), warnings=(*info.warnings, *warnings))
 

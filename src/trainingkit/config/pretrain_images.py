@@ -19,10 +19,11 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.section import check
-from trainingkit.data.files import find_files
+from trainingkit.core.urls import is_url
 from trainingkit.data.images.augmentation import MAX_PADDED_SIDE
 from trainingkit.data.images.folders import IMAGE_SUFFIXES
 from trainingkit.data.images.idx import find_idx_folder
+from trainingkit.data.remote import list_files
 from trainingkit.data.sources.images import ImagesData
 
 MIN_IMAGE_SHARE = 0.95
@@ -45,12 +46,12 @@ WARMUP_SHARE = 0.05
 
 
 def holds_images(path: object) -> bool:
-    """Return whether `data.path` is a local folder of IDX files, or of hardly anything but images."""
-    if not isinstance(path, str) or not (folder := user_path(path)).is_dir():
+    """Return whether `data.path` is a local folder of IDX files, or holds hardly anything but images."""
+    if not isinstance(path, str) or not (is_url(path) or user_path(path).is_dir()):
         return False
-    if find_idx_folder(folder) is not None:
+    if not is_url(path) and find_idx_folder(user_path(path)) is not None:
         return True
-    files, _ = find_files(str(folder))
+    files = list_files(path)
     images = sum(file.path.suffix.lower() in IMAGE_SUFFIXES for file in files)
     return images > MIN_IMAGE_SHARE * len(files)
 
@@ -103,7 +104,7 @@ def _prepare_data(given: Recipe) -> tuple[dict[str, Any], DataInfo]:
     is_idx = find_idx_folder(user_path(str(settings["path"]))) is not None
     if not is_idx:
         settings.setdefault("channels", 3)  # transformers' pipelines convert every image to RGB.
-    corpus = check(ImagesData, settings, field="data").open()
+    corpus = check(ImagesData, settings, field="data").fetched().open()
     info = corpus.info
     if (info.classes or 0) < 2:
         raise ConfigError(
@@ -115,7 +116,7 @@ def _prepare_data(given: Recipe) -> tuple[dict[str, Any], DataInfo]:
 
     if not is_idx and "image_size" not in settings:
         settings["image_size"] = _choose_side(corpus.train)
-        info = check(ImagesData, settings, field="data").open().info
+        info = check(ImagesData, settings, field="data").fetched().open().info
     return {"kind": "images", **settings}, info
 
 

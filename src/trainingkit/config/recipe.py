@@ -148,7 +148,7 @@ def resolve_recipe(recipe: Recipe) -> Recipe:
     update: dict[str, Any] = {}
     if commit := model.hub_commit():
         update["model"] = {**recipe.model, "revision": commit}
-    revisions = {"revision", "validation_revision", "tokenizer_revision", "chat_template_revision"}
+    revisions = {"revision", "validation_revision", "tokenizer_revision", "chat_template_revision", "sources"}
     if commits := data.pinned().model_dump(include=revisions, exclude_none=True):
         update["data"] = {**recipe.data, **commits}
     lora = recipe.lora

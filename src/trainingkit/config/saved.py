@@ -72,11 +72,14 @@ def _make_paths_absolute(table: dict[str, Any]) -> dict[str, Any]:
     if isinstance(table.get("path"), str) and table.get("revision") is None and not is_url(table["path"]):
         anchored["path"] = str(user_path(table["path"]).absolute())
     if table.get("extra_paths"):
-        anchored["extra_paths"] = [str(user_path(path).absolute()) for path in table["extra_paths"]]
+        paths = table["extra_paths"]
+        anchored["extra_paths"] = [path if is_url(path) else str(user_path(path).absolute()) for path in paths]
+    if table.get("sources"):
+        anchored["sources"] = list(map(_make_paths_absolute, table["sources"]))
     for key in ("validation_path", "tokenizer", "chat_template"):
         value = table.get(key)
         is_local = key == "validation_path" and table.get("validation_revision") is None
-        if isinstance(value, str) and (is_local or os.access(user_path(value), os.F_OK)):
+        if isinstance(value, str) and not is_url(value) and (is_local or os.access(user_path(value), os.F_OK)):
             anchored[key] = str(user_path(value).absolute())
     file, colon, name = str(table.get("ref", "")).rpartition(":")
     if colon and file.endswith(".py"):

@@ -29,6 +29,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section, choose
 from trainingkit.data import SOURCES
+from trainingkit.data.weighted_sources import with_sources
 from trainingkit.models import MODELS, ModelSection
 from trainingkit.models.freezing import freeze
 from trainingkit.models.lora import LoraSection, add_adapters
@@ -157,7 +158,8 @@ class Recipe(KitConfig):
     @field_validator("data")
     @classmethod
     def _split_paths(cls, table: dict[str, Any]) -> dict[str, Any]:
-        """Expand a list in `data.path` into `path` and `extra_paths`."""
+        """Expand a list in `data.path` into `path` and `extra_paths`, or into `sources` if its items have weights."""
+        table = with_sources(table)
         paths = table.get("path")
         if not isinstance(paths, list) or not paths:
             return table
@@ -201,7 +203,7 @@ class Recipe(KitConfig):
     def has_flexible_stages(self) -> bool:
         """Whether a pipeline accepts batches of any size and length, and chooses its micro-batches for each."""
         is_packed = self.batch.packing != "off" and self.model.get("kind") == "hf"
-        return is_packed and self.parallel.pipeline > 1 and self.parallel.fast_step_obstacle is None
+        return is_packed and self.parallel.pipeline > 1
 
     def with_any_replicas(self) -> Recipe:
         """Return the recipe without `parallel.replicate`, which applies only to the start of an elastic run."""

@@ -68,6 +68,7 @@ class DataInfo:
         is_chat: True if the samples are chats in the format of the tokenizer's template.
         system_prompt, tools: The system prompt and the tool definitions that all chats have, if any.
         question_format: The format string that built the questions from columns, if any.
+        sources: The `name`, `share`, `train_samples` and `validation_samples` of each of several weighted sources.
     """
 
     name: str
@@ -104,6 +105,7 @@ class DataInfo:
     rows_dropped: int | None = None
     loss: DataLoss = DataLoss()
     document_end_id: int | None = None
+    sources: tuple[dict[str, Any], ...] = ()
 
     def summary(self, *, for_export: bool = False) -> dict[str, Any]:
         """Return the fields that are set, for the run's records.

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+_SHOWS_PROGRESS = ContextVar("shows_progress", default=True)
 PROGRESS_EVERY_S = 3.0
 T = TypeVar("T")
 
@@ -36,13 +39,23 @@ def ignore_status(status: Status) -> None:
     """Discard a progress update."""
 
 
+@contextlib.contextmanager
+def without_progress() -> Iterator[None]:
+    """Silence `with_progress` in this thread, for work that is done during training."""
+    token = _SHOWS_PROGRESS.set(False)
+    try:
+        yield
+    finally:
+        _SHOWS_PROGRESS.reset(token)
+
+
 def with_progress(items: Iterable[T], describe: Callable[[int], str], *, label: str = "Tokenizing") -> Iterator[T]:
     """Yield the items, and print `describe(items done)` to stderr every few seconds."""
     in_place, shown = sys.stderr.isatty(), False
     due_s = time.monotonic() + PROGRESS_EVERY_S
     for done, item in enumerate(items, start=1):
         yield item
-        if time.monotonic() >= due_s:
+        if time.monotonic() >= due_s and _SHOWS_PROGRESS.get():
             line = f"{label}: {describe(done)}"
             sys.stderr.write(f"\r{line}\x1b[K" if in_place else f"{line}\n")
             due_s, shown = time.monotonic() + PROGRESS_EVERY_S * (0.1 if in_place else 5), True

@@ -31,8 +31,13 @@ _STRING_OR_COMMENT = re.compile(
 _DEEP_KEY = re.compile(rf"(?:\.[\w \t-]++){{{MAX_DEPTH}}}")
 RECIPE_REMEDY = "See `trainingkit train --help`, which lists the bundled recipes."
 EXTENDS_REMEDY = "Give the path relative to the file that contains `extends`."
-ALTERNATIVES = {"run": {"steps", "epochs"}, "schedule": {"warmup_steps", "warmup_share"}, "batch": {"size", "global"}}
-"""Keys that express one setting in different units, by table. Setting one discards an inherited value of the other."""
+ALTERNATIVES = {
+    "run": {"steps", "epochs"},
+    "schedule": {"warmup_steps", "warmup_share"},
+    "batch": {"size", "global"},
+    "data": {"path", "sources"},
+}
+"""Keys that express one setting in different ways, by table. Setting one discards an inherited value of the other."""
 
 
 def load(

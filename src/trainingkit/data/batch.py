@@ -90,6 +90,7 @@ def eval_batches(
         limit: The total number of samples over all ranks, or None for all. The subset is the same for any world size.
         max_tokens: A batch with more tokens than this, including padding, is divided. One sample is always allowed.
     """
+    source = getattr(source, "excerpt", None) or source  # Evenly spaced samples of a stream would each need a shard.
     indices = select_indices(len(source), limit)[rank::world_size]
     for start in range(0, len(indices), batch_size):
         part = indices[start : start + batch_size]

@@ -28,7 +28,8 @@ class Source(Protocol):
 
     A source may also have a `padding` attribute (see `Padding`), and a method `sample_in_epoch(index, epoch)`, which
     the training loader then calls instead of `sample`. If its samples differ in length, a cheap and deterministic
-    `sample_size(index)` that returns (tokens, labeled tokens) lets `batch.global` deal them by length.
+    `sample_size(index)` that returns (tokens, labeled tokens) lets `batch.global` deal them by length. A `Mixture`
+    also has its own `sample_order(seed)`, and may have an `excerpt` that the trials before training read instead.
     """
 
     def __len__(self) -> int:

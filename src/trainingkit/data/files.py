@@ -37,15 +37,17 @@ class DataFile:
 
     Args:
         name: The POSIX path relative to the corpus, which is the same on every machine.
-        path: The location on this machine.
+        path: The location on this machine, or a URL; see `trainingkit.data.remote`.
         n_bytes: Its size when the corpus was opened.
         rows: Whether the file holds several documents separated by NUL bytes.
+        version: Changes when the file is replaced. Only files that are read during training have one.
     """
 
     name: str
     path: Path
     n_bytes: int
     rows: bool = False
+    version: str = ""
 
 
 def find_files(

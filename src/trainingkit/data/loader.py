@@ -19,7 +19,7 @@ import numpy as np
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.data.batch import Batch, gather
 from trainingkit.data.contract import Source
-from trainingkit.data.order import SampleOrder
+from trainingkit.data.mixture import sample_order
 
 T = TypeVar("T")
 
@@ -79,7 +79,7 @@ class Loader:
         self.threads = threads
         self.depth = depth
         self.shuffle = shuffle
-        self.order = SampleOrder(len(source), seed)
+        self.order = sample_order(source, seed)
         self.counts = (batch_size,) * world_size
         self.waited_s = 0.0
         self._samples = 0
@@ -171,7 +171,8 @@ class Loader:
         self._samples = samples
 
     def _start_prefetcher(self) -> Prefetcher[Batch]:
-        source, order, shuffle = self.source, self.order, self.shuffle
+        source, shuffle = self.source, self.shuffle
+        order = self.order.in_steps(self._samples, self.global_batch)
         first = self._samples + sum(self.counts[: self.rank])
         stride, count = self.global_batch, self.counts[self.rank]
 
@@ -179,6 +180,7 @@ class Loader:
             if not count:
                 return {}
             position = first + number * stride
+            order.read_ahead(position, position + count - 1)
             indices = order.indices(position, count) if shuffle else np.arange(position, position + count) % order.n
             return gather(source, indices, position)
 
@@ -220,11 +222,13 @@ class HostLoader(Loader):
         return self._samples * self._local_world_size // self.world_size
 
     def _start_prefetcher(self) -> Prefetcher[Batch]:
-        source, order, size = self.source, self.order, self.batch_size
+        source, size = self.source, self.batch_size
         first, stride = self._host_samples_consumed() + self._local_rank * size, self._local_world_size * size
+        order = self.order.in_steps(self._host_samples_consumed(), stride)
 
         def fetch(number: int) -> Batch:
             position = first + number * stride
+            order.read_ahead(position, position + size - 1)
             return gather(source, order.indices(position, size), position)
 
         return Prefetcher(fetch, threads=self.threads, depth=self.depth)

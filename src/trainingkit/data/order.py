@@ -46,6 +46,18 @@ class SampleOrder:
                 next_step="Check the [data] section of the recipe.",
             )
 
+    @property
+    def is_sorted(self) -> bool:
+        """False, because this order favors no assignment of samples to ranks. See `MixtureOrder`."""
+        return False
+
+    def in_steps(self, first: int, size: int) -> SampleOrder:
+        """Return the order for steps of `size` samples from position `first`, which is the same."""
+        return self
+
+    def read_ahead(self, first_position: int, last_position: int) -> None:
+        """Do nothing, because all samples are at hand."""
+
     def at(self, j: int) -> tuple[int, int]:
         """Return the (epoch, index) at position `j` >= 0."""
         return j // self.n, int(self.indices(j, 1)[0])

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, model_validator
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
@@ -19,9 +19,12 @@ from trainingkit.core.files import user_path
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section
 from trainingkit.core.textfile import codec_name
+from trainingkit.core.url_files import check_bucket_url
+from trainingkit.core.urls import as_url, is_url
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, digest_files
 from trainingkit.data.read_files import note_read
+from trainingkit.data.remote import fetch_whole
 from trainingkit.data.rows import is_table
 
 PLAIN_WINDOW_LEN = 256
@@ -54,6 +57,10 @@ class DataSection(Section):
         """Return these settings with the revision of a Hub dataset resolved to a commit."""
         return self
 
+    def fetched(self) -> Self:
+        """Return these settings with each URL replaced by the path of its copy in the cache."""
+        return self
+
     def open(self) -> Corpus:
         """Open the data without a pretrained model's preprocessing, which `trainingkit.tasks.open_corpus` adds."""
         raise NotImplementedError(type(self).__name__)
@@ -70,6 +77,26 @@ class FileSection(DataSection):
     )
     skip_unusable: bool = Field(default=False, description="skip data that cannot be used, instead of stopping")
     truncate: bool = Field(default=False, description="cut rows that are too long, also if over 2% of them are")
+
+    @model_validator(mode="after")
+    def _refuse_secrets_in_urls(self) -> Self:
+        for path in (self.path, self.validation_path, *(getattr(self, "extra_paths", None) or ())):
+            if path and is_url(path):
+                check_bucket_url(path, field="data.path")
+        return self
+
+    def fetched(self) -> Self:
+        """Return these settings with each URL replaced by the path of its copy in the cache."""
+        update: dict[str, object] = {}
+        if is_url(self.path):
+            subset = getattr(self, "subset", None)
+            update["path"] = fetch_whole(f"{as_url(self.path)}/{subset}" if subset else self.path)
+            update |= {"subset": None} if subset else {}
+        if self.validation_path:
+            update["validation_path"] = fetch_whole(self.validation_path, field="data.validation_path")
+        if extra_paths := getattr(self, "extra_paths", None):
+            update["extra_paths"] = [fetch_whole(path) for path in extra_paths]
+        return self.model_copy(update=update)
 
     def digest(self, *groups: Sequence[DataFile]) -> str:
         """Return the digest of the training files and any validation files, and note that they are read.

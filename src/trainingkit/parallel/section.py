@@ -170,11 +170,6 @@ class ParallelSection(Section):
         return max(self.replica_ranks, self.expert) > 1
 
     @property
-    def fast_step_obstacle(self) -> None:
-        """No layout rules out packing or fused layers."""
-        return None
-
-    @property
     def splits_layers(self) -> bool:
         """Whether ranks compute parts of one layer, and exchange activations within it."""
         return max(self.tensor, self.expert) > 1

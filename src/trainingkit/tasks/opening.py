@@ -16,6 +16,7 @@ from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.data.contract import Corpus, Padding, Sample, Source
 from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
 from trainingkit.data.registry import PLAIN_WINDOW_LEN, DataSection
+from trainingkit.data.remote import listing_once
 from trainingkit.data.sources.auto import AutoData
 from trainingkit.data.sources.corpus import CorpusData
 from trainingkit.data.sources.hf import HfData
@@ -56,6 +57,8 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
     Raises:
         DataError, ModelError, ConfigError: If the data cannot be read or do not suit the model.
     """
+    if not isinstance(section, CorpusData):  # A corpus is streamed if it is large.
+        section = section.fetched()
     if section.preprocessing == "plain" or (isinstance(section, TextData) and section.raw):
         return _open_without_preprocessor(section)
     model = _find_pretrained(section, model_section)
@@ -85,6 +88,7 @@ def _open_for_model(section: DataSection, model: Pretrained, *, from_scratch: bo
     return _check_plain_text(corpus, model, from_scratch=from_scratch)
 
 
+@listing_once()
 def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, pretrained: bool) -> Corpus:
     """Open a pretraining corpus and attach its tokenizer, which the run saves for `export` and `chat`."""
     if model is not None and (model.family not in ("decoder", "encoder") or (pretrained and section.tokenizer is None)):

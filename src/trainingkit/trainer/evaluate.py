@@ -11,6 +11,7 @@ import gc
 import math
 import operator
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -24,6 +25,7 @@ from trainingkit.cluster.messages import start_all_reduce
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import is_out_of_memory
+from trainingkit.data.contract import Corpus, Sample, Source
 from trainingkit.data.script_loaders import without_padding
 from trainingkit.models.chunked_loss import LazyLogits
 from trainingkit.models.masking import mask_padded_batch, masks_inputs
@@ -76,6 +78,59 @@ class _Sums(NamedTuple):
     scored: float = 0.0
 
 
+@dataclass(frozen=True)
+class SourceBatches:
+    """The validation batches of one weighted source, and how often training has read that source."""
+
+    name: str
+    share: float
+    epochs: float
+    batches: Iterable[Any]
+
+
+@dataclass(frozen=True)
+class MixtureBatches:
+    """Validation batches for which `evaluate` reports each source."""
+
+    sources: list[SourceBatches]
+
+    def __iter__(self) -> Iterator[Any]:
+        return (batch for source in self.sources for batch in source.batches)
+
+
+@dataclass(frozen=True)
+class _SourceSlice:
+    source: Source
+    indices: range
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def sample(self, index: int) -> Sample:
+        return self.source.sample(self.indices[index])
+
+
+def validation_batches(
+    corpus: Corpus, limit: int | None, position: int, read: Callable[[Source, int | None], Iterable[Any]]
+) -> Iterable[Any]:
+    """Return `read(validation split, limit)`. Weighted sources are read one by one, and share the limit equally.
+
+    Args:
+        position: The number of samples that have been trained on.
+    """
+    if not corpus.info.sources:
+        return read(corpus.validation, limit)
+    sources = []
+    start = 0
+    for source in corpus.info.sources:
+        split = _SourceSlice(corpus.validation, range(start, start + source["validation_samples"]))
+        batches = read(split, limit and math.ceil(limit / len(corpus.info.sources)))
+        epochs = position * source["share"] / source["train_samples"]
+        sources.append(SourceBatches(source["name"], source["share"], epochs, batches))
+        start += len(split)
+    return MixtureBatches(sources)
+
+
 def eval_limit(recipe: Recipe, info: DataInfo, model: nn.Module) -> int | None:
     """Return the number of samples that each evaluation of a run uses, or None for all.
 
@@ -115,7 +170,11 @@ def evaluate(
         `loss` in nats; `bits_per_byte` (loss / ln 2 / bytes per token) if the bytes per token are known; and
         `accuracy` if the output has `logits` of shape [batch, classes] and the labels have shape [batch].
         A pretrained model's language task also has `token_accuracy`, the share of targets that have the top logit.
+        For `MixtureBatches`, these are means by the sources' weights, followed by `loss/NAME` and `epochs/NAME`.
     """
+    if isinstance(batches, MixtureBatches):
+        options = {"info": info, "group": group, "compute": compute, "device": device, "mesh": mesh}
+        return _evaluate_sources(batches, partial(evaluate, model, loss_fn=loss_fn, on_skip=on_skip, **options))
     sums, counts_hits = _Sums(), info is not None and info.task == "language" and info.objective is not None
 
     def sum_batch(batch: Any) -> _Sums:
@@ -146,6 +205,21 @@ def evaluate(
     elif counts_hits and weight and sums.scored:
         metrics["token_accuracy"] = (sums.shifted_correct_tokens if shifted else sums.correct_tokens) / weight
     return metrics, round(sums.samples)
+
+
+def _evaluate_sources(
+    mixture: MixtureBatches, measure: Callable[[Iterable[Any]], tuple[dict[str, float], int]]
+) -> tuple[dict[str, float], int]:
+    means: dict[str, float] = {}
+    losses = {}
+    samples = 0
+    for source in mixture.sources:
+        metrics, count = measure(source.batches)
+        for name, value in metrics.items():
+            means[name] = means.get(name, 0.0) + source.share * value
+        losses[f"loss/{source.name}"] = metrics["loss"]
+        samples += count
+    return means | losses | {f"epochs/{source.name}": source.epochs for source in mixture.sources}, samples
 
 
 def _sum_within_memory(

@@ -32,7 +32,7 @@ from trainingkit.core.section import check
 from trainingkit.core.units import format_names, format_plural
 from trainingkit.core.urls import is_url
 from trainingkit.data.batch import eval_batches
-from trainingkit.data.contract import Corpus
+from trainingkit.data.contract import Corpus, Source
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.device import is_gpu
 from trainingkit.models.deferred import has_regions
@@ -48,7 +48,7 @@ from trainingkit.trainer.balance.global_loader import GlobalLoader
 from trainingkit.trainer.balance.replica_loader import ReplicaLoader, has_variable_shares
 from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
-from trainingkit.trainer.evaluate import eval_limit
+from trainingkit.trainer.evaluate import eval_limit, validation_batches
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.layout.auto_parallel import resolve_layout
 from trainingkit.trainer.loop.build import make_sync
@@ -373,23 +373,22 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
     recipe = kit.config
     assert isinstance(recipe, Recipe)
 
-    def validation_batches() -> Iterable[Any]:
+    def read_validation(source: Source, limit: int | None) -> Iterable[Any]:
         index, count = kit.session.data_shard
         balance = kit.loop.state.balance
         if isinstance(loader, GlobalLoader):  # With data.per_host, speeds are equal.
             loader.limit_lengths(balance.longest)  # After a change of members, the loader has the old ranks' limits.
-            return loader.eval_batches(
-                corpus.validation, index, balance.speeds[:count], samples, _fitted_limit(kit, loader)
-            )
+            return loader.eval_batches(source, index, balance.speeds[:count], limit, _fitted_limit(kit, loader))
         size = recipe.with_mesh_batches(kit.session.data_ranks).batch.size
         if not recipe.has_flexible_stages:
-            return eval_batches(corpus.validation, size, index, count, samples)
+            return eval_batches(source, size, index, count, limit)
         # A pipeline evaluates each batch whole, and its stages are sized for one micro-batch.
         size = max(1, size // recipe.parallel.micro_batches)
-        return eval_batches(corpus.validation, size, index, count, samples, max_tokens=MAX_ROW_TOKENS)
+        return eval_batches(source, size, index, count, limit, max_tokens=MAX_ROW_TOKENS)
 
     def evaluate() -> None:
-        kit.evaluate(validation_batches)
+        position = round(loader.epoch * len(corpus.train))
+        kit.evaluate(partial(validation_batches, corpus, samples, position, read_validation))
 
     def evaluation_due() -> bool:
         step = kit.step_number

@@ -28,7 +28,7 @@ _IMPLIED_VALUES: dict[tuple[str, str | None], Table] = {
     ("data", "text"): {"raw": True, "truncate": True, "skip_unusable": True},
     ("data", "auto"): {"truncate": True, "skip_unusable": True, "document_attention": False},
     ("data", "hf"): {"truncate": True, "skip_unusable": True},
-    ("data", "corpus"): {"skip_unusable": True, "document_attention": False},
+    ("data", "corpus"): {"skip_unusable": True, "document_attention": False, "stream": "off"},
     ("data", "tokens"): {"document_attention": False},
     ("data", "images"): {"skip_unusable": True},
     ("model", "hf"): {"whole_checkpoint": False, "balance_experts": False, "init": "eager"},

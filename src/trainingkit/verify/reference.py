@@ -20,7 +20,7 @@ from trainingkit.compat.modules import BatchNorm
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.data.batch import Batch, gather
-from trainingkit.data.order import SampleOrder
+from trainingkit.data.mixture import sample_order
 from trainingkit.models.quantization import round_to_4bit
 from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.setup.open_data import open_data
@@ -102,7 +102,7 @@ class Reference:
         if split or self.batch_statistic:
             size = recipe.with_equal_batches(replicas).batch.size
             size //= recipe.parallel.micro_batches if recipe.parallel.pipeline > 1 else 1
-        order = SampleOrder(len(self._source), recipe.run.seed)
+        order = sample_order(self._source, recipe.run.seed)
         starts = range((step - 1) * total, step * total, size)
         return [gather(self._source, order.indices(start, min(size, step * total - start)), start) for start in starts]
 

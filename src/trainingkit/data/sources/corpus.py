@@ -1,62 +1,56 @@
-"""kind = "corpus": text for pretraining, with a tokenizer that is trained on it or named."""
+"""kind = "corpus": text or tokens for pretraining, from one or several weighted sources.
+
+The tokenizer is trained on the text, named, or that of a token folder. Each source has a `CorpusReader`.
+"""
 
 from __future__ import annotations
 
-import hashlib
+import dataclasses
 import os
-from dataclasses import dataclass
-from itertools import compress
 from pathlib import Path
-from typing import Self
+from typing import Any, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer, model_validator
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, DataError
-from trainingkit.core.units import format_bytes, format_count, format_plural
+from trainingkit.core.units import parse_bytes
 from trainingkit.data.contract import Corpus
-from trainingkit.data.dataset_files import is_token_folder, without_metadata
-from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
+from trainingkit.data.mixture import Mixture, Streamed
 from trainingkit.data.registry import SOURCES, HubDatasetSection
+from trainingkit.data.remote import listing_once
 from trainingkit.data.sources.tokens import DocumentAttention, TokensData
-from trainingkit.data.splits import unused_test_notes
-from trainingkit.data.text.build import tokenization_notes
-from trainingkit.data.text.conversion import TextOptions, convert_files
-from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, split_tail, whole_files
-from trainingkit.data.text.holdout import hold_out, without_copies
-from trainingkit.data.text.named_splits import TEST, VALIDATION, NamedSplits, group_by_split, held_out_split
-from trainingkit.data.text.streams import language_corpus, language_info
-from trainingkit.data.text.tables import without_excerpts
-from trainingkit.data.text.token_cache import cached_tokens, stored_tokenizer, trained_tokenizer, vocabulary_digest
-from trainingkit.data.text.tokenizer import (
-    MIN_BPE_VOCAB,
-    find_separator,
-    load_tokenizer,
-    prompt_prefix,
-    vocabulary_size,
+from trainingkit.data.text.conversion import TextOptions
+from trainingkit.data.text.readers import CorpusReader, TokenFolder, choose_reader
+from trainingkit.data.text.shard_cache import ShardCache
+from trainingkit.data.text.token_cache import (
+    SAMPLE_BYTES_PER_ENTRY,
+    sample_spans,
+    stored_tokenizer,
+    trained_tokenizer,
+    vocabulary_digest,
 )
+from trainingkit.data.text.tokenizer import MIN_BPE_VOCAB, find_separator, load_tokenizer, vocabulary_size
+from trainingkit.data.weighted_sources import WeightedSource, mix_corpora, with_names
 
-VALIDATION_SHARE, MAX_VALIDATION_BYTES = 0.05, 20 * 10**6
-NOTABLE_COPIES = 0.02
-"""The fraction of the validation text above which copies that stay in the training text get a warning."""
-
-
-@dataclass(frozen=True)
-class CorpusText:
-    """The documents of both splits, with notes on how they were read and warnings about what was skipped."""
-
-    train: list[Span]
-    validation: list[Span]
-    notes: tuple[str, ...]
-    warnings: tuple[str, ...]
+PER_SOURCE_SETTINGS = ("path", "extra_paths", "validation_path", "revision", "validation_revision", "subset")
 
 
 @SOURCES.register("corpus")
 class CorpusData(HubDatasetSection):
-    """Text for pretraining. It is tokenized once into the cache, and documents are packed end to end."""
+    """Text or tokens for pretraining. Documents are packed end to end, and cut into windows."""
 
-    path: str = Field(min_length=1, description="a file, a folder, a glob, a token folder or a Hub dataset")
-    extra_paths: list[str] | None = Field(default=None, description="more local paths, read after `path`")
+    path: str = Field(
+        default="",
+        description="a file, a folder, a glob, a URL or a Hub dataset, with text, a token folder or token shards",
+    )
+    extra_paths: list[str] | None = Field(default=None, description="more paths, read after `path`")
+    sources: list[WeightedSource] | None = Field(
+        default=None,
+        min_length=1,
+        description="instead of `path`: tables with a `path` and a `weight`, and optionally a `name`, "
+        "`validation_path`, `text_column`, `subset` and `revision`",
+    )
     seq_len: int = Field(default=256, ge=2, description="tokens per sample")
     validation_share: float | None = Field(
         default=None, gt=0, lt=1, description="fraction held out; default: 5%, up to 20 MB"
@@ -69,172 +63,145 @@ class CorpusData(HubDatasetSection):
         default=None, pattern="^[0-9a-f]{32}$", description="identifies the tokenizer; `pretrain` records it"
     )
     document_attention: DocumentAttention = True
+    stream: Literal["auto", "on", "off"] = Field(
+        default="auto",
+        description="read a source of over 8 MiB shard by shard during training; 'auto' does so for a URL, and for "
+        "local text of over 1 GiB",
+    )
+    cache_size: str = Field(default="20GB", description="disk space on each host for the tokens of streamed shards")
+    check_tokenizer: bool = Field(
+        default=True, description="refuse token shards whose text `tokenizer` would encode differently"
+    )
+
+    @field_validator("cache_size")
+    @classmethod
+    def _validate_cache_size(cls, size: str) -> str:
+        parse_bytes(size, field="data.cache_size")
+        return size
+
+    @field_validator("sources")
+    @classmethod
+    def _name_sources(cls, sources: list[WeightedSource] | None) -> list[WeightedSource] | None:
+        return sources and with_names(sources)
+
+    @model_validator(mode="after")
+    def _require_path_or_sources(self) -> Self:
+        if not (self.path or self.sources):
+            raise ConfigError("No data was given.", field="data.path", next_step="Pass --data, or set data.sources.")
+        if self.sources and (name := next((name for name in PER_SOURCE_SETTINGS if getattr(self, name)), None)):
+            problem = f"`data.{name}` cannot be combined with `data.sources`."
+            raise ConfigError(problem, field=f"data.{name}", next_step="Set it in the table of each source instead.")
+        return self
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_path(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return {key: value for key, value in dump(self).items() if key != "path" or value}
+
+    @property
+    def text_options(self) -> TextOptions:
+        """How files are read as text."""
+        return TextOptions(self.text_column, self.encoding, self.skip_unusable)
+
+    def paths(self) -> list[str]:
+        """Return the local paths or URLs of `path` and `extra_paths`, downloading a Hub dataset if necessary."""
+        return [self.local_path(), *(self.extra_paths or ())]
+
+    def parts(self) -> list[Self]:
+        """Return the settings of each source by itself."""
+        if not self.sources:
+            return [self]
+        own = (source.model_dump(exclude={"name", "weight"}, exclude_none=True) for source in self.sources)
+        return [self.model_copy(update=settings | {"sources": None}) for settings in own]
 
     def pinned(self) -> Self:
-        """Return these settings with the Hub revisions of the dataset and the tokenizer resolved to commits."""
-        if self.tokenizer is None or hub.is_commit(self.tokenizer_revision):
-            return super().pinned()
-        return super().pinned().model_copy(update={"tokenizer_revision": self._resolve_tokenizer().commit})
+        """Return these settings with the Hub revisions of the datasets and the tokenizer resolved to commits."""
+        update: dict[str, Any] = {}
+        if self.tokenizer is not None and not hub.is_commit(self.tokenizer_revision):
+            update["tokenizer_revision"] = self._resolve_tokenizer().commit
+        if not self.sources:
+            return super().pinned().model_copy(update=update)
+        parts = (HubDatasetSection.pinned(part) for part in self.parts())
+        commits = (part.model_dump(include={"revision", "validation_revision"}) for part in parts)
+        update["sources"] = [source.model_copy(update=each) for source, each in zip(self.sources, commits, strict=True)]
+        return self.model_copy(update=update)
 
+    @listing_once()
     def open(self) -> Corpus:
-        """Train the tokenizer and tokenize the text, unless the cache has both.
+        """Train the tokenizer, and tokenize the text that is not streamed, unless the cache has both.
 
         Raises:
-            DataError: If the text is unreadable or too short, or the tokenizer does not match `vocab_digest`.
+            DataError: If the data is unreadable or too short, or the tokenizer does not match `vocab_digest`.
         """
-        if tokens := self.token_folder():
-            adds_bos = bool(prompt_prefix(load_tokenizer(tokens.tokenizer_folder)))
-            warning = (
-                "The tokenizer starts each prompt with a BOS token, which a token folder's documents lack. To train "
-                "that token, pass the original text with --tokenizer."
-            )
-            return tokens.open().with_warnings(*[warning] * adds_bos)
-        text, path = self.read_text(), self.tokenizer_path()
+        readers = self._readers()
+        path = self._tokenizer_path(readers)
         tokenizer = load_tokenizer(path)
+        folder = _first_token_folder(readers)
         digest = vocabulary_digest(tokenizer)
-        if self.vocab_digest not in (None, digest):
+        is_one_folder = folder is not None and not self.sources
+        if self.vocab_digest not in (None, digest) and not is_one_folder:
             raise DataError(
                 "The tokenizer differs from the one that the run began with.",
                 field="data.tokenizer" if self.tokenizer else "data.path",
-                found=self.tokenizer or f"the tokenizer trained on {self.path}",
+                found=self.tokenizer or f"the tokenizer trained on {self.path or 'the sources'}",
                 next_step="Use the same text and tokenizer as the first host. If the hosts have different text, start "
                 "the run with --tokenizer.",
             )
-        _, separator_id = find_separator(tokenizer, path, None)
-        train, trained = cached_tokens(text.train, tokenizer, separator_id)
-        validation, held_out = cached_tokens(text.validation, tokenizer, separator_id)
-        lossy = tokenization_notes(trained.tokens, trained.unknown)
-        warnings = (*text.warnings, *(note.replace("or --train-bpe", "or omit --tokenizer") for note in lossy))
-        files = format_plural(len({span.file.path for span in (*text.train, *text.validation)}), "file")
-        overview = (
-            f"Corpus:     {format_bytes(trained.text_bytes + held_out.text_bytes)} in {files}; "
-            f"{format_count(trained.tokens)} training and {format_count(held_out.tokens)} validation tokens",
-            f"Tokenizer:  {self.tokenizer or 'byte-level BPE, trained on the corpus'}; "
-            f"{vocabulary_size(tokenizer):,} entries, {trained.text_bytes / trained.tokens:.2f} bytes per token",
+        separator_id = folder.manifest.separator_id if folder else find_separator(tokenizer, path, None)[1]
+        cache = ShardCache(parse_bytes(self.cache_size, field="data.cache_size"))
+        corpora = [reader.open(tokenizer, separator_id, cache) for reader in readers]
+        corpus = mix_corpora(self.sources, corpora) if self.sources else _with_own_order(corpora[0])
+        corpus = corpus.with_info(document_end_id=separator_id if self.document_attention else None)
+        if is_one_folder:  # Its digest covers its tokenizer.
+            return corpus
+        origin = self.tokenizer or ("that of the token folder" if folder else "byte-level BPE, trained on the corpus")
+        return corpus.with_info(vocab_size=vocabulary_size(tokenizer), tokenizer_sha256=digest).with_overview(
+            f"Tokenizer:  {origin}; {vocabulary_size(tokenizer):,} entries, "
+            f"{corpus.info.bytes_per_token:.2f} bytes per token"
         )
-        info = language_info(
-            f"text in {Path(self.path).name or self.path}",
-            hashlib.sha256(repr([(each.tokens, each.crc32) for each in (trained, held_out)]).encode()).hexdigest(),
-            "not stated",
-            vocab_size=vocabulary_size(tokenizer),
-            bytes_per_token=held_out.text_bytes / held_out.tokens,
-            tokenizer_sha256=digest,
-            notes=(*warnings, *without_excerpts(text.notes)),
-            warnings=warnings,
-            overview=(*text.notes, *overview),
-            document_end_id=separator_id if self.document_attention else None,
-        )
-        return language_corpus(train, validation, self.seq_len, info)
+
+    def text_bytes(self) -> int:
+        """Return the size of the training text. That of a streamed source is estimated."""
+        return sum(reader.text_bytes() for reader in self._readers())
 
     def token_folder(self) -> TokensData | None:
-        """Return the source that reads `path` if it is a folder from `trainingkit data build`."""
-        if not is_token_folder(path := self.local_path()):
-            return None
-        for name in ("tokenizer", "extra_paths", "text_column", "validation_share"):
-            if getattr(self, name):
-                advice = "Remove this setting, or pass the original text as --data."
-                raise ConfigError(f"A token folder cannot use `data.{name}`.", field=f"data.{name}", next_step=advice)
-        return TokensData(
-            path=path,
-            validation_path=self.local_validation_path(),
-            seq_len=self.seq_len,
-            document_attention=self.document_attention,
-        )
+        """Return the first folder from `trainingkit data build`. That of a streamed source holds no shards."""
+        folder = _first_token_folder(self._readers())
+        return folder and folder.section
 
     def tokenizer_path(self) -> Path:
         """Return the tokenizer's folder or file, after downloading or training it if necessary."""
-        if tokens := self.token_folder():
-            return tokens.tokenizer_folder
+        return self._tokenizer_path(self._readers())
+
+    def _readers(self) -> list[CorpusReader]:
+        return [choose_reader(part, is_mixed=bool(self.sources)) for part in self.parts()]
+
+    def _tokenizer_path(self, readers: list[CorpusReader]) -> Path:
+        if folder := _first_token_folder(readers):
+            return self._resolve_tokenizer().path if self.tokenizer else folder.section.tokenizer_folder
         if self.tokenizer is not None:
             return self._resolve_tokenizer().path
         if self.vocab_digest and os.access(stored_tokenizer(self.vocab_digest), os.R_OK):
             return stored_tokenizer(self.vocab_digest)
-        return trained_tokenizer(self.read_text().train, self.vocab_size)
-
-    def read_text(self) -> CorpusText:
-        """Find the files, convert them to UTF-8 text if necessary, and split them."""
-        notes: list[str] = []
-        warnings: list[str] = []
-        options = TextOptions(self.text_column, self.encoding, self.skip_unusable)
-
-        def convert(files: list[DataFile], path: str, field: str) -> list[DataFile]:
-            if not files:
-                return []
-            converted, read, skipped = convert_files(files, path, options, field=field)
-            notes.extend(read)
-            warnings.extend(skipped)
-            return converted
-
-        train, validation, field = [], [], "data.path"
-        for number, path in enumerate((self.local_path(), *(self.extra_paths or ()))):
-            splits = self._find_training_files(path, is_first=number == 0)
-            warnings += splits.warnings
-            train.append((path, splits.train))
-            validation.append((path, splits.validation))
-        if path := self.local_validation_path():
-            field = "data.validation_path"
-            splits = group_by_split(self._find_files(path, field), skip_unusable=True, infer_train=False)
-            validation = [(path, splits.validation or splits.test or splits.train)]
-        # Compare the original files, because a file and a link to it are converted separately.
-        kept = set(without_files([f for _, each in train for f in each], (f for _, each in validation for f in each)))
-        sources = [convert([f for f in each if f in kept], path, "data.path") for path, each in train]
-        held_out = whole_files([file for path, each in validation for file in convert(each, path, field)])
-        undivided = [bool(held_out)] * len(sources)
-        if not self.validation_path and all(sources):
-            undivided = [bool(files) for _, files in validation]  # A path without a validation split contributes too.
-        if all(undivided) and self.validation_share:
-            warnings.append("data.validation_share has no effect, because the data has a validation split.")
-        spans = whole_files([file for files in compress(sources, undivided) for file in files])
-        if divided := [files for files, is_whole in zip(sources, undivided, strict=True) if files and not is_whole]:
-            trained, drawn = self._split(divided)
-            spans, held_out = spans + trained, held_out + drawn
-        spans = _remove_copies(spans, held_out, warnings, may_remove=bool(divided))
-        return CorpusText(spans, held_out, tuple(notes), tuple(dict.fromkeys(warnings)))
-
-    def _find_files(self, path: str, field: str) -> list[DataFile]:
-        return find_files(path, field=field, refuse_broken_links=not self.skip_unusable)[0]
-
-    def _find_training_files(self, path: str, *, is_first: bool) -> NamedSplits:
-        """Return the splits of one training path. A further path may as a whole be named for held-out text."""
-        files = self._find_files(path, "data.path")
-        split = None if is_first or self.validation_path else held_out_split(path)
-        if split == VALIDATION:
-            return NamedSplits([], without_metadata(files))
-        if split == TEST:
-            return NamedSplits([], test=files, warnings=unused_test_notes([Path(path).name]))
-        return group_by_split(files, skip_unusable=self.skip_unusable)
-
-    def _split(self, sources: list[list[DataFile]]) -> tuple[list[Span], list[Span]]:
-        files = [file for each in sources for file in each]
-        total = total_bytes(files)
-        share = self.validation_share or min(VALIDATION_SHARE, MAX_VALIDATION_BYTES / total)
-        parts = [hold_out(each, share) for each in sources]
-        train, validation = ([span for spans in split for span in spans] for split in zip(*parts, strict=True))
-        if not share / 3 < span_bytes(validation) / total < 2 * share:  # A file or a line is too long.
-            train, validation = split_tail(files, share, reach=min(4 + int(share * total / 2), BLOCK_BYTES))
-        if not span_bytes(train) or not span_bytes(validation):
-            problem = "There is too little text for a training and a validation split."
-            raise DataError(problem, field="data.path", found=format_bytes(total), next_step="Add text.")
-        return train, validation
+        if not self.sources:
+            return trained_tokenizer(readers[0].tokenizer_text(), self.vocab_size)
+        total = sum(source.weight for source in self.sources)
+        spans = []
+        for source, reader in zip(self.sources, readers, strict=True):
+            n_bytes = max(1, int(self.vocab_size * SAMPLE_BYTES_PER_ENTRY * source.weight / total))
+            spans += sample_spans(reader.tokenizer_text(), n_bytes)
+        return trained_tokenizer(spans, self.vocab_size)
 
     def _resolve_tokenizer(self) -> hub.ResolvedSource:
         assert self.tokenizer is not None
         return hub.resolve(self.tokenizer, field="data.tokenizer", revision=self.tokenizer_revision)
 
 
-def _remove_copies(train: list[Span], validation: list[Span], warnings: list[str], *, may_remove: bool) -> list[Span]:
-    """Return the training text without copies of the validation text, and add to `warnings`.
+def _first_token_folder(readers: list[CorpusReader]) -> TokenFolder | None:
+    return next((reader for reader in readers if isinstance(reader, TokenFolder)), None)
 
-    The copies stay if the user has chosen both splits, or if they are most of the training text.
-    """
-    rest, fraction = without_copies(train, validation)
-    removed = span_bytes(train) - span_bytes(rest)
-    if removed and may_remove and removed < span_bytes(rest):
-        warnings.append(f"Skipped {format_bytes(removed)} of training text that repeats validation text.")
-        return rest
-    if fraction > NOTABLE_COPIES:
-        warnings.append(
-            f"{fraction:.0%} of the validation text also occurs in the training text, so the validation loss will be "
-            "too low. Remove the duplicates, or set data.validation_path to other text."
-        )
-    return train
+
+def _with_own_order(corpus: Corpus) -> Corpus:
+    """Give a streamed source the order of a mixture of one."""
+    if not isinstance(corpus.train, Streamed):
+        return corpus
+    return dataclasses.replace(corpus, train=Mixture([corpus.train], [1], corpus.validation))

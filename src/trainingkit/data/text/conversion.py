@@ -79,12 +79,16 @@ class TextOptions:
         encoding: The encoding of the files that have no byte-order mark.
         skip_unusable: Whether to skip the files that cannot be read as text.
         column_field: The setting that gave `column`, for messages.
+        cache: The folder for converted text, instead of the user's cache.
+        may_be_empty: Whether the files are only a part of a corpus, which need not hold any text.
     """
 
     column: str | None = None
     encoding: str = "utf-8"
     skip_unusable: bool = False
     column_field: str = "data.text_column"
+    cache: Path | None = None
+    may_be_empty: bool = False
 
 
 def convert_files(
@@ -98,15 +102,15 @@ def convert_files(
     Raises:
         DataError: If a file cannot be read as text and may not be skipped, or if no text remains.
     """
-    record = _cache_path(files, f"valid {options.encoding}").with_suffix(".valid")
+    record = _cache_path(files, f"valid {options.encoding}", options).with_suffix(".valid")
     converter = _Converter(options, source_tree=_is_mostly_plain(files), is_validated=os.access(record, os.F_OK))
     shown = with_progress(files, lambda done: f"{done:,} of {len(files):,} files", label="Reading")
     results = [converter.convert(file) for file in shown]
     converted = [each for each in results if isinstance(each, DataFile) and each.n_bytes]
     skipped = [each for each in results if isinstance(each, SkippedFile)]
     unread = [each for each in skipped if each.may_hold_text]
-    if not converted or (unread and not options.skip_unusable):
-        raise _unreadable_error(path, unread or skipped, field, can_skip=bool(converted))
+    if not (converted or options.may_be_empty) or (unread and not options.skip_unusable):
+        raise _unreadable_error(path, unread or skipped, field, can_skip=bool(converted) or options.may_be_empty)
     if not options.skip_unusable:
         _require_text_in_rows(converter.summaries, options.column_field)
     if not unread and total_bytes(files) >= MIN_RECORDED_BYTES:
@@ -168,7 +172,7 @@ class _Converter:
 
     def _convert_table(self, file: DataFile) -> DataFile:
         options = self._options
-        target = _cache_path([file], f"{options.column_field} {options.column!r} {options.encoding}")
+        target = _cache_path([file], f"{options.column_field} {options.column!r} {options.encoding}", options)
         summary = _cached_summary(target)
         if summary is None:
             summary = TableSummary()
@@ -187,7 +191,7 @@ class _Converter:
         if is_binary and suffixes & ARCHIVE_SUFFIXES:
             return SkippedFile(file, "archives; unpack them first")
         if is_binary and suffixes & TOKEN_SUFFIXES:
-            return SkippedFile(file, "probably token shards; only those of `trainingkit data build` are read")
+            return SkippedFile(file, "probably token shards; `pretrain` reads .bin files if --tokenizer names theirs")
         if is_binary and ".txt" not in suffixes:  # For a .txt file, the decoder's error has better advice.
             return SkippedFile(file, "no text")
         blocks = read_blocks(file.path, codec)
@@ -197,7 +201,7 @@ class _Converter:
             if not self._is_validated:
                 deque(blocks, maxlen=0)
             return file
-        target = _cache_path([file], codec)
+        target = _cache_path([file], codec, self._options)
         if not target.is_file():
             _write_cache(target, blocks)
         return DataFile(file.name, target, target.stat().st_size)
@@ -246,9 +250,9 @@ def _is_json_source(path: Path, head: bytes, encoding: str) -> bool:
     return not isinstance(document, list) or not all(isinstance(item, dict) for item in document[:100])
 
 
-def _cache_path(files: Sequence[DataFile], conversion: str) -> Path:
+def _cache_path(files: Sequence[DataFile], conversion: str, options: TextOptions) -> Path:
     key = f"{CACHE_VERSION}\n{conversion}\n{files_cache_key(files)}".encode("utf-8", "surrogateescape")
-    return cache_folder("text") / f"{hashlib.sha256(key).hexdigest()[:32]}.txt"
+    return (options.cache or cache_folder("text")) / f"{hashlib.sha256(key).hexdigest()[:32]}.txt"
 
 
 def _cached_summary(text: Path) -> TableSummary | None:

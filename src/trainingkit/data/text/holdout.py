@@ -27,6 +27,7 @@ from trainingkit.data.text.documents import (
 )
 from trainingkit.data.text.token_cache import locked_entry
 
+VALIDATION_SHARE, MAX_VALIDATION_BYTES = 0.05, 20 * 10**6
 BLOCKS, MIN_BLOCK_BYTES = 16, 1024
 """The held-out text consists of about this many blocks, so that it represents a file that is sorted by source."""
 MIN_FILE_SHARE_BYTES = 256
@@ -89,8 +90,15 @@ def _split_file(file: DataFile, share: float, max_blocks: int) -> tuple[list[Spa
     return split_tail([file], share, reach=min(4 + wanted // 2, BLOCK_BYTES))
 
 
-def without_copies(train: Sequence[Span], validation: Sequence[Span]) -> tuple[list[Span], float]:
+def without_copies(
+    train: Sequence[Span], validation: Sequence[Span], *, is_cached: bool = True
+) -> tuple[list[Span], float]:
     """Return the training spans without copies of validation text, and the fraction of that text that has a copy."""
+    ranges, fraction = (_cached_copies if is_cached else _find_copies)(train, validation)
+    return [part for span, copies in zip(train, ranges, strict=True) for part in _without(span, copies)], fraction
+
+
+def _cached_copies(train: Sequence[Span], validation: Sequence[Span]) -> tuple[list[list[Range]], float]:
     with locked_entry([*train, *validation], "copies", len(train)) as entry:
         path = entry.with_suffix(".copies")
         try:
@@ -98,7 +106,7 @@ def without_copies(train: Sequence[Span], validation: Sequence[Span]) -> tuple[l
         except (FileNotFoundError, ValueError):
             ranges, fraction = _find_copies(train, validation)
             write_atomic(path, json.dumps([ranges, fraction]))
-    return [part for span, copies in zip(train, ranges, strict=True) for part in _without(span, copies)], fraction
+    return ranges, fraction
 
 
 def _find_copies(train: Sequence[Span], validation: Sequence[Span]) -> tuple[list[list[Range]], float]:

@@ -182,21 +182,26 @@ def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, m
     """
     notes = list(metadata.notes)
     for name, stream in (("train", train), ("validation", validation)):
-        if len(stream) < seq_len:
-            change = "raise" if name == "validation" else "lower"
-            raise DataError(
-                f"The {name} split is shorter than one window.",
-                field="data.seq_len",
-                found=f"{len(stream)} tokens for {name}",
-                expected=f"at least {seq_len} tokens (data.seq_len)",
-                next_step=f"Add text, lower data.seq_len, or {change} data.validation_share.",
-            )
         if rest := len(stream) % seq_len:
             notes.append(f"The last {rest} tokens of {name} do not fill a window and are skipped.")
-    splits = Windows(train, seq_len), Windows(validation, seq_len)
+    splits = split_windows(train, "train", seq_len), split_windows(validation, "validation", seq_len)
     counts = {"train_samples": len(splits[0]), "validation_samples": len(splits[1])}
     info = dataclasses.replace(metadata, task="language", seq_len=seq_len, notes=tuple(notes), **counts)
     return Corpus(*splits, info)
+
+
+def split_windows(stream: TokenStream, name: str, seq_len: int) -> Windows:
+    """Return the windows of the split "train" or "validation", or raise DataError if it has none."""
+    if len(stream) < seq_len:
+        change = "raise" if name == "validation" else "lower"
+        raise DataError(
+            f"The {name} split is shorter than one window.",
+            field="data.seq_len",
+            found=f"{len(stream)} tokens for {name}",
+            expected=f"at least {seq_len} tokens (data.seq_len)",
+            next_step=f"Add text, lower data.seq_len, or {change} data.validation_share.",
+        )
+    return Windows(stream, seq_len)
 
 
 def language_info(name: str, sha256: str, license_name: str, **fields: object) -> DataInfo:

@@ -8,6 +8,7 @@ Time is linear in the size of the corpus. Memory depends only on the vocabulary 
     corpora/KEY.copies           where the training text repeats the validation text
     corpora/KEY.bin              the tokens of one split
     corpora/KEY.json             how much of KEY.bin is complete; an interrupted run continues from there
+    corpora/KEY.sample/          text from a few shards of a streamed corpus; KEY.ratio has its tokens per byte
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ import filelock
 import numpy as np
 
 from trainingkit.cluster.machine import usable_cores
-from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder, write_atomic
 from trainingkit.core.status import with_progress
 from trainingkit.core.units import format_bytes
 from trainingkit.core.word_pattern import WORD_PATTERN
 from trainingkit.data.files import DataFile, files_cache_key
+from trainingkit.data.remote import cache_errors
 from trainingkit.data.text.documents import Span, next_line_start, read_pieces, span_bytes
 from trainingkit.data.text.streams import MappedFiles
 from trainingkit.data.text.tokenizer import (
@@ -86,7 +87,7 @@ def stored_tokenizer(digest: str) -> Path:
 def store_tokenizer(tokenizer: Any) -> Path:
     """Save a trained tokenizer in the cache, and return its folder."""
     folder = stored_tokenizer(vocabulary_digest(tokenizer))
-    with _locked(folder.stem) as entry:
+    with locked(folder.stem) as entry:
         if not folder.is_dir():
             shutil.rmtree(entry, ignore_errors=True)
             save_tokenizer(tokenizer, None, SEPARATOR, entry)
@@ -131,7 +132,7 @@ def cached_tokens(spans: Sequence[Span], tokenizer: Any, separator_id: int) -> t
     Raises:
         DataError: If the text cannot be read or the cache cannot be written.
     """
-    dtype = np.dtype("<u2" if vocabulary_size(tokenizer) <= 1 << 16 else "<u4")
+    dtype = token_dtype(tokenizer)
     with locked_entry(spans, tokenizer.to_str(), separator_id) as entry:
         path = entry.with_suffix(".bin")
         counts = _saved_counts(path, dtype)
@@ -141,6 +142,16 @@ def cached_tokens(spans: Sequence[Span], tokenizer: Any, separator_id: int) -> t
             with contextlib.closing(encoded):
                 _append_tokens(path, encoded, counts, span_bytes(spans), unknown_token_id(tokenizer))
     return MappedFiles([DataFile(path.name, path, counts.tokens * dtype.itemsize)], dtype.str), counts
+
+
+def encode_spans(spans: Sequence[Span], tokenizer: Any, separator_id: int) -> Iterator[np.ndarray]:
+    """Yield the tokens of `cached_tokens` in parts, without caching them."""
+    return (ids for ids, _ in _encode_chunks(_chunks(spans), tokenizer, separator_id, token_dtype(tokenizer)))
+
+
+def token_dtype(tokenizer: Any) -> np.dtype:
+    """Return the narrowest dtype that holds a tokenizer's ids."""
+    return np.dtype("<u2" if vocabulary_size(tokenizer) <= 1 << 16 else "<u4")
 
 
 def _saved_counts(path: Path, dtype: np.dtype) -> TokenCounts:
@@ -229,25 +240,17 @@ def _encode_chunks(
 
 def locked_entry(spans: Sequence[Span], *settings: object) -> contextlib.AbstractContextManager[Path]:
     """Lock the cache entry for this text and these settings, and yield its path without a suffix."""
-    return _locked(_digest(CACHE_VERSION, _spans_key(spans), *settings))
+    return locked(_digest(CACHE_VERSION, _spans_key(spans), *settings))
 
 
 @contextlib.contextmanager
-def _locked(key: str) -> Iterator[Path]:
+def locked(key: str) -> Iterator[Path]:
     """Yield the path of a cache entry without its suffix, once no other process is writing that entry."""
     folder = cache_folder("corpora")
-    try:
+    with cache_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
         with filelock.FileLock(folder / f"{key}.lock"):
             yield folder / key
-    except OSError as error:
-        raise DataError(
-            f"The tokens cannot be cached: {error.strerror}.",
-            field="data.path",
-            found=str(error.filename or folder),
-            expected="a writable cache folder with about as much free space as the text takes",
-            next_step="Free some space there, or set XDG_CACHE_HOME to another folder. Then repeat the command.",
-        ) from error
 
 
 def _spans_key(spans: Sequence[Span]) -> list[object]:

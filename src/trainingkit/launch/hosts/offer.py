@@ -36,6 +36,8 @@ from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
+from trainingkit.core.urls import is_url
+from trainingkit.data.weighted_sources import named_paths
 from trainingkit.launch.checks import folder_taken, has_snapshots
 from trainingkit.launch.hosts.host_record import ScriptLayout
 from trainingkit.launch.hosts.invitations import InviteOptions
@@ -70,6 +72,7 @@ _CODE_KEYS = ("ref", "trust_remote_code")
 _PATH_OPTIONS = {
     "data.path": "--data ",
     "data.extra_paths": "--data FIRST_PATH --data ",
+    "data.sources": "one option for each source: --data WEIGHT:",
     "data.validation_path": "--validation-data ",
     "model.path": "--model ",
 }
@@ -212,6 +215,8 @@ def local_recipe(
     if "data.path" in explicit:  # `--data` names all of this host's data
         table["data"] = {key: value for key, value in table.get("data", {}).items() if key != "extra_paths"}
     per_host = bool(flatten(table).get("data.per_host"))
+    if per_host and "data.path" not in explicit and not resumed:
+        _refuse_data_urls(table)
     located, missing = locate_inputs(table, explicit, previous)
     for key, path in missing.items():
         if download is None or offer.data is None or key not in offer.data.keys:
@@ -265,6 +270,17 @@ def _refuse_code(table: Mapping[str, Any]) -> None:
         )
 
 
+def _refuse_data_urls(table: Mapping[str, Any]) -> None:
+    """Keep the first host from choosing, as this host's own data, a bucket that only this host can read."""
+    if url := next(filter(is_url, named_paths(table.get("data", {}))), None):
+        raise ConfigError(
+            "Each host of this run trains on its own data.",
+            field="data.path",
+            found=f"the first host's {url}",
+            next_step="Name this host's data, and join again with --data PATH.",
+        )
+
+
 def _locate_input(key: str, path: Path, previous: Path | None, *, per_host: bool) -> Path | None:
     """Look for an input file at its previous path on this host, in the current folder, or at the first host's path."""
     if previous is not None and input_exists(previous):
@@ -314,6 +330,8 @@ def summarize_recipe(recipe: Recipe, run: RunFolder) -> str:
             return f"from step {recipe.phase.step} of an earlier run"
         if f"{section}.config" in table:
             return "new, from the configuration in the recipe"
+        if table.get(f"{section}.sources"):
+            return ", ".join(source["path"] for source in table[f"{section}.sources"])
         keys = ("path", "ref", "kind")
         return str(next((table[f"{section}.{key}"] for key in keys if table.get(f"{section}.{key}")), "default"))
 

@@ -55,7 +55,7 @@ from trainingkit.models.saved_adapter import ADAPTER_CONFIG
 
 CACHE_NAME = "shared-data"
 FILE_CACHE_NAME = "shared-files"
-DATA_SETTINGS = ("data.path", "data.extra_paths", "data.validation_path")
+DATA_SETTINGS = ("data.path", "data.extra_paths", "data.validation_path", "data.sources")
 MODEL_SETTINGS = ("model.path", "lora.adapter", "data.tokenizer")
 MAX_FILES = 1_000_000
 ENTRIES_PER_WRITE = 256

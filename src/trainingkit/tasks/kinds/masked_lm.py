@@ -9,6 +9,7 @@ import numpy as np
 
 from trainingkit.core.errors import DataError
 from trainingkit.data.contract import IGNORED, Corpus, Padding, Sample, Source
+from trainingkit.data.mixture import Mixture
 from trainingkit.data.text.tokenizer import KNOWN_MASKS, MASK
 from trainingkit.tasks.overview import with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput
@@ -50,7 +51,12 @@ def add_missing_tokens(tokenizer: Any) -> None:
 
 def mask_corpus(corpus: Corpus, tokenizer: Any) -> Corpus:
     """Mask the samples of both splits. Bits per byte are undefined for this loss."""
-    train, validation = MaskedSamples(corpus.train, tokenizer), MaskedSamples(corpus.validation, tokenizer)
+    train = corpus.train
+    if isinstance(train, Mixture):
+        train = MaskedMixture(train, tokenizer, corpus.info.seq_len or 0)
+    else:
+        train = MaskedSamples(train, tokenizer)
+    validation = MaskedSamples(corpus.validation, tokenizer)
     return dataclasses.replace(corpus, train=train, validation=validation).with_info(bytes_per_token=None)
 
 
@@ -79,7 +85,7 @@ class MaskedSamples:
 
     def sample_in_epoch(self, index: int, epoch: int) -> Sample:
         """Return a sample with a new mask in each epoch."""
-        sample = {name: np.asarray(values) for name, values in self._source.sample(index).items()}
+        sample = self._unmasked(index)
         ids = sample["input_ids"].astype(np.int64)
         protected = np.isin(ids, self._special_ids) | (sample.get("attention_mask", 1) == 0)
         labels = sample.get("labels", ids)
@@ -91,3 +97,25 @@ class MaskedSamples:
             inputs, targets = collator.numpy_mask_tokens(ids[None].copy(), special_tokens_mask=protected[None])
             if protected.all() or (targets != IGNORED).any():
                 return {**sample, "input_ids": inputs[0], "labels": targets[0]}
+
+    def _unmasked(self, index: int) -> Sample:
+        return {name: np.asarray(values) for name, values in self._source.sample(index).items()}
+
+
+class MaskedMixture(MaskedSamples):
+    """Masks a mixture, which keeps its order. A streamed window's padding also needs an attention mask here."""
+
+    def __init__(self, source: Mixture, tokenizer: Any, seq_len: int) -> None:
+        super().__init__(source, tokenizer)
+        self.sample_order = source.sample_order
+        self.excerpt = None
+        if source.excerpt is not None:
+            lengths = {"input_ids": seq_len, "labels": seq_len}
+            self.padding = Padding(tokenizer.pad_token_id, add_mask=True, lengths=lengths)
+            self.excerpt = MaskedSamples(source.excerpt, tokenizer)
+            self.excerpt.padding = self.padding
+
+    def _unmasked(self, index: int) -> Sample:
+        sample = self._source.sample(index)
+        length = max(1, np.count_nonzero(sample["labels"] != IGNORED))
+        return {name: values[:length] for name, values in sample.items()}

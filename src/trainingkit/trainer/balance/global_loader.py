@@ -20,6 +20,7 @@ import numpy as np
 from trainingkit.data.batch import Batch, RankBatch, collate_for, read_samples, sample_length, select_indices
 from trainingkit.data.contract import Sample, Source
 from trainingkit.data.loader import HostLoader, Loader, Prefetcher
+from trainingkit.data.mixture import MixtureOrder
 from trainingkit.data.order import SampleOrder
 from trainingkit.trainer.balance.batch_split import Speed, Work, ideal_shares, step_s
 from trainingkit.trainer.balance.deal import (
@@ -187,7 +188,8 @@ class GlobalLoader(Loader):
                 yield from _collate_groups(source, samples, _group(samples, micro_batches))
 
     def _start_prefetcher(self) -> Prefetcher[Any]:
-        source, order, limit = self.source, self.order, self.limit
+        source, limit = self.source, self.limit
+        order = self.order.in_steps(*self._window())
         (first, stride), own_share = self._window(), self._share_function()
 
         def fetch(number: int) -> DealtBatch:  # It must not reference the loader, which can thus be garbage-collected.
@@ -195,6 +197,7 @@ class GlobalLoader(Loader):
             costs, own, own_costs = own_share(position)
             if not own:
                 return DealtBatch([{}], costs, None, source)
+            order.read_ahead(position + own[0], position + own[-1])
             indices = _indices_at(order, position, np.array(own))
             samples = read_samples(source, indices, [position + each for each in own])
             groups = _group(samples, limit)
@@ -210,7 +213,8 @@ class GlobalLoader(Loader):
 
     def _share_function(self) -> Callable[[int], Share]:
         """Return a function that maps a step's data position to this rank's share."""
-        order, costs_of, samples = self.order, self._costs, self.global_batch
+        costs_of, samples = self._costs, self.global_batch
+        order = self.order.in_steps(*self._window())
         group = DealGroup(
             self.rank,
             samples,
@@ -231,6 +235,9 @@ class GlobalLoader(Loader):
             costs: tuple[Work, ...], leads: tuple[float, ...], excluded: tuple[tuple[int, int], ...]
         ) -> tuple[list[int], tuple[float, ...]]:
             shares = deal(costs, speeds, group.required, leads, excluded, hosts, group.refinements)
+            if order.is_sorted:  # Its samples cost the same, and a contiguous slice of them needs the fewest shards.
+                ends = itertools.accumulate(map(len, shares))
+                shares = [list(range(end - len(share), end)) for share, end in zip(shares, ends, strict=True)]
             return shares[group.rank], next_leads(shares, costs, speeds, leads, slack_s, hosts) if slack_s else level
 
         @functools.lru_cache(CARRY_STEPS if slack_s else 1)
@@ -304,7 +311,7 @@ class SampleCosts:
         return Work(samples, (labels - samples * usual_labels) / unit, (attention - samples * usual_attention) / unit)
 
 
-def _indices_at(order: SampleOrder, position: int, offsets: np.ndarray) -> np.ndarray:
+def _indices_at(order: SampleOrder | MixtureOrder, position: int, offsets: np.ndarray) -> np.ndarray:
     """Return the order's indices at ascending offsets from a position, without computing the rest of the step."""
     if not len(offsets):
         return offsets

@@ -62,8 +62,9 @@ class ReplicaLoader(Loader):
 
     def _start_prefetcher(self) -> Prefetcher[Any]:
         source = self.source
-        order = self.order
         first = self._samples
+        size = self._size * self.world_size
+        order = self.order.in_steps(first, size)
         stride = self.global_batch
         micro_batches = self._micro_batch_offsets()
 
@@ -72,6 +73,7 @@ class ReplicaLoader(Loader):
             for offsets in micro_batches:
                 positions = first + number * stride + offsets
                 runs = np.split(positions, np.flatnonzero(np.diff(positions) != 1) + 1)
+                order.read_ahead(int(runs[0][0]), int(runs[0][-1]))
                 indices = np.concatenate([order.indices(int(run[0]), len(run)) for run in runs])
                 batches.append(collate_for(source, read_samples(source, indices, positions.tolist())))
             return RankBatch(batches)

@@ -31,6 +31,7 @@ _COMPARED_BY_CONTENT = (
     "lora.adapter_revision",
     "data.path",
     "data.extra_paths",
+    "data.sources",
     "data.revision",
     "data.validation_revision",
     "data.validation_path",

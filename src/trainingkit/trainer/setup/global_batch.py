@@ -76,8 +76,9 @@ class ModelCosts:
         """Describe a step for load balancing, or return None if the size of the samples cannot be read."""
         sizes = SampleCosts(corpus.train, self.time).sizes
         if not sizes:
+            excerpt = getattr(corpus.train, "excerpt", None) or corpus.train
             try:
-                sizes = [(sample_length(read_samples(corpus.train, np.zeros(1), [0])[0]),) * 2]
+                sizes = [(sample_length(read_samples(excerpt, np.zeros(1), [0])[0]),) * 2]
             except (DataError, ZeroDivisionError):  # The loader reports it.
                 return None
         passes = recipe.step.accumulate

@@ -21,6 +21,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.core.urls import is_url
 from trainingkit.data.batch import Batch, eval_batches
+from trainingkit.data.weighted_sources import named_paths
 from trainingkit.models import export
 from trainingkit.models import export_files as files
 from trainingkit.models.context_length import declare_trained_length
@@ -449,9 +450,7 @@ def _save_other_files(
 
 def _data_paths(trained: TrainedModel) -> list[Path]:
     """Return the run's local data files, which must not be exported even if they lie in the base's folder."""
-    values = [trained.recipe.data.get(key) for key in ("path", "extra_paths", "validation_path")]
-    names = [str(name) for value in values for name in (value if isinstance(value, list) else [value]) if name]
-    paths = [user_path(name).absolute() for name in names]
+    paths = [user_path(name).absolute() for name in named_paths(trained.recipe.data)]
     return [*paths, *(match for path in paths if path.name for match in path.parent.glob(path.name))]
 
 

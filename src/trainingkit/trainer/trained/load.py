@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import json
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -20,6 +23,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ProgressEstimator, ShowStatus, ignore_status
 from trainingkit.data.batch import Batch, eval_batches
+from trainingkit.data.contract import Source
 from trainingkit.device import is_gpu
 from trainingkit.models.new_tensors import restoring_snapshot
 from trainingkit.models.quantization import round_to_4bit
@@ -32,7 +36,7 @@ from trainingkit.recovery.manifest import MODEL, absent_shards
 from trainingkit.recovery.pretrained import load_weights
 from trainingkit.recovery.reading import best_snapshot, check_all_shards, read_improvements
 from trainingkit.trainer.checkpoint.rank_state import find_newest_weights
-from trainingkit.trainer.evaluate import evaluate
+from trainingkit.trainer.evaluate import evaluate, validation_batches
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
 from trainingkit.trainer.setup.packing_and_fusion import apply_packing
@@ -159,14 +163,23 @@ def _evaluate_trained(trained: TrainedModel, samples: int | None, show: ShowStat
     corpus, batch_size = open_run_data(trained.recipe, trained.run), trained.recipe.batch.micro_size
     apply_packing(trained.model, trained.recipe, corpus, trained.device)
     total, report = min(samples or math.inf, len(corpus.validation)), ProgressEstimator(show)
+    done = itertools.count(step=batch_size)
 
-    def batches() -> Iterator[Batch]:
-        for index, batch in enumerate(eval_batches(corpus.validation, batch_size, limit=samples)):
-            report(f"Evaluating {total:,} samples (--samples N takes fewer)", index * batch_size / total)
+    def batches(source: Source, limit: int | None) -> Iterator[Batch]:
+        for batch in eval_batches(source, batch_size, limit=limit):
+            report(f"Evaluating {total:,} samples (--samples N takes fewer)", min(next(done) / total, 1.0))
             yield batch
 
-    metrics, count = trained.evaluate(batches())
+    metrics, count = trained.evaluate(validation_batches(corpus, samples, _data_position(trained), batches))
     return {"step": trained.step, "metrics": metrics, "samples": count}
+
+
+def _data_position(trained: TrainedModel) -> int:
+    """Return the number of samples that the model was trained on, as its snapshot or else its recipe gives it."""
+    paths = trained.run.snapshots.glob(f"step-{trained.step:08}/rank-*.json")
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        return int(json.loads(min(paths).read_bytes())["feed"]["loader"]["samples"])
+    return trained.step * trained.recipe.samples_per_step(trained.recipe.workers)
 
 
 def _find_best(run: RunFolder, step: int | None) -> SnapshotStatus:
