@@ -21,6 +21,7 @@ SOON_S = 30.0
 def test_surviving_ranks_exit_promptly(tmp_path: Path, lost: int) -> None:
     recipe = write_recipe(tmp_path, steps=10**6, model=f"{Path(__file__).with_name('mortal.py')}:mortal")
     settings = {"workers": 4, "parallel.shard": 2, "parallel.pipeline": 2, "batch.size": 4, "run.folder": "run"}
+    settings["run.tune"] = False  # An endless run would try compiling.
     run = run_cli(
         ["train", str(recipe), *overrides(settings)], cwd=tmp_path, deadline_s=100, faults=[Fault(lost, 30, "kill")]
     )

@@ -5,6 +5,7 @@ See docs/reference/gpus.md for its use and its limits.
 
     plugin.py, build.py       compile the library and apply the `gpu` mark
     startup/, activation.py   install the device in each process when it imports torch
+    compiler.py               what torch.compile does in place of generating GPU code
     faults.py                 WSL2's driver and broken peer-to-peer transfers
     native/                   streams, allocators, kernels, collectives and hazard detection
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
@@ -61,15 +62,25 @@ class _BitsandbytesLoader(SourceFileLoader):
         register_4bit_kernels()
 
 
-_LOADERS = {"torch": _TorchLoader, "bitsandbytes": _BitsandbytesLoader}
+class _InductorLoader(SourceFileLoader):
+    """Imports Inductor's entry point, and replaces it for the simulated device."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        from simulated_cuda.compiler import replace_inductor
+
+        super().exec_module(module)
+        replace_inductor(module)
+
+
+_LOADERS = {"torch": _TorchLoader, "bitsandbytes": _BitsandbytesLoader, "torch._inductor.compile_fx": _InductorLoader}
 
 
 class _TorchFinder:
-    """An import hook that installs the custom loaders for torch and bitsandbytes."""
+    """An import hook that installs the custom loaders of `_LOADERS`."""
 
     @staticmethod
-    def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name) if name in _LOADERS else None
+    def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name in _LOADERS else None
         if spec is not None:
             spec.loader = _LOADERS[name](name, spec.origin)
         return spec

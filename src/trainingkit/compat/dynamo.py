@@ -12,13 +12,25 @@ from typing import Any
 import torch
 from torch import nn
 
-MAX_BLOCK_GRAPHS = 16
+MAX_BLOCK_GRAPHS = 32
 """The variants of a block that are compiled. Blocks share them, and may differ in kind and in their number formats."""
+SAVED_IN_GRAPHS = (
+    "aten::_scaled_mm",
+    "torch_attn::_varlen_attn",
+    "trainingkit::cpu_varlen",
+    "_c10d_functional::reduce_scatter_tensor",
+)
+"""The names of fp8 matmuls, attention on packed rows, and the collective that ends a tensor-parallel region."""
 
 
 def raised_recompile_limit(graphs: int) -> AbstractContextManager[Any]:
     """Return a context in which Dynamo keeps at least this many graphs per function. Only its config can be patched."""
     return torch._dynamo.config.patch(recompile_limit=max(graphs, torch._dynamo.config.recompile_limit))
+
+
+def eager_on_failure() -> AbstractContextManager[Any]:
+    """Return a context in which a function that fails to compile runs eagerly."""
+    return torch._dynamo.config.patch(suppress_errors=True)
 
 
 @contextlib.contextmanager
@@ -70,6 +82,12 @@ def _patch_known(config: Any, settings: dict[str, Any]) -> AbstractContextManage
     return config.patch({name: value for name, value in settings.items() if hasattr(config, name)})
 
 
+def vary_length(tensor: torch.Tensor) -> torch.Tensor:
+    """Make compiled code accept any length of this tensor from the start, and return the tensor."""
+    torch._dynamo.maybe_mark_dynamic(tensor, 0)
+    return tensor
+
+
 def prefer_oldest_graphs() -> None:
     """Make Dynamo choose the first graph that fits a call, so that a recomputed pass runs the graph that it ran before.
 
@@ -77,6 +95,17 @@ def prefer_oldest_graphs() -> None:
     """
     eval_frame: Any = torch._C._dynamo.eval_frame
     getattr(eval_frame, "_set_lru_cache", lambda _: None)(False)
+
+
+class StateUpdateError(Exception):
+    """A graph updates a buffer in place. Its compiled backward pass could read the new value instead of the old one."""
+
+
+def updated_buffers(graph: Any) -> list[str]:
+    """Return the names of the inputs without a gradient that a traced graph writes to."""
+    values = {node.name: node.meta.get("example_value") for node in graph.graph.find_nodes(op="placeholder")}
+    tensors = {name: value for name, value in values.items() if isinstance(value, torch.Tensor)}
+    return [name for name, tensor in tensors.items() if tensor._version and not tensor.requires_grad]
 
 
 def lower_graph(backend: str | Callable[..., Any], graph: Any, inputs: Any) -> Callable[..., Any]:
@@ -128,22 +157,27 @@ def asks_to_trace_again(error: Exception) -> bool:
     return isinstance(error, (exc.RestartAnalysis, exc.SkipFrame))
 
 
+def is_at_recompile_limit(error: Exception) -> bool:
+    """Return whether no graph fits a call, and Dynamo compiles no more of them."""
+    from torch._dynamo import exc
+
+    return isinstance(error, exc.FailOnRecompileLimitHit)
+
+
+def is_backend_failure(error: Exception) -> bool:
+    """Return whether a function was traced, but no code could be generated for it."""
+    from torch._dynamo import exc
+
+    return isinstance(error, exc.ShortenTraceback)  # the base of Inductor's errors and of those of other backends
+
+
 def is_tracing_failure(error: Exception) -> bool:
     """Return whether Dynamo could not capture a function as one graph."""
     from torch._dynamo import exc
 
-    return isinstance(error, exc.TorchDynamoException) and compile_failure(error) is None
-
-
-def compile_failure(error: Exception) -> str | None:
-    """Return a clause that says why there is no code for a function that can be traced, or None for other errors."""
-    from torch._dynamo import exc
-
-    if isinstance(error, exc.FailOnRecompileLimitHit):
-        return "the batches need more variants of the code than it compiles"
-    if isinstance(error, exc.ShortenTraceback):  # the base of Inductor's errors and of those of other backends
-        return describe_compiler_error(error)
-    return None
+    if isinstance(getattr(error, "inner_exception", None), StateUpdateError):
+        return True
+    return isinstance(error, exc.TorchDynamoException) and not is_backend_failure(error)
 
 
 def describe_compiler_error(error: BaseException) -> str:

@@ -24,6 +24,9 @@ ATTENTION_OPERATORS = (
     torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default,
 )
 """The fused operators that `scaled_dot_product_attention` dispatches to."""
+CPU_ATTENTION = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default
+CPU_ATTENTION_BACKWARD = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward.default
+"""Unlike the public function, these return and take the log-sum-exp."""
 NO_TORCH_FUNCTION: Any = torch._C._disabled_torch_function_impl
 """The `__torch_function__` of a tensor subclass that only wants `__torch_dispatch__`."""
 _function_modes = getattr(torch._C, "_len_torch_function_stack", lambda: 1)
@@ -165,26 +168,6 @@ def allows_graph_breaks() -> bool:
 
 # This is `torch.compiler.assume_constant_result`, without its import of Dynamo.
 vars(allows_graph_breaks)["_dynamo_marked_constant"] = True
-
-
-def raised_recompile_limit(graphs: int) -> AbstractContextManager[Any]:
-    """Return a context in which Dynamo keeps at least this many graphs per function. Only its config can be patched."""
-    return torch._dynamo.config.patch(recompile_limit=max(graphs, torch._dynamo.config.recompile_limit))
-
-
-def raising_at_recompile_limit() -> AbstractContextManager[Any]:
-    """Return a context in which Dynamo raises when a function has too many graphs, instead of running it eagerly."""
-    return torch._dynamo.config.patch(fail_on_recompile_limit_hit=True)
-
-
-def compile_failure(error: Exception) -> str | None:
-    """Return a clause that says why Dynamo has no code for a call, or None if the error has another cause."""
-    from torch._dynamo import exc
-
-    if isinstance(error, exc.FailOnRecompileLimitHit) or "'fail_on_recompile'" in str(error):
-        return "the batches need more variants of the code than it compiles"
-    is_compiler_error = isinstance(error, exc.TorchDynamoException)
-    return f"the compiler raised {type(error).__name__}" if is_compiler_error else None
 
 
 class CrossEntropyNode:

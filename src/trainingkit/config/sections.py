@@ -61,7 +61,8 @@ class RunSection(Section):
     )
     compile: Literal["auto", "on", "off"] = Field(
         default="auto",
-        description="apply torch.compile to the model's blocks; 'auto' does so if `tune` measures that it pays",
+        description="apply torch.compile to the model's blocks; 'auto' does so in a long run on GPUs, or if `tune` "
+        "measures that it pays",
     )
     fused_kernels: Literal["auto", "on", "off"] = Field(
         default="auto",

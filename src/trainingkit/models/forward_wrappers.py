@@ -43,6 +43,7 @@ class Slot(enum.IntEnum):
     COMPILE = 2
     DEVICE = 3
     TENSOR_PARALLEL = 4
+    EAGER = 5
 
 
 class FrozenMatmul(Protocol):

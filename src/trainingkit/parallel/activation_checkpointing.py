@@ -17,6 +17,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
+from trainingkit.compat.dynamo import SAVED_IN_GRAPHS
 from trainingkit.compat.modules import buffer_table, non_persistent_buffers, state_containers
 from trainingkit.compat.tensors import ATTENTION_OPERATORS, never_compiled
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
@@ -63,16 +64,16 @@ class CheckpointedBlock:
         """Whether full activation checkpointing would safely reduce the module's memory further."""
         return self._selective
 
-    @property
-    def mode(self) -> str | None:
-        """How the next pass is checkpointed: "none", "selective" or "full". None means that the pass will decide."""
+    def choose_mode(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return how this training pass is checkpointed: "none", "selective" or "full"."""
         return "selective" if self._selective else "full"
 
     def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         """Run `forward` without saving its activations."""
-        if not torch.is_grad_enabled():
+        mode = self.choose_mode(forward, args, kwargs) if torch.is_grad_enabled() else "none"
+        if mode == "none":
             return forward(*args, **kwargs)
-        return checkpoint_eagerly(self._module, forward, args, kwargs, selective=self._selective)
+        return checkpoint_eagerly(self._module, forward, args, kwargs, selective=mode == "selective")
 
     def remove(self) -> None:
         """Stop checkpointing the module."""
@@ -89,7 +90,7 @@ def checkpoint_eagerly(
         state = ModuleState(module)
         if not selective:
             return contextlib.nullcontext(), state
-        saving, reusing = _selective_contexts()
+        saving, reusing = create_selective_checkpoint_contexts(_selective_checkpoint_policy)
         return saving, _enter_both_contexts(state, reusing)
 
     return checkpoint(forward, *args, use_reentrant=False, context_fn=contexts, **kwargs)
@@ -127,7 +128,14 @@ def _enter_both_contexts(outer: Any, inner: Any) -> Any:
 
 
 def _selective_contexts() -> tuple[Any, Any]:
-    return create_selective_checkpoint_contexts(_selective_checkpoint_policy)
+    return create_selective_checkpoint_contexts(_policy_in_graph)
+
+
+def _policy_in_graph(context: Any, operation: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:
+    """Save some further operators. A graph keeps only those of the saved values that its backward reads."""
+    if operation.name() in SAVED_IN_GRAPHS:
+        return CheckpointPolicy.MUST_SAVE
+    return _selective_checkpoint_policy(context, operation)
 
 
 def _selective_checkpoint_policy(_context: Any, operation: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:

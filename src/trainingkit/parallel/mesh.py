@@ -13,7 +13,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from trainingkit.cluster.backends import GLOO, backends_in_use
 from trainingkit.cluster.groups import new_group, new_replica_group
-from trainingkit.compat.distributed import bind_mesh, forget_meshes
+from trainingkit.compat.distributed import bind_mesh, forget_meshes, set_group_timeout
 from trainingkit.compat.versions import MODEL_PARALLELISM
 from trainingkit.parallel.section import Degrees
 
@@ -108,6 +108,13 @@ class Mesh:
             self._bind(device_mesh)
         for positions in list(self._stage_groups):
             self.new_stage_group(positions)
+
+    def extend_timeouts(self, seconds: float) -> None:
+        """Let the collectives of all present and future groups wait this much longer."""
+        self._timeout_s += seconds
+        for groups in (self._groups, self._host_groups, self._stage_groups):
+            for group in groups.values():
+                set_group_timeout(group, self._timeout_s)
 
     def axis(self, name: str) -> DeviceMesh:
         """Return the one-dimensional submesh that contains this rank, along an axis inside the replica."""

@@ -162,7 +162,8 @@ class _SequenceBlock:
         is_recorded = kwargs.get("output_hidden_states", stack.owner.config.output_hidden_states) not in (None, False)
         if self.is_first or is_recorded:
             stack.tokens = hidden.new_empty((*hidden.shape[:-1], 0))
-            hidden = _scatter_tokens(hidden, mesh, sums_parts=False)
+            # With a view, the first block would need a compiled graph of its own.
+            hidden = _scatter_tokens(hidden, mesh, sums_parts=False).clone()
         for entry in self.entries:
             entry.whole_tokens = stack.tokens  # Activation checkpointing restores the attributes of modules.
         draws = self.has_dropout and self.block.training

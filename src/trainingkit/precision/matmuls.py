@@ -24,7 +24,7 @@ import torch
 from torch import nn
 from torch.nn.functional import linear
 
-from trainingkit.compat.dynamo import raised_recompile_limit
+from trainingkit.compat.dynamo import eager_on_failure, raised_recompile_limit
 from trainingkit.compat.modules import parameter_table
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import gpu_name, gpu_supports
@@ -246,7 +246,7 @@ class TorchaoFloat8:
         weight, bias = local_weights(layer)
         if self._config.emulate or torch.compiler.is_compiling():
             return _float8_linear(x, weight, bias, self._config)
-        with shared_graph_limit():
+        with shared_graph_limit(), eager_on_failure():
             return _compiled_float8_linear()(x, weight, bias, self._config)
 
 

@@ -6,12 +6,16 @@ On a GPU in 16 bits, plain causal or full attention is one call of PyTorch's var
 such a kernel for causal attention in fp32 (`tiled`). Otherwise the model's own attention function runs on groups of
 samples of similar length, with masks from the model's own mask function. That keeps sliding windows, soft-capping and
 attention sinks exact.
+
+In a compiled block, plain attention is one operator on either device, so the block stays one graph for any boundaries.
+Other attention runs between two graphs.
 """
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import product
@@ -22,6 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import scaled_dot_product_attention
 
+from trainingkit.compat.dynamo import vary_length
 from trainingkit.compat.tensors import never_compiled, view_base
 from trainingkit.compat.transformers import (
     attention_implementation,
@@ -32,6 +37,7 @@ from trainingkit.compat.transformers import (
 from trainingkit.core.logging import LOG
 from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.kernels.layers import attention_spans
+from trainingkit.models.packing.cpu_varlen import cpu_varlen
 from trainingkit.models.packing.layout import PackedLayout, group_by_length
 from trainingkit.models.packing.tiled import attend_in_numba, can_use_numba, with_tiles
 from trainingkit.models.packing.windows import WindowBlocks, block_length
@@ -52,23 +58,28 @@ class NotPackableError(Exception):
 
 
 class VarlenSupport:
-    """The dtypes and head sizes for which the variable-length kernel has been verified on this device."""
+    """Knows where the variable-length kernel works on this device.
+
+    Attributes:
+        verified: The pairs of a dtype and a head size that have passed `verify`.
+    """
+
+    verified: tuple[tuple[torch.dtype, int], ...] = ()
 
     def __init__(self) -> None:
         self._requested: set[int] = set()
-        self._verified: set[tuple[torch.dtype, int]] = set()
 
     def allows(self, dtype: torch.dtype, head_dim: int) -> bool:
         """Return whether the kernel was verified for this dtype and head size, and queue the head size for `verify`."""
         self._requested.add(head_dim)
-        return (dtype, head_dim) in self._verified
+        return (dtype, head_dim) in self.verified
 
     def verify(self, device: torch.device) -> None:
         """Check the variable-length kernel against per-sample attention, for each head size used so far."""
         for dtype, head_dim in product((torch.bfloat16, torch.float16), self._requested if is_gpu(device) else ()):
             try:
                 if all(_varlen_matches_sdpa(device, dtype, head_dim, causal=causal) for causal in (True, False)):
-                    self._verified.add((dtype, head_dim))
+                    self.verified += ((dtype, head_dim),)
             except (RuntimeError, TypeError, ImportError) as error:  # Flash attention needs compute capability 8.0.
                 LOG.info("Variable-length attention is not available in %s: %s", dtype, error)
 
@@ -127,6 +138,11 @@ class _GroupedRow:
     def offsets(self) -> Tensor:
         return self._layout.index(np.cumsum([0, *(length for _, length in self.shapes)], dtype=np.int32))
 
+    @cached_property
+    def longest(self) -> Tensor:
+        """An empty tensor that is as long as the longest group. Unlike a number, a length can vary within one graph."""
+        return torch.empty((max(2, *(length for _, length in self.shapes)), 0), device="cpu")
+
     def to_groups(self, row: Tensor) -> Tensor:
         return row if self._to_groups is None else row.index_select(0, self._to_groups)
 
@@ -144,7 +160,13 @@ class PackedMask:
 
     Args:
         window: The number of tokens that a query can see, if the mask is causal and has such a limit.
+
+    Attributes:
+        is_traceable: Whether `traceable_masks` has prepared the variable-length kernel's inputs.
+        ran_in_graph: Whether a compiled graph has called that kernel.
     """
+
+    is_traceable = ran_in_graph = False
 
     def __init__(
         self, segments: Segments, build: Callable[..., Tensor | None], *, is_causal: bool, window: int | None = None
@@ -196,6 +218,22 @@ class PackedMask:
         mask = self._build(batch_size=1, attention_mask=None, q_length=length, kv_length=length)
         assert mask is not None
         return WindowBlocks(self._window, mask)
+
+
+@contextlib.contextmanager
+def traceable_masks(inputs: Iterable[Any]) -> Iterator[None]:
+    """Prepare the packed masks among a compiled block's inputs, whose NumPy code cannot run inside its graph."""
+    masks = [each for each in inputs if isinstance(each, PackedMask)]
+    for mask in masks:
+        if not mask.is_traceable and mask.is_plain:
+            samples = mask.segments.single_samples
+            for row in (samples.queries, samples.keys):
+                vary_length(row.offsets)
+                vary_length(row.longest)
+            mask.is_traceable = True
+    yield
+    if TALLY.is_counting and any(mask.ran_in_graph and is_gpu(mask.device) for mask in masks):
+        TALLY.hit(VARLEN_ATTENTION)
 
 
 def avoid_math_attention(device: torch.device) -> None:
@@ -250,8 +288,26 @@ def _make_mask(base: Callable[..., Any], *, attention_mask: Tensor | None = None
     return PackedMask(segments, partial(resized_mask, base, options), is_causal=is_causal, window=window)
 
 
+def _attend(base: Callable[..., Any] | None, module: nn.Module, *args: Any, **options: Any) -> tuple[Tensor, None]:
+    """Return the attention output [rows, tokens, heads, dim] for inputs of shape [rows, heads, tokens, dim]."""
+    if not torch.compiler.is_compiling() or base is None or len(args) != 4 or with_tiles(base, module) is not base:
+        return _attend_eagerly(base, module, *args, **options)
+    query, key, value, mask = args
+    if not isinstance(mask, PackedMask):
+        return base(module, *args, **options)
+    shape = (_compute_dtype(query), query.shape[-1])
+    has_kernel = query.shape[-1] == value.shape[-1] and (query.is_cpu or shape in mask.segments.varlen.verified)
+    is_plain_call = not options.get("dropout") and options.get("softcap") is options.get("position_bias") is None
+    if not (mask.is_traceable and has_kernel and is_plain_call):
+        return _attend_eagerly(base, module, *args, **options)
+    mask.ran_in_graph = True
+    rows = [tensor.transpose(1, 2).flatten(0, 1) for tensor in (query, key, value)]
+    output = _varlen(mask.segments, *rows, causal=_is_causal(module, options), scale=options.get("scaling"))
+    return output.unflatten(0, (len(query), -1)), None
+
+
 @never_compiled
-def _attend(
+def _attend_eagerly(
     base: Callable[..., Any] | None,
     module: nn.Module,
     query: Tensor,
@@ -260,7 +316,6 @@ def _attend(
     *args: Any,
     **options: Any,
 ) -> tuple[Tensor, None]:
-    """Return the attention output [rows, tokens, heads, dim] for inputs of shape [rows, heads, tokens, dim]."""
     mask, *rest = args or (options.pop("attention_mask", None),)
     attend = with_tiles(base, module) if base else sys.modules[type(module).__module__].eager_attention_forward
     if not isinstance(mask, PackedMask):
@@ -270,8 +325,7 @@ def _attend(
     rows = [tensor.transpose(1, 2).flatten(0, 1) for tensor in (query, key, value)]
     shape = (len(query), -1)
     is_plain_call = base is not None and not rest and not options.get("dropout") and options.get("softcap") is None
-    causal = options.get("is_causal")
-    causal = getattr(module, "is_causal", True) if causal is None else causal
+    causal = _is_causal(module, options)
     is_causal_self_attention = causal and mask.segments.keys is mask.segments.queries
     suits_numba = can_use_numba(module, query, key, value, mask.segments.keys.lengths)
     if is_plain_call and is_causal_self_attention and suits_numba and mask.is_plain:
@@ -297,6 +351,11 @@ def _attend(
     return groups.queries.to_row(torch.cat(outputs)).unflatten(0, shape), None
 
 
+def _is_causal(module: nn.Module, options: dict[str, Any]) -> bool:
+    causal = options.get("is_causal")
+    return getattr(module, "is_causal", True) if causal is None else causal
+
+
 def _can_use_varlen(mask: PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:
     dim = rows[0].shape[-1]
     return (
@@ -311,15 +370,20 @@ def _can_use_varlen(mask: PackedMask, rows: list[Tensor], options: dict[str, Any
 def _varlen(
     segments: Segments, query: Tensor, key: Tensor, value: Tensor, *, causal: bool, scale: float | None
 ) -> Tensor:
-    from torch.nn.attention import varlen
-
     groups, dtype, repeats = segments.single_samples, _compute_dtype(query), query.shape[1] // key.shape[1]
     key, value = (groups.keys.to_groups(each.to(dtype)).repeat_interleave(repeats, 1) for each in (key, value))
-    longest_query, longest_key = int(segments.queries.lengths.max()), int(segments.keys.lengths.max())
+    query = groups.queries.to_groups(query.to(dtype)).contiguous()
+    if query.is_cpu:
+        offsets = groups.queries.offsets, groups.keys.offsets
+        output, _ = cpu_varlen(query, key, value, *offsets, causal, scale or query.shape[-1] ** -0.5)
+        return groups.queries.to_row(output)
+    from torch.nn.attention import varlen
+
+    longest_query, longest_key = groups.queries.longest.shape[0], groups.keys.longest.shape[0]
     # Without a window, PyTorch 2.14 chooses cuDNN even if that is disabled. This window covers every sample.
     whole = max(longest_query, longest_key)
     output: Any = varlen.varlen_attn(
-        groups.queries.to_groups(query.to(dtype)).contiguous(),
+        query,
         key,
         value,
         groups.queries.offsets,

@@ -54,7 +54,7 @@ class UsageReporter:
                 self._used = set(TALLY.used)
                 self._missed = dict(TALLY.missed)
                 lines = (f"  {name}: {text}." for name, text in self._describe().items())
-                self._report(Detail("\n".join([f"Step {state.step} ran with:", *lines])))
+                self._report(Detail("\n".join([f"Step {state.step} ran with:", *lines]), self._compile_note()))
         elif not is_ordinary:
             self.update_precision()
         elif TALLY.missed:
@@ -71,6 +71,11 @@ class UsageReporter:
         if precision != self._lines["Precision"]:
             self._report(f"The precision is now {precision}.", show=False)
 
+    def _compile_note(self) -> str:
+        """Return a line for the screen if the blocks were meant to be compiled, but none is."""
+        reason = None if speedups.COMPILE in self._used else self._missed.get(speedups.COMPILE)
+        return f"Note: torch.compile is not used, because {reason}." if reason else ""
+
     def _report(self, text: str, *, show: bool = True) -> None:
         self._lines = self._describe()
         detail = {"rank": self._rank, "uses": self._lines}
@@ -79,7 +84,11 @@ class UsageReporter:
     def _describe(self) -> dict[str, str]:
         used = self._used
         reasons = self._unused | self._missed
-        fused = ", ".join(f"{name} (partly)" if name in reasons else name for name in FUSIONS if name in used)
+        fused = [f"{name} (partly)" if name in reasons else name for name in FUSIONS if name in used]
+        not_fused = {name: reasons[name] for name in FUSIONS if name in reasons}
+        if speedups.COMPILE in used:
+            fused.insert(0, "by torch.compile")
+            not_fused = {}
         chunked_loss = self._status_of(speedups.CHUNKED_LOSS)
         if speedups.FUSED_LOSS in used:
             chunked_loss += ", fused with its gradient"
@@ -88,8 +97,8 @@ class UsageReporter:
             "Precision": self._state.compute.describe(),
             speedups.PACKING: self._describe_packing(),
             speedups.VARLEN_ATTENTION: self._status_of(speedups.VARLEN_ATTENTION),
-            speedups.FUSED_KERNELS: fused or self._status_of(speedups.FUSED_KERNELS),
-            "Not fused": _list_by_reason({name: reasons[name] for name in FUSIONS if name in reasons}),
+            speedups.FUSED_KERNELS: ", ".join(fused) or self._status_of(speedups.FUSED_KERNELS),
+            "Not fused": _list_by_reason(not_fused),
             speedups.CHUNKED_LOSS: chunked_loss,
             speedups.COMPILE: self._status_of(speedups.COMPILE),
             speedups.INT8: self._status_of(speedups.INT8),

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from trainingkit.compat.tensors import never_compiled, tree_flatten, tree_leaves, tree_unflatten
+from trainingkit.compat.tensors import local_tensor, never_compiled, tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.forward_wrappers import Forward
-from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, ModuleState
+from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, ModuleState, checkpoint_eagerly
 
 GRADIENT_TOLERANCE = 1e-4
 """Allowed relative gradient difference with checkpointing, since kernels may sum in a different order."""
@@ -33,29 +32,24 @@ class MeasuredBlock(CheckpointedBlock):
         self._measure_pending = True  # the first call must verify that checkpointing is safe
         super().__init__(module)
 
-    @property
-    def mode(self) -> str | None:
-        """How the next pass is checkpointed, or None before the block has been measured."""
+    def choose_mode(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return "full" if checkpointing is safe, which the first call finds out."""
         if self._measure_pending:
-            return None
-        return "full" if self.gradients_match else "none"
-
-    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        """Run `forward`, with checkpointing if that is safe."""
-        if self._measure_pending and torch.is_grad_enabled():
             # transformers collects router logits in a context variable, which must not see the extra passes.
             contextvars.Context().run(self._measure, forward, args, kwargs)
             self._measure_pending = False
-        if self.gradients_match:
-            return super().__call__(forward, *args, **kwargs)
-        return forward(*args, **kwargs)
+        return "full" if self.gradients_match else "none"
 
     @never_compiled
     def _measure(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         saved = _SavedBytes(self._module, (args, kwargs))
         with torch.autograd.graph.saved_tensors_hooks(saved.note, lambda tensor: tensor):
             gradients = self._run_isolated(forward, args, kwargs)
-        checkpointed = self._run_isolated(partial(super().__call__, forward), args, kwargs)
+
+        def run_checkpointed(*args: Any, **kwargs: Any) -> Any:
+            return checkpoint_eagerly(self._module, forward, args, kwargs, selective=False)
+
+        checkpointed = self._run_isolated(run_checkpointed, args, kwargs)
         self.bytes = float(saved.bytes)
         self.gradients_match = _gradients_match(gradients, checkpointed, _tolerance(gradients))
 
@@ -76,7 +70,8 @@ class MeasuredBlock(CheckpointedBlock):
             if not outputs or not inputs:
                 return []
             ones = [torch.ones_like(output) for output in outputs]
-            return list(torch.autograd.grad(outputs, inputs, ones, allow_unused=True))
+            gradients = torch.autograd.grad(outputs, inputs, ones, allow_unused=True)
+            return [None if each is None else local_tensor(each) for each in gradients]
 
 
 def measure_saved_bytes(
@@ -123,11 +118,12 @@ class _SavedBytes:
         """Count a tensor. This is the pack hook of `saved_tensors_hooks`."""
         if _storage_address(tensor) not in self._seen:
             self._seen.add(_storage_address(tensor))
-            self.bytes += tensor.untyped_storage().nbytes()
+            self.bytes += local_tensor(tensor).untyped_storage().nbytes()
         return tensor.detach()  # A saved output would otherwise keep its own graph alive.
 
 
 def _storage_address(tensor: Tensor) -> int:
+    tensor = local_tensor(tensor)
     return 0 if isinstance(tensor, DeferredTensor) else tensor.untyped_storage().data_ptr()
 
 

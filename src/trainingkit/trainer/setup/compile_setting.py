@@ -16,8 +16,11 @@ from trainingkit.parallel.splitting import Chunk
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES
-from trainingkit.trainer.tuning.compiled_forward import compile_blocks
+from trainingkit.trainer.tuning.compiled_forward import compile_blocks, keep_eager
 from trainingkit.trainer.tuning.compiling import compile_obstacle, dynamic_shapes, missing_compiler
+
+STAGE_COMPILE_S = 120.0
+"""The time that a pipeline allows each of its ranks for compiling."""
 
 
 def apply_compile_setting(
@@ -32,7 +35,7 @@ def apply_compile_setting(
         A note if a missing compiler or the model's structure prevents compiling.
     """
     model = chunks[0].model
-    obstacle = _obstacle(model, recipe, session)
+    obstacle = _obstacle(model, recipe, session, is_chosen=is_chosen)
     own = [is_chosen and obstacle is None, _surprising_obstacle(model, recipe, session, is_chosen=is_chosen)]
     ranks = on_all_ranks(session.control_group, lambda: own, doing="deciding whether to compile")
 
@@ -54,16 +57,22 @@ def apply_compile_setting(
 def _compile(chunks: Sequence[Chunk], recipe: Recipe, session: Session, info: DataInfo) -> None:
     for chunk in chunks:
         disable_kv_cache(chunk.model)  # A cache is indexed by layer, which would give every block its own graph.
+        # The number of tokens that each rank sends to each expert changes with every pass, and differs between ranks.
+        for name, module in chunk.model.named_modules():
+            if recipe.parallel.expert > 1 and name.rpartition(".")[2] == "experts":
+                keep_eager(module)
     blocks = [block for chunk in chunks for block in chunk.blocks]
     parallel = recipe.parallel
+    if session.mesh is not None and parallel.pipeline > 1:  # A stage compiles only when its first input arrives.
+        session.mesh.extend_timeouts(STAGE_COMPILE_S * parallel.pipeline)
     in_lockstep = parallel.expert > 1 or parallel.replica_ranks > parallel.shard * parallel.pipeline
     compile_blocks(blocks, dynamic=dynamic_shapes(recipe, session, info.variable_length), in_lockstep=in_lockstep)
 
 
-def _obstacle(model: nn.Module, recipe: Recipe, session: Session) -> str | None:
+def _obstacle(model: nn.Module, recipe: Recipe, session: Session, *, is_chosen: bool) -> str | None:
     if recipe.run.compile == "off":
         return "run.compile is 'off'"
-    if recipe.run.compile == "auto" and not recipe.run.tune:
+    if not (is_chosen or recipe.run.tune):
         return "run.tune is false"
     return compile_obstacle(recipe, session, model)
 

@@ -169,7 +169,8 @@ class _RunTuner:
     def record_without_trial(self, *, compiles: bool) -> None:
         """Record a decision about compiling that follows from the run's length."""
         if not compiles:
-            self._record_default(COMPILE, "the run is too short to repay compiling")
+            reason = "run.deterministic is set" if self.first.recipe.run.deterministic else "the run is too short"
+            self._record_default(COMPILE, reason)
         elif self._session.attempt == 1:
             self._session.record_decision(0, COMPILE, COMPILED, "the run is long enough to repay it on a GPU")
 

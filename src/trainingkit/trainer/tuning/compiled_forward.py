@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 from trainingkit.compat import dynamo
+from trainingkit.compat.tensors import never_compiled
 from trainingkit.core.logging import LOG
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.forward_wrappers import (
@@ -31,6 +32,7 @@ from trainingkit.models.forward_wrappers import (
     wrap_forward,
 )
 from trainingkit.models.fused import REFERENCE, Fusion
+from trainingkit.models.packing.attention import traceable_masks
 from trainingkit.models.speedups import COMPILE, TALLY
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, checkpoint_eagerly, checkpoint_in_graph
 from trainingkit.precision.override import FormatOverride
@@ -51,14 +53,24 @@ def compile_blocks(
     """
     dynamo.prefer_oldest_graphs()
     backend = backend or BACKEND
-    whole_backend = _Backend(backend, keeps_graph=in_lockstep)
+    whole_backend = _Backend(backend, is_whole=True, in_lockstep=in_lockstep)
     whole = torch.compile(checkpoint_in_graph, backend=whole_backend, dynamic=dynamic, fullgraph=True)
-    pieces = torch.compile(_call, backend=_Backend(backend, keeps_graph=True), dynamic=dynamic)
+    pieces = torch.compile(_call, backend=_Backend(backend, is_whole=False), dynamic=dynamic)
     kinds: dict[tuple[type, ...], BlockCode] = {}
     return [
         CompiledForward(block, kinds.setdefault(tuple(map(type, block.modules())), BlockCode(whole, pieces)))
         for block in blocks
     ]
+
+
+def keep_eager(module: nn.Module) -> None:
+    """Make a layer of a compiled block run between two graphs."""
+    wrap_forward(module, Slot.EAGER, _run_eagerly)
+
+
+@never_compiled
+def _run_eagerly(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+    return forward(*args, **kwargs)
 
 
 @dataclasses.dataclass
@@ -93,22 +105,28 @@ class CompiledForward:
         self.on = True
         self.code = code
         self._module = module
+        self._failure = ""
         self._autocast: list[bool] | None = None
         wrap_forward(module, Slot.COMPILE, self)
 
     def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         """Run the compiled code if it is valid for this call, and `forward` with fused layers otherwise."""
-        if self.on and torch.is_grad_enabled():
-            mode = self._checkpointing_mode()
-            reason = self.code.failure or self._obstacle(mode)
+        checkpointing = get_wrapper(self._module, Slot.CHECKPOINTING)
+        # Any other wrapper in that slot measures the block's memory, once.
+        if self.on and torch.is_grad_enabled() and isinstance(checkpointing, CheckpointedBlock | None):
+            reason = self._failure or self.code.failure or self._obstacle()
             if reason is None:
                 try:
-                    return self._run_compiled(mode, args, kwargs)
+                    with traceable_masks((*args, *kwargs.values())):
+                        return self._run_compiled(checkpointing, args, kwargs)
                 except Exception as error:
-                    if (reason := dynamo.compile_failure(error)) is None:
+                    if dynamo.is_at_recompile_limit(error):  # Other blocks keep the graphs that fit them.
+                        reason = self._failure = "the batches need more variants of the code than it compiles"
+                    elif dynamo.is_backend_failure(error):
+                        reason = self.code.failure = dynamo.describe_compiler_error(error)
+                    else:
                         raise
                     LOG.info("A block is not compiled: %s", str(error))
-                    self.code.failure = reason
             TALLY.miss(COMPILE, f"{reason}, so those passes use fused kernels" if self.fusions else reason)
         self._set_fused(fused=True)
         return forward(*args, **kwargs)
@@ -121,12 +139,14 @@ class CompiledForward:
         """Drop the compiled code from copies, because it cannot be pickled."""
         return self.__dict__ | {"on": False, "code": None, "fusions": ()}
 
-    def _run_compiled(self, mode: str | None, args: Any, kwargs: dict[str, Any]) -> Any:
+    def _run_compiled(self, checkpointing: CheckpointedBlock | None, args: Any, kwargs: dict[str, Any]) -> Any:
         self._set_fused(fused=False)
+        forward = original_forward(self._module)
+        mode = checkpointing.choose_mode(forward, args, kwargs) if checkpointing else "none"
         if self.code.is_whole:
             try:
                 with dynamo.tracing_block(self._module, whole=True):
-                    return self.code.whole(original_forward(self._module), mode, args, kwargs)
+                    return self.code.whole(forward, mode, args, kwargs)
             except Exception as error:
                 if not dynamo.is_tracing_failure(error):
                     raise
@@ -141,17 +161,8 @@ class CompiledForward:
         with dynamo.tracing_block(self._module, whole=False):
             return self.code.pieces(original_forward(self._module), args, kwargs)
 
-    def _checkpointing_mode(self) -> str | None:
-        """Return how this pass is checkpointed, or None if it measures the block's memory."""
-        wrapper = get_wrapper(self._module, Slot.CHECKPOINTING)
-        if wrapper is None:
-            return "none"
-        return wrapper.mode if isinstance(wrapper, CheckpointedBlock) else None
-
-    def _obstacle(self, mode: str | None) -> str | None:
+    def _obstacle(self) -> str | None:
         """Return why this pass cannot run the compiled code, or None."""
-        if mode is None:
-            return "a block's memory is measured"
         if get_wrapper(self._module, Slot.PRECISION):
             return "a block runs in fp32"
         if any(get_wrapper(self._module, slot) for slot in Slot if slot < Slot.PRECISION):
@@ -189,22 +200,16 @@ class _Backend:
 
     Args:
         inner: The backend that generates the code.
-        keeps_graph: Whether a graph for which that fails runs operator by operator, instead of raising.
+        is_whole: Whether the graph is a whole block, so that nothing of the block has run if this raises.
+        in_lockstep: See `compile_blocks`.
     """
 
     inner: str | Callable[..., Any]
-    keeps_graph: bool
+    is_whole: bool
+    in_lockstep: bool = False
 
     def __call__(self, graph: Any, inputs: Any) -> Callable[..., Any]:
-        failure = None
-        try:
-            compiled = dynamo.lower_graph(self.inner, graph, inputs)
-        except Exception as error:
-            if not self.keeps_graph or dynamo.asks_to_trace_again(error):
-                raise
-            LOG.info("A graph is not compiled: %s", str(error))
-            failure = dynamo.describe_compiler_error(error)
-            compiled = dynamo.lower_graph("aot_eager", graph, inputs)
+        compiled, failure = self._lower(graph, inputs)
 
         def run(*values: Any) -> Any:
             if failure is not None:
@@ -214,3 +219,18 @@ class _Backend:
             return compiled(*values)
 
         return run
+
+    def _lower(self, graph: Any, inputs: Any) -> tuple[Callable[..., Any], str | None]:
+        """Return the code of a graph, and the reason if that runs operator by operator."""
+        updated = dynamo.updated_buffers(graph)
+        if updated and self.is_whole:  # Only an eager checkpoint restores the buffers.
+            raise dynamo.StateUpdateError
+        if not all("num_batches_tracked" in name for name in updated):  # BatchNorm's backward is known to be safe.
+            return graph.forward, "a block updates a buffer in place"
+        try:
+            return dynamo.lower_graph(self.inner, graph, inputs), None
+        except Exception as error:
+            if (self.is_whole and not self.in_lockstep) or dynamo.asks_to_trace_again(error):
+                raise
+            LOG.info("A graph is not compiled: %s", str(error))
+            return dynamo.lower_graph("aot_eager", graph, inputs), dynamo.describe_compiler_error(error)

@@ -38,8 +38,9 @@ def will_compile(recipe: Recipe, *, on_gpu: bool, flop_per_rank: float) -> bool:
     used = features_of(recipe, 1)
     if any(feature in used for feature in NO_COMPILE.others):
         return False
-    is_long = on_gpu and flop_per_rank / GPU_FLOPS >= MIN_REPAYING_RUN_S
-    return Feature.COMPILE in used or (Feature.AUTO_COMPILE in used and is_long)
+    # Inductor chooses among its GPU kernels by timing them, so two runs need not round alike.
+    repays = on_gpu and flop_per_rank / GPU_FLOPS >= MIN_REPAYING_RUN_S and not recipe.run.deterministic
+    return recipe.run.compile == "on" or (recipe.run.compile == "auto" and repays)
 
 
 def dynamic_shapes(recipe: Recipe, session: Session, variable_length: bool) -> bool | None:
@@ -49,8 +50,10 @@ def dynamic_shapes(recipe: Recipe, session: Session, variable_length: bool) -> b
     process has seen, and a resumed run would round differently.
     """
     has_other_replicas = session.training_ranks > recipe.parallel.replica_ranks
+    elastic = session.membership.elastic if session.membership else None
+    may_regroup = elastic is not None and (has_other_replicas or elastic.max_hosts != 1)
     is_balanced = has_other_replicas and recipe.balance != NO_BALANCE
-    return True if variable_length or is_balanced else None
+    return True if variable_length or may_regroup or is_balanced else None
 
 
 def compile_obstacle(config: KitConfig, session: Session, model: nn.Module) -> str | None:
