@@ -93,8 +93,8 @@ def prefer_oldest_graphs() -> None:
 
     Versions without this switch try the most recently used graph first.
     """
-    eval_frame: Any = torch._C._dynamo.eval_frame
-    getattr(eval_frame, "_set_lru_cache", lambda _: None)(False)
+    bindings: Any = torch._C  # The stubs lack this module.
+    getattr(bindings._dynamo.eval_frame, "_set_lru_cache", lambda _: None)(False)
 
 
 class StateUpdateError(Exception):

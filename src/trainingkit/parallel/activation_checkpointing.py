@@ -100,7 +100,7 @@ def checkpoint_in_graph(forward: Forward, mode: str, args: tuple[Any, ...], kwar
     """Run `forward` under the checkpointing `mode`, in a form that Dynamo can trace."""
     if mode == "none":
         return forward(*args, **kwargs)
-    options = {"context_fn": _selective_contexts} if mode == "selective" else {}
+    options: dict[str, Any] = {"context_fn": _selective_contexts} if mode == "selective" else {}
     return checkpoint(lambda: forward(*args, **kwargs), use_reentrant=False, **options)
 
 

@@ -222,7 +222,7 @@ class TorchaoFloat8:
 
     def __init__(self, *, emulate: bool = False) -> None:
         try:
-            from torchao.float8 import CastConfig, Float8LinearConfig
+            from torchao.float8 import CastConfig, Float8LinearConfig  # pyright: ignore[reportMissingImports]
         except ImportError as error:
             raise ConfigError(
                 "fp8 on a GPU requires torchao.",
@@ -252,8 +252,8 @@ class TorchaoFloat8:
 
 def _float8_linear(x: torch.Tensor, weight: Any, bias: Any, config: Any) -> torch.Tensor:
     """Compute what torchao's `Float8Linear` does. A compiled graph cannot lend that module another layer's weight."""
-    from torchao.float8 import LinearMMConfig, ScaledMMConfig
-    from torchao.float8.float8_linear import matmul_with_hp_or_float8_args
+    from torchao.float8 import LinearMMConfig, ScaledMMConfig  # pyright: ignore[reportMissingImports]
+    from torchao.float8.float8_linear import matmul_with_hp_or_float8_args  # pyright: ignore[reportMissingImports]
 
     gemms = config.gemm_config_output, config.gemm_config_grad_input, config.gemm_config_grad_weight
     matmuls = [ScaledMMConfig(config.emulate, gemm.use_fast_accum, False, config.pad_inner_dim) for gemm in gemms]
