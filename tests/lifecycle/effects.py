@@ -72,7 +72,10 @@ def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) ->
     # Stages estimate the activations of text, so under an ample budget they need no checkpointed steps to measure them.
     fits_budget = case.recompute == "budget" and "pipeline" in case.axes and case.family != "vision"
     keeps_activations = case.recompute == "no_recompute" or fits_budget
-    keeps_attention = keeps_activations or (case.recompute == "selective" and F.SELECTIVE not in degraded)
+    # The router's loss splits a compiled block into pieces, which are checkpointed in full.
+    is_in_pieces = (case.entry, case.family, case.compile) == ("recipe", "moe", "compiled")
+    is_selective = case.recompute == "selective" and F.SELECTIVE not in degraded and not is_in_pieces
+    keeps_attention = keeps_activations or is_selective
     for name, kept in (("activation", keeps_activations), ("attention", keeps_attention)):
         assert counts[name] >= passes
         assert counts[f"recomputed {name}"] == 0 if kept else counts[f"recomputed {name}"] >= passes, counts

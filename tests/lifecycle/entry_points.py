@@ -37,6 +37,7 @@ from trainingkit.precision.scaler import LossScaler
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop import build
 from trainingkit.trainer.session import session
+from trainingkit.trainer.tuning import compiled_forward
 
 LOSS_SCALE = 256.0
 """The initial loss scale for fp16. The default would spend the few steps of a case on finding a scale."""
@@ -96,7 +97,8 @@ def run_rank(context: Context, job: Job) -> Record:
         mock.patch.object(session, "has_fast_bf16", lambda: True),  # fp8 layers are surrounded by bf16 on every CPU
         mock.patch.object(build, "LossScaler", functools.partial(LossScaler, LOSS_SCALE)),
         mock.patch.object(torch, "compile", functools.partial(torch.compile, backend=counting_backend)),
-        torch._dynamo.config.patch(recompile_limit=1),  # tracing takes seconds, so further variants run eagerly
+        mock.patch.object(compiled_forward, "BACKEND", counting_backend),
+        torch._dynamo.config.patch(recompile_limit=1),  # tracing takes seconds, so a script's variants run eagerly
     ):
         {"recipe": _run_recipe, "attach": _run_attach, "compress": _run_compress}[job.case.entry](job, record)
     record.screen = screen.getvalue()

@@ -21,7 +21,7 @@ FIXED_CASES = (
     DEFAULT.using("shard", "compiled", "bf16", "bf16_weights", "adamw_8bit", "padded"),
     DEFAULT.using("replicas", "compiled", "shares", "padded"),
 )
-"""Many settings turn compilation off, so pairs alone would not ensure that a recipe's model is ever compiled."""
+"""Pairs alone would not ensure that a recipe compiles packed samples with bf16 shards, or with unequal shares."""
 TWO_AXES = {"shard_tensor", "shard_pipeline"}
 REGRESSION_CASES = (
     DEFAULT.using("pipeline", "bf16", "shares"),

@@ -136,7 +136,7 @@ class _OperatorCounter(TorchDispatchMode):
                 self._record.activation_rows.append(args[0].shape[:-1].numel())
             if not (node is not None and node.name() == "_FusedLinearBackward" and not _is_recomputing()):
                 self._count("activation")
-        elif operator.__name__.startswith("_varlen_attn.") or (
+        elif operator.__name__.startswith(("_varlen_attn.", "cpu_varlen.")) or (
             "scaled_dot_product" in operator.__name__ and "backward" not in operator.__name__
         ):
             self._count("attention")
