@@ -8,6 +8,8 @@ from unittest import mock
 
 import pytest
 import torch
+from hypothesis import given
+from hypothesis import strategies as st
 
 from parallel.replica_runs import LENGTH, SAMPLE_S, make_recipe, update_error, write_recipe
 from ranks import Context, Pool
@@ -65,6 +67,30 @@ def test_equal_shares_give_the_plain_micro_batches_and_others_keep_the_samples(t
         assert [len(rows) for rows in own_rows[:4]] == [counts[0], counts[0], counts[1], counts[1]]
         assert len(found[0]) == len(found[1]) and len(found[2]) == len(found[3])
         assert max(len(batch) for batches in found for batch in batches) <= 3
+
+
+@long
+@given(samples=st.integers(6, 40), size=st.integers(1, 5), replicas=st.integers(1, 3), moved=st.integers(0, 1))
+def test_a_batch_that_the_ranks_do_not_divide_has_each_of_its_samples_once(
+    tmp_path_factory: pytest.TempPathFactory, samples: int, size: int, replicas: int, moved: int
+) -> None:
+    recipe = make_recipe(tmp_path_factory.mktemp("recipe"), SHARD | {"batch.global": samples, "batch.size": size})
+    loaders: list[Any] = [ReplicaLoader(Words(), recipe, rank=r, world_size=2 * replicas) for r in range(2 * replicas)]
+    whole = Loader(Words(), samples, recipe.run.seed, threads=0)
+    for shares in (ReplicaShares(loader, replicas) for loader in loaders):
+        counts = list(shares.counts)
+        shift = min(moved, counts[0] - 1)
+        counts[0] -= shift
+        counts[-1] += shift
+        shares.deal(counts)
+    for _ in range(2):
+        steps = [next(loader) for loader in loaders]
+        weighted = [rows_of(step.micro_batches[: len(step.micro_batches) - step.has_filler]) for step in steps]
+        rows = [row for batches in weighted for batch in batches for row in batch]
+        assert sorted(rows) == sorted(next(whole)["input_ids"].tolist())
+        passes = [len(step.micro_batches) for step in steps]
+        assert passes[::2] == passes[1::2]
+        assert all(1 <= len(batch) <= size for batches in weighted for batch in batches)
 
 
 def test_the_global_batch_survives_a_change_of_replicas(tmp_path: Path) -> None:
@@ -148,6 +174,25 @@ def test_fixed_shares_match_one_process(
     taken = pool.run(train, ranks, str(tmp_path / "run"), recipe)
     assert taken == [[share] * 3 for share in shares for _ in range(ranks // 2)]
     assert update_error(tmp_path / "run", samples, 3) < 1e-3
+
+
+@long
+@pytest.mark.parametrize(
+    ("ranks", "settings"),
+    [
+        pytest.param(2, SHARD | {"batch.global": 7}, id="shard"),
+        pytest.param(2, SHARD | {"batch.global": 3, "batch.size": 1}, id="filler"),
+        pytest.param(2, PIPELINE | {"batch.global": 7}, id="pipeline"),
+        pytest.param(4, PIPELINE | SHARD | {"batch.global": 7}, id="pipeline-shard"),
+        pytest.param(4, PIPELINE | {"batch.global": 11, "balance": "off"}, id="pipeline-replicas"),
+        pytest.param(4, TENSOR | {"batch.global": 11, "balance": [1, 4]}, id="tensor-shares"),
+    ],
+)
+def test_a_batch_that_the_layout_does_not_divide_matches_one_process(
+    pool: Pool, tmp_path: Path, ranks: int, settings: dict[str, Any]
+) -> None:
+    pool.run(train, ranks, str(tmp_path / "run"), write_recipe(tmp_path, settings))
+    assert update_error(tmp_path / "run", settings["batch.global"], 3) < 1e-3
 
 
 @pytest.mark.parametrize(

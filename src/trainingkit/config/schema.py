@@ -190,14 +190,14 @@ class Recipe(KitConfig):
     def samples_per_step(self, replicas: int) -> int:
         """Return the global batch size on this many data-parallel ranks.
 
-        It is `batch.global` if that is set, rounded where all ranks need the same number of samples.
+        It is `batch.global` if that is set. With `data.per_host`, all ranks need the same number of samples.
         """
         wanted = self.batch.global_size
         if wanted is None:
             return self.batch.size * self.step.accumulate * replicas
-        if self.parallel.spreads or (wanted % replicas and self.data_section().per_host):
+        if wanted % replicas and self.data_section().per_host:
             return self.with_mesh_batches(replicas).samples_per_step(replicas)
-        return wanted
+        return max(wanted, replicas) if self.parallel.spreads else wanted  # A rank of a mesh cannot idle.
 
     @property
     def has_flexible_stages(self) -> bool:

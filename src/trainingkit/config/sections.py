@@ -158,8 +158,8 @@ _GLOBAL_FIELD: dict[str, Any] = {
             default=None,
             ge=1,
             le=MAX_GLOBAL_BATCH,
-            description="samples per optimizer step on any number of workers; rounded to equal shares with model "
-            "parallelism or data.per_host",
+            description="samples per optimizer step on any number of workers; rounded to equal shares with "
+            "data.per_host, and at least one per data-parallel rank with model parallelism",
         ),
     )
 }

@@ -7,7 +7,7 @@ source, which is divided among the ranks.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -26,9 +26,11 @@ class RankBatch:
 
     Attributes:
         micro_batches: At least one batch. A rank without samples has a single empty dict.
+        has_filler: Whether the last one has no weight, and only keeps this rank in step with its shard group.
     """
 
     micro_batches: Sequence[Batch]
+    has_filler: bool = field(default=False, kw_only=True)
 
 
 def collate(samples: Sequence[dict[str, np.ndarray]], padding: Padding | None = None) -> Batch:

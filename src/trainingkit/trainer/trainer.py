@@ -45,7 +45,7 @@ from trainingkit.recovery.bucket import refresh
 from trainingkit.recovery.layout import PUBLISHED, list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.balance.deal import MicroBatchLimit
 from trainingkit.trainer.balance.global_loader import GlobalLoader
-from trainingkit.trainer.balance.replica_loader import ReplicaLoader, has_variable_shares
+from trainingkit.trainer.balance.replica_loader import ReplicaLoader, has_uneven_batch, has_variable_shares
 from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.evaluate import eval_limit, validation_batches
@@ -255,11 +255,12 @@ class Trainer:
         )
         seed_all(recipe.run.seed + 1 + session.data_rank)
         resume_full_collections()
+        has_equal_batches = parallel is not None and not (shares_vary or has_uneven_batch(recipe, session.data_ranks))
         kit = Kit(
             session,
             model,
             optimizer,
-            recipe if parallel is None or shares_vary else recipe.with_mesh_batches(session.data_ranks),
+            recipe.with_mesh_batches(session.data_ranks) if has_equal_batches else recipe,
             rate=rate,
             data=corpus.info,
             given=recipe,
@@ -418,8 +419,15 @@ def _make_step_loader(
     session = kit.session
     model = kit.loop.state.model
     loader = None
-    if shares_vary:
-        loader = ReplicaLoader(corpus.train, recipe, rank=session.data_rank, world_size=session.data_ranks, model=model)
+    if shares_vary or (session.mesh is not None and has_uneven_batch(recipe, session.data_ranks)):
+        loader = ReplicaLoader(
+            corpus.train,
+            recipe,
+            rank=session.data_rank,
+            world_size=session.data_ranks,
+            model=model,
+            shares_vary=shares_vary,
+        )
     if costs is not None and recipe.batch.global_size is not None:
         limit = None
         if session.mesh is None:

@@ -85,9 +85,9 @@ def test_micro_batches_keep_their_limits(lengths: list[int], tokens: int, sample
         ("batch.global=16 step.accumulate=4", 16),
         ("batch.global=1k batch.size=2", 1000),
         ("data.per_host=true", 15),
-        ("parallel.shard=3", 15),
-        ("parallel.pipeline=2 parallel.micro_batches=3", 15),
-        ("parallel.pipeline=2 parallel.micro_batches=3 batch.packing=off", 18),
+        ("parallel.shard=3", 16),
+        ("parallel.pipeline=2 parallel.micro_batches=3", 16),
+        ("parallel.pipeline=2 parallel.micro_batches=3 batch.packing=off", 16),
     ],
 )
 def test_finetune_on_three_ranks_has_the_expected_samples_per_step(settings: str, samples: int, tmp_path: Path) -> None:

@@ -3,6 +3,9 @@
 The data-parallel ranks of a replica take equally many samples, and therefore run the same number of micro-batches, as
 FSDP's collectives require. A faster replica runs more micro-batches instead of larger ones, so its memory use stays
 the same. With equal shares, the micro-batches are those that `Loader` yields one at a time.
+
+If the ranks do not divide `batch.global`, the first ones take one more sample each. It joins their micro-batches where
+that leaves their number equal. Otherwise all ranks run another micro-batch, which has no weight on those without one.
 """
 
 from __future__ import annotations
@@ -24,12 +27,17 @@ from trainingkit.trainer.session.session import Session
 
 
 def has_variable_shares(recipe: Recipe, session: Session, model: nn.Module) -> bool:
-    """Return whether a run on a mesh needs a `ReplicaLoader`. Pass the model before it is split."""
+    """Return whether the replicas of a mesh may take different shares. Pass the model before it is split."""
     if session.mesh is None or session.data_per_host:
         return False
     if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         return False  # Its forward pass communicates, so all replicas need the same number of micro-batches.
     return session.is_elastic or (session.mesh.degrees.replicate > 1 and recipe.balance != NO_BALANCE)
+
+
+def has_uneven_batch(recipe: Recipe, data_ranks: int) -> bool:
+    """Return whether equal micro-batches on all ranks of a mesh would miss `batch.global`."""
+    return recipe.with_mesh_batches(data_ranks).samples_per_step(data_ranks) != recipe.samples_per_step(data_ranks)
 
 
 class ReplicaLoader(Loader):
@@ -38,15 +46,26 @@ class ReplicaLoader(Loader):
     Args:
         rank, world_size: This process's data-parallel rank, and the number of such ranks.
         model: The model after it was split.
+        shares_vary: The result of `has_variable_shares`.
 
     Attributes:
         unit: Each of `counts` must be a multiple of this.
+        remainder: The samples of a step besides `counts`. Each of the first ranks takes one.
     """
 
     def __init__(
-        self, source: Source, recipe: Recipe, *, rank: int, world_size: int, model: nn.Module | None = None
+        self,
+        source: Source,
+        recipe: Recipe,
+        *,
+        rank: int,
+        world_size: int,
+        model: nn.Module | None = None,
+        shares_vary: bool = True,
     ) -> None:
         section = recipe.batch
+        self.remainder = 0
+        self.shares_vary = shares_vary
         super().__init__(source, 1, recipe.run.seed, rank, world_size, threads=section.threads, depth=section.depth)
         self._recipe = recipe
         self._pipeline = model if isinstance(model, Pipeline) else None
@@ -56,17 +75,33 @@ class ReplicaLoader(Loader):
         """Change the data-parallel rank and world size, keeping the position and `batch.global`. Shares are equal."""
         equal = self._recipe.with_mesh_batches(world_size)
         self._size = equal.batch.size
-        self.batch_size = self._size * equal.step.accumulate
-        self.unit = 1 if self._pipeline is None else self._pipeline.expect_batches(self._size)
+        self._is_uneven = has_uneven_batch(self._recipe, world_size)
+        self.batch_size, self.remainder = divmod(self._recipe.samples_per_step(world_size), world_size)
+        self.unit = (
+            1 if self._pipeline is None else math.gcd(self._pipeline.expect_batches(self._size), self.batch_size)
+        )
         super().resize(rank, world_size)
+
+    @property
+    def global_batch(self) -> int:
+        """The samples of a step, summed over all ranks."""
+        return self.batch_size * self.world_size + self.remainder
+
+    def deal(self, counts: Sequence[int]) -> None:
+        """Set each rank's samples, apart from the `remainder`."""
+        assert sum(counts) == sum(self.counts), "a step keeps its samples"
+        if tuple(counts) != self.counts:
+            self.close()
+            self.counts = tuple(counts)
 
     def _start_prefetcher(self) -> Prefetcher[Any]:
         source = self.source
         first = self._samples
-        size = self._size * self.world_size
+        size = self.global_batch if self._is_uneven else self._size * self.world_size
         order = self.order.in_steps(first, size)
         stride = self.global_batch
-        micro_batches = self._micro_batch_offsets()
+        micro_batches = self._uneven_offsets() if self._is_uneven else self._micro_batch_offsets()
+        has_filler = self._runs_remainder_apart and self.rank >= self.remainder
 
         def fetch(number: int) -> RankBatch:  # It must not reference the loader, which can thus be garbage-collected.
             batches = []
@@ -76,7 +111,7 @@ class ReplicaLoader(Loader):
                 order.read_ahead(int(runs[0][0]), int(runs[0][-1]))
                 indices = np.concatenate([order.indices(int(run[0]), len(run)) for run in runs])
                 batches.append(collate_for(source, read_samples(source, indices, positions.tolist())))
-            return RankBatch(batches)
+            return RankBatch(batches, has_filler=has_filler)
 
         return Prefetcher(fetch, threads=self.threads, depth=max(1, self.depth // len(micro_batches)))
 
@@ -87,10 +122,28 @@ class ReplicaLoader(Loader):
         owner, index = np.divmod(sum(self.counts[: self.rank]) + np.arange(count), self.batch_size)
         micro_batch, row = np.divmod(index, self._size)
         offsets = (micro_batch * self.world_size + owner) * self._size + row
+        return self._divide(offsets, count)
+
+    @property
+    def _runs_remainder_apart(self) -> bool:
+        """Whether another sample would exceed the size of a micro-batch, or change the shapes in a pipeline."""
+        return self.remainder > 0 and (self._pipeline is not None or self._size == 1)
+
+    def _uneven_offsets(self) -> list[np.ndarray]:
+        """Return what `_micro_batch_offsets` does, for a step that equal micro-batches do not add up to."""
+        count = self.counts[self.rank]
+        first = sum(self.counts[: self.rank]) + min(self.rank, self.remainder)
+        offsets = first + np.arange(count + (self.rank < self.remainder))
+        if self._runs_remainder_apart:  # A rank without a further sample repeats its last one as the filler.
+            return [*self._divide(offsets[:count], count), offsets[-1:]]
+        return self._divide(offsets, count + (self.remainder > 0))
+
+    def _divide(self, offsets: np.ndarray, most_samples: int) -> list[np.ndarray]:
+        """Split this rank's samples into as many micro-batches as a rank of its replica with `most_samples` needs."""
         if self._pipeline is None:
-            parts = math.ceil(count / self._size)
+            parts = math.ceil(most_samples / self._size)
         else:  # A pipeline divides each batch further, and another batch would add another bubble.
-            parts = max(1, round(count / self._size))
+            parts = max(1, round(most_samples / self._size))
         return [part.flatten() for part in np.array_split(offsets.reshape(-1, self.unit), parts)]
 
 
@@ -109,7 +162,7 @@ class ReplicaShares:
     @property
     def global_batch(self) -> int:
         """The sum of `counts`."""
-        return self._loader.global_batch // self.samples
+        return sum(self._loader.counts) // self.samples
 
     @property
     def counts(self) -> Sequence[int]:

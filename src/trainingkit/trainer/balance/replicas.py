@@ -73,7 +73,7 @@ class ReplicaBalancer(Dealer):
         """Start balancing the steps of `loader`. Every rank must call this."""
         if not self._is_enabled:
             return loader, None
-        if not isinstance(loader, ReplicaLoader):
+        if not (isinstance(loader, ReplicaLoader) and loader.shares_vary):
             self._warn_once(EQUAL_SHARES)
             self._counted = None
             return loader, None

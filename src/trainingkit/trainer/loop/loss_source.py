@@ -136,11 +136,12 @@ class LossSource:
                 continue
             batches = share.micro_batches if self._fitter is None else self._fitter.micro_batches(share)
             self.expect_micro_batches(len(batches))
-            for batch in batches:
+            for number, batch in enumerate(batches, start=1):
                 self._expire_logits()
                 with self._state.clock.phase("input"):
                     on_device = self.load_batch(batch)
-                yield submitted._replace(batch=on_device)
+                is_filler = share.has_filler and number == len(batches)
+                yield submitted._replace(batch=on_device, weight=0.0 if is_filler else submitted.weight)
 
     def accumulate(self, micro_batch: MicroBatch) -> None:
         """Run forward and backward. The step's last backward pass also exchanges the gradients.
@@ -207,7 +208,8 @@ class LossSource:
             if self._can_repeat:
                 raise StartOver
             loss = self._nan_loss()
-        self._accumulator.add_weight(self._find_weight(loss, micro_batch), count_tokens_on_device(micro_batch.batch))
+        tokens = 0 if micro_batch.weight == 0 else count_tokens_on_device(micro_batch.batch)
+        self._accumulator.add_weight(self._find_weight(loss, micro_batch), tokens)
         if self._state.flops is not None:
             totals.flops += self._state.flops.count(micro_batch.batch)
         totals.has_gradient = totals.has_gradient or loss.requires_grad

@@ -28,6 +28,7 @@ from trainingkit.models.streaming import weight_stream
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, body_matrices
 from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader, SampleCosts
 from trainingkit.trainer.balance.history import Workload
+from trainingkit.trainer.balance.replica_loader import has_uneven_batch
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.packing_and_fusion import wants_fused_kernels
 
@@ -143,7 +144,10 @@ def describe_global_batch(recipe: Recipe, corpus: Corpus, session: Session, limi
     text += " (batch.global)" if samples == wanted else f", as batch.global = {wanted} cannot be divided equally"
     if limit is None:
         equal = recipe.with_mesh_batches(ranks)
-        text += f": {equal.step.accumulate} x {equal.batch.size} per data-parallel rank"
+        shares = f"{equal.step.accumulate} x {equal.batch.size}"
+        if has_uneven_batch(recipe, ranks):
+            shares = f"{samples // ranks} or {samples // ranks + 1}" if samples % ranks else f"{samples // ranks}"
+        text += f": {shares} per data-parallel rank"
         if session.mesh is not None and session.mesh.degrees.replicate > 1 and recipe.balance != NO_BALANCE:
             text += ", before load balancing"
     elif ranks > 1 and not session.data_per_host:
