@@ -42,6 +42,7 @@ nav:
       - tutorials/lend.md
       - tutorials/trl.md
       - tutorials/cluster.md
+      - tutorials/phases.md
       - tutorials/how-it-works.md
       - questions.md
   - Tasks:
