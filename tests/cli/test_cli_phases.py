@@ -14,13 +14,15 @@ from typing import Any
 import pytest
 import torch
 from cli_inside import Command
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 import trainingkit
 from parallel.mesh_runs import max_error, model_of, overrides
 from ranks import until
 from ranks.cli import run_cli, start_cli
+from support.buckets import Bucket
 from support.ports import reserve_port
+from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
@@ -252,3 +254,51 @@ def test_a_host_without_the_earlier_run_receives_its_snapshot_and_tokenizer(
     assert max_error(model_of(hosts[0] / "run"), model_of(hosts[1] / "run")) == 0
     tolerance = 1e-3 if codec == "none" else 0.1
     assert evaluations_of(hosts[0] / "run")[-1] == pytest.approx(evaluations_of(hosts[0] / "alone")[-1], rel=tolerance)
+
+
+def test_eval_on_other_text_matches_transformers_without_the_training_data(
+    command: Command, first: Path, better: Path, bucket: Bucket
+) -> None:
+    shutil.copytree(first, "first")
+    recipe = Path("first/recipe.toml")
+    recipe.write_text(recipe.read_text().partition("\n")[2].replace("web.txt", "gone.txt"))
+    succeed(command, "export", "first", "model", "--dtype", "fp32")
+    ids = torch.tensor(AutoTokenizer.from_pretrained("model")(better.read_text()).input_ids)
+    windows = ids[: len(ids) // 16 * 16].view(-1, 16)
+    with torch.no_grad():
+        expected = AutoModelForCausalLM.from_pretrained("model")(windows, labels=windows).loss.item()
+    for data in ("better.txt", bucket.put("better.txt", better.read_text())):
+        result = json.loads(succeed(command, "eval", "first", "--data", data, "--json"))
+        assert result["samples"] == pytest.approx(len(windows), abs=1)
+        assert result["metrics"]["loss"] == pytest.approx(expected, rel=1e-3)
+
+    succeed(command, "data", "build", "better.txt", "same", "--tokenizer", "model")
+    result = json.loads(succeed(command, "eval", "first", "--data", "same", "--json"))
+    assert result["metrics"]["loss"] == pytest.approx(expected, rel=0.05)
+    succeed(command, "data", "build", "better.txt", "other", "--train-bpe", 300)
+    for data in ("other", "missing.txt"):
+        assert command("eval", "first", "--data", f"./{data}").code == 2
+
+
+def test_a_phase_changes_between_text_token_folders_and_mixes(command: Command, first: Path) -> None:
+    succeed(command, "export", first, "model")
+    succeed(command, "data", "build", "better.txt", "tokens", "--tokenizer", "model")
+    succeed(command, "train", "--from", first, "--data", "tokens", "--steps", 1, "--output_dir", "a")
+    web = first.parent / "web.txt"
+    succeed(command, "train", "--from", "a", "--data", "3:better.txt", "--data", f"1:{web}", "--output_dir", "b")
+    assert derived(command, "--from", "b")["phase"]["continues_data"]
+    table = derived(command, "--from", "b", "--data", "1:better.txt", "--data", f"1:{web}")
+    assert not table["phase"]["continues_data"]
+    assert table["run"]["seed"] != load_run_recipe(RunFolder(Path("b"))).run.seed
+
+
+def test_a_fine_tune_has_phases_and_is_evaluated_on_other_chats(command: Command, tmp_path: Path) -> None:
+    model, chats = tiny_chat_model(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl", 40)
+    settings = overrides({"eval.answers": 0, "precision.compute": "fp32", "batch.global": 4})
+    succeed(
+        command, "train", "finetune", "--model", model, "--data", chats, "--steps", 2, "--output_dir", "a", *settings
+    )
+    succeed(command, "train", "--from", "a", "--steps", 1, "--output_dir", "b")
+    assert evaluations_of(Path("b"))[0] == pytest.approx(evaluations_of(Path("a"))[-1], rel=1e-5)
+    result = json.loads(succeed(command, "eval", "b", "--data", write_chats(tmp_path / "other.jsonl", 7), "--json"))
+    assert result["samples"] == 7

@@ -17,22 +17,27 @@ from trainingkit.core.errors import ConfigError
 def evaluate(
     run: Location = None,
     *,
+    data: str | None = None,
     step: int | None = None,
     best: Flag = False,
     samples: int | None = None,
     device: Literal["auto", "cpu", "cuda"] = "auto",
     json_: Annotated[bool, Parameter(name="--json", negative="")] = False,
 ) -> int:
-    """Evaluate a run's trained model on its validation data.
+    """Evaluate a run's trained model on its validation data, or on other data.
 
     Examples:
       trainingkit eval runs/default-20261130-120000
       trainingkit eval runs/default-20261130-120000 --step 50 --json
+      trainingkit eval runs/pretrain-20261130-120000 --data held-out.txt
 
     Parameters
     ----------
     run
         The run folder, its name or its URL. Default: the only run below the current folder.
+    data
+        Evaluate on this file, folder, glob, URL or Hub dataset instead. If it has a validation or test split, only that
+        is used.
     step
         Evaluate the snapshot of this step. Default: the newest intact snapshot.
     best
@@ -61,7 +66,7 @@ def evaluate(
     from trainingkit.trainer.trained.load import evaluate_run
 
     with display_progress() as show:
-        result = evaluate_run(folder.root, step=step, best=best, samples=samples, device=device, show=show)
+        result = evaluate_run(folder.root, data=data, step=step, best=best, samples=samples, device=device, show=show)
     if json_:
         sys.stdout.write(json.dumps(result) + "\n")
     else:

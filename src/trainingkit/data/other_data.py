@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, ClassVar
 
 from trainingkit.data.registry import SOURCES
+from trainingkit.data.sources.corpus import CorpusData
 
 _LOCATION_KEYS = ("path", "extra_paths", "sources", "revision", "subset", "encoding")
 _CORPUS_KEYS = ("text_column", "validation_share")
@@ -18,3 +19,9 @@ def without_location(table: Mapping[str, Any]) -> dict[str, Any]:
         return {"kind": "auto"} | {key: value for key, value in table.items() if key == "seq_len"}
     removed = (*_LOCATION_KEYS, *(_CORPUS_KEYS if table["kind"] == "corpus" else ()))
     return {key: value for key, value in table.items() if key not in removed}
+
+
+class HeldOutCorpus(CorpusData):
+    """A corpus that is only evaluated on. Its validation files stand in for the training files too."""
+
+    IS_HELD_OUT: ClassVar[bool] = True

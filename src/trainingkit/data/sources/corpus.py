@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import os
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer, model_validator
 
@@ -39,6 +39,8 @@ PER_SOURCE_SETTINGS = ("path", "extra_paths", "validation_path", "revision", "va
 @SOURCES.register("corpus")
 class CorpusData(HubDatasetSection):
     """Text or tokens for pretraining. Documents are packed end to end, and cut into windows."""
+
+    IS_HELD_OUT: ClassVar[bool] = False
 
     path: str = Field(
         default="",

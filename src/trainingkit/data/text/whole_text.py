@@ -82,6 +82,8 @@ def find_corpus_files(settings: CorpusData, listings: list[list[DataFile]]) -> C
         files = list_files(path, field=field, refuse_broken_links=not settings.skip_unusable)
         splits = group_by_split(files, skip_unusable=True, infer_train=False)
         validation = [(path, splits.validation or splits.test or splits.train)]
+    if settings.IS_HELD_OUT:
+        return CorpusFiles(validation, validation, field, warnings)
     # Compare the original files, because a file and a link to it are converted separately.
     kept = set(without_files([f for _, each in train for f in each], (f for _, each in validation for f in each)))
     train = [(path, [file for file in files if file in kept]) for path, files in train]

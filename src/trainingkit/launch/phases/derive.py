@@ -18,13 +18,12 @@ from trainingkit.config.pretrain import PretrainSection
 from trainingkit.config.recipe import Recipe, resolve_recipe
 from trainingkit.core import toml
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.core.errors import ConfigError, DataError
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 from trainingkit.launch.phases.earlier_run import EarlierRun
 from trainingkit.launch.phases.inherited import given_settings, inherited_settings
 from trainingkit.launch.phases.model_config import with_context
-from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.setup.run_data import restore_tokenizer
+from trainingkit.trainer.setup.other_data import INPUT_FIELDS, open_with_tokenizer, require_same_inputs
 
 LENGTH_SHARE = 0.1
 """A decay over a tenth of the tokens is enough (Hu et al., "MiniCPM", 2024)."""
@@ -33,8 +32,8 @@ MIN_RATE_SHARE = 0.1
 WARMUP_SHARE = 0.1
 MIN_SEQUENCES = 8
 """Longer sequences make the batch smaller, but it can still be split over this many ranks."""
-_INPUT_FIELDS = ("tokenizer_sha256", "vocab_size", "added_token_ids", "classes", "label_names", "image_shape")
 _TRAINED_TOKEN_FIELDS = ("input_token_ids", "target_token_ids", "listed_token_ids")
+"""These select the embedding rows that LoRA trains."""
 
 
 def phase_table(name: str, overrides: Sequence[str]) -> toml.Table:
@@ -50,10 +49,10 @@ def phase_table(name: str, overrides: Sequence[str]) -> toml.Table:
     inherited = inherited_settings(earlier, name, given)
     _check_fixed_settings(given, inherited)
 
-    recipe = _combine(inherited, given)
-    restore_tokenizer(earlier.folder, recipe)
-    info = open_data(recipe).info
-    _check_inputs(info, earlier)
+    recipe, corpus = open_with_tokenizer(_combine(inherited, given), earlier.folder)
+    token_fields = _TRAINED_TOKEN_FIELDS if recipe.lora.rank and recipe.lora.train_tokens else ()
+    require_same_inputs(corpus, earlier.folder, earlier.info, (*INPUT_FIELDS, *token_fields))
+    info = corpus.info
 
     derived: toml.Table = {"phase": _describe_start(earlier, info, recipe)}
     if "config" in recipe.model:
@@ -67,6 +66,7 @@ def phase_table(name: str, overrides: Sequence[str]) -> toml.Table:
     derived = toml.overlay(derived, _derive_training(earlier, info, recipe, given, target.tokens))
 
     table = toml.overlay(toml.overlay(inherited, derived), given)
+    table["data"] = recipe.data
     table["phase"]["run"] = earlier.location
     table["batch"] = derived["batch"] | table["batch"]  # `batch.size` alone would discard `batch.global`.
     _check_size(_combine(table, {}), earlier, info, target.size)
@@ -102,22 +102,6 @@ def _check_fixed_settings(given: toml.Table, inherited: toml.Table) -> None:
                 found=repr(value),
                 expected=f"{before[key]!r}, as in the earlier run" if key in before else "the earlier run's model",
                 next_step="Remove it. A phase inherits the model and the kind of optimizer.",
-            )
-
-
-def _check_inputs(info: DataInfo, earlier: EarlierRun) -> None:
-    """Raise DataError unless token ids and labels mean what they did in the earlier run."""
-    lora = earlier.recipe.lora
-    for name in (*_INPUT_FIELDS, *(_TRAINED_TOKEN_FIELDS if lora.rank and lora.train_tokens else ())):
-        found, expected = getattr(info, name), getattr(earlier.info, name)
-        if found != expected:
-            raise DataError(
-                f"The data does not fit the earlier run's model: its {name} differs.",
-                field="--data",
-                found=f"{found!r:.200}",
-                expected=f"{expected!r:.200}",
-                next_step="Use data with the same tokens and labels, and omit --tokenizer. For a new task, export the "
-                "run, and pass it to `train finetune --model`.",
             )
 
 

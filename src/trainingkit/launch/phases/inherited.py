@@ -12,6 +12,7 @@ from trainingkit.config.recipe import bundled_recipes, find_recipe, resolved_tex
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.other_data import without_location
+from trainingkit.data.weighted_sources import with_sources
 from trainingkit.launch.phases import PHASE_RECIPE
 from trainingkit.launch.phases.earlier_run import AUTO_CHOICE, EarlierRun
 from trainingkit.parallel.section import AXES
@@ -50,7 +51,9 @@ def inherited_settings(earlier: EarlierRun, name: str, given: toml.Table) -> tom
         tracker.pop("log_dir", None)  # It has the curves of the earlier run.
     if not {"path", "sources"}.isdisjoint(given.get("data", {})):
         table["data"] = without_location(table["data"])
-    if earlier.recipe.data["kind"] == "corpus":
+        if with_sources(table["data"] | given["data"]).get("sources"):  # Each source has its own validation data.
+            table["data"] = {key: value for key, value in table["data"].items() if not key.startswith("validation_")}
+    if earlier.recipe.data["kind"] == "corpus" and earlier.info.tokenizer_sha256:
         table["data"].setdefault("vocab_digest", earlier.info.tokenizer_sha256)
     if earlier.layout_choice == AUTO_CHOICE:
         table["parallel"] = {"auto": "fallback"}

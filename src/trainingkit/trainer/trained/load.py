@@ -39,6 +39,7 @@ from trainingkit.trainer.checkpoint.rank_state import find_newest_weights
 from trainingkit.trainer.evaluate import evaluate, validation_batches
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
+from trainingkit.trainer.setup.other_data import open_held_out
 from trainingkit.trainer.setup.packing_and_fusion import apply_packing
 from trainingkit.trainer.setup.prepare_model import build_initial_model, prepare_local_model
 from trainingkit.trainer.setup.run_data import open_run_data
@@ -132,6 +133,7 @@ def check_shards_are_local(run: RunFolder, recipe: Recipe) -> None:
 def evaluate_run(
     path: Path,
     *,
+    data: str | None = None,
     step: int | None = None,
     best: bool = False,
     samples: int | None = None,
@@ -141,6 +143,7 @@ def evaluate_run(
     """Evaluate a run's model on its validation data in this process, and return `step`, `metrics` and `samples`.
 
     Args:
+        data: The path or URL of data that replaces the validation data.
         device: "cpu", "cuda" or "auto". "auto" uses a GPU unless `run.device` is "cpu" or the model does not fit.
 
     Raises:
@@ -151,16 +154,20 @@ def evaluate_run(
     if device == "cuda" and chosen == CPU:
         raise ConfigError("There is no usable GPU.", field="--device", found="'cuda'", next_step="Use --device cpu.")
     try:
-        return _evaluate_trained(load_trained(path, step=step, best=best, device=chosen), samples, show)
+        return _evaluate_trained(load_trained(path, step=step, best=best, device=chosen), data, samples, show)
     except torch.OutOfMemoryError:
         if device == "cuda" or chosen == CPU:
             raise
     LOG.warning("The GPU ran out of memory, so the model is evaluated on the CPU.")
-    return _evaluate_trained(load_trained(path, step=step, best=best), samples, show)
+    return _evaluate_trained(load_trained(path, step=step, best=best), data, samples, show)
 
 
-def _evaluate_trained(trained: TrainedModel, samples: int | None, show: ShowStatus) -> dict[str, Any]:
-    corpus, batch_size = open_run_data(trained.recipe, trained.run), trained.recipe.batch.micro_size
+def _evaluate_trained(trained: TrainedModel, data: str | None, samples: int | None, show: ShowStatus) -> dict[str, Any]:
+    if data is None:
+        corpus = open_run_data(trained.recipe, trained.run)
+    else:
+        corpus = open_held_out(trained.recipe, trained.run, trained.info, data)
+    batch_size = trained.recipe.batch.micro_size
     apply_packing(trained.model, trained.recipe, corpus, trained.device)
     total, report = min(samples or math.inf, len(corpus.validation)), ProgressEstimator(show)
     done = itertools.count(step=batch_size)
