@@ -25,6 +25,7 @@ bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
 bench-pace: BENCH = scale --parts pace --parallel 1 --minutes 95
 bench-homes: BENCH = scale --parts homes
 bench-rehearsal: BENCH = scale --parts rehearsal
+bench-rehearsal-split: BENCH = scale --parts rehearsal --jobs 70B-32-p2-c2-t8
 bench-balance: BENCH = balance --minutes 22
 bench-rivals: BENCH = quality --task full
 bench-rivals: JSON = --json $(RESULTS)/quality-full.json

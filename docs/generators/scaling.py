@@ -143,8 +143,11 @@ def _describe_first_run(stored: Mapping[str, Any]) -> str:
 def rehearsal() -> str:
     """Return the figures and the checks of the stored result of `bench scale --parts rehearsal`."""
     result = load("rehearsal")
+    # One file holds the measurements of one CPU. The split job has its own until all jobs are measured together.
+    measured = {row["run"] for row in result.rows}
+    split_rows = [row for row in load("rehearsal-split").rows if row["run"] not in measured]
     lines = []
-    for row in result.rows:
+    for row in (*result.rows, *split_rows):
         job = _describe_rehearsal(row["run"])
         sizes = f"{row['own_gb']:.2f} GB", f"{row['memory_gb']:.1f} GB", f"{row['resume_read']:.2f}"
         times = (f"{row[f'{phase}_s']:.2g} s" for phase in ("start", "step", "first_save", "save", "stop", "resume"))

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.compat.tensors import never_compiled
+from trainingkit.device.generators import seeded
 from trainingkit.models.packing.stack import dropout_rates
 
 SEED_RANGE = 1 << 62
@@ -24,8 +25,7 @@ SEED_RANGE = 1 << 62
 def split_generator(index: int, device: torch.device) -> Iterator[None]:
     """Let the enclosed code draw numbers that depend on this rank's `index`. The common generator advances equally."""
     seed = int(torch.randint(SEED_RANGE, (), device="cpu"))  # On the host, so that nothing waits for the GPU.
-    with torch.random.fork_rng([device] if device.type == "cuda" else []):
-        torch.manual_seed(seed + index)
+    with seeded(seed + index, device.type):
         yield
 
 

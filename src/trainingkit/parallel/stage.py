@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from trainingkit.compat.modules import parameter_table
+from trainingkit.device.generators import seed_generators, seeded
 from trainingkit.parallel.blocks import ModelOutline, block_names, preserve_buffers
 from trainingkit.parallel.stubs import OutputForm, RemoteModule, replace_module
 
@@ -52,6 +53,7 @@ class Stage(nn.Module):
         self._received: list[torch.Tensor] = []
         self._first_block = blocks.start
         self._seed: int | None = None
+        self._device_type = "cpu"
         self._autocast: tuple[str, torch.dtype] | None = None
         self._sent_dtypes: dict[Any, list[torch.dtype]] = {}
         self._hidden: list[torch.Tensor] = []
@@ -80,6 +82,7 @@ class Stage(nn.Module):
             dtype: The autocast dtype, or None to compute without autocast.
         """
         self._seed = seed
+        self._device_type = device_type
         self._autocast = None if dtype is None else (device_type, dtype)
 
     @contextlib.contextmanager
@@ -127,14 +130,13 @@ class Stage(nn.Module):
         if self._seed is None:
             yield
             return
-        with torch.random.fork_rng():
-            torch.manual_seed(self._seed)
+        with seeded(self._seed, self._device_type):
             yield
         self._seed += 1
 
     def _seed_blocks(self, *_call: Any) -> None:
         if self._seed is not None and self.training:
-            torch.manual_seed(self._seed + (self._first_block + 1) * SEED_STRIDE)
+            seed_generators(self._seed + (self._first_block + 1) * SEED_STRIDE, self._device_type)
 
     def _received_activations(self, *_args: Any, **_kwargs: Any) -> torch.Tensor:
         return self._received[0]
