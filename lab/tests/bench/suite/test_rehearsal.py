@@ -123,6 +123,16 @@ def test_further_parameters_cost_a_rank_only_its_own_shards(rehearse: Rehearse) 
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("job", [SHARDED, REPLICATED], ids=["sharded", "replicated"])
+def test_requests_to_a_bucket_grow_at_most_linearly_with_the_ranks(rehearse: Rehearse, job: ClusterJob) -> None:
+    ranks = job.ranks + MORE_RANKS
+    larger = replace(job, shards=ranks) if job.shards > 1 else replace(job, replicas=ranks)
+    small, large = rehearse(job)[0], rehearse(larger)[0]
+    for phase in (SAVE, RESUME):
+        assert 0 < large[phase]["bucket_requests"] / ranks <= 1.1 * small[phase]["bucket_requests"] / job.ranks
+
+
+@pytest.mark.long
 def test_a_long_history_adds_only_a_sample_of_it_to_the_report(rehearse: Rehearse) -> None:
     longer = replace(SHARDED, history=100_000)
     records = SHARDED.ranks * longer.history

@@ -11,5 +11,6 @@ The first and the last rank run `trainingkit train datacentre --resume` unchange
     peer_shards  Derives which shards those ranks hold.
     peer_files   Writes those ranks' files.
     sparse_files Keeps hollow tensors off the disk.
+    bucket_requests Counts the job's requests to a bucket.
     summary      The rows and checks of `bench scale`.
 """

@@ -19,7 +19,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
 
-from trainingkit_lab.bench.suite.scale.rehearsal.job import ClusterJob, Counts, Decoder
+from trainingkit_lab.bench.suite.scale.rehearsal.job import RESUME, SAVE, ClusterJob, Counts, Decoder
 from trainingkit_lab.ports import reserved_port
 
 LAUNCHER_PREFIXES = ("SLURM_", "OMPI_", "PMI", "TORCHELASTIC_", "RANK", "WORLD_SIZE", "LOCAL_", "GLIBC_TUNABLES")
@@ -97,10 +97,22 @@ def _serve() -> None:
             started = _run_ranks(job, Path(folder), limit_s, is_resume=False)
             resumed = _run_ranks(job, Path(folder), limit_s, is_resume=True)
             answer = {rank: started[rank] | resumed[rank] for rank in started}
+            _add_bucket_requests(answer, Path(folder))
         except RankFailed as failure:
             answer = str(failure)
         sys.stdout.write(json.dumps(answer) + "\n")
         sys.stdout.flush()
+
+
+def _add_bucket_requests(answer: dict[int, Counts], folder: Path) -> None:
+    """Add the requests of the whole job to each rank's counts."""
+    from trainingkit.core.runfolder import RunFolder
+    from trainingkit_lab.bench.suite.scale.rehearsal.bucket_requests import count_requests
+
+    requests = count_requests(RunFolder(folder / "run"))
+    for counts in answer.values():
+        counts[SAVE]["bucket_requests"] = requests["upload"]
+        counts[RESUME]["bucket_requests"] = requests["resume"]
 
 
 def _import_trainer() -> None:

@@ -22,6 +22,7 @@ NOTES = [
     "The times of a rehearsal are CPU seconds without imports, the model's operators, and moving tensor data.",
     "memory_gb is the peak host memory beyond the rank's weights, gradients and optimizer state. resume_read is the "
     "bytes that a resume reads, divided by own_gb, the rank's weights and optimizer state.",
+    "upload_requests and resume_requests are the S3 requests of the whole job for one snapshot in a bucket.",
 ]
 
 
@@ -62,4 +63,6 @@ def summarize_rank(counts: Counts) -> dict[str, Any]:
         **{f"{phase}_s": counts[phase]["cpu_s"] for phase in (START, STEP, FIRST_SAVE, SAVE, STOP, RESUME)},
         "sockets": round(max(phase["sockets"] for phase in counts.values())),
         "store_calls": round(counts[START]["store_calls"]),
+        "upload_requests": counts[SAVE].get("bucket_requests"),
+        "resume_requests": counts[RESUME].get("bucket_requests"),
     }
