@@ -130,7 +130,8 @@ def is_program(word: str) -> bool:
     if word.endswith(".py") or is_readable(Path(word, "__main__.py")):
         return True
     if not is_readable(Path(word)):
-        return bool(importlib.metadata.entry_points(group="console_scripts", name=word))
+        # Reading the installed commands is slow, and `--help` gets here too.
+        return not word.startswith("-") and bool(importlib.metadata.entry_points(group="console_scripts", name=word))
     with contextlib.suppress(OSError), open(word, "rb") as file:
         return re.match(rb"#!.*python", file.readline(256)) is not None
     return False
