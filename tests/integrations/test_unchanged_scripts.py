@@ -284,7 +284,7 @@ def test_a_coupled_loss_is_not_split_to_save_memory(tmp_path):
         case("vit", "DeepSpeed", mark=long, deepspeed="zero.json"),
         case("vit", "FSDP", fsdp="full_shard"),
         case("grpo", "vLLM", use_vllm=True),
-        case("vit", "URLs are not supported", output_dir="memory://bucket/out"),
+        case("vit", "cannot be a URL", output_dir="memory://bucket/out"),
         case("OwnUpdate", "steps an optimizer"),
     ],
 )

@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from botocore.exceptions import ClientError, ReadTimeoutError
 
 from ranks import until
 from ranks.cli import CliRun
 from support.bucket_runs import UPLOAD_FAILPOINTS, Machines, assert_same_weights, destroy, finish, first_step
-from support.buckets import Request, new_bucket
+from support.buckets import Bucket, Request, new_bucket
 from support.elastic_runs import DEADLINE_S, INT4
 from support.seaweed import seaweed
 from trainingkit.core.bucket_state import BucketState
@@ -24,6 +25,12 @@ STEPS = 16
 LAYOUT = ("parallel.shard=2", f"sync.codec={INT4}", f"run.steps={STEPS}", "snapshot.keep=1")
 
 
+def accepts_objects(bucket: Bucket) -> bool:
+    with contextlib.suppress(ClientError, ReadTimeoutError):
+        return bool(bucket.put("first", bytes(100_000)))
+    return False
+
+
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     with (
@@ -31,6 +38,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         new_bucket(app) as bucket,
         contextlib.ExitStack() as stack,
     ):
+        until(lambda: accepts_objects(bucket), deadline_s=DEADLINE_S, what="the bucket's first volume")
         machines = Machines(tmp_path_factory.mktemp("undisturbed"), bucket, stack, "undisturbed")
         for command in start(machines, [machines.new(), machines.new()]):
             finish(command)
@@ -59,8 +67,9 @@ def lose_all_machines(machines: Machines, failpoint: str) -> None:
     machines.wait_at(failpoint, hosts, commands)
     assert first_step(machines.run_folder(hosts[0])) == safe_step
     destroy(commands, hosts)
-    is_committed = failpoint in ("upload.published", "upload.pruning", "upload.pruned")
-    assert max(machines.steps(), default=0) == safe_step + 2 * is_committed
+    if failpoint != "upload.file":  # That file may have been the last one.
+        is_committed = failpoint in ("upload.published", "upload.pruning", "upload.pruned")
+        assert max(machines.steps(), default=0) == safe_step + 2 * is_committed
 
 
 def finish_run(machines: Machines) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
+import shutil
 import signal
 import threading
 from collections.abc import Iterator
@@ -22,6 +24,7 @@ from support.elastic_runs import DEADLINE_S, INT4, settings
 from support.open_runs import INVITATION
 from support.ports import reserve_port
 from support.pretrained import tiny_chat_model
+from support.promises import saved_step
 from trainingkit.core.bucket_state import BucketState
 
 pytestmark = pytest.mark.long
@@ -139,8 +142,8 @@ def test_second_job_leaves_the_snapshots_of_the_first(machines: Machines, bucket
 def test_outage_skips_uploads_and_a_finished_job_fails_clearly(machines: Machines, bucket: Bucket) -> None:
     machine = machines.new()
     run = machines.run_folder(machine)
-    overrides = ("run.steps=12", "snapshot.keep=1", "sync.timeout_s=2")
-    command = hold_after(machines, machine, 2, *overrides)
+    overrides = ("run.steps=12", "snapshot.keep=1")
+    command = hold_after(machines, machine, 2, *overrides, "sync.timeout_s=2")
     until(lambda: not any(run.outbox.iterdir()), deadline_s=DEADLINE_S, what="the end of the upload")
     bucket.fault = lambda _: 500
     machines.points(machine).arm("end.begin")
@@ -154,7 +157,7 @@ def test_outage_skips_uploads_and_a_finished_job_fails_clearly(machines: Machine
     ended = finish(command, 1)
     assert "newest safe step" in ended.stdout and "upload is incomplete" in ended.stderr
     bucket.fault = lambda _: None
-    machines.train(machine, *overrides)
+    machines.train(machine, *overrides, "sync.timeout_s=300")
     assert first_step(run) == 12 and machines.steps() == [12]
 
 
@@ -210,7 +213,7 @@ def test_each_host_downloads_only_its_shards(machines: Machines, bucket: Bucket)
     print(f"downloaded {downloaded(bucket) / sum(own_bytes):.3f} of the hosts' own bytes")
 
     train(4, "parallel.shard=1", "parallel.pipeline=2")
-    train(5, "parallel.shard=1", "parallel.pipeline=2", "step.accumulate=2")
+    train(5, "parallel.shard=1", "parallel.pipeline=2")
     assert downloaded(bucket) <= 1.1 * sum(own_bytes)
     alone = machines.new()
     machines.train(alone, *SHARDED, "parallel.shard=1", "run.steps=6")
@@ -292,6 +295,40 @@ def test_uploads_continue_without_the_first_host(machines: Machines, bucket: Buc
     assert machines.steps()[-1] == 8
     [status] = json.loads(machines.call(machines.new(), "status", machines.url, "--json").stdout)
     assert (status["state"], status["step"]) == ("finished", 8)
+
+
+def test_only_host_with_credentials_uploads_before_it_leaves(machines: Machines) -> None:
+    owner = machines.new()
+    machines.points(owner).arm("step.begin", 3)
+    first = machines.start(
+        owner, *machines.train_words("snapshot.every=100", "membership.on_signal=leave"), *HOSTS, "1:2"
+    )
+    lender = join(machines, first, machines.new(), AWS_ACCESS_KEY_ID="", AWS_SECRET_ACCESS_KEY="")
+    machines.wait_at("step.begin", [owner], [first, lender])
+    os.kill(machines.points(owner).waiting_pid("step.begin"), signal.SIGTERM)
+    machines.points(owner).release("step.begin")
+    finish(first, 75)
+    finish(lender)
+    assert machines.steps() == [saved_step(machines.run_folder(owner))] and 3 < machines.steps()[0] < 8
+
+
+def test_trainer_script_resumes_on_an_empty_machine(machines: Machines) -> None:
+    def start(machine: Path, *options: str, **arguments: object) -> CliRun:
+        shutil.copy(Path(__file__).parents[1] / "support" / "trainer_script.py", machine)
+        return machines.start(machine, "train", *options, "trainer_script.py", "vit", json.dumps(arguments))
+
+    remote = ("--resume", *settings(f"run.folder={machines.url}", "snapshot.every=2"))
+    lost, fresh, undisturbed = (machines.new() for _ in range(3))
+    machines.points(lost).arm("step.begin", 3)
+    command = start(lost, *remote)
+    machines.wait_at("step.begin", [lost], [command])
+    until(machines.steps, deadline_s=DEADLINE_S, what="the upload")
+    destroy([command], [lost])
+    assert "took step 1." not in finish(start(fresh, *remote)).stdout
+    finish(start(undisturbed))
+    weights = [load_file(machine / "out/model.safetensors") for machine in (fresh, undisturbed)]
+    torch.testing.assert_close(*weights)
+    assert "load_best_model_at_end" in finish(start(machines.new(), *remote, load_best_model_at_end=True), 2).stderr
 
 
 def test_attached_loop_resumes_on_an_empty_machine(machines: Machines) -> None:

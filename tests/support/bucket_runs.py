@@ -19,6 +19,7 @@ from ranks.cli import CliRun, Finished, start_cli
 from support.buckets import Bucket
 from support.elastic_runs import DEADLINE_S, settings
 from support.ports import reserve_port
+from trainingkit.core.records import StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 
 RECIPE = """
@@ -134,8 +135,8 @@ def destroy(commands: Sequence[CliRun], hosts: Sequence[Path]) -> None:
 
 def first_step(run: RunFolder) -> int:
     """Return the step from which the folder's latest job has started."""
-    records = map(json.loads, run.metrics(0).read_text().splitlines())
-    return [record["start_step"] for record in records if record["kind"] == "start"][-1]
+    records, _ = read_records(run.metrics(0))
+    return [record.start_step for record in records if isinstance(record, StartRecord)][-1]
 
 
 def assert_same_weights(first: Machines, second: Machines) -> None:

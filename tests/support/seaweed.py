@@ -34,22 +34,25 @@ def seaweed(folder: Path) -> Iterator[WsgiApp]:
     options |= {"filer.localSocket": "filer.sock", "s3.localSocket": "s3.sock"}
     command = [program, "server", "-s3", *(f"-{name}={value}" for name, value in options.items())]
 
-    def is_ready() -> bool:
-        assert server.poll() is None, (folder / "log").read_text()
-        with contextlib.suppress(OSError), contextlib.closing(connect()) as connection:
-            connection.request("GET", "/healthz")
+    def connect(service: str) -> contextlib.closing[http.client.HTTPConnection]:
+        return contextlib.closing(http.client.HTTPConnection("127.0.0.1", ports[f"{service}.port"], timeout=120))
+
+    def answers(service: str, path: str) -> bool:
+        with contextlib.suppress(OSError), connect(service) as connection:
+            connection.request("GET", path)
             return connection.getresponse().status == 200
         return False
 
-    def connect() -> http.client.HTTPConnection:
-        return http.client.HTTPConnection("127.0.0.1", ports["s3.port"], timeout=120)
+    def is_ready() -> bool:
+        assert server.poll() is None, (folder / "log").read_text()
+        return answers("s3", "/healthz") and answers("master", "/dir/assign")
 
     def forward(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         from werkzeug.wrappers import Request
 
         request = Request(environ)
         headers = {name: value for name, value in request.headers if name.lower() not in {*_HOP_HEADERS, "expect"}}
-        with contextlib.closing(connect()) as connection:
+        with connect("s3") as connection:
             connection.request(request.method, environ["RAW_URI"], request.get_data(), headers)
             response = connection.getresponse()
             kept = [(name, value) for name, value in response.getheaders() if name.lower() not in _HOP_HEADERS]
@@ -62,3 +65,5 @@ def seaweed(folder: Path) -> Iterator[WsgiApp]:
             yield forward
         finally:
             server.kill()
+            for service, port in ports.items():  # It offers no option to put these elsewhere.
+                Path(f"/tmp/seaweedfs-{service.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)

@@ -14,11 +14,9 @@ from cyclopts import Parameter
 from trainingkit.cli.options import Flag, Location, choose_run, is_run_name, local_runs
 from trainingkit.cli.output import announce_loading
 from trainingkit.cli.progress import display_progress
-from trainingkit.core.bucket_state import is_view, own_url
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.url_files import uploaded_folder
 from trainingkit.core.urls import as_url, is_url
 
 if TYPE_CHECKING:
@@ -33,6 +31,12 @@ def _choose_run_and_output(run: Path | None, output: Path | None, *, uploads: bo
         if len(names) == 1 and not difflib.get_close_matches(str(run), names):  # That would be a mistyped RUN.
             return choose_run(None), run
     return choose_run(run), output
+
+
+def _default_output(run: RunFolder) -> Path:
+    from trainingkit.core.bucket_state import is_view, own_url
+
+    return Path(f"{own_url(run)}/export") if is_view(run) else run.root / "export"
 
 
 def export(
@@ -99,6 +103,7 @@ def export(
         warn_if_unfinished(folder)
     announce_loading("PyTorch and the model")
     from trainingkit.config.recipe import load_run_recipe
+    from trainingkit.core.url_files import uploaded_folder
     from trainingkit.models.export import ADAPTER_MODEL_CONFIG, output_folder
     from trainingkit.models.gguf import find_llama_cpp, write_gguf
     from trainingkit.models.partial_checkpoint import allow_absent_files
@@ -107,8 +112,7 @@ def export(
     from trainingkit.trainer.trained.publish import create_repository
 
     programs = None if gguf is None else find_llama_cpp(",".join(gguf) or "auto", llama_cpp)
-    if output is None:
-        output = Path(f"{own_url(folder)}/export") if is_view(folder) else folder.root / "export"
+    output = output or _default_output(folder)
     url = as_url(output) if is_url(output) else None
     with uploaded_folder(url, field="--output") if url else contextlib.nullcontext(output) as target:
         with output_folder(target) as staging:

@@ -15,7 +15,6 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import cyclopts
 
 from trainingkit.core import run_index
-from trainingkit.core.bucket_state import working_folder
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.files import check_local_path, short_path
@@ -170,6 +169,7 @@ def to_working_folder(path: Path) -> Path:
     """Return `path`, or for a URL, the up-to-date local folder in which that run trains."""
     if not is_url(path):
         return path
+    from trainingkit.core.bucket_state import working_folder
     from trainingkit.recovery.bucket import open_run, refresh
 
     run = RunFolder(working_folder(path, field="RUN").absolute())

@@ -14,7 +14,6 @@ from cyclopts import Parameter
 from trainingkit.cli.options import Flag, Location, resolve_name, run_folder
 from trainingkit.cli.output import print_text
 from trainingkit.core import run_index
-from trainingkit.core.bucket_state import is_view, own_url
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import is_verbose, print_line, set_verbose
 from trainingkit.core.runfolder import RunFolder
@@ -114,7 +113,7 @@ def _hosts(status: RunStatus) -> list[str]:
 def _name(status: RunStatus) -> str:
     if status.folder is None:
         return f"(process {status.pid})"
-    return own_url(RunFolder(status.folder)) or short_path(status.folder)
+    return status.url or short_path(status.folder)
 
 
 def _cells(status: RunStatus) -> tuple[str, ...]:
@@ -131,6 +130,7 @@ def _cells(status: RunStatus) -> tuple[str, ...]:
 
 def _details(run: RunFolder, status: RunStatus) -> list[str]:
     """Return the run's summary, the commands that come next, and its files."""
+    from trainingkit.core.bucket_state import is_view
     from trainingkit.launch.hosts.host_record import HostRecord
     from trainingkit.report.commands import next_commands
 

@@ -22,6 +22,7 @@ from trainingkit.config.pretrain import with_pretraining_plan
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import exitcodes, toml
 from trainingkit.core.answers import Answers
+from trainingkit.core.bucket_state import BucketState, own_url
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.files import short_path
@@ -70,7 +71,7 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
 
     if verdict.exit_code == exitcodes.DONE:
         _conclude_finished(run, verdict)
-        return verdict.exit_code
+        return exitcodes.FAILED if _report_missing_upload(run) else verdict.exit_code
     if verdict.status == SAVED_ELSEWHERE:
         sys.stderr.write(f"error: {verdict.message}\n")
         return verdict.exit_code
@@ -102,6 +103,16 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
     elif ScriptRecord.read(run) is None:
         write_and_print_path(run)
     return verdict.exit_code
+
+
+def _report_missing_upload(run: RunFolder) -> bool:
+    """Print an error if the bucket lacks the result, as when hosts without credentials have taken the last steps."""
+    url = own_url(run)
+    if url is None or (BucketState.read(run).safe_step or 0) >= (newest_step(run) or 0):
+        return False
+    advice = f"To upload it: trainingkit resume {shlex.quote(short_path(run.root))} --alone"
+    sys.stderr.write(f"error: The result is on this host, but not in {url}.\n  next step: {advice}\n")
+    return True
 
 
 def _conclude_finished(run: RunFolder, verdict: Verdict) -> None:

@@ -16,7 +16,6 @@ from trainingkit.core.coerce import SpelledFloat, SpelledInt
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.textfile import read_text
-from trainingkit.core.url_files import cached_copy
 from trainingkit.core.urls import is_url
 
 Table = dict[str, Any]
@@ -143,6 +142,8 @@ def read(path: Path, *, field: str = "recipe") -> Table:
         OSError: If the file cannot be read.
         ConfigError: If it is not valid TOML, or exceeds `MAX_BYTES`, `MAX_DEPTH` or `MAX_DIGITS`.
     """
+    from trainingkit.core.url_files import cached_copy  # `--help` does not need it.
+
     file = cached_copy(path, field=field) if is_url(path) else path
     text = read_text(file, field=field, max_bytes=MAX_BYTES)
     try:

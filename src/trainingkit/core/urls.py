@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 _SCHEME = re.compile(r"((?:\w+::)*[A-Za-z][\w+.-]+):/+")
 """Matches the scheme of a URL, also after `Path` has merged its slashes. fsspec chains schemes with `::`."""
-_USER = re.compile(r"(?<=://)(?:[^/]*|[^/:]*:.*)@")
+_USER = r"(?<=://)(?:[^/]*|[^/:]*:.*)@"
 """Matches `user@` and `user:password@`. A password may have slashes, as the secret keys of AWS do."""
-_QUERY = re.compile(r"\?[^=]*=.*")
+_QUERY = r"\?[^=]*=.*"
 """Matches a query with values. A lone `?` is a wildcard."""
 PART_BYTES = 8 << 20
 """Large files are uploaded in parts of this size, of which s3fs holds ten in memory."""
@@ -55,7 +55,7 @@ def as_url(path: str | os.PathLike[str]) -> str:
 
 def redact(path: str | os.PathLike[str]) -> str:
     """Return a URL without its user, password and query, for messages."""
-    return _QUERY.sub("?...", _USER.sub("...@", as_url(path)))
+    return re.sub(_QUERY, "?...", re.sub(_USER, "...@", as_url(path)))
 
 
 def check_url(path: str | os.PathLike[str], *, field: str) -> str:
@@ -127,7 +127,7 @@ def storage_errors(url: str, *, field: str) -> Iterator[None]:
             problem = "A request to the storage has failed."
             next_step = "Check the network and the storage's endpoint, and try again."
         # A provider's message may quote a signed request.
-        cause = _QUERY.sub("?...", str(error).partition("\n")[0])
+        cause = re.sub(_QUERY, "?...", str(error).partition("\n")[0])
         found = f"{redact(url)} ({type(error).__name__}: {cause})"
         raise StorageError(problem, field=field, found=found, next_step=next_step) from error
 
@@ -153,7 +153,7 @@ def upload_file(path: Path, url: str, *, field: str, on_progress: Callable[[], o
     from fsspec.callbacks import Callback
 
     storage, key = open_url(url, field=field)
-    callback = Callback(hooks={"progress": lambda _size, sent, **_: sent and on_progress()})
+    callback: Any = Callback(hooks={"progress": lambda _size, sent, **_: sent and on_progress()})
     with storage_errors(url, field=field):
         storage.put_file(str(path), key, callback=callback, chunksize=PART_BYTES)
 

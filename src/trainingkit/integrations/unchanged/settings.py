@@ -18,7 +18,9 @@ from trainingkit.config.recipe import KitConfig, load_kit_config
 from trainingkit.config.script_settings import SETTINGS_VARIABLE, launcher_settings
 from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE
 from trainingkit.core import outcome, toml
+from trainingkit.core.bucket_state import own_url
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names
 from trainingkit.core.urls import check_url, is_url
 from trainingkit.integrations.unchanged.batches import describe_dataset
@@ -136,6 +138,12 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
         )
     if isinstance(config.balance, str) and config.balance not in (AUTO_BALANCE, NO_BALANCE):
         raise refusal("A cluster file in `balance`", "Remove the setting, since the first step measures the speeds.")
+    if args.load_best_model_at_end and config.run.folder and own_url(RunFolder(config.run.folder)):
+        raise ConfigError(
+            "`load_best_model_at_end` needs the Trainer's own checkpoints, which are not uploaded to the run's bucket.",
+            field="run.folder",
+            next_step="Remove that argument from the script, or keep the run and `output_dir` on a persistent disk.",
+        )
     if call_number > 1 and config.run.folder:
         run = config.run.model_copy(update={"folder": config.run.folder / f"train-{call_number}"})
         return config.model_copy(update={"run": run})

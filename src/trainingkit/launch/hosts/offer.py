@@ -50,10 +50,12 @@ from trainingkit.launch.sharing.shared_data import (
     DataServer,
     Download,
     SharedData,
+    cached_model_inputs,
     data_inputs,
     files_to_share,
     is_downloaded,
     model_inputs,
+    model_urls,
 )
 from trainingkit.launch.workers.job_reports import JobOptions
 from trainingkit.trainer.session.agreement import inputs_fingerprint, settings_fingerprint
@@ -218,6 +220,9 @@ def local_recipe(
     if per_host and "data.path" not in explicit and not resumed:
         _refuse_data_urls(table)
     located, missing = locate_inputs(table, explicit, previous)
+    if download is not None and offer.data is not None:  # This host may have no credentials for the model's bucket.
+        shared = offer.data.keys
+        missing |= {key: Path(url) for key, url in model_urls(table).items() if key in shared and key not in explicit}
     for key, path in missing.items():
         if download is None or offer.data is None or key not in offer.data.keys:
             raise _missing_input(setting_of(key), path, can_share=not per_host)
@@ -375,6 +380,8 @@ def inputs_to_share(recipe: Recipe, invite: InviteOptions | None) -> dict[str, P
     Gate().require_text(repr(shared_table(recipe)), "the recipe")
     data = data_inputs(shared_table(recipe))
     model = model_inputs(shared_table(recipe))
+    if invite.share_model:
+        model |= cached_model_inputs(shared_table(recipe))
     if invite.share_data and not data:
         print_line("Note: --share-data has no effect, because the run has no local data files.")
     if invite.share_model and not model:

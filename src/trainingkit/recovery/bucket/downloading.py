@@ -45,8 +45,8 @@ class _Choice(NamedTuple):
     name: str
     run: str
     rollbacks: int
-    manifest: str
-    index: str
+    manifest_text: str
+    index_text: str
 
 
 class BucketSnapshot(LocatedSnapshot):
@@ -224,8 +224,8 @@ def locate_at_url(url: str, target: SnapshotTarget, identity: tuple[int, float],
 
 
 def _open(target: SnapshotTarget, access: Access, choice: _Choice, notify: Notify) -> BucketSnapshot:
-    stored = StoredSnapshot(choice.name, choice.run, choice.rollbacks, manifest.parse(choice.manifest.encode()))
-    return BucketSnapshot(target, access, stored, Index.parse(choice.index), notify)
+    stored = StoredSnapshot(choice.name, choice.run, choice.rollbacks, manifest.parse(choice.manifest_text.encode()))
+    return BucketSnapshot(target, access, stored, Index.parse(choice.index_text), notify)
 
 
 def _describe(remote: RemoteRun, stored: StoredSnapshot) -> _Choice:

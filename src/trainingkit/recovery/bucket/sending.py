@@ -69,7 +69,7 @@ class Sender:
         remote: RemoteRun,
         uploads: Sequence[Upload],
         publish: Callable[[StoredSnapshot], None],
-        on_problem: Callable[[str], None],
+        on_problem: Callable[[str], object],
     ) -> None:
         self.is_sending = True
         self.others_are_done = False

@@ -10,7 +10,7 @@ import contextlib
 import math
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -71,8 +71,14 @@ class Uploads:
 
     def agree(self) -> Access | None:
         """Return the access to the bucket, or None for a local run. All ranks must call this."""
-        if self._has_agreed and (self._access is None or self._access.is_final):
-            return self._access
+        return self._access if self._has_agreed else self._agree_again()
+
+    def ends_without(self, ranks: Container[int]) -> bool:
+        """Return whether no other rank could upload if these left. All ranks must call this."""
+        access = self.agree()
+        return access is not None and all(rank in ranks for rank in access.ranks)
+
+    def _agree_again(self) -> Access | None:
         own_job = self._reporter.job if self._reporter else None
         self._access = access = agree_on_access(self._run, self._target, own_job=own_job)
         self._has_agreed = True
@@ -116,13 +122,13 @@ class Uploads:
 
     def after_save(self, step: int, kept: KeptSteps) -> None:
         """Start uploading the snapshot of `step`, unless an earlier upload is running. All ranks must call this."""
-        if (access := self._access if self._has_agreed else self.agree()) is None:
+        if (access := self.agree()) is None:
             return
         states = self._gather(access)
         if any(state.is_busy for state in states):
             self._report_delay(f"Step {step} is not uploaded, because an earlier upload is still running.", states)
             return
-        access = self.agree()
+        access = access if access.is_final else self._agree_again()
         assert access is not None and self._remote is not None
         if self._target.rank == access.committer:
             self._start_reporting(access)
@@ -159,7 +165,7 @@ class Uploads:
         Returns:
             On all ranks, the error if the bucket lacks that snapshot.
         """
-        if (access := self._access if self._has_agreed else self.agree()) is None:
+        if (access := self.agree()) is None:
             return None
         notify(f"Uploading step {step} to {access.url}.")
         wait = partial(self._wait, patience_s, is_out_of_time)

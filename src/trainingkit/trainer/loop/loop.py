@@ -390,7 +390,7 @@ class Loop:
         self._merge_at_end()
         if not rolls_back:
             runtime.saving.save_last(state.step)
-        self._upload_last(must_succeed=stopped is None or state.all_done)
+        self.upload_last(must_succeed=stopped is None or state.all_done)
         overruns = self._gather_overruns()
         with contextlib.suppress(PeerLost):
             runtime.collectives.barrier()  # no rank closes its connections while another still receives
@@ -430,7 +430,7 @@ class Loop:
         else:
             events.end("stopped" if stopped else "done")
 
-    def _upload_last(self, *, must_succeed: bool) -> None:
+    def upload_last(self, *, must_succeed: bool) -> None:
         """Wait until the run's bucket has the last snapshot. After a signal, leave enough of the grace period to exit.
 
         Raises:
@@ -496,7 +496,7 @@ class Loop:
             set_generator_states(self._step_start.generators)
         runtime.saving.save(state.step, wait=True)
         self.events.notify("snapshot", f"Step {state.step} is saved, because the error has left it intact.")
-        self._upload_last(must_succeed=False)
+        self.upload_last(must_succeed=False)
 
     def end_after_error(self, error: BaseException) -> None:
         """Write the outcome and end the callbacks, without collectives and without a snapshot."""

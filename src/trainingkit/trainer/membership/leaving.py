@@ -112,6 +112,9 @@ def merge_work(loop: Loop, leaving: Container[int]) -> None:
     runtime.checkpointer.wait()
     save = partial(runtime.saving.save, loop.state.step, wait=True)
     runtime.checkpointer.share_best(loop.state.step, is_last=True, leaving=leaving, before_copy=save)
+    if runtime.checkpointer.uploads.ends_without(leaving):  # The hosts that stay have no access to the bucket.
+        save()
+        loop.upload_last(must_succeed=False)
     mirror_records(session.run, session.disks, session.snapshot_group, barrier=False)
     runtime.collectives.barrier()
 
