@@ -159,3 +159,23 @@ def test_kernels_with_scratch_memory_give_the_bits_of_one_thread():
     actual = run()
     torch.set_num_threads(1)
     assert all(map(torch.equal, actual, run()))
+
+
+def test_softmax_of_bf16_logits_is_that_of_fp64_after_rounding():
+    logits = (torch.randn(4, 50_000) * torch.tensor([[0.0], [3.0], [100.0], [1.0]])).bfloat16()
+    logits[1, :9] = -torch.inf
+    exact = logits.double()
+    maxima, sums = layers.sum_exponentials(logits)
+    normalizers = maxima + sums.log()
+    assert_all_close([normalizers], [exact.logsumexp(1, keepdim=True)])
+    normalizers[3] = torch.inf
+    layers.exponentiate_in_place(logits, normalizers)
+    torch.testing.assert_close(logits[:3].double(), exact[:3].softmax(1), rtol=1.05 * 2**-8, atol=1e-30)
+    assert not logits[3].any()
+
+
+def test_adding_bf16_to_fp32_matches_pytorch():
+    total, addend = torch.randn(700, 48), torch.randn(700, 48).bfloat16()
+    expected = total + addend
+    layers.add_bf16_in_place(total, addend)
+    assert torch.equal(total, expected)

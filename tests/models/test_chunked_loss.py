@@ -13,6 +13,8 @@ from torch import nn
 
 from support.tensor_meter import TensorMeter, allocator_peak
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.device import keep_host_values
+from trainingkit.kernels import layers as kernels
 from trainingkit.models import chunked_loss
 from trainingkit.models.chunked_loss import LazyLogits, chunk_loss, chunked_heads
 from trainingkit.models.lora import LoraSection, add_adapters
@@ -213,3 +215,36 @@ def test_auto_chunks_only_large_logits_of_large_vocabularies() -> None:
         output.loss.backward()
     assert isinstance(output.logits, LazyLogits)
     assert meter.peak_bytes() < 4 * output.logits.shape.numel() / 4
+
+
+def compare_fused(family: str, compute: str, device: str) -> None:
+    """Check the fused loss on a batch whose first target is one of a few ignored ones."""
+    model = build_model(family, vocabulary=608).to(device)
+    fused = copy.deepcopy(model)
+    chunk_loss(fused, "on", fused=True)
+    batch = make_batch(length=30)
+    batch["labels"][0, :2] = -100
+    inputs = {name: value.to(device) for name, value in batch.items()}
+    keep_host_values(inputs["labels"], batch["labels"])
+    results = []
+    for each in (model, fused):
+        with torch.autocast(device, torch.bfloat16, enabled=compute == "bf16"):
+            output = each(**inputs)
+        output["loss"].backward()
+        results.append((output["loss"].detach(), torch.cat([p.grad.flatten() for p in each.parameters()])))
+    for expected, found in zip(*results, strict=True):
+        assert (found - expected).norm() <= (0.02 if compute == "bf16" else 1e-5) * expected.norm()
+    assert output["logits"].call.selects_rows == (device == "cpu")
+
+
+@pytest.mark.parametrize("family", ["LlamaForCausalLM", "Gemma2ForCausalLM"])
+def test_fused_loss_in_bf16_matches_transformers_with_numba(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kernels, "MIN_WIDTH", 0)
+    compare_fused(family, "bf16", "cpu")
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("compute", ["fp32", "bf16"])
+@pytest.mark.parametrize("family", ["LlamaForCausalLM", "Gemma2ForCausalLM", "BertForMaskedLM"])
+def test_a_gpu_masks_a_few_ignored_targets_instead_of_dropping_them(family: str, compute: str) -> None:
+    compare_fused(family, compute, "cuda")

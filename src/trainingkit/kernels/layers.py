@@ -25,16 +25,16 @@ GATE_POLYNOMIALS = {"silu": (1.0, 0.0), "gelu": (math.sqrt(8 / math.pi), 0.04471
 """The linear and cubic coefficients of the polynomial p for which an activation is x * sigmoid(p(x))."""
 
 
-def can_read(tensor: Tensor) -> bool:
-    """Return whether a tensor's values are in host memory as fp32. Subclasses, such as fake tensors, may have none."""
-    return type(tensor) in (Tensor, nn.Parameter) and tensor.is_cpu and tensor.dtype == torch.float32
+def can_read(tensor: Tensor, dtype: torch.dtype = torch.float32) -> bool:
+    """Return whether a tensor's values are in host memory in `dtype`. Subclasses, such as fake tensors, have none."""
+    return type(tensor) in (Tensor, nn.Parameter) and tensor.is_cpu and tensor.dtype == dtype
 
 
-def supports(*tensors: Tensor) -> bool:
+def supports(*tensors: Tensor, dtype: torch.dtype = torch.float32) -> bool:
     """Return whether the rows of these inputs are whole vectors, and the kernels can run."""
     if torch.compiler.is_compiling():
         return False
-    if not all(map(can_read, tensors)) or any(each.shape[-1] % LANES for each in tensors):
+    if not all(can_read(each, dtype) and each.shape[-1] % LANES == 0 for each in tensors):
         return False
     return can_use_all_threads() and are_available()
 
@@ -149,6 +149,36 @@ def softmax_in_place(logits: Tensor) -> tuple[Tensor, Tensor]:
     maxima, sums = logits.new_empty((2, rows, 1))
     softmax(rows, chunk_rows(width), _addresses((logits, maxima, sums)), width)
     return maxima, sums
+
+
+def sum_exponentials(logits: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the fp32 results of `softmax_in_place` for contiguous bf16 logits, without changing them."""
+    from trainingkit.kernels.numba.softmax import sum_bf16
+
+    assert logits.is_contiguous() and logits.dtype == torch.bfloat16
+    rows, width = logits.shape
+    maxima, sums = logits.new_empty((2, rows, 1), dtype=torch.float32)
+    sum_bf16(rows, chunk_rows(width), (logits.data_ptr(), *_addresses((maxima, sums))), width)
+    return maxima, sums
+
+
+def exponentiate_in_place(logits: Tensor, shifts: Tensor) -> None:
+    """Replace contiguous bf16 logits [rows, width] with `exp(logits - shifts)`, for fp32 shifts [rows, 1]."""
+    from trainingkit.kernels.numba.softmax import exponentiate_bf16
+
+    assert logits.is_contiguous() and logits.dtype == torch.bfloat16 and shifts.is_contiguous()
+    rows, width = logits.shape
+    exponentiate_bf16(rows, chunk_rows(width), (logits.data_ptr(), *_addresses((shifts,))), width)
+
+
+def add_bf16_in_place(total: Tensor, addend: Tensor) -> None:
+    """Add a contiguous bf16 matrix to a contiguous fp32 one. PyTorch would first make an fp32 copy of the addend."""
+    from trainingkit.kernels.numba.softmax import add_bf16
+
+    assert total.shape == addend.shape and total.is_contiguous() and addend.is_contiguous()
+    assert addend.dtype == torch.bfloat16
+    rows, width = total.shape
+    add_bf16(rows, chunk_rows(width), (*_addresses((total,)), addend.data_ptr()), width)
 
 
 def low_rank_products(x: Tensor, weight: Tensor | None = None, factor: Tensor | None = None) -> tuple[Tensor, Tensor]:

@@ -19,7 +19,7 @@ from trainingkit.kernels.reference.rotation import ROUNDER
 from trainingkit.kernels.tile_sizes import LANES
 
 FLOAT_BYTES = 4
-I32 = ir.IntType(32)
+I16, I32 = ir.IntType(16), ir.IntType(32)
 FLOATS, INTEGERS = ir.VectorType(ir.FloatType(), LANES), ir.VectorType(I32, LANES)
 
 MIN_EXPONENT, MAX_EXPONENT = -87.0, 88.0
@@ -58,6 +58,22 @@ class Vector:
     def store(self, address: Any, index: Any) -> None:
         """Store the values `index` elements after an address."""
         self.builder.store(self.value, pointer(self.builder, address, index, self.value.type), align=FLOAT_BYTES)
+
+    @classmethod
+    def load_bf16(cls, builder: Any, address: Any, index: Any) -> Vector:
+        """Load the bf16 values that start `index` elements after an address."""
+        bits = builder.zext(builder.load(_bf16_pointer(builder, address, index), align=2), INTEGERS)
+        return cls(builder, builder.bitcast(builder.shl(bits, INTEGERS([16] * LANES)), FLOATS))
+
+    def store_bf16(self, address: Any, index: Any) -> None:
+        """Round the values to the nearest bf16, with ties to even, and store them `index` elements after an address."""
+        builder, shift = self.builder, INTEGERS([16] * LANES)
+        bits = builder.bitcast(self.value, INTEGERS)
+        is_odd = builder.and_(builder.lshr(bits, shift), INTEGERS([1] * LANES))
+        rounded = builder.lshr(builder.add(bits, builder.add(is_odd, INTEGERS([0x7FFF] * LANES))), shift)
+        builder.store(
+            builder.trunc(rounded, ir.VectorType(I16, LANES)), _bf16_pointer(builder, address, index), align=2
+        )
 
     def store_first(self, address: Any, index: Any) -> None:
         """Store only the first lane."""
@@ -166,6 +182,11 @@ def pointer(builder: Any, address: Any, index: Any, kind: Any = FLOATS.element) 
     """Return a pointer of type `kind` to the fp32 element that is `index` elements after an address."""
     start = builder.inttoptr(address, FLOATS.element.as_pointer())
     return builder.bitcast(builder.gep(start, [index]), kind.as_pointer())
+
+
+def _bf16_pointer(builder: Any, address: Any, index: Any) -> Any:
+    start = builder.inttoptr(address, I16.as_pointer())
+    return builder.bitcast(builder.gep(start, [index]), ir.VectorType(I16, LANES).as_pointer())
 
 
 def row_address(builder: Any, address: Any, row: Any, stride: Any) -> Any:

@@ -35,7 +35,9 @@ from trainingkit.compat.autograd import needed_gradients
 from trainingkit.compat.modules import has_output_hooks, parameter_table
 from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
+from trainingkit.device.streams import known_host_values
 from trainingkit.kernels import layers as kernels
+from trainingkit.models.chunked_loss.softmax import Compiler, locate_targets, softmax_gradient
 from trainingkit.models.chunked_loss.vocabulary import VocabularySplit, can_split_vocabulary
 from trainingkit.models.collectives import with_summed_gradient
 from trainingkit.models.deferred import stored_values
@@ -53,6 +55,8 @@ MAX_CPU_ROWS, MAX_GPU_ROWS = 256, 1024
 
 LARGE_VOCABULARY, LARGE_LOGITS = 1 << 14, 1 << 24
 """With "auto", a loss is chunked if the vocabulary and the batch's logits have at least this many elements."""
+MOSTLY_LABELED = 0.9
+"""With this fraction of labels, a GPU computes the logits of all tokens, because selecting some would wait for it."""
 
 _ATTRIBUTE = "_trainingkit_chunked_head"
 
@@ -85,9 +89,15 @@ def chunked_heads(model: nn.Module) -> list[ChunkedHead]:
 
 
 class ChunkedHead:
-    """Wraps a linear head. It has an effect only while the model runs with `labels`, so generation is unchanged."""
+    """Wraps a linear head. It has an effect only while the model runs with `labels`, so generation is unchanged.
+
+    Attributes:
+        compiler: Compiles the fused loss's softmax on a GPU. It is set along with compiled blocks.
+    """
 
     # A pickled model may lack these.
+    compiler: Compiler | None = None
+    _selects_rows = True
     _fused = False
     _may_use_numba = False
     _split: VocabularySplit | None = None
@@ -95,7 +105,7 @@ class ChunkedHead:
     def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False) -> None:
         self._head = head
         self._fused = fused
-        self._may_use_numba = _linear(head).in_features >= kernels.MIN_WIDTH
+        self._may_use_numba = parameter_table(_linear(head))["weight"].numel() >= kernels.MIN_WIDTH * LARGE_VOCABULARY
         self._min_logits = min_logits
         self._calls: list[HeadCall] | None = None
         self._needed_by: str | None = None
@@ -124,6 +134,8 @@ class ChunkedHead:
             self._fused,
             matmul=frozen_matmul(head),
             may_use_numba=self._may_use_numba,
+            compiler=self.compiler,
+            selects_rows=self._selects_rows,
         )
         if self._split is not None:
             call.split_over(self._split)
@@ -159,7 +171,10 @@ class ChunkedHead:
         return _full_logits_notice(f"the model needs them for `{self._needed_by.strip('_')}`")
 
     def _begin(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
-        self._calls = None if kwargs.get("labels") is None else []
+        labels = kwargs.get("labels")
+        self._calls = None if labels is None else []
+        on_host = known_host_values(labels) if isinstance(labels, Tensor) and not labels.is_cpu else None
+        self._selects_rows = on_host is None or int((on_host >= 0).sum()) < MOSTLY_LABELED * on_host.numel()
 
     def _end(self, _model: nn.Module, _args: Any, _output: Any) -> None:
         for call in self._calls or ():
@@ -190,6 +205,8 @@ class HeadCall:
         correct: How many of them had the top logit.
         matmul: Replaces the fused loss's matmuls with a frozen weight.
         may_use_numba: Whether a CPU may compute the fused loss's softmax with a Numba kernel.
+        compiler: Compiles that softmax on a GPU.
+        selects_rows: Whether the fused loss drops the tokens without a label, instead of masking them.
         trained_tokens, trained_logits: The tokens whose rows LoRA trains, and their logits, which replace the weight's.
         split: The part of the vocabulary that `weight` and `bias` hold, if that is not all of it.
     """
@@ -207,6 +224,8 @@ class HeadCall:
     correct: Tensor | None = None
     matmul: FrozenMatmul | None = None
     may_use_numba: bool = False
+    compiler: Compiler | None = None
+    selects_rows: bool = True
     trained_tokens: Sequence[int] = ()
     trained_logits: Tensor | None = None
     split: VocabularySplit | None = None
@@ -344,7 +363,9 @@ class LazyLogits:
         """Return `cross_entropy(self.float(), target)` for a negative `ignore_index`, and count the top-1 hits."""
         call, weight = self.call, self.call.weight
         call.counted = target != ignore_index
-        project = Projection(call.dtype, self.operations, call.trained_tokens, call.may_use_numba, call.split)
+        project = Projection(
+            call.dtype, self.operations, call.trained_tokens, call.may_use_numba, call.split, call.compiler
+        )
         trained = None if call.trained_logits is None else call.trained_logits.flatten(0, -2)
         hidden = call.hidden.flatten(0, -2).to(call.dtype)
         labeled = (target >= 0) & (target < self.shape[-1])
@@ -354,19 +375,19 @@ class LazyLogits:
             TALLY.hit(name)
         if call.matmul is not None and not in_one_pass:
             weight = stored_values(weight)  # Each slice of an offloaded weight would read all of it.
-        if call.fused:
-            is_traced = type(target) is not Tensor  # Memory prediction has no values, and assumes a label everywhere.
-            rows = torch.arange(len(target), device=target.device) if is_traced else labeled.nonzero().squeeze(1)
+        tokens = target.masked_fill(~labeled, -1)
+        is_traced = type(target) is not Tensor  # Memory prediction has no values, and assumes a label everywhere.
+        rows = labeled.nonzero().squeeze(1) if call.fused and call.selects_rows and not is_traced else None
+        if rows is not None:
+            tokens = tokens[rows]
+            hidden = hidden.index_select(0, rows)
             trained = None if trained is None else trained.index_select(0, rows)
-            inputs = project, target[rows], hidden.index_select(0, rows), weight, call.bias, trained
-            if in_one_pass:
-                values, call.correct = _OnePassLogProbabilities.apply(*inputs, torch.is_grad_enabled(), call.matmul)
-            else:
-                values, call.correct = _TargetLogProbabilities.apply(*inputs)
-            log_probabilities = values.new_zeros(len(target)).index_copy(0, rows, values)
+        inputs = project, tokens, hidden, weight, call.bias, trained
+        if in_one_pass:
+            values, call.correct = _OnePassLogProbabilities.apply(*inputs, torch.is_grad_enabled(), call.matmul)
         else:
-            inputs = project, target, hidden, weight, call.bias, trained
-            log_probabilities, call.correct = _TargetLogProbabilities.apply(*inputs)
+            values, call.correct = _TargetLogProbabilities.apply(*inputs)
+        log_probabilities = values if rows is None else values.new_zeros(len(target)).index_copy(0, rows, values)
         # `nll_loss` rejects invalid targets, and the trainer reads the loss's denominator from its autograd node.
         first_class = target.masked_fill(labeled, 0)
         return nll_loss(log_probabilities[:, None], first_class, ignore_index=ignore_index, reduction=reduction)
@@ -381,6 +402,7 @@ class Projection:
     trained_tokens: Sequence[int] = ()
     may_use_numba: bool = False
     split: VocabularySplit | None = None
+    compiler: Compiler | None = None
 
     @property
     def first_token(self) -> int:
@@ -435,17 +457,20 @@ class _OnePassLogProbabilities(torch.autograd.Function):
                 values[rows], hits, gradient = _softmax_step(project, raw.detach(), target[rows, None], any(needs_grad))
                 correct += hits
                 if gradient is not None:
-                    _accumulate_gradients(totals, rows, gradient, x, weight, matmul, columns)
+                    _accumulate_gradients(totals, rows, gradient, weight, matmul, columns)
+                if gradient is not None and totals[1] is not None:
+                    _accumulate_weight_gradient(totals[1], gradient, x, may_use_numba=project.may_use_numba)
                 del gradient, raw
         ctx.totals = totals
+        ctx.first_labeled = (target < 0).int().argsort(stable=True)[:1]
         ctx.mark_non_differentiable(correct)
         return values, correct
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Scale the stored gradients. A mean or a sum gives every token the same factor."""
-        factor = gradients[0][:1].sum().neg()
+        """Scale the stored gradients. A mean or a sum gives every labeled token the same factor."""
+        factor = gradients[0].index_select(0, ctx.first_labeled).sum().neg()
         results: list[Tensor | None] = [None] * len(ctx.totals)
         # A zero-bubble pipeline asks for the gradients of the hidden states and of the weight in separate passes.
         for index, is_needed in enumerate(needed_gradients(ctx)[2:6]):
@@ -467,55 +492,20 @@ def _softmax_step(
 
     `raw` [rows, V] may be overwritten.
     """
-    split = project.split
-    if raw.is_cpu and raw.dtype != torch.float32 and len(raw) > CPU_SOFTMAX_ROWS and split is None:
+    is_transformed = any(operation is not Tensor.float for operation in project.operations)
+    has_kernel = project.may_use_numba and raw.is_contiguous() and kernels.supports(raw, dtype=raw.dtype)
+    stays_bf16 = raw.dtype == torch.bfloat16 and not is_transformed and (has_kernel or not raw.is_cpu)
+    needs_copy = raw.dtype != torch.float32 and not stays_bf16
+    if needs_copy and raw.is_cpu and len(raw) > CPU_SOFTMAX_ROWS and project.split is None:
         return _softmax_in_blocks(project, raw, target, with_gradient)
-    is_transformed = with_gradient and any(operation is not Tensor.float for operation in project.operations)
-    with torch.set_grad_enabled(is_transformed):
-        logits = project.transform(raw.requires_grad_(is_transformed)).float()
-    shifted = logits.detach().clone() if is_transformed else logits
-    uses_numba = project.may_use_numba and shifted.is_contiguous() and kernels.supports(shifted)
-    if split is None:
-        values, hits = _softmax_gradient(shifted, target, uses_numba=uses_numba)
-    else:
-        values, hits = _split_softmax_gradient(shifted, target, split, uses_numba=uses_numba)
+    needs_backward = with_gradient and is_transformed
+    with torch.set_grad_enabled(needs_backward):
+        logits = raw if stays_bf16 else project.transform(raw.requires_grad_(needs_backward)).float()
+    gradient = logits.detach().clone() if needs_backward else logits
+    values, hits = softmax_gradient(gradient, target, project.split, uses_numba=has_kernel, compiler=project.compiler)
     if not with_gradient:
         return values, hits, None
-    return values, hits, torch.autograd.grad(logits, raw, shifted)[0] if is_transformed else shifted.to(raw.dtype)
-
-
-def _softmax_gradient(logits: Tensor, target: Tensor, *, uses_numba: bool) -> tuple[Tensor, Tensor]:
-    """Replace fp32 logits with the loss's gradient. Return the targets' log-probabilities and the top-1 hits."""
-    target_logits = logits.gather(1, target)
-    if uses_numba:
-        maxima, sums = kernels.softmax_in_place(logits)
-    else:
-        maxima, sums = _exponentiate(logits)
-        logits.div_(sums)
-    target_logits -= maxima
-    logits.scatter_(1, target, target_logits.exp() / sums - 1)
-    return (target_logits - sums.log()).squeeze(1), (target_logits == 0).sum()
-
-
-def _split_softmax_gradient(
-    logits: Tensor, target: Tensor, split: VocabularySplit, *, uses_numba: bool
-) -> tuple[Tensor, Tensor]:
-    """Do the work of `_softmax_gradient` on the logits of this rank's part of the vocabulary."""
-    column, inside = _locate_targets(target.squeeze(1) - split.start, slice(0, logits.shape[1]))
-    target_logits = logits.gather(1, column).masked_fill_(~inside, 0)
-    maxima, sums = kernels.softmax_in_place(logits) if uses_numba else _exponentiate(logits)
-    own_normalizer = maxima + sums.log()
-    normalizer, top, target_logits = split.combine(own_normalizer, maxima, target_logits)
-    subtracted = own_normalizer if uses_numba else maxima  # The kernel has also divided by this rank's sums.
-    logits.mul_((subtracted - normalizer).exp_())
-    logits.scatter_(1, column, logits.gather(1, column) - inside.float())
-    return (target_logits - normalizer).squeeze(1), (target_logits == top).sum()
-
-
-def _exponentiate(logits: Tensor) -> tuple[Tensor, Tensor]:
-    """Replace logits with exp(logit - the row's maximum). Return the maxima and the rows' new sums, both [rows, 1]."""
-    maxima = logits.amax(1, keepdim=True)
-    return maxima, logits.sub_(maxima).exp_().sum(1, keepdim=True)
+    return values, hits, torch.autograd.grad(logits, raw, gradient)[0] if needs_backward else gradient.to(raw.dtype)
 
 
 def _softmax_in_blocks(
@@ -536,25 +526,33 @@ def _accumulate_gradients(
     totals: list[Any],
     rows: slice,
     gradient: Tensor,
-    hidden: Tensor,
     weight: Tensor,
     matmul: FrozenMatmul | None,
     trained_columns: Tensor | None,
 ) -> None:
-    """Backpropagate a chunk of logits into the fp32 gradients of the hidden states, weight, bias and trained logits."""
-    grad_hidden, grad_weight, grad_bias, grad_trained = totals
+    """Backpropagate a chunk of logits into the fp32 gradients of the hidden states, bias and trained logits."""
+    grad_hidden, _, grad_bias, grad_trained = totals
     if grad_trained is not None:
         grad_trained[rows] = gradient[:, trained_columns]
     if trained_columns is not None:
         gradient.index_fill_(1, trained_columns, 0)
     if grad_hidden is not None:
         grad_hidden[rows] = matmul.backward(gradient) if matmul else gradient @ weight
-    if grad_weight is not None and gradient.dtype == grad_weight.dtype:
-        grad_weight.addmm_(gradient.t(), hidden)
-    elif grad_weight is not None:
-        grad_weight.add_(gradient.t() @ hidden)
     if grad_bias is not None:
         grad_bias.add_(gradient.sum(0, dtype=torch.float32))
+
+
+def _accumulate_weight_gradient(total: Tensor, gradient: Tensor, hidden: Tensor, *, may_use_numba: bool) -> None:
+    """Add a chunk's term to the weight's fp32 gradient. bf16 terms are computed in slices, to bound their memory."""
+    if gradient.dtype == total.dtype:
+        total.addmm_(gradient.t(), hidden)
+        return
+    uses_numba = may_use_numba and total.is_contiguous() and kernels.supports(total)
+    rows = max(MIN_COLUMNS, (CPU_CHUNK if total.is_cpu else GPU_CHUNK) // total.shape[1])
+    buffer = hidden.new_empty(total[:rows].shape)
+    for part, columns in zip(total.split(rows), gradient.split(rows, 1), strict=True):
+        term = torch.mm(columns.t(), hidden, out=buffer[: len(part)])
+        (kernels.add_bf16_in_place if uses_numba else Tensor.add_)(part, term)
 
 
 class _TargetLogProbabilities(torch.autograd.Function):
@@ -569,7 +567,7 @@ class _TargetLogProbabilities(torch.autograd.Function):
         sums, tops = target_logits.new_empty((2, len(hidden), len(slices)))
         for index, rows in enumerate(slices):
             logits = project(hidden, weight[rows], None if bias is None else bias[rows], trained, rows.start).float()
-            column, inside = _locate_targets(target - project.first_token, rows)
+            column, inside = locate_targets(target - project.first_token, rows)
             target_logits = torch.where(inside, logits.gather(1, column), target_logits)
             sums[:, index], tops[:, index] = logits.logsumexp(1), logits.amax(1)
         normalizer, top = sums.logsumexp(1, keepdim=True), tops.amax(1, keepdim=True)
@@ -594,7 +592,7 @@ class _TargetLogProbabilities(torch.autograd.Function):
             leaves = [inputs[index].requires_grad_() for index in needed]
             with torch.enable_grad():
                 logits = ctx.project(*inputs, rows.start).float()
-            column, inside = _locate_targets(target - ctx.project.first_token, rows)
+            column, inside = locate_targets(target - ctx.project.first_token, rows)
             grad_logits = (logits - normalizer).exp_().neg_()
             grad_logits.scatter_(1, column, grad_logits.gather(1, column) + inside).mul_(gradients[0][:, None])
             for index, gradient in zip(needed, torch.autograd.grad(logits, leaves, grad_logits), strict=True):
@@ -606,10 +604,3 @@ def _vocabulary_slices(hidden: Tensor, weight: Tensor) -> list[slice]:
     elements = CPU_CHUNK if hidden.is_cpu else GPU_CHUNK
     width = MIN_COLUMNS * max(1, elements // max(hidden.shape) // MIN_COLUMNS)
     return [slice(start, min(start + width, len(weight))) for start in range(0, len(weight), width)]
-
-
-def _locate_targets(target: Tensor, rows: slice) -> tuple[Tensor, Tensor]:
-    """Return each target's clamped index in a vocabulary slice, and whether it is in the slice. Both are [N, 1]."""
-    offset = target[:, None] - rows.start
-    column = offset.clamp(0, rows.stop - rows.start - 1)
-    return column, column == offset

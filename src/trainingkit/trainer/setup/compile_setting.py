@@ -9,6 +9,7 @@ from torch import nn
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import Feature
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.speedups import COMPILE
 from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import outline_model
@@ -16,7 +17,7 @@ from trainingkit.parallel.splitting import Chunk
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES
-from trainingkit.trainer.tuning.compiled_forward import compile_blocks, keep_eager
+from trainingkit.trainer.tuning.compiled_forward import compile_blocks, compile_function, keep_eager
 from trainingkit.trainer.tuning.compiling import compile_obstacle, dynamic_shapes, missing_compiler
 
 STAGE_COMPILE_S = 120.0
@@ -57,6 +58,8 @@ def apply_compile_setting(
 def _compile(chunks: Sequence[Chunk], recipe: Recipe, session: Session, info: DataInfo) -> None:
     for chunk in chunks:
         disable_kv_cache(chunk.model)  # A cache is indexed by layer, which would give every block its own graph.
+        for head in chunked_heads(chunk.model):
+            head.compiler = compile_function
         # The number of tokens that each rank sends to each expert changes with every pass, and differs between ranks.
         for name, module in chunk.model.named_modules():
             if recipe.parallel.expert > 1 and name.rpartition(".")[2] == "experts":

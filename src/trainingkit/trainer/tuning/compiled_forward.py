@@ -13,6 +13,7 @@ group by its alias in the mesh (`compat.distributed.bind_mesh`), so it stays val
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -61,6 +62,12 @@ def compile_blocks(
         CompiledForward(block, kinds.setdefault(tuple(map(type, block.modules())), BlockCode(whole, pieces)))
         for block in blocks
     ]
+
+
+@functools.cache
+def compile_function(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Compile a function of tensors for any shape. It runs operator by operator if the backend fails."""
+    return torch.compile(function, backend=_Backend(BACKEND, is_whole=False), dynamic=True)
 
 
 def keep_eager(module: nn.Module) -> None:
