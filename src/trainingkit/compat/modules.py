@@ -119,8 +119,9 @@ def suspended_gradient_hooks(parameters: Iterable[Tensor], keep: Callable[[Any],
 
 
 def has_output_hooks(module: nn.Module) -> bool:
-    """Return whether a forward or backward hook sees the module's output or its gradient."""
-    return bool(module._forward_hooks or module._backward_hooks)
+    """Return whether a forward or backward hook sees the module's output or its gradient. FSDP's accepts any output."""
+    owners = (type(getattr(hook, "__self__", None)).__name__ for hook in module._forward_hooks.values())
+    return bool(module._backward_hooks) or any(owner != "FSDPState" for owner in owners)
 
 
 def has_call_hooks(module: nn.Module) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import safetensors.torch
 import torch
@@ -75,8 +75,37 @@ def apply_fsdp(chunk: Chunk, experts: Iterable[str], mesh: Mesh, precision: Shar
     for block in chunk.blocks:
         block.register_forward_hook(_copy_output)
         _shard_and_load(block, mesh.axis("shard"), mp_policy=_mp_policy(precision.blocks), ignored_params=replicated)
-    _shard_and_load(chunk.root, mesh.axis("shard"), mp_policy=_mp_policy(precision.rest), ignored_params=replicated)
+    ends = separate_ends(chunk.root, precision)
+    if ends is not None:
+        embedding, head = ends
+        embedding.register_forward_hook(_copy_output)
+        # The embedding keeps its dtype, which becomes that of the residual stream. Its backward needs no weight.
+        _shard_and_load(embedding, mesh.axis("shard")).set_unshard_in_backward(False)
+        _shard_and_load(head, mesh.axis("shard"), mp_policy=_mp_policy(precision.blocks), reshard_after_forward=False)
+    root = _shard_and_load(
+        chunk.root, mesh.axis("shard"), mp_policy=_mp_policy(precision.rest), ignored_params=replicated
+    )
+    if ends is not None:  # FSDP would leave this to a hook on the head's output, which lazy logits cannot have.
+        root.set_modules_to_backward_prefetch(cast(list[FSDPModule], chunk.blocks[-1:]))
     return replicated
+
+
+def separate_ends(model: Any, precision: ShardPrecision) -> tuple[nn.Module, nn.Module] | None:
+    """Return the input embedding and the head if they get FSDP groups of their own, as in torchtitan.
+
+    They are then not gathered during the blocks' backward pass, and the head's gradient is reduced before it. That
+    needs a model which uses their weights only by calling them, as transformers' FSDP plan promises.
+    """
+    is_planned = type(model).__module__.startswith("transformers.models.") and "lm_head" in getattr(
+        model, "fsdp_plan", ()
+    )
+    if not is_planned or precision.rest is not None:
+        return None
+    embedding, head = getattr(model.base_model, "embed_tokens", None), model.get_output_embeddings()
+    if type(embedding) is not nn.Embedding or type(head) is not nn.Linear or embedding.weight is head.weight:
+        return None
+    is_trained = all(each.requires_grad and each.dtype == torch.float32 for each in (embedding.weight, head.weight))
+    return (embedding, head) if is_trained else None
 
 
 def _shard_experts(model: nn.Module, names: Iterable[str], mesh: Mesh, policy: MixedPrecisionPolicy) -> None:
@@ -120,18 +149,6 @@ def _shard_and_load(module: nn.Module, mesh: DeviceMesh, **options: Any) -> FSDP
 
 def _replace_local_tensor(parameter: torch.Tensor, values: torch.Tensor) -> None:
     replace_data(parameter, dtensor_like(values, parameter) if isinstance(parameter, DTensor) else values)
-
-
-def average_gradients(parameters: Iterable[nn.Parameter], group: dist.ProcessGroup) -> None:
-    """Average gradients in place with one all-reduce. As with FSDP, all ranks must have used the same parameters."""
-    gradients = [each.grad for each in parameters if each.grad is not None]
-    if not gradients:
-        return
-    flat = torch.cat([each.reshape(-1) for each in gradients])
-    dist.all_reduce(flat, group=group)
-    flat.div_(dist.get_world_size(group))
-    for gradient, mean in zip(gradients, flat.split([each.numel() for each in gradients]), strict=True):
-        gradient.copy_(mean.view_as(gradient))
 
 
 def _mp_policy(dtype: torch.dtype | None) -> MixedPrecisionPolicy:

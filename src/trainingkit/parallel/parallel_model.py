@@ -16,6 +16,7 @@ from torch.distributed.tensor import DTensor
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.codec import Codec
 from trainingkit.compat.parallel import reconnect_fsdp
+from trainingkit.compat.tensors import stacked_norms
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import to_device
@@ -31,9 +32,6 @@ from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.splitting import SplitModel
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.parallel.tensor_styles import marked_parameters
-
-NORM_CHUNK = 1 << 22
-"""Elements of a gradient that are converted to fp64 at a time."""
 
 
 @dataclass(frozen=True)
@@ -133,25 +131,26 @@ class ParallelModel:
 
     def norm(self) -> torch.Tensor:
         """Return the gradient norm of the full model, which is equal on all ranks of a replica."""
-        squares = torch.zeros((), dtype=torch.float64, device=self.device)
-        for name, shard in self.shards.by_name.items():
-            if shard.grad is not None:
-                squares += _sum_of_squares(shard.grad) / self.holder_counts[name]
-        return self.mesh.sum_over(squares, "pipeline", "shard", "tensor").sqrt()
+        return self.mesh.sum_over(self._own_squares().sum(), "pipeline", "shard", "tensor").sqrt()
 
     def norms(self) -> tuple[dict[str, float], float]:
         """Return the gradient norm of each full parameter in this rank's stages, and the model's total norm."""
-        named = dict(self.shards.named_parameters())
+        named = self.shards.by_name
         stages = dict.fromkeys(named, 1) | {name: dist.get_world_size(each) for name, each in self.tied_groups.items()}
-        squares = torch.zeros(len(named), dtype=torch.float64, device=self.device)
-        for index, (name, shard) in enumerate(named.items()):
-            if shard.grad is not None:
-                squares[index] = _sum_of_squares(shard.grad) * (stages[name] / self.holder_counts[name])
-        squares = self.mesh.sum_over(squares, "shard", "tensor")
         shared = to_device(torch.tensor([stages[name] for name in named], dtype=torch.float64), self.device)
+        squares = self.mesh.sum_over(self._own_squares() * shared, "shard", "tensor")
         total = self.mesh.sum_over((squares / shared).sum(), "pipeline")
         *norms, total_norm = torch.cat([squares.sqrt(), total.sqrt()[None]]).tolist()
         return dict(zip(named, norms, strict=True)), total_norm
+
+    def _own_squares(self) -> torch.Tensor:
+        """Return each shard's squared gradient norm in fp64, divided by the number of ranks that hold the shard."""
+        named = self.shards.by_name
+        zero = torch.zeros(1, dtype=torch.float32, device=self.device)
+        gradients = [each.grad if each.grad is not None and each.numel() else zero for each in named.values()]
+        holders = to_device(torch.tensor([self.holder_counts[name] for name in named], device="cpu"), self.device)
+        dtype = torch.float64 if any(each.dtype == torch.float64 for each in gradients) else torch.float32
+        return stacked_norms(gradients, dtype).double().square() / holders
 
 
 def shard_model(
@@ -213,12 +212,6 @@ def _reduce_gradients(parameters: Iterable[nn.Parameter], group: dist.ProcessGro
         flat.div_(dist.get_world_size(group))
     for gradient, total in zip(gradients, flat.split([each.numel() for each in gradients]), strict=True):
         gradient.copy_(total.view_as(gradient))
-
-
-def _sum_of_squares(gradient: torch.Tensor) -> torch.Tensor:
-    if gradient.numel() > NORM_CHUNK:
-        return torch.stack([_sum_of_squares(chunk) for chunk in gradient.reshape(-1).split(NORM_CHUNK)]).sum()
-    return gradient.to(torch.float64, copy=True).square_().sum()
 
 
 def _find_tied_parameters(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[str, tuple[int, ...]], dict[str, int]]:

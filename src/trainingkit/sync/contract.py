@@ -257,7 +257,8 @@ def clip_to_norm(
     if not math.isfinite(value):
         return value
     if scale == 1.0:
-        if limit is not None:
+        # Well below the limit, the factor is exactly 1 in any dtype, and the pass over the gradients can be saved.
+        if limit is not None and value + 1e-6 > 0.98 * limit:
             torch.nn.utils.clip_grads_with_norm_(parameters, limit, norm)
         return value
     norm = torch.tensor(value, dtype=norm.dtype, device="cpu")

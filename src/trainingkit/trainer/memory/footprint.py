@@ -22,7 +22,7 @@ from trainingkit.models.deferred import REGION_CHUNK_ELEMENTS
 from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.blocks import count_parameters, model_blocks, outline_model
-from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
+from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision, separate_ends
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.parallel.tensor import find_parallel_plans
 from trainingkit.planner.schedule import trained_schedules
@@ -221,7 +221,7 @@ class _FootprintCounter:
         """Count FSDP's unsharded copies of the largest block and of the parameters outside the blocks."""
         model, section = self._model, self._recipe.precision
         compute = predicted_compute(self._recipe, on_gpu=self._on_gpu, model=model)
-        may_round = self._on_gpu and section.compute in ("bf16", "auto")
+        may_round = section.compute in ("bf16", "auto")
         precision = choose_shard_precision(model, section.weights, [compute], may_round=may_round)
         shards = self._share.degrees.weight_shards
         sizes = {p: self._share.elements[name] * shards for name, p in self._parameters.items()}
@@ -233,11 +233,16 @@ class _FootprintCounter:
             return width * sum(sizes[p] for p in parameters), width * trained, 4 * trained
 
         block, block_gradients, block_input = max((unit(each, precision.blocks) for each in blocks), default=(0, 0, 0))
-        root, root_gradients, root_input = unit(set(sizes).difference(*blocks), precision.rest)
+        ends = separate_ends(model, precision) if self._share.degrees.pipeline == 1 else None
+        in_embedding, in_head = (set(each.parameters()) for each in ends) if ends else (set(), set())
+        embedding, embedding_gradients, embedding_input = unit(in_embedding, None)
+        head, head_gradients, head_input = unit(in_head, precision.blocks)
+        root, root_gradients, root_input = unit(set(sizes).difference(*blocks, in_embedding, in_head), precision.rest)
         copies = 1 if self._on_gpu else 2  # Gloo copies a collective's buffer
-        forward = max((1 + copies) * root, root + (2 + copies) * block)
+        forward = max((1 + copies) * max(root, embedding, head), root + (2 + copies) * block)
         backward = root + root_gradients + (1 + copies) * block + block_gradients + copies * block_input
-        self._device[LOADING][GATHERED] = max(root, block)
+        self._device[LOADING][GATHERED] = max(root, block, embedding)
         self._device[EVALUATION][GATHERED] = forward
-        self._device[STEP][GATHERED] = max(forward, backward, root_gradients + root_input)
+        reduced = root_gradients + root_input, embedding_gradients + embedding_input, head_gradients + head_input
+        self._device[STEP][GATHERED] = max(forward, backward, *reduced)
         return precision

@@ -411,7 +411,7 @@ def _set_attention(chunks: list[Chunk], recipe: Recipe, session: Session) -> Non
 def _shard_precision(model: nn.Module, config: KitConfig, session: Session) -> ShardPrecision:
     assert session.control_group is not None
     computes = all_gather_json(session.compute, session.control_group)
-    may_round = is_gpu(session.device) and config.precision.compute in ("bf16", "auto")
+    may_round = config.precision.compute in ("bf16", "auto")
     return choose_shard_precision(model, config.precision.weights, computes, may_round=may_round)
 
 
