@@ -15,6 +15,7 @@ import simulated_cuda
 import trainingkit
 from ranks import Context, Fault, Pool, RankFailed
 from ranks.cli import run_cli
+from support.gpu_waits import STEPS, StepWatcher, assert_one_wait_per_step
 from support.pretrained import tiny_chat_model, write_chats
 from support.small_runs import FEATURES, batches, digest, loss_fn
 from trainingkit.core.errors import PeerLost
@@ -26,35 +27,6 @@ from trainingkit.trainer.trainer import Trainer
 pytestmark = pytest.mark.gpu(2, simulated=True)
 
 INT4 = "all|int4(block=64)"
-STEPS = 7
-"""In longer runs, the codec "auto" decides by measured time."""
-STEADY = (6, 7)
-"""Earlier steps calibrate the loss denominator, and replicas are compared after each power of two."""
-
-
-class StepWatcher(trainingkit.Callback):
-    """Collects each step's results, and the places where TrainingKit blocks the training thread in steady steps."""
-
-    def __init__(self) -> None:
-        self.results: list[tuple[float, int, float]] = []
-        self.waits: list[list[str]] = []
-        self._open: Any = None
-
-    def on_step_end(self, kit: Any, metrics: Any) -> None:
-        self.results.append((metrics.loss, metrics.tokens, metrics.grad_norm))
-        if self._open is not None:
-            (context, traced), self._open = self._open, None
-            context.__exit__(None, None, None)
-            places = [each.location for each in traced.synchronizations if each.thread == "training"]
-            self.waits.append([place for place in places if not place.startswith("transformers/")])
-        if metrics.step + 1 in STEADY:
-            context = simulated_cuda.trace()
-            self._open = context, context.__enter__()
-
-
-def assert_one_wait_per_step(watchers: list[StepWatcher]) -> None:
-    for watcher in watchers:
-        assert [len(places) for places in watcher.waits] == [1] * len(STEADY), watcher.waits
 
 
 def attach(folder: Path, device: str, sections: dict[str, Any], *extra: nn.Module, **options: Any):

@@ -282,6 +282,11 @@ class Overflows:
     inputs: frozenset[str] = frozenset()
 
 
+def can_retry_in_fp32(state: TrainState) -> bool:
+    """Return whether `Fp32Retry` may repeat a step. That can run out of memory, which a split model cannot survive."""
+    return state.compute.uses_low_precision and state.parallel is None
+
+
 class Fp32Retry(StepGuard):
     """Recomputes a failed mixed-precision step in fp32, so that its batch is not lost, and adapts to the cause.
 
@@ -297,6 +302,7 @@ class Fp32Retry(StepGuard):
         self, state: TrainState, collectives: Collectives, events: Dispatcher, replica: Collectives | None
     ) -> None:
         self._replica = replica
+        self._can_retry = can_retry_in_fp32(state)
         self._model = state.model
         self._compute = state.compute
         self._scaler = state.scaler
@@ -319,7 +325,7 @@ class Fp32Retry(StepGuard):
         without_inputs, bad_losses = collectives.sum(not can_repeat, not self._loss_was_finite)
         self._loss_was_finite = not bad_losses
         self._spike = verdict.reason if math.isfinite(attempt.grad_norm) else None
-        if without_inputs:
+        if without_inputs or not self._can_retry:
             return verdict
         in_fp32 = partial(self._in_fp32, collectives)
         return Retry(verdict.reason, attempt.micro_batches, in_fp32, is_alone=attempt.is_local)

@@ -36,7 +36,14 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.resume import StartPoint
 from trainingkit.trainer.loop.build import agree_on_muon_form, agree_on_two_rank_exchange
-from trainingkit.trainer.loop.guards import NOT_FINITE, OUT_OF_MEMORY, WRONG_DENOMINATOR, Rollback, Verdict
+from trainingkit.trainer.loop.guards import (
+    NOT_FINITE,
+    OUT_OF_MEMORY,
+    WRONG_DENOMINATOR,
+    Rollback,
+    Verdict,
+    can_retry_in_fp32,
+)
 from trainingkit.trainer.loop.notices import report_formats, watch_compression
 from trainingkit.trainer.loop.outcomes import write_outcomes
 from trainingkit.trainer.loop.runtime import Handover, Runtime
@@ -669,7 +676,7 @@ class Loop:
         skipped = max(state.skipped_in_a_row, state.skipped_means_in_a_row)
         if skipped < state.config.step.max_aborts:
             return
-        fp32_untried = state.compute.uses_low_precision and not self.runtime.engine.loss_source.keeps_inputs
+        fp32_untried = state.compute.uses_low_precision and not can_retry_in_fp32(state)
         fp32_advice = ", or set precision.compute = 'fp32'" if fp32_untried else ""
         advice = {
             NOT_FINITE: f"Lower optimizer.lr, or lengthen the warm-up{fp32_advice}.",

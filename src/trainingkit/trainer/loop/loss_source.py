@@ -24,7 +24,7 @@ from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 from trainingkit.trainer.batch import count_tokens_on_device, to_device
 from trainingkit.trainer.loop.accumulation import Accumulator, StartOver
 from trainingkit.trainer.loop.denominators import DenominatorPredictor
-from trainingkit.trainer.loop.guards import OutOfMemoryCatcher, poison_gradients
+from trainingkit.trainer.loop.guards import OutOfMemoryCatcher, can_retry_in_fp32, poison_gradients
 from trainingkit.trainer.loss import LossFn, detached_loss_error, find_loss, loss_weight
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
@@ -76,9 +76,8 @@ class LossSource:
         self._is_padding = False
         self._can_repeat = False
         self._has_sent_control = False
-        # A retry may run out of memory, which one shard or stage of a model cannot survive alone.
-        may_retry = (state.compute.uses_low_precision or self._on_gpu) and state.parallel is None
-        self.keeps_inputs = may_retry or is_audited
+        # A GPU repeats a step whose loss denominator was mispredicted.
+        self.keeps_inputs = self._on_gpu or can_retry_in_fp32(state) or is_audited
         self.loader_batches = self._micro_batch_count
         self.has_loss_in_backward = state.parallel is not None and state.parallel.stages is not None
         self.predictor = DenominatorPredictor(notify)
@@ -110,7 +109,7 @@ class LossSource:
         if self._on_gpu and isinstance(batch, dict) and is_token_batch(batch):  # Packing reads it on the host.
             for name, tensor in batch.items():
                 keep_host_values(on_device[name], tensor)
-        if self._on_gpu and self._infers_weights and self.keeps_inputs:  # A mesh could not repeat a mispredicted step.
+        if self._on_gpu and self._infers_weights:
             self.predictor.count_on_host(batch, on_device)
         return on_device
 
