@@ -157,7 +157,8 @@ def train(
         A pretrained model: a Hugging Face Hub name or a folder. With pretrain, only its configuration and tokenizer
         are used, and a config.json is enough.
     data
-        The training data: a file, a folder, a glob pattern or a Hub dataset. Repeat it to add local paths.
+        The training data: a file, a folder, a glob, a URL or a Hub dataset. Repeat it to add paths. With pretrain,
+        --data 70:web --data 30:code mixes them by weight.
     validation_data
         Separate validation data. By default, a part of the training data is held out.
     task

@@ -22,6 +22,8 @@ from trainingkit.data.contract import Source
 from trainingkit.data.mixture import sample_order
 
 T = TypeVar("T")
+MAX_CLOSING_S = 5.0
+"""A thread may wait for a remote shard through an outage, which must not keep a stopping run from saving."""
 
 
 class Loader:
@@ -308,10 +310,11 @@ class Prefetcher(Generic[T]):
             return shared.ready.pop(number)
 
     def close(self) -> None:
-        """Stop the threads and wait for their current items."""
+        """Stop the threads and wait up to `MAX_CLOSING_S` for their current items."""
+        deadline = time.monotonic() + MAX_CLOSING_S
         _stop_prefetching(self._shared)
         for thread in self.threads:
-            thread.join()
+            thread.join(max(0.0, deadline - time.monotonic()))
 
 
 def _stop_prefetching(shared: _PrefetchState[T]) -> None:

@@ -57,10 +57,11 @@ def split_weight(path: object) -> tuple[float, str] | None:
 def with_sources(table: dict[str, Any]) -> dict[str, Any]:
     """Return a [data] table with `sources` in place of paths in the form `WEIGHT:PATH`, if it has any.
 
-    A corpus also reads token folders, so `kind = "tokens"` becomes "corpus" for several sources or a URL.
+    A corpus also reads token folders, so `kind = "tokens"` becomes "corpus" for sources, a URL or a tokenizer.
     """
     table = _with_weights_apart(table)
-    if table.get("kind") == "tokens" and ("sources" in table or is_url(str(table.get("path")))):
+    needs_corpus = "sources" in table or "tokenizer" in table or is_url(str(table.get("path")))
+    if table.get("kind") == "tokens" and needs_corpus:
         return {key: value for key, value in table.items() if key != "verify"} | {"kind": "corpus"}
     if "sources" in table and table.get("kind") != "corpus":
         raise ConfigError(

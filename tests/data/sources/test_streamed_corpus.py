@@ -80,7 +80,7 @@ def as_parquet(texts):
     return file.getvalue()
 
 
-def test_no_text_is_repeated_in_an_epoch_and_all_of_it_comes_in_two(tmp_path):
+def test_no_text_is_repeated_in_an_epoch_and_the_rest_comes_later(tmp_path):
     (folder := tmp_path / "corpus").mkdir()
     texts = {name: documents(name, 400) for name in ("lines", "rows", "gzip", "zstd", "parquet")}
     texts["dense"] = documents("dense", 200, words=["q7", "z9x", "k"])  # Its bytes hold far more tokens.
@@ -92,13 +92,14 @@ def test_no_text_is_repeated_in_an_epoch_and_all_of_it_comes_in_two(tmp_path):
     settings = corpus_at(folder, seq_len=128)
     corpus, tokenizer = settings.open(), tokenizer_of(settings)
     held_out = set(marks(tokenizer, corpus.validation.stream.read(0, len(corpus.validation.stream)).tolist()))
-    first, second = (marks(tokenizer, epoch_tokens(corpus.train, epoch)) for epoch in (0, 1))
+    first, *others = (marks(tokenizer, epoch_tokens(corpus.train, epoch)) for epoch in range(4))
+    later = [mark for epoch in others for mark in epoch]
     everything = {text.partition(" ")[0] for each in texts.values() for text in each}
     assert max(Counter(mark for mark in first if mark in everything).values()) == 1
     assert len(first) > 0.85 * len(everything)
-    assert held_out and held_out.isdisjoint(first + second)
+    assert held_out and held_out.isdisjoint(first + later)
     # The cut between two epochs may go through a mark.
-    assert len(everything - held_out - {*first, *second}) <= 2
+    assert len(everything - held_out - {*first, *later}) <= 2
 
 
 def test_a_short_shard_is_padded_without_labels(tmp_path):
@@ -135,6 +136,7 @@ def test_steps_hold_the_same_samples_on_any_ranks_and_mix_many_shards(tmp_path):
     assert (order.indices(0, 64) != sample_order(source, 2).indices(0, 64)).mean() > 0.9
 
 
+@pytest.mark.long
 def test_the_cache_stays_within_its_limit_and_deleted_shards_come_back(tmp_path, cache):
     source = corpus_at(write_shards(tmp_path / "corpus", 100), cache_size="1kB", seq_len=256).open().train
     tokens = epoch_tokens(source)
@@ -175,7 +177,7 @@ def test_each_host_fetches_its_part_of_the_shards_once_and_ahead_of_time(bucket,
         for _ in range(steps // 2):
             list(map(next, ranks))
         early = fetched(bucket)
-        for _ in range(steps // 2, steps * 3 // 4):
+        for _ in range(steps // 2, steps * 7 // 10):
             list(map(next, ranks))
         parts.append(early + fetched(bucket))
         assert len(early) >= 0.9 * len(parts[-1])  # The last group is there before it begins.

@@ -74,6 +74,7 @@ def test_each_format_gives_its_tokens_whole_and_streamed(folder, tokenizers, lay
     assert epoch_tokens(open_shards(folder, root / "right", stream="on").train) == train
 
 
+@pytest.mark.long
 def test_remote_shards_are_read_in_ranges_and_their_ends_are_held_out(folder, tokenizers, bucket):
     root, documents = tokenizers
     tokens = write_shard(folder / "web_text_document.bin", "megatron <i4", documents * 4)

@@ -37,7 +37,7 @@ INDEX_HEADER = struct.Struct("<9sQBQQ")
 """Megatron's magic bytes, version, dtype, and numbers of sequences and documents. Sizes and offsets follow."""
 INDEX_DTYPES = {1: "<u1", 2: "<i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 MAX_PLAUSIBLE_ID = 1 << 20
-MIN_REPRODUCED = 0.95
+MIN_REPRODUCED = 0.98
 """The fraction of the pairs of neighboring tokens that the right tokenizer reproduces at least."""
 HELD_OUT_FILES = 4
 COMPANIONS = (".idx", ".py", ".sh", ".pkl", ".md", ".log")
