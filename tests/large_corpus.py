@@ -37,8 +37,8 @@ def main() -> None:
         os.environ["XDG_CACHE_HOME"] = folder
         path = Path(folder, f"corpus.{options.format}")
         write_corpus(path, parse_bytes(options.size, field="size"))
-        source = CorpusData(path=str(path), vocab_size=16384)
-        phases = {"read": source.read_text, "train": source.tokenizer_path, "tokenize": source.open}
+        source = CorpusData(path=str(path), vocab_size=16384, stream="off")
+        phases = {"read": source.text_bytes, "train": source.tokenizer_path, "tokenize": source.open}
         for name, phase in (phases | {"reopen": source.open}).items():
             wall_s, cpu_s = time.perf_counter(), time.process_time()
             phase()

@@ -44,6 +44,8 @@ def test_resume_rules_cover_exactly_the_recipe_settings() -> None:
     rules = [*NEUTRAL, *REPORTED, *LOCKED]
     assert len(rules) == len(set(rules))
     assert {rule for rule in rules if not any(name == rule or name.startswith(f"{rule}.") for name in names)} == {
+        "data.cache_size",
+        "data.check_tokenizer",
         "data.encoding",
         "data.extra_paths",
         "data.skip_unusable",

@@ -18,6 +18,7 @@ from trainingkit.data.sources.text import TextData
 from trainingkit.data.text import conversion
 from trainingkit.data.text.build import BuildOptions, build_tokens
 from trainingkit.data.text.documents import read_pieces
+from trainingkit.data.text.readers import choose_reader
 
 SENTENCES = {
     "cp1254": "Kargonuz yarın sabah dağıtıma çıkacak",
@@ -60,7 +61,7 @@ def lines_in(spans):
 
 
 def read_corpus(**settings):
-    text = CorpusData(path="data", **settings).read_text()
+    text = choose_reader(CorpusData(path="data", **settings), is_mixed=False).text
     return lines_in(text.train), lines_in(text.validation)
 
 

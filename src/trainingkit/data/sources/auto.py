@@ -36,7 +36,7 @@ class AutoData(HubDatasetSection):
     """Data for fine-tuning. `trainingkit.tasks` prepares it with the model's tokenizer or image processor."""
 
     path: str = Field(min_length=1, description="a file, a folder, a glob, or OWNER/NAME of a Hub dataset")
-    extra_paths: list[str] | None = Field(default=None, description="more local paths, read after `path`")
+    extra_paths: list[str] | None = Field(default=None, description="more paths, read after `path`")
     max_rows: int | None = Field(
         default=None, ge=1, description="read only this many rows of the training tables; text only"
     )

@@ -36,7 +36,7 @@ class TextData(FileSection):
     """
 
     path: str = Field(min_length=1, description="a file, a folder or a glob of text files")
-    extra_paths: list[str] | None = Field(default=None, description="more local paths, read after `path`")
+    extra_paths: list[str] | None = Field(default=None, description="more paths, read after `path`")
     seq_len: int | None = Field(
         default=None,
         ge=2,

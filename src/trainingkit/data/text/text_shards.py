@@ -28,7 +28,7 @@ from trainingkit.data.rows import table_format
 from trainingkit.data.text import shard_stream
 from trainingkit.data.text.conversion import TextOptions, convert_files
 from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, whole_files
-from trainingkit.data.text.holdout import MAX_VALIDATION_BYTES, VALIDATION_SHARE, hold_out, without_copies
+from trainingkit.data.text.holdout import VALIDATION_SHARE, hold_out, without_copies
 from trainingkit.data.text.token_cache import CACHE_VERSION, encode_spans, locked, sample_spans, token_dtype
 from trainingkit.data.text.tokenizer import prompt_prefix
 
@@ -36,6 +36,8 @@ SAMPLED_SHARDS, SAMPLED_BYTES = 4, 1 << 28
 """The sample has this many shards of each format, or fewer if they exceed this size."""
 MAX_HELD_OUT_SHARE = 0.25
 """The largest fraction of the sampled shards that becomes validation text."""
+MAX_VALIDATION_BYTES = 4 * 10**6
+"""About a million tokens. Every host tokenizes them before its first step."""
 MAX_TOKENIZER_BYTES = 1 << 26
 COUNTED_BYTES = 1 << 21
 """The tokens per byte are counted in this much of the sample."""

@@ -15,6 +15,7 @@ import gzip
 import json
 import logging
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -37,7 +38,7 @@ FACTOR = 10
 BUCKET = "corpus"
 WORDS_PER_SHARD, WORDS_PER_DOCUMENT, VOCABULARY = 1_500_000, 300, 50_000
 """A shard then has about 11 MB of text in 4.5 MB of gzip."""
-TRAIN = ("train", "pretrain", "--size", "1M", "--no-tune", "--set", "run.steps=1", "--set", "batch.global=16")
+TRAIN = ("train", "pretrain", "--size", "1M", "--workers", "1", "--no-tune", "--set", "run.steps=1")
 
 
 class CorpusSettings(Settings):
@@ -101,17 +102,27 @@ def _first_step(url: str, environment: dict[str, str]) -> dict[str, float]:
     """Run `pretrain` on an empty machine. Return the seconds until its first step has ended, and its peak memory."""
     with tempfile.TemporaryDirectory() as folder, open(Path(folder, "output"), "w+") as output:
         command = [sys.executable, "-m", "trainingkit", *TRAIN, "--data", url, "--set", "run.folder=run"]
+        command += ["--set", "batch.global=16"]
         options: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, "cwd": folder}
         began_s = time.time()
         process = subprocess.Popen(command, env=environment | {"XDG_CACHE_HOME": f"{folder}/cache"}, **options)
-        _, status, usage = os.wait4(process.pid, 0)
-        process.returncode = os.waitstatus_to_exitcode(status)
+        peak_bytes = _wait_for_peak(process)
         if process.returncode:
             output.seek(0)
             raise DataError("The run has failed.", found=output.read()[-2000:], next_step="Correct the cause.")
         records, _ = read_records(RunFolder(Path(folder, "run")).metrics(0))
     first = next(record for record in records if isinstance(record, StepRecord))
-    return {"first_step_s": first.time_s - began_s, "peak_mb": usage.ru_maxrss * 1024 / 1e6}
+    return {"first_step_s": first.time_s - began_s, "peak_mb": peak_bytes / 1e6}
+
+
+def _wait_for_peak(process: subprocess.Popen[bytes]) -> int:
+    """Wait for a process, and return its peak memory. `ru_maxrss` would include that of this process at the fork."""
+    peak_bytes = 0
+    while process.poll() is None:
+        if match := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text(encoding="utf-8")):
+            peak_bytes = max(peak_bytes, 1024 * int(match[1]))
+        time.sleep(0.05)
+    return peak_bytes
 
 
 def summarize(settings: CorpusSettings, rows: list[dict[str, Any]]) -> Result:
