@@ -12,8 +12,11 @@ import torch
 
 from parallel.mesh_runs import max_error, model_of
 from ranks import Pool
+from ranks.cli import run_cli
 from trainingkit.config.changed_settings import resumed_recipe
+from trainingkit.config.chosen_layout import AUTO_CHOICE
 from trainingkit.config.recipe import load_recipe, load_run_recipe
+from trainingkit.core import decisions
 from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.trainer import Trainer
@@ -67,3 +70,19 @@ def test_other_layouts_keep_the_batch_and_share_dropout_only_within_a_tensor_gro
     train(run, "run.steps=5", "parallel.pipeline=2")
     tokens = [sum(step_records(run, rank)[step].tokens or 0 for rank in (0, 1)) for step in range(1, 6)]
     assert tokens == [8 * 16] * 5
+
+
+@pytest.mark.long
+def test_an_automatic_layout_is_chosen_again_if_the_new_workers_cannot_form_it(tmp_path: Path) -> None:
+    run = RunFolder(tmp_path / "run")
+    settings = [*write_inputs(tmp_path), "run.folder=run", "run.steps=1", "workers=2", "parallel.shard=2"]
+    first = run_cli(["train", "cluster", *(f"--set={each}" for each in settings)], cwd=tmp_path, deadline_s=200)
+    assert first.code == 0, first.stderr
+    resume = ["resume", "run", "--workers", "3", "--steps", "2"]
+    assert run_cli(resume, cwd=tmp_path, deadline_s=200).code == 2  # The user has set this layout.
+
+    decisions.record(run.decisions, step=0, choice=AUTO_CHOICE, value="2 x shard", reason="as if nothing else fitted")
+    resumed = run_cli(resume, cwd=tmp_path, deadline_s=200)
+    assert resumed.code == 0, resumed.stdout + resumed.stderr
+    assert not load_run_recipe(run).parallel.auto
+    assert sum(step_records(run.root, rank)[2].tokens or 0 for rank in range(3)) == 8 * 16

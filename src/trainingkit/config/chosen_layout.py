@@ -15,6 +15,29 @@ from trainingkit.parallel.section import ParallelSection
 
 LAYOUT_CHOICE = "layout"
 """Key in `decisions.jsonl` of the `[parallel]` settings that the launchers have chosen."""
+AUTO_CHOICE = "parallel"
+"""Key there of the mesh that the workers have chosen for `parallel.auto`."""
+
+
+def latest_layout_choice(run: RunFolder) -> str | None:
+    """Return `AUTO_CHOICE` or `LAYOUT_CHOICE` for how a run got its present layout, or None if the user has set it."""
+    automatic = (AUTO_CHOICE, LAYOUT_CHOICE)
+    # `resume --set` records a choice such as parallel.shard.
+    choices = (row["choice"] for row in reversed(decisions.read(run.decisions)))
+    latest = next((choice for choice in choices if choice.partition(".")[0] in automatic), None)
+    return latest if latest in automatic else None
+
+
+def with_layout_open(recipe: Recipe, run: RunFolder, ranks: int) -> Recipe:
+    """Return to `parallel.auto` if that has chosen a stored run's layout, and `ranks` cannot form it."""
+    # Without `batch.global`, the chosen micro-batches are all that records the batch.
+    if ranks % recipe.parallel.replica_ranks == 0 or recipe.batch.global_size is None:
+        return recipe
+    if latest_layout_choice(run) != AUTO_CHOICE:
+        return recipe
+    kept = recipe.parallel.model_dump(include={"boundary", "tied_rows"})
+    batch = type(recipe.batch).model_validate(recipe.batch.model_dump(exclude={"size"}))
+    return recipe.model_copy(update={"parallel": ParallelSection(auto=True, **kept), "batch": batch})
 
 
 def with_chosen_layout(recipe: Recipe, run: RunFolder) -> Recipe:

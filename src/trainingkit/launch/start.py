@@ -16,7 +16,7 @@ from pathlib import Path
 
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.config.changed_settings import SettingChange, resumed_recipe
-from trainingkit.config.chosen_layout import chosen_settings
+from trainingkit.config.chosen_layout import chosen_settings, with_layout_open
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.pretrain import without_pretrain
@@ -176,13 +176,22 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
     recipe, changes = resumed_recipe(run, overrides)
     check_output_paths(recipe, run)
     preload_workers(recipe, multi_host=hosts is not None)
+    place = find_place()
     if hosts is None:
-        if find_place().world_size == 1 and not has_snapshots(run):
+        if place.world_size == 1 and not has_snapshots(run):
             raise no_snapshot_error(run, [])
         recipe = fit_workers_to_devices(recipe, overrides)
-        check_resume(recipe)
+        ranks = recipe.workers if place.alone else place.world_size
     else:
         recipe = with_host_workers(recipe, overrides, keep=HostRecord.read(run).hosts > 1)
+        ranks = recipe.workers * hosts.count
+    sets_layout = any(each.setting.startswith("parallel.") for each in changes)
+    # Hosts may have unequal numbers of workers, so only fewer or more of them show that the layout may not fit.
+    has_same_hosts = hosts is not None and (hosts.is_open or hosts.count == HostRecord.read(run).hosts)
+    if not (sets_layout or has_same_hosts):
+        recipe = with_layout_open(recipe, run, ranks)
+    if hosts is None:
+        check_resume(recipe)
     restore_tokenizer(run, recipe)
     trains_here = hosts is None and recipe.workers == 1 and find_place().alone
     with open_data_once() if trains_here else contextlib.nullcontext():

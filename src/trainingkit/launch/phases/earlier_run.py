@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from trainingkit.config.chosen_layout import LAYOUT_CHOICE
+from trainingkit.config.chosen_layout import latest_layout_choice
 from trainingkit.config.phase import PhaseSection
 from trainingkit.config.recipe import Recipe, load_run_recipe
-from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.files import user_path
@@ -19,9 +18,6 @@ from trainingkit.recovery.manifest import BadManifest, Manifest
 from trainingkit.trainer.checkpoint.phase_start import open_earlier_run
 from trainingkit.trainer.setup.open_data import saved_data_info
 from trainingkit.trainer.setup.run_data import open_run_data
-
-AUTO_CHOICE = "parallel"
-"""Key in `decisions.jsonl` of the layout that `parallel.auto` has chosen."""
 
 
 @dataclass(frozen=True)
@@ -68,11 +64,7 @@ class EarlierRun:
     @property
     def layout_choice(self) -> str | None:
         """How its layout was chosen for the hardware: `AUTO_CHOICE`, `LAYOUT_CHOICE`, or None if the user set it."""
-        automatic = (AUTO_CHOICE, LAYOUT_CHOICE)
-        # `resume --set` records a choice such as parallel.shard.
-        choices = (row["choice"] for row in reversed(decisions.read(self.folder.decisions)))
-        latest = next((choice for choice in choices if choice.partition(".")[0] in automatic), None)
-        return latest if latest in automatic else None
+        return latest_layout_choice(self.folder)
 
     @property
     def _data_ranks(self) -> int:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from trainingkit.config.chosen_layout import AUTO_CHOICE
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
 from trainingkit.config.recipe import bundled_recipes, find_recipe, resolved_text
 from trainingkit.core import toml
@@ -14,7 +15,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.data.other_data import without_location
 from trainingkit.data.weighted_sources import with_sources
 from trainingkit.launch.phases import PHASE_RECIPE
-from trainingkit.launch.phases.earlier_run import AUTO_CHOICE, EarlierRun
+from trainingkit.launch.phases.earlier_run import EarlierRun
 from trainingkit.parallel.section import AXES
 
 _EXECUTION_KEYS = (

@@ -2,7 +2,8 @@
 
 They do so in a short session with fixed members, and store the layout in the run's recipe. The training session then
 starts as if the user had named that layout, so it can be elastic. A restart, a resume and a joining worker take the
-stored layout. If the model does not fit whole and the links are slow, TrainingKit's own launchers have chosen already.
+stored layout, unless the ranks cannot form it. If the model does not fit whole and the links are slow, TrainingKit's
+own launchers have chosen already.
 
 The links between consecutive hosts are measured with the model's own backend. They show the slowest link, and islands
 of hosts. With GPUs, each host is described by its slowest GPU and its smallest memory, and links within a host come
@@ -27,7 +28,7 @@ from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort, measure_neighbors
 from trainingkit.cluster.probe.inventory import probe_cluster
-from trainingkit.config.chosen_layout import with_chosen_layout
+from trainingkit.config.chosen_layout import AUTO_CHOICE, with_chosen_layout
 from trainingkit.config.recipe import Recipe, save_recipe
 from trainingkit.core import decisions, outcome
 from trainingkit.core.errors import ConfigError
@@ -98,7 +99,7 @@ def _choose_and_store(recipe: Recipe, session: Session, *, may_lose_ranks: bool)
         with session.run.written():
             save_recipe(session.run, chosen)
             if session.rank == 0:
-                decisions.record(session.run.decisions, step=0, choice="parallel", value=mesh, reason=choice.reason)
+                decisions.record(session.run.decisions, step=0, choice=AUTO_CHOICE, value=mesh, reason=choice.reason)
     return ResolvedLayout(chosen, session.run, (("parallel", f"Parallel: {mesh}: {choice.reason}."),))
 
 
