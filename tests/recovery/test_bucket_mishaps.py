@@ -1,4 +1,4 @@
-"""Two replicas of two shards train into SeaweedFS, while their machines vanish and the server misbehaves."""
+"""Two replicas of two shards train from and into SeaweedFS, while their machines vanish and the server fails."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from botocore.exceptions import ClientError, ReadTimeoutError
 
 from ranks import until
 from ranks.cli import CliRun
-from support.bucket_runs import UPLOAD_FAILPOINTS, Machines, assert_same_weights, destroy, finish, first_step
+from support.bucket_runs import TEXT, UPLOAD_FAILPOINTS, Machines, assert_same_weights, destroy, finish, first_step
 from support.buckets import Bucket, Request, new_bucket
 from support.elastic_runs import DEADLINE_S, INT4
 from support.seaweed import seaweed
@@ -25,9 +25,9 @@ STEPS = 16
 LAYOUT = ("parallel.shard=2", f"sync.codec={INT4}", f"run.steps={STEPS}", "snapshot.keep=1")
 
 
-def accepts_objects(bucket: Bucket) -> bool:
+def store_data(bucket: Bucket) -> bool:
     with contextlib.suppress(ClientError, ReadTimeoutError):
-        return bool(bucket.put("first", bytes(100_000)))
+        return bool(bucket.put("text.txt", TEXT))
     return False
 
 
@@ -38,7 +38,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         new_bucket(app) as bucket,
         contextlib.ExitStack() as stack,
     ):
-        until(lambda: accepts_objects(bucket), deadline_s=DEADLINE_S, what="the bucket's first volume")
+        until(lambda: store_data(bucket), deadline_s=DEADLINE_S, what="the bucket's first volume")
         machines = Machines(tmp_path_factory.mktemp("undisturbed"), bucket, stack, "undisturbed")
         for command in start(machines, [machines.new(), machines.new()]):
             finish(command)
@@ -53,7 +53,7 @@ def machines(undisturbed: Machines, tmp_path: Path) -> Iterator[Machines]:
 
 
 def start(machines: Machines, hosts: list[Path]) -> list[CliRun]:
-    return machines.start_ranks(hosts, 2, *LAYOUT)
+    return machines.start_ranks(hosts, 2, *LAYOUT, f"data.path={machines.bucket.url}/text.txt")
 
 
 def lose_all_machines(machines: Machines, failpoint: str) -> None:
