@@ -37,6 +37,8 @@ TIMED_STEPS = 6
 BUDGETS = (1.4, 1.7, 2.0)
 """The recipe's steps as multiples of the loop's. A schedule depends on its length, so each is a run of its own."""
 DEADLINE_S = 3600.0
+NO_PAGE_FAULTS = {"MALLOC_MMAP_MAX_": "0"}
+"""glibc then reuses even the largest blocks, which shortens the runs that are not timed."""
 SHARED_CACHES = ("kernels", "corpora", "text")
 
 
@@ -135,7 +137,7 @@ def race(inputs: Inputs, folder: Path, curves: Mapping[Rates, Curve], show: Show
 def record_curve(inputs: Inputs, rates: Rates) -> Curve:
     """Train the plain loop on whole batches in one process."""
     settings = rates.job(inputs.workload.steps) | {"evaluates": True}
-    with tempfile.TemporaryDirectory() as folder, PlainLoop(inputs, Path(folder), settings, 1, {}) as loop:
+    with tempfile.TemporaryDirectory() as folder, PlainLoop(inputs, Path(folder), settings, 1, NO_PAGE_FAULTS) as loop:
         validation_loss = loop.validation_loss()
         return Curve(losses=[round(step.loss, 4) for step in loop.steps()], validation_loss=validation_loss)
 
