@@ -34,7 +34,7 @@ NO_DROPOUT = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
 LONG_ROPE = {"rope_type": "longrope", "rope_theta": 10.0, "short_factor": [1.0, 1.0], "long_factor": [3.0, 5.0]}
 
 
-def build(kind: str, head: str = "AutoModelForCausalLM", **more: Any) -> Any:
+def build(kind: str, head: str = "AutoModelForCausalLM", /, **more: Any) -> Any:
     """Return a tiny model whose weights are large enough for attention to depend on every input."""
     torch.manual_seed(0)
     settings = SIZES | {"initializer_range": 0.2, "pad_token_id": 0, "eos_token_id": END, "use_cache": False} | more
@@ -203,7 +203,7 @@ def compare_pipeline(context: Context, family: str, form: str, schedule: str) ->
         loss.backward()
         # A router loss is computed per micro-batch, which is a single sample for the lengths above.
         rows = [{name: value[[row], :length] for name, value in batch.items()} for row, length in enumerate(lengths)]
-        expected = sum(plain(**row).loss * count_targets(row) for row in rows) / count_targets(batch)
+        expected = torch.stack([plain(**row).loss * count_targets(row) for row in rows]).sum() / count_targets(batch)
         expected.backward()
         torch.testing.assert_close(loss.detach(), expected.detach())
     return gradient_error(placed, plain)
@@ -276,12 +276,13 @@ def draw_masks(context: Context) -> tuple[list[Any], list[Any], float]:
     model.register_forward_pre_hook(lambda _module, _args, inputs: seen.update(inputs), with_kwargs=True)
     model.bert.embeddings.dropout.register_forward_hook(lambda *call: seen.update(dropped=call[2] == 0))
     torch.manual_seed(1)
-    dropped = []
+    dropped, losses = [], []
     for _ in range(2):
         loss = model.train()(**unpadded(2, 16)).loss
         loss.backward()
+        losses.append(loss.item())
         dropped.append(seen["dropped"].tolist())
-    return dropped, seen["labels"].tolist(), loss.item()
+    return dropped, seen["labels"].tolist(), losses[-1]
 
 
 @pytest.mark.long
@@ -338,7 +339,7 @@ def test_model_whose_tokens_mix_outside_attention_is_refused(family: str) -> Non
 def test_degree_that_does_not_divide_the_heads_is_refused_with_those_that_do() -> None:
     with pytest.raises(ConfigError) as raised:
         check_context_split(build("llama"), padded([12]), Degrees(context=4, tensor=2))
-    assert "one of 1, 2," in raised.value.next_step
+    assert "one of 1, 2," in str(raised.value)
 
 
 def test_check_leaves_the_model_as_it_was() -> None:

@@ -13,6 +13,7 @@ from parallel import replica_runs
 from parallel.mesh_runs import overrides, write_recipe
 from ranks import Context, Pool
 from ranks.cli import run_cli
+from support.compiled_runs import counting_backend
 from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.order import SampleOrder
@@ -52,6 +53,19 @@ def test_layout_matches_one_process_and_counts_each_token_once(pool: Pool, tmp_p
     rows = replica_runs.masked_rows()[0]
     indices = SampleOrder(replica_runs.SAMPLES, replica_runs.SEED).indices(0, SAMPLES)
     assert tokens == sum(int((rows[index]["labels"] != -100).sum()) for index in indices)
+
+
+def train_compiled(context: Context, folder: Path, settings: dict[str, Any]) -> tuple[int, int]:
+    with counting_backend() as backend:
+        train(context, folder, settings | {"run.compile": "on", "parallel.recompute": "full"})
+    return backend.graphs, backend.calls
+
+
+@pytest.mark.long
+def test_compiled_blocks_are_one_graph_with_their_exchange(pool: Pool, tmp_path: Path) -> None:
+    results = pool.run(train_compiled, 2, tmp_path / "run", CONTEXT | {"batch.size": SAMPLES})
+    assert replica_runs.update_error(tmp_path / "run", SAMPLES, STEPS) < 1e-3
+    assert results == [(1, 4 * STEPS)] * 2
 
 
 def waits_on_gpu(context: Context) -> list[str]:

@@ -80,7 +80,7 @@ def split_context(model: Any, ranks: ContextRanks, plan: ContextPlan) -> context
             wrappers[module] = partial(_run_rotary, ranks)
         # transformers repeats the key-value heads by this number, whatever their shape.
         if isinstance(ratio := vars(module).get("num_key_value_groups"), int):
-            module.num_key_value_groups = queries_per_key(ratio, plan.heads, ranks.head_groups)
+            vars(module)["num_key_value_groups"] = queries_per_key(ratio, plan.heads, ranks.head_groups)
             undo.callback(setattr, module, "num_key_value_groups", ratio)
     for module, wrapper in wrappers.items():
         wrap_forward(module, Slot.CONTEXT, wrapper)
