@@ -47,7 +47,7 @@ def test_every_refusal_names_a_setting_and_an_alternative(rule: Rule) -> None:
 @pytest.mark.parametrize(
     ("settings", "field"),
     [
-        ("parallel.tensor=2 memory.budget=1GiB", "memory.budget"),
+        ("parallel.shard=2 parallel.expert=2 memory.budget=1GiB", "memory.budget"),
         ("parallel.shard=2 parallel.expert=2 optimizer.kind=muon", "parallel.expert"),
         ("parallel.shard=4 balance=[1,1,1,2]", "balance"),
     ],
@@ -104,9 +104,9 @@ def test_default_recipe_has_no_compatibility_notices() -> None:
 
 
 def test_incompatible_settings_fail_before_workers_start(tmp_path: Path) -> None:
-    settings = ["--set", "parallel.tensor=2", "--set", "memory.budget=8GiB"]
+    settings = ["--set", "parallel.tensor=2", "--set", "data.per_host=true"]
     done = run_cli(["train", str(write_recipe(tmp_path, steps=1)), *settings], cwd=tmp_path, deadline_s=60)
-    assert done.code == 2 and "parallel.recompute = 'full'" in done.stderr
+    assert done.code == 2 and "Copy the same data to all hosts" in done.stderr
     assert not list(tmp_path.rglob("*.log"))
 
 

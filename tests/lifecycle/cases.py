@@ -172,6 +172,9 @@ class Case(NamedTuple):
         # The cases give each rank or stage a share. `parallel/test_replica_shares.py` covers shares of split replicas.
         if self.balance == "shares" and self.replicas > 1 and self.axes and "pipeline" not in self.axes:
             return False
+        # Only a budget that is tight on one rank tests this pair; see `parallel/test_tensor_runs.py`.
+        if self.recompute == "budget" and "tensor" in self.axes:
+            return False
         return not conflict and self.ranks <= MAX_RANKS
 
     def is_allowed(self) -> bool:

@@ -7,7 +7,7 @@ import importlib.util
 import pytest
 import torch
 
-from parallel.test_tensor_parallel import Case, batch_of, build, parallelize, whole_gradients
+from parallel.tensor_cases import Case, batch_of, build, parallelize, whole_gradients
 from ranks import Context, Pool
 from trainingkit.precision.matmuls import FORMATS, FakeQuantized, TorchaoFloat8, fits_float8
 from trainingkit.precision.override import FormatOverride

@@ -230,8 +230,8 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.REFUSED,
         F.BUDGET,
-        (F.TENSOR, F.EXPERT),
-        "A memory budget does not support tensor or expert parallelism.",
+        (F.EXPERT,),
+        "A memory budget does not support expert parallelism.",
         "Set parallel.recompute = 'full' or 'selective' instead, or use parallel.shard or parallel.pipeline.",
     ),
     Rule(

@@ -19,7 +19,8 @@ def with_summed_gradient(tensor: Tensor, mesh: DeviceMesh) -> Tensor:
 
 def sum_parts(part: Tensor, mesh: DeviceMesh) -> Tensor:
     """Return the sum of all ranks' tensors (all-reduce). All ranks must compute the same gradient for it."""
-    return DTensor.from_local(part, mesh, [Partial()], run_check=False).full_tensor()
+    total = DTensor.from_local(part, mesh, [Partial()], run_check=False).full_tensor()
+    return total.clone()  # Some models add to it in place, which autograd forbids for this view.
 
 
 def own_shard(tensor: Tensor, mesh: DeviceMesh, placement: Shard) -> Tensor:

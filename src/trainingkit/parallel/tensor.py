@@ -43,6 +43,10 @@ from trainingkit.parallel.tensor_styles import (
     split_layer,
 )
 
+HEAD_NORMS = ("q_norm", "k_norm", "v_norm", "q_layernorm", "k_layernorm")
+"""The names under which an attention module holds the norms of its heads."""
+ACTIVATION_SOURCES = ("transformers.activations", "torch.nn.modules.activation")
+
 
 class ParallelPlans(NamedTuple):
     """How to split a model. A plan gives the style of each module or parameter, by its name.
@@ -151,23 +155,31 @@ def _split_layers(model: nn.Module, plans: ParallelPlans, mesh: DeviceMesh, stag
             add_collectives(layer, style, mesh)
     if blocks:
         split_sequence(model, blocks if stage is None else blocks[stage.start : stage.stop], plans.layers, mesh)
-    else:
-        _split_dropout_masks(model, plans.layers, mesh)
+        return
+    for name, style in plans.layers.items():
+        if style == ROWWISE:
+            _complete_split_module(model, name, plans.layers, mesh)
 
 
-def _split_dropout_masks(model: nn.Module, plan: dict[str, str], mesh: DeviceMesh) -> None:
-    """Give each rank its own masks inside the modules that consist of column-wise layers and one row-wise layer."""
-    for name in [name for name, style in plan.items() if style == ROWWISE]:
-        path = name.rpartition(".")[0]
-        module, rowwise = model.get_submodule(path), model.get_submodule(name)
-        others = {
-            child: plan.get(f"{path}.{child_name}")
-            for child_name, child in module.named_children()
-            if child is not rowwise and count_parameters(child)
-        }
-        if has_dropout(module) and set(others.values()) <= {COLWISE, FUSED_QKV, SHARED_NORM}:
-            colwise = [child for child, style in others.items() if style != SHARED_NORM]
-            SplitMasks(module, colwise, rowwise, mesh.get_local_rank())
+def _complete_split_module(model: nn.Module, rowwise_name: str, plan: dict[str, str], mesh: DeviceMesh) -> None:
+    """Handle what runs on split activations between a module's column-wise layers and its row-wise layer."""
+    path = rowwise_name.rpartition(".")[0]
+    module, rowwise = model.get_submodule(path), model.get_submodule(rowwise_name)
+    colwise, between = [], []
+    for name, child in module.named_children():
+        style = plan.get(f"{path}.{name}")
+        if child is rowwise or style == SHARED_NORM or not count_parameters(child):
+            continue
+        if style in (COLWISE, FUSED_QKV):
+            colwise.append(child)
+        elif style is None and (name in HEAD_NORMS or type(child).__module__ in ACTIVATION_SOURCES):
+            between.append(child)  # transformers' plans omit some of these, such as Apertus's activation.
+        else:
+            return  # This module also has layers whose activations are not split.
+    for child in between:
+        mark_partial_gradients(child)
+    if has_dropout(module):
+        SplitMasks(module, colwise, rowwise, mesh.get_local_rank())
 
 
 def _split_rest(model: Any, plans: ParallelPlans, mesh: DeviceMesh) -> None:

@@ -161,9 +161,9 @@ def _look_up(embedding: Any, vocabulary: VocabularySplit, forward: Forward, toke
     rows = vocabulary.own_rows(weight)
     indices = tokens - vocabulary.start
     is_elsewhere = (indices < 0) | (indices >= len(rows))
-    has_padding = padding is not None and 0 <= padding - vocabulary.start < len(rows)
+    own_padding = -1 if padding is None else padding - vocabulary.start
     parameters["weight"] = rows
-    embedding.padding_idx = padding - vocabulary.start if has_padding else None
+    embedding.padding_idx = own_padding if 0 <= own_padding < len(rows) else None
     try:
         vectors = forward(indices.masked_fill(is_elsewhere, 0))
     finally:

@@ -6,7 +6,7 @@
 
 In a recipe's run, `fitting.py` also treats the budget as the device's size, for micro-batches and weight streaming.
 A pipeline is cut and checkpointed for the budget in advance (`balance/stage_memory.py`), and fully after an overrun.
-Tensor, context and expert ranks also recompute a block together, so they all follow the one that is shortest of memory.
+Tensor-parallel ranks also recompute a block together, so they all follow the one that is shortest of memory.
 
 Loading, evaluation and snapshots are measured too. If a peak exceeds the budget and checkpointing cannot lower it, all
 ranks stop as they do for a signal, and the error is raised once their snapshot is written (`trainer/loop/loop.py`).
@@ -190,14 +190,11 @@ class MemoryBudget:
         return needed
 
     def _largest_among_peers(self, value: int) -> int:
-        """Return the largest value among the ranks of a stage, if their blocks exchange activations."""
-        mesh = self._mesh
-        if mesh is None or mesh.degrees.tensor == mesh.degrees.context == mesh.degrees.expert == 1:
+        """Return the largest value among this rank's tensor-parallel group."""
+        if self._mesh is None or self._mesh.degrees.tensor == 1:
             return value
         largest = torch.tensor(value, device="cpu")
-        for axis in ("shard", "tensor"):
-            if mesh.size(axis) > 1:
-                dist.all_reduce(largest, dist.ReduceOp.MAX, mesh.host_group(axis))
+        dist.all_reduce(largest, dist.ReduceOp.MAX, self._mesh.host_group("tensor"))
         return int(largest)
 
     def _describe_choice(self, checkpointed: int, blocks: int, peak: int) -> str:
