@@ -69,7 +69,8 @@ test-float8: $(VENV)/.dev
 	@$(PIP) --quiet --no-deps --upgrade --target $(TORCHAO) torchao==0.18.0
 	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/precision/test_formats.py tests/parallel/test_tensor_fp8.py \
 	  -k torchao $(REPORT) $(ARGS)
-	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/gpu/test_large_model_defaults.py -m gpu $(ARGS)
+	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/gpu/test_large_model_defaults.py -m gpu \
+	  $(REPORT) --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS)
 
 test-demo: $(VENV)/.runtime
 	@$(call unless_passed,$(MAKE) --no-print-directory demo)
