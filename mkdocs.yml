@@ -58,7 +58,6 @@ nav:
       - guides/python.md
       - guides/pretrain.md
       - guides/clusters.md
-      - guides/buckets.md
       - guides/speed.md
       - guides/troubleshooting.md
       - Examples: examples/README.md

@@ -25,7 +25,7 @@ _QUERY = r"\?[^=]*=.*"
 """Matches a query with values. A lone `?` is a wildcard."""
 PART_BYTES = 8 << 20
 """Large files are uploaded in parts of this size, of which s3fs holds ten in memory."""
-_EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
+_PACKAGES = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs"}
 _CREDENTIALS = (
     "For S3, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or AWS_PROFILE, and AWS_ENDPOINT_URL for another "
     "provider. For GCS, set GOOGLE_APPLICATION_CREDENTIALS."
@@ -98,12 +98,12 @@ def open_url(path: str | os.PathLike[str], *, field: str) -> tuple[AbstractFileS
     try:
         fsspec.get_filesystem_class(scheme)
     except (ImportError, ValueError) as error:
-        extra = _EXTRAS.get(scheme)
+        package = _PACKAGES.get(scheme)
         raise ConfigError(
             f"No installed package opens {scheme}:// URLs.",
             field=field,
             found=url,
-            next_step=f"Run: pip install 'trainingkit[{extra}]'" if extra else f"Use s3:// or gs://. {error}",
+            next_step=f"Run: pip install {package}" if package else f"Use s3:// or gs://. {error}",
         ) from error
     with storage_errors(url, field=field):
         return fsspec.url_to_fs(url, use_listings_cache=False)
