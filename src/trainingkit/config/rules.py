@@ -437,7 +437,7 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.GLOBAL_BATCH,
-        (*MESH, F.PER_HOST_DATA),
+        (F.PER_HOST_DATA,),
         "The global batch is rounded so that it can be divided equally, and samples are not dealt by length.",
         "Make batch.global a multiple of the number of data-parallel ranks.",
         at_run_time=True,
