@@ -55,7 +55,6 @@ nav:
       - guides/launch.md
       - guides/tools.md
       - guides/own-loop.md
-      - guides/python.md
       - guides/pretrain.md
       - guides/clusters.md
       - guides/speed.md
