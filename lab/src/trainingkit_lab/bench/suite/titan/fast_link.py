@@ -91,6 +91,7 @@ def compare(inputs: Inputs, folder: Path, layout: Layout, rounds: int) -> dict[s
         contenders: dict[str, Contender] = {OURS: ours, PLAIN: plain}
         for contender in (plain, ours):
             contender.wait_until(lambda contender=contender: len(contender.steps()) >= UNTIMED_STEPS)
+            contender.wait_until(lambda contender=contender: len(_tensor_peaks(contender)) == layout.ranks)
             contender.pause()
             for pid in contender.worker_pids():
                 Path(f"/proc/{pid}/clear_refs").write_text("5", encoding="ascii")  # This resets the peak.
@@ -102,7 +103,7 @@ def compare(inputs: Inputs, folder: Path, layout: Layout, rounds: int) -> dict[s
             name: Timing(
                 step_s=step_s[name],
                 losses=_mean_losses(contender),
-                tensor_bytes=max(int(file.read_text("ascii")) for file in contender.folder.glob("*.bytes")),
+                tensor_bytes=max(_tensor_peaks(contender)),
                 resident_bytes=max(map(_resident_peak, contender.worker_pids())),
             )
             for name, contender in contenders.items()
@@ -126,6 +127,10 @@ def _take_turn(contender: Contender) -> float:
 def _mean_losses(contender: Contender) -> list[float]:
     by_step = zip(*map(contender.steps, range(contender.ranks)), strict=False)  # A pause may find ranks a step apart.
     return [statistics.fmean(step.loss for step in ranks) for ranks in by_step]
+
+
+def _tensor_peaks(contender: Contender) -> list[int]:
+    return [int(text) for file in contender.folder.glob("*.bytes") if (text := file.read_text("ascii"))]
 
 
 def _resident_peak(pid: int) -> int:
