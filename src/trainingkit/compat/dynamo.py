@@ -115,9 +115,14 @@ def lower_graph(backend: str | Callable[..., Any], graph: Any, inputs: Any) -> C
     from torch._inductor import config as inductor_config
 
     _save_rng_states_before_meshes()
-    # Backward is compiled now, while a failure can still be handled.
-    early_backward = _patch_known(autograd_config, {"force_non_lazy_backward_lowering": True})
-    with early_backward, inductor_config.patch(fallback_random=True):  # Dropout draws the masks of eager code.
+    settings = {
+        # Backward is compiled now, while a failure can still be handled.
+        "force_non_lazy_backward_lowering": True,
+        # Backward repeats elementwise work, such as norms and gates, which saves a quarter of a Llama's activations.
+        "ban_recompute_materialized_backward": False,
+    }
+    autograd_settings = _patch_known(autograd_config, settings)
+    with autograd_settings, inductor_config.patch(fallback_random=True):  # Dropout draws the masks of eager code.
         return lookup_backend(backend)(graph, inputs)
 
 
