@@ -103,7 +103,7 @@ def convert_files(
         DataError: If a file cannot be read as text and may not be skipped, or if no text remains.
     """
     record = _cache_path(files, f"valid {options.encoding}", options).with_suffix(".valid")
-    converter = _Converter(options, source_tree=_is_mostly_plain(files), is_validated=os.access(record, os.F_OK))
+    converter = _Converter(options, source_tree=is_mostly_plain(files), is_validated=os.access(record, os.F_OK))
     shown = with_progress(files, lambda done: f"{done:,} of {len(files):,} files", label="Reading")
     results = [converter.convert(file) for file in shown]
     converted = [each for each in results if isinstance(each, DataFile) and each.n_bytes]
@@ -226,7 +226,7 @@ def _join_with_nul(texts: Iterable[str]) -> Iterator[str]:
     return (("\0" if i else "") + text.replace("\0", " ") for i, text in enumerate(texts))
 
 
-def _is_mostly_plain(files: Sequence[DataFile]) -> bool:
+def is_mostly_plain(files: Sequence[DataFile]) -> bool:
     """Return whether plain files exceed table files in number or total size, ignoring READMEs and licenses."""
     tables = [file.n_bytes for file in files if is_table(file.path)]
     content = (file for file in files if not file.name.lower().startswith(("readme", "licen")))

@@ -14,6 +14,7 @@ import math
 import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ from trainingkit.data.files import DataFile, total_bytes
 from trainingkit.data.remote import download, files_key, location, read_range
 from trainingkit.data.rows import table_format
 from trainingkit.data.text import shard_stream
-from trainingkit.data.text.conversion import TextOptions, convert_files
+from trainingkit.data.text.conversion import TextOptions, convert_files, is_mostly_plain
 from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, whole_files
 from trainingkit.data.text.holdout import VALIDATION_SHARE, hold_out, without_copies
 from trainingkit.data.text.token_cache import CACHE_VERSION, encode_spans, locked, sample_spans, token_dtype
@@ -108,7 +109,8 @@ class TextFiles:
 
 
 def _divide(files: Sequence[DataFile], *, can_cut: bool) -> Iterator[_Unit]:
-    for kind, same in itertools.groupby(sorted(files, key=_kind), _kind):
+    kind_of = partial(_kind, in_source_tree=is_mostly_plain(files))
+    for kind, same in itertools.groupby(sorted(files, key=kind_of), kind_of):
         small: list[DataFile] = []
         small_bytes = 0
         for file in same:
@@ -126,9 +128,11 @@ def _divide(files: Sequence[DataFile], *, can_cut: bool) -> Iterator[_Unit]:
             yield _Unit(small, kind)
 
 
-def _kind(file: DataFile) -> str:
+def _kind(file: DataFile, *, in_source_tree: bool) -> str:
     """Return the format and the compression, which largely determine how much text a stored byte holds."""
     suffix = file.path.suffix.lower()
+    if in_source_tree and suffix == ".json":  # Only among plain files is a configuration read as text.
+        return "text"
     return (table_format(file.path) or "text") + suffix * (suffix in COMPRESSED_SUFFIXES)
 
 
