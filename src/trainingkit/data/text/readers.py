@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -39,10 +39,13 @@ from trainingkit.data.text.token_cache import cached_tokens
 from trainingkit.data.text.token_folder import MANIFEST_NAME, Split, read_manifest
 from trainingkit.data.text.token_shards import ShardFormat, TokenRange, TokenShards
 from trainingkit.data.text.tokenizer import load_tokenizer, prompt_prefix, vocabulary_size
-from trainingkit.data.text.whole_text import CorpusFiles, WholeText, find_corpus_files, lossy_tokens_warnings
-
-if TYPE_CHECKING:
-    from trainingkit.data.sources.corpus import CorpusData
+from trainingkit.data.text.whole_text import (
+    CorpusFiles,
+    CorpusSettings,
+    WholeText,
+    find_corpus_files,
+    lossy_tokens_warnings,
+)
 
 MIN_STREAMED_BYTES = 1 << 23
 """A smaller source takes no longer to read whole than its sample would."""
@@ -69,7 +72,7 @@ class CorpusReader(Protocol):
         ...
 
 
-def choose_reader(settings: CorpusData, *, is_mixed: bool) -> CorpusReader:
+def choose_reader(settings: CorpusSettings, *, is_mixed: bool) -> CorpusReader:
     """Return the reader for the settings of one source. A remote one that is not streamed is downloaded.
 
     Args:
@@ -99,7 +102,7 @@ def choose_reader(settings: CorpusData, *, is_mixed: bool) -> CorpusReader:
 class StreamedText:
     """Text that is tokenized shard by shard during training."""
 
-    def __init__(self, settings: CorpusData, files: CorpusFiles) -> None:
+    def __init__(self, settings: CorpusSettings, files: CorpusFiles) -> None:
         self._settings = settings
         self._warnings = files.warnings
         self._train = TextFiles(_flattened(files.train), settings.text_options)
@@ -148,7 +151,7 @@ class TokenFolder:
         section: Its settings. If it is remote, their path holds only the manifest and the tokenizer.
     """
 
-    def __init__(self, settings: CorpusData, files: list[DataFile], *, streams: bool, is_mixed: bool) -> None:
+    def __init__(self, settings: CorpusSettings, files: list[DataFile], *, streams: bool, is_mixed: bool) -> None:
         unusable = ("extra_paths",) if is_mixed else ("tokenizer", "extra_paths", "text_column", "validation_share")
         for name in unusable:
             if getattr(settings, name):
@@ -228,7 +231,7 @@ class TokenFolder:
 class StoredTokens:
     """The token shards of nanoGPT, llm.c or Megatron."""
 
-    def __init__(self, settings: CorpusData, listings: list[list[DataFile]], *, streams: bool) -> None:
+    def __init__(self, settings: CorpusSettings, listings: list[list[DataFile]], *, streams: bool) -> None:
         files = [file for listing in listings for file in listing]
         others = [file.name for file in token_shards.other_data(files)]
         if others and not settings.skip_unusable:

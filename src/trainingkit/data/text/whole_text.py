@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import compress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol, Self
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.units import format_bytes, format_count, format_plural
@@ -17,7 +17,7 @@ from trainingkit.data.files import DataFile, total_bytes, without_files
 from trainingkit.data.remote import list_files
 from trainingkit.data.splits import unused_test_notes
 from trainingkit.data.text.build import tokenization_notes
-from trainingkit.data.text.conversion import convert_files
+from trainingkit.data.text.conversion import TextOptions, convert_files
 from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, split_tail, whole_files
 from trainingkit.data.text.holdout import MAX_VALIDATION_BYTES, VALIDATION_SHARE, hold_out, without_copies
 from trainingkit.data.text.named_splits import TEST, VALIDATION, NamedSplits, group_by_split, held_out_split
@@ -26,11 +26,43 @@ from trainingkit.data.text.streams import language_corpus, language_info
 from trainingkit.data.text.tables import without_excerpts
 from trainingkit.data.text.token_cache import cached_tokens
 
-if TYPE_CHECKING:
-    from trainingkit.data.sources.corpus import CorpusData
-
 NOTABLE_COPIES = 0.02
 """The fraction of the validation text above which copies that stay in the training text get a warning."""
+
+
+class CorpusSettings(Protocol):
+    """The settings of one source, as `kind = "corpus"` defines them."""
+
+    path: str
+    validation_path: str | None
+    validation_share: float | None
+    seq_len: int
+    tokenizer: str | None
+    stream: Any
+    skip_unusable: bool
+    document_attention: bool
+    check_tokenizer: bool
+
+    @property
+    def text_options(self) -> TextOptions:
+        """How files are read as text."""
+        ...
+
+    def paths(self) -> list[str]:
+        """Return the local paths or URLs of the training data."""
+        ...
+
+    def local_path(self) -> str:
+        """Return the first of them."""
+        ...
+
+    def local_validation_path(self) -> str | None:
+        """Return the local path or URL of the validation data."""
+        ...
+
+    def fetched(self) -> Self:
+        """Return these settings with each URL replaced by the path of its copy in the cache."""
+        ...
 
 
 @dataclass(frozen=True)
@@ -57,7 +89,7 @@ class CorpusFiles:
     warnings: list[str]
 
 
-def find_corpus_files(settings: CorpusData, listings: list[list[DataFile]]) -> CorpusFiles:
+def find_corpus_files(settings: CorpusSettings, listings: list[list[DataFile]]) -> CorpusFiles:
     """Assign the files of a corpus to its splits, by their names and by `validation_path`.
 
     Args:
@@ -98,7 +130,7 @@ def lossy_tokens_warnings(tokens: int, unknown: int) -> list[str]:
 class WholeText:
     """A `CorpusReader` that tokenizes all text into the cache, so that its windows can be read in any order."""
 
-    def __init__(self, settings: CorpusData, files: CorpusFiles) -> None:
+    def __init__(self, settings: CorpusSettings, files: CorpusFiles) -> None:
         self._settings = settings
         self._files = files
 
