@@ -66,8 +66,16 @@ def compile_blocks(
 
 @functools.cache
 def compile_function(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Compile a function of tensors for any shape. It runs operator by operator if the backend fails."""
-    return torch.compile(function, backend=_Backend(BACKEND, is_whole=False), dynamic=True)
+    """Compile a function of tensors for any shape. It runs operator by operator if the backend fails.
+
+    Unlike a block, the function may write to its inputs, and does not report to `TALLY`.
+    """
+
+    def backend(graph: Any, inputs: Any) -> Callable[..., Any]:
+        code, _failure = _Backend(BACKEND, is_whole=False).generate_code(graph, inputs)
+        return code
+
+    return torch.compile(function, backend=backend, dynamic=True)
 
 
 def keep_eager(module: nn.Module) -> None:
@@ -228,12 +236,16 @@ class _Backend:
         return run
 
     def _lower(self, graph: Any, inputs: Any) -> tuple[Callable[..., Any], str | None]:
-        """Return the code of a graph, and the reason if that runs operator by operator."""
+        """Call `generate_code`, unless the graph's backward pass could read a buffer that it has updated."""
         updated = dynamo.updated_buffers(graph)
         if updated and self.is_whole:  # Only an eager checkpoint restores the buffers.
             raise dynamo.StateUpdateError
         if not all("num_batches_tracked" in name for name in updated):  # BatchNorm's backward is known to be safe.
             return graph.forward, "a block updates a buffer in place"
+        return self.generate_code(graph, inputs)
+
+    def generate_code(self, graph: Any, inputs: Any) -> tuple[Callable[..., Any], str | None]:
+        """Return the code of a graph, and the reason if that runs operator by operator."""
         try:
             return dynamo.lower_graph(self.inner, graph, inputs), None
         except Exception as error:
