@@ -54,6 +54,15 @@ def test_cluster_waits_for_the_gpu_once_per_step(pool: Pool, tmp_path: Path, nam
     assert_one_wait_per_step(pool.run(train, ranks, settings, backend="cpu:gloo,cuda:nccl"))
 
 
+@pytest.mark.parametrize("samples", [8, 1], ids=["divisible", "with a filler"])
+def test_a_pipeline_finds_documents_and_labels_without_waiting(pool: Pool, tmp_path: Path, samples: int) -> None:
+    settings = [*write_inputs(tmp_path), "parallel.pipeline=2", f"batch.global={samples}"]
+    first, last = pool.run(train, 2, [*settings, f"run.folder={tmp_path / 'run'}"], backend="cpu:gloo,cuda:nccl")
+    assert_one_wait_per_step([first])
+    # The last stage still reads the denominator of each micro-batch's loss.
+    assert not [place for places in last.waits for place in places if "/device/" in place or "/models/" in place]
+
+
 class TargetDropper(StepWatcher):
     """Makes the model of rank 1 ignore most targets in step 6, which the batch on the host does not show."""
 

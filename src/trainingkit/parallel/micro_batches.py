@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from trainingkit.device import host_values, keep_host_values, to_device
+from trainingkit.device.streams import known_host_values
 from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing import is_token_batch, padding_remover
 from trainingkit.models.packing.layout import last_positions
@@ -197,6 +198,17 @@ def _select(batch: Batch, samples: list[int], width: int) -> Batch:
 
 
 def _repeat(batch: Batch, samples: int) -> Batch:
-    """Repeat a batch's samples until there are this many."""
-    short = {name: each for name, each in batch.items() if torch.is_tensor(each) and len(each) < samples}
-    return {**batch, **{name: torch.cat([each] * -(-samples // len(each)))[:samples] for name, each in short.items()}}
+    """Repeat a batch's samples until there are this many, and keep the host's copy of their values."""
+    repeated = dict(batch)
+    for name, value in batch.items():
+        if not torch.is_tensor(value) or len(value) >= samples:
+            continue
+        repeated[name] = _repeat_rows(value, samples)
+        if not value.is_cpu and (on_host := known_host_values(value)) is not None:
+            keep_host_values(repeated[name], _repeat_rows(on_host, samples))
+    return repeated
+
+
+def _repeat_rows(tensor: torch.Tensor, rows: int) -> torch.Tensor:
+    # The result must not be a view, because a micro-batch finds the host's copy through its base tensor.
+    return tensor.index_select(0, torch.arange(rows, device=tensor.device) % len(tensor))
